@@ -36,7 +36,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let pool = protox::prost_reflect::DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("enums.rs"), build_enums::code(&pool)?)?;
-    // Reflection keeps the descriptors in memory, so they are embedded without comments and internal protocols.
+    // gRPC reflection keeps the descriptors in memory, so they are embedded without comments and internal protocols.
     let mut public = descriptors.clone();
     public
         .file
@@ -57,7 +57,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .codec_path("crate::codec::Codec")
         // The generated `connect` methods skip TLS. Channels come from `trust::Connector`.
         .build_transport(false)
-        // `pgctl -o json` prints these messages as they are, in an order that never changes.
+        // `pgctl -o json` serializes these messages directly. Maps are `BTreeMap`s, so that the order of the output is
+        // stable.
         .type_attribute(".pgctl.control.v1", "#[derive(serde::Serialize)]")
         .type_attribute(".pgctl.archive.v1", "#[derive(serde::Serialize)]")
         .type_attribute(".pgctl.procedure.v1", "#[derive(serde::Serialize)]")

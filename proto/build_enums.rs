@@ -1,11 +1,12 @@
-//! Generates the names of enum values, and the code that keeps each field `x_enum` equal to the string field `x`.
+//! Part of the build script. Generates the names of protobuf enum values, and the code that keeps each enum field
+//! `x_enum` equal to the string field `x`. The string fields remain for compatibility with earlier releases.
 
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 use std::fmt::Write;
 
 const SUFFIX: &str = "_enum";
 
-/// The Rust path of `pgctl.control.v1.Member` is `control::Member`.
+/// Converts a protobuf name to a Rust path: `pgctl.control.v1.Member` becomes `control::Member`.
 fn path(full_name: &str) -> String {
     full_name.trim_start_matches("pgctl.").replace(".v1.", "::")
 }
@@ -42,6 +43,7 @@ fn has_enums(message: &MessageDescriptor) -> bool {
     })
 }
 
+/// Returns the source of the `Named` and `FillEnums` implementations for all enums and messages.
 pub fn code(pool: &DescriptorPool) -> Result<String, std::fmt::Error> {
     let mut code = String::new();
     for values in pool.all_enums() {

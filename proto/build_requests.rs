@@ -1,9 +1,11 @@
-//! Generates `decode_request`, so that size limits and the audit log cover each new RPC automatically.
+//! Part of the build script. Generates `decode_request`, which decodes the request of any RPC that users call, so that
+//! size limits and the audit log cover each new RPC automatically.
 
 /// The packages whose RPCs users call.
 const MODULES: [&str; 5] = ["control", "archive", "procedure", "rollout", "upgrade"];
 
-/// The match arm for one RPC, or `None` in a package that only agents use. `input` is a full protobuf type name.
+/// Returns the match arm for one RPC, or `None` in a package that only agents use. `input` is a full protobuf type
+/// name, and `streams` is whether the response is a stream.
 pub fn arm(path: &str, input: &str, streams: bool) -> Option<String> {
     let (module, message) = input.strip_prefix(".pgctl.")?.split_once(".v1.")?;
     MODULES

@@ -1,10 +1,11 @@
-//! Computes the text of `--version`. Shared with the build script of `pgctl-wal`, which has no dependencies.
+//! Computes the text of `--version`. The build script of `pgctl-wal`, which has no dependencies, shares this file.
 
 use std::env;
 use std::path::Path;
 use std::process::Command;
 
-/// Sets `BUILD_VERSION` for the crate. Only release builds include the commit, so committing rebuilds no debug build.
+/// Sets `BUILD_VERSION` for the crate. Only release builds include the commit, so that a new commit does not invalidate
+/// debug builds.
 pub fn emit() {
     println!("cargo:rerun-if-changed=build.rs");
     let version = env!("CARGO_PKG_VERSION");

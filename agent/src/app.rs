@@ -77,7 +77,8 @@ pub fn run(file: &NodeFile) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .max_blocking_threads(16)
-        // Only the workers park. Blocking threads, which compress backups, keep the normal priority.
+        // Only the worker threads park, so only they get the higher priority. Blocking threads, which compress backups,
+        // keep the normal one.
         .on_thread_park(hardening::raise_thread_priority)
         .enable_all()
         .build()
@@ -99,6 +100,7 @@ struct Agent<'a> {
     file: &'a NodeFile,
     stop_trigger: StopTrigger,
     config: &'a NodeConfig,
+    /// The number of this start of the agent.
     incarnation: u64,
     connector: Connector,
 }
@@ -133,7 +135,8 @@ impl Agent<'_> {
             self.incarnation,
             fences,
         )?;
-        // A watchdog must reset the machine when the lease expires.
+        // An expired lease may freeze the server only without a watchdog, which must reset the machine when the lease
+        // expires.
         if self.config.fencing.watchdog == agent_fencing::FencePolicy::Off {
             lease.allow_suspension(self.config.fencing.suspend);
         }
@@ -363,8 +366,8 @@ impl Agent<'_> {
             join_only: config.cluster.join_only,
             follows: config.cluster.follows.clone(),
             timing: None,
-            // The incarnation would not be unique: it restarts in an empty state directory, so two agents with the same
-            // name could be confused.
+            // The start counter (incarnation) cannot serve as this ID: it restarts in an empty state directory, so two
+            // agents with the same name could be confused.
             start_id: rand::random(),
             connector: self.connector.clone(),
         }
@@ -436,7 +439,8 @@ impl Agent<'_> {
         };
         let (consensus, lease) = (Arc::clone(consensus), lease.clone());
         let archive_view = move || {
-            // Read the pledge first, so that the state is at least as new as the pledge.
+            // Read the pledge (the earliest epoch that this node still supports) first, so that the cluster state is at
+            // least as new.
             let pledge = lease.status().pledge;
             ArchiveView::from_state(&consensus.state(), consensus.node_id(), pledge)
         };

@@ -12,7 +12,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
-/// Set for the agent that [`supervise`] starts.
+/// The environment variable that `supervise` sets for the agent that it starts.
 pub const SUPERVISED: &str = "PGCTL_SUPERVISED";
 /// Asks the agent to switch over and to stop the server before it exits.
 pub const SHUTDOWN: Signal = Signal::SIGUSR2;
@@ -34,7 +34,7 @@ pub fn supervise() -> io::Result<u8> {
     loop {
         match signals.wait()? {
             Signal::SIGCHLD => {}
-            // The agent may have exited just now.
+            // Ignore a failure, because the agent may have just exited.
             Signal::SIGHUP => drop(kill(agent, Signal::SIGHUP)),
             _ => {
                 is_stopping = true;

@@ -1,5 +1,5 @@
-//! A durable counter of the agent's starts. It distinguishes this start's lease renewals and receipts from those of
-//! earlier ones.
+//! A durable counter of the agent's starts. Its value, the incarnation, distinguishes this start's lease messages from
+//! those of earlier starts.
 
 use agent_ports::checksummed::{self, Checksummed};
 use agent_ports::durable;
@@ -73,7 +73,7 @@ mod tests {
     fn fails_instead_of_wrapping_around() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         fs::write(dir.path().join("incarnation"), u64::MAX.to_string()).expect("writable");
-        let error = next(dir.path()).expect_err("no number is left").to_string();
+        let error = next(dir.path()).expect_err("the counter is exhausted").to_string();
         assert!(
             error.contains("incarnation") && error.contains("state directory"),
             "{error}"

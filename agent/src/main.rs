@@ -82,7 +82,7 @@ fn main() -> ExitCode {
         && let Err(error) = agent_postgres::reject_empty_mount_point(&postgres.data_dir)
     {
         telemetry::print_error(format!("pgctl-agent: {error}"));
-        // A member whose disk was replaced must still vote.
+        // Only `--check-config` fails here, because a member whose disk was replaced must still start and vote.
         if arguments.check_config {
             return ExitCode::from(ConfigError::EXIT_CODE);
         }

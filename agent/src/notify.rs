@@ -14,7 +14,7 @@ const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
 /// The extension of the stop timeout that each notification requests.
 const TIMEOUT_EXTENSION_USEC: u32 = 20_000_000;
 
-/// Once set, the role no longer replaces the shutdown status.
+/// Once set, `keep_alive` no longer overwrites the shutdown status with the node's role.
 static STOPPING: AtomicBool = AtomicBool::new(false);
 
 fn send(states: &[NotifyState<'_>]) {

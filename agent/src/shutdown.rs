@@ -70,7 +70,8 @@ async fn wait_for_stdin_eof(trigger: StopTrigger) -> bool {
     }
 }
 
-/// The settings that a reload never changes: a mistake in them passes validation, but keeps the agent from starting.
+/// Returns the settings that a reload never changes, as one string for comparison. A mistake in them passes validation,
+/// but keeps the agent from starting.
 fn identity(config: &config::NodeConfig) -> String {
     let server = config
         .postgres
@@ -209,8 +210,8 @@ pub async fn release_lease(node: &Node) {
     }
 }
 
-/// Removes the kernel lease of a server that has stopped permanently. The expired lease would block the next server on
-/// that port.
+/// Removes the packet filter (kernel lease) of a server that has stopped permanently. The expired filter would block
+/// the next server on that port.
 pub(crate) fn remove_kernel_lease(listen: std::net::SocketAddr, state_dir: &std::path::Path) {
     if let Ok(Some(filter)) = PacketFilter::find(
         TableId::new(listen, state_dir),

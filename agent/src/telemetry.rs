@@ -30,9 +30,11 @@ fn is_logged(event: &Metadata<'_>) -> bool {
     !(raft_error && RAFT_IS_STOPPING.load(Ordering::SeqCst))
 }
 
-/// Translates the targets of released versions, for modules that have become crates or have been renamed.
+/// Translates the log targets that released versions accepted, for modules that have become crates or have been
+/// renamed.
 ///
-/// Each line of `renamed_log_targets.txt` has a released module path and the current one. A submodule follows its parent.
+/// Each line of `renamed_log_targets.txt` has a released module path and the current one. A submodule is listed after
+/// its parent.
 fn with_current_targets(directives: &str) -> String {
     let crates = ["api", "archive", "consensus", "fencing", "postgres", "rollout"];
     let directives = crates.iter().fold(directives.to_owned(), |directives, name| {
@@ -200,7 +202,7 @@ mod tests {
             priority,
             to: Vec::new(),
         };
-        lines.write_all(text.as_bytes()).expect("a vector takes all");
+        lines.write_all(text.as_bytes()).expect("writing to a vector cannot fail");
         String::from_utf8(lines.to).expect("text")
     }
 

@@ -1,5 +1,5 @@
-//! Fuzzes the socket of `pgctl-wal`. No request may be falsely acknowledged as archived, and the archive must keep
-//! responding.
+//! Fuzzes the Unix socket on which the agent serves `pgctl-wal`, the server's `archive_command` and `restore_command`.
+//! No request may be falsely acknowledged as archived, and the agent must keep responding.
 
 use agent_archive::{Archive, ArchiveConfig, ArchiveView};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
@@ -75,7 +75,7 @@ fn any_request() -> impl Strategy<Value = Vec<u8>> {
 
 /// Returns the reply, which is empty if the connection was closed without one.
 fn send_request(socket: &Path, request: &[u8]) -> Vec<u8> {
-    let mut stream = UnixStream::connect(socket).expect("it listens");
+    let mut stream = UnixStream::connect(socket).expect("connect to the archive socket");
     stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
     // The agent may stop reading an oversized request.
     let _ = stream.write_all(request);
@@ -87,14 +87,14 @@ fn send_request(socket: &Path, request: &[u8]) -> Vec<u8> {
 
 #[test]
 fn garbage_is_not_archived_and_causes_no_outage() {
-    let temp = tempfile::tempdir().expect("a folder");
+    let temp = tempfile::tempdir().expect("create a directory");
     let dir = |name: &str| {
         let path = temp.path().join(name);
         std::fs::create_dir(&path).expect("a folder");
         path
     };
     let (data, state, repository) = (dir("data"), dir("state"), dir("repository"));
-    std::fs::create_dir_all(data.join("pg_wal/archive_status")).expect("folders");
+    std::fs::create_dir_all(data.join("pg_wal/archive_status")).expect("create the directories");
     std::fs::write(state.join("identity.json"), "secret").expect("a file");
     let config = ArchiveConfig {
         tablespace_map: std::collections::BTreeMap::new(),
@@ -116,15 +116,15 @@ fn garbage_is_not_archived_and_causes_no_outage() {
         cluster_id: "c".to_owned(),
         ..ArchiveView::default()
     };
-    let _archive = Archive::start(config, Arc::new(EmptySource), move || view.clone()).expect("it starts");
+    let _archive = Archive::start(config, Arc::new(EmptySource), move || view.clone()).expect("start the archive");
     let begun = Instant::now();
     while !socket.exists() {
-        assert!(begun.elapsed() < TIMEOUT, "it does not listen");
+        assert!(begun.elapsed() < TIMEOUT, "the archive socket was not created");
         std::thread::sleep(Duration::from_millis(5));
     }
     // Idle connections must not block other clients.
     let silent: Vec<UnixStream> = (0..20)
-        .map(|_| UnixStream::connect(&socket).expect("it listens"))
+        .map(|_| UnixStream::connect(&socket).expect("connect to the archive socket"))
         .collect();
     let config = mangled::cases(400);
     let cases = config.cases;
@@ -135,7 +135,7 @@ fn garbage_is_not_archived_and_causes_no_outage() {
         let printable = String::from_utf8_lossy(&request);
         assert_ne!(
             answer, "ok\n",
-            "{printable}: nothing is there that could have been archived"
+            "{printable}: acknowledged, although there is no file to archive"
         );
         assert!(!answer.starts_with("content "), "{printable}: {answer}");
         assert!(!answer.contains("secret"), "{printable}: {answer}");
@@ -145,6 +145,6 @@ fn garbage_is_not_archived_and_causes_no_outage() {
         );
     }
     let answer = send_request(&socket, b"get 000000010000000000000001\n");
-    assert!(!answer.is_empty(), "it answers no more");
+    assert!(!answer.is_empty(), "the agent no longer responds");
     drop(silent);
 }

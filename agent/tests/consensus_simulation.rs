@@ -125,5 +125,5 @@ fn detects_disk_that_loses_acknowledged_writes() {
         ..Plan::default()
     };
     let caught = (0..200).any(|seed| !run(seed, plan).violations.is_empty());
-    assert!(caught, "the checks of this simulation are blind");
+    assert!(caught, "the simulation did not detect the lost writes");
 }

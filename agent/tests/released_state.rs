@@ -35,13 +35,13 @@ fn the_node_configuration_of_48344fd7_keeps_its_keys_and_values() {
 
 fn assert_state_loads(fixture: &str) {
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join(fixture);
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     for file in fs::read_dir(released).expect("the fixture") {
         let file = file.expect("an entry");
         fs::copy(file.path(), dir.path().join(file.file_name())).expect("copied");
     }
     let identity = fs::read_to_string(dir.path().join("identity.json")).expect("text");
-    let identity = identity.lines().nth(1).expect("it is sealed");
+    let identity = identity.lines().nth(1).expect("the content follows the checksum line");
     let identity: serde_json::Value = serde_json::from_str(identity).expect("JSON");
     let config = StartConfig {
         state_dir: dir.path().to_owned(),
@@ -70,5 +70,5 @@ fn assert_state_loads(fixture: &str) {
         .expect("identity and log are read");
     let pledge = PledgeFile::new(dir.path()).load().expect("read");
     assert!(!pledge.promise_limit.is_zero(), "{pledge:?}");
-    assert!(incarnation::next(dir.path()).expect("counted") > 1);
+    assert!(incarnation::next(dir.path()).expect("increment the agent's start counter") > 1);
 }

@@ -1,5 +1,5 @@
-//! Enforces project rules: the allowed dependencies between modules, a file length limit, and documentation for every
-//! reason.
+//! Enforces project rules: the allowed dependencies between modules, a file length limit, and an entry in
+//! `docs/reasons.md` for every reason ID that `pgctl explain` can show.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -169,6 +169,6 @@ fn reason_ids_match_documentation() {
     let stale: Vec<&String> = explained.iter().filter(|id| !ids.contains(id)).collect();
     assert!(
         stale.is_empty(),
-        "docs/reasons.md explains {stale:?}, which no code gives"
+        "docs/reasons.md explains {stale:?}, which no code reports"
     );
 }

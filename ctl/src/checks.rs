@@ -36,10 +36,11 @@ enum Source {
     Server(&'static str),
     /// A query that runs in each database.
     Database(&'static str),
-    /// This machine, unless the command names a server.
+    /// A function that inspects the local machine. It is skipped if a connection string is given.
     Host(fn() -> Vec<HostFinding>),
 }
 
+/// A problem on the local machine: what was observed, and how to fix it.
 pub struct HostFinding {
     pub evidence: String,
     pub hint: String,
@@ -102,6 +103,7 @@ struct Finding {
     /// `None` for a server-wide finding.
     database: Option<String>,
     evidence: String,
+    /// A hint on how to fix the problem.
     mend: String,
 }
 
@@ -116,6 +118,7 @@ struct FailedCheck {
 #[derive(Default, Serialize)]
 struct Report {
     findings: Vec<Finding>,
+    /// The checks that could not run.
     unanswered: Vec<FailedCheck>,
 }
 

@@ -273,6 +273,7 @@ impl Globals {
     }
 }
 
+/// Parses `--timeout`: a number of seconds, or a duration with a unit.
 fn seconds(text: &str) -> Result<Duration, String> {
     let with_unit = Unit::Milliseconds
         .parse_with_unit(text)

@@ -213,9 +213,9 @@ mod tests {
 
     #[test]
     fn reads_local_endpoints_or_falls_back_to_localhost() {
-        let file = tempfile::NamedTempFile::new().expect("a temporary file");
+        let file = tempfile::NamedTempFile::new().expect("could not create a temporary file");
         let found = |text: &str| {
-            std::fs::write(&file, text).expect("writable");
+            std::fs::write(&file, text).expect("could not write the file");
             local_endpoints(file.path())
         };
         assert_eq!(found("10.0.0.1:7432,n2:7432\n"), ["10.0.0.1:7432", "n2:7432"]);

@@ -74,7 +74,7 @@ impl Failure {
         let hint = hint
             .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
             .unwrap_or_default();
-        // The message can quote a name or reason.
+        // Reduce the message to one line, because it can quote a user-supplied name or reason.
         let message = limits::one_line(status.message());
         Some(if id == "outcome-unknown" {
             Failure::Unknown { message, hint }
@@ -188,7 +188,7 @@ mod tests {
     #[test]
     fn a_rejected_credential_gets_its_own_hint() {
         let expired =
-            trust::authentication_error(&std::io::Error::other("CertificateExpired")).expect("a refusal");
+            trust::authentication_error(&std::io::Error::other("CertificateExpired")).expect("an expired certificate should be an authentication error");
         let tried = ["n1: connection timed out".to_owned(), format!("n2: {expired}")];
         assert!(connection_failure(&tried).1.contains("--secret-file"));
         assert!(connection_failure(&tried[..1]).1.contains("--endpoint"));

@@ -17,6 +17,8 @@ impl Drop for Unbuffered {
     }
 }
 
+/// Switches the terminal to reading single keys without echo. Returns `None` without a terminal, or in a background
+/// job.
 fn unbuffered() -> Option<Unbuffered> {
     // A background job that changed the mode would be stopped.
     let is_foreground = nix::unistd::tcgetpgrp(stdin()).is_ok_and(|group| group == nix::unistd::getpgrp());
@@ -46,6 +48,6 @@ pub async fn quit() {
             .map_while(Result::ok)
             .any(|key| QUIT.contains(&key))
     });
-    // The thread drops the sender.
+    // The wait ends when the thread drops the sender.
     let _ = wait.await;
 }

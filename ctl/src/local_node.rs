@@ -1,4 +1,4 @@
-//! The node on this machine, as its configuration file or the agent's environment variables describe it.
+//! Reads the configuration of the node on this machine, from `node.toml` or the agent's environment variables.
 
 use crate::failure::Failure;
 use agent_core::redact;
@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
 pub const DEFAULT_CONFIG: &str = "/etc/pgctl/node.toml";
-/// A value for `postgres.hba` that leaves authentication as it is. An empty list would accept passwords from anywhere.
+/// A value for `postgres.hba` that adds no entry. An empty list would make the agent add an entry that accepts
+/// passwords from any address.
 pub const NO_HBA_ENTRY: &str = "# Clients use the existing entries below.";
 
-/// Reads a node file. Like the agent, it uses `PGCTL_SECTION__KEY` variables if the default file does not exist.
+/// Reads a `node.toml`. Like the agent, it uses `PGCTL_SECTION__KEY` variables if the default file does not exist.
 pub fn read(path: &Path) -> Result<Table, Failure> {
     let shown = path.display();
     if path == Path::new(DEFAULT_CONFIG) && !path.exists() && std::env::var_os("PGCTL_NODE__NAME").is_some() {
@@ -62,7 +63,7 @@ pub fn text<'a>(file: &'a Table, section: &str, key: &str) -> Option<&'a str> {
     file.get(section)?.get(key)?.as_str()
 }
 
-/// The Unix socket on which this node's server accepts its superuser by peer authentication.
+/// The parameters for connecting to this node's server as its superuser, with peer authentication over the Unix socket.
 pub struct LocalServer {
     pub cluster: String,
     pub node: String,
@@ -73,7 +74,8 @@ pub struct LocalServer {
 }
 
 impl LocalServer {
-    /// `None` unless root runs the command on a data node, and libpq's variables choose no other server or user.
+    /// Returns the local server if root runs the command on a data node and no libpq environment variable selects
+    /// another server or user.
     pub fn for_root() -> Option<LocalServer> {
         let is_chosen = ["PGHOST", "PGHOSTADDR", "PGPORT", "PGUSER", "PGSERVICE"]
             .iter()

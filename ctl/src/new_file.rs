@@ -82,16 +82,16 @@ mod tests {
 
     #[test]
     fn keeps_only_finished_files_and_never_overwrites() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("could not create a temporary directory");
         let path = dir.path().join("orders.dump");
-        let mut incomplete = NewFile::create(&path, 0o600).expect("it is new");
-        incomplete.write(b"half").expect("the write succeeds");
+        let mut incomplete = NewFile::create(&path, 0o600).expect("could not create the file");
+        incomplete.write(b"half").expect("could not write the file");
         drop(incomplete);
         assert!(!path.exists());
-        let mut complete = NewFile::create(&path, 0o600).expect("the incomplete file was removed");
-        complete.write(b"whole").expect("there is room");
-        complete.finish().expect("it is written");
+        let mut complete = NewFile::create(&path, 0o600).expect("could not create the file again");
+        complete.write(b"whole").expect("could not write the file");
+        complete.finish().expect("could not finish the file");
         assert!(NewFile::create(&path, 0o600).is_err());
-        assert_eq!(std::fs::read(&path).expect("it stays"), b"whole");
+        assert_eq!(std::fs::read(&path).expect("the finished file should still exist"), b"whole");
     }
 }

@@ -24,7 +24,7 @@ pub fn line(text: impl AsRef<str>) -> Result<(), Failure> {
     write(&escape_control(text.as_ref()))
 }
 
-/// Writes exactly one line, whatever names or reasons `text` contains.
+/// Writes `text` as exactly one line, escaping any line breaks in it.
 pub fn one_line(text: impl AsRef<str>) -> Result<(), Failure> {
     line(limits::one_line(text.as_ref()))
 }

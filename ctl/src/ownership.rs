@@ -1,4 +1,8 @@
-//! Keeps a node from changing the backups of another cluster, such as those of production on a staging clone.
+//! Prevents commands on one cluster's node from changing another cluster's backups, for example a staging clone from
+//! expiring the backups of production.
+//!
+//! Each incarnation in a repository (the backups and WAL of one cluster name and system identifier) records the ID of
+//! the cluster that owns it.
 
 use crate::failure::Failure;
 use crate::local_node::{self, DEFAULT_CONFIG};
@@ -8,28 +12,30 @@ use serde::Deserialize;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-/// The cluster on whose node a command runs.
+/// The cluster to which this machine's node belongs.
 pub struct LocalCluster {
-    /// Each major upgrade adds an ID; the newest is last. Empty if the node has data but has not joined a cluster.
+    /// The cluster's IDs, newest last. Each major upgrade adds one. Empty if the node has data but has not joined a
+    /// cluster.
     ids: Vec<String>,
 }
 
+/// The relevant part of the agent's `identity.json`.
 #[derive(Deserialize)]
 struct Identity {
     cluster_id: String,
 }
 
 impl LocalCluster {
-    /// Reads the state directory that the command's file names, or else that of this machine's node. Needs no agent.
-    /// Returns `None` on a host without a cluster.
+    /// Reads the cluster IDs from the state directory that the `--config` file specifies, or else from that of this
+    /// machine's node. Needs no agent. Returns `None` on a host without a cluster.
     ///
     /// # Errors
-    /// There is a state directory, but it cannot be read.
+    /// Fails if a state directory exists but cannot be read.
     pub fn find(which: &RepositoryArgs) -> Result<Option<LocalCluster>, Failure> {
         let machine = || {
             let path = std::env::var_os("PGCTL_NODE_CONFIG").map(PathBuf::from);
             let paths = path.into_iter().chain([DEFAULT_CONFIG.into()]);
-            // A user who cannot read the node's file does not act for that node.
+            // Skip unreadable files: a user who cannot read `node.toml` is not acting for that node.
             let mut files = paths.filter_map(|path| local_node::read(&path).ok());
             files.find_map(|file| state_dir(&file))
         };
@@ -52,10 +58,11 @@ impl LocalCluster {
         self.ids.iter().any(|own| own == id)
     }
 
-    /// The refusal to change `line`, if it belongs to another cluster.
+    /// Returns the failure to report if the incarnation `line` belongs to another cluster, or `None` if this cluster
+    /// may change it.
     ///
     /// # Errors
-    /// The owner cannot be read.
+    /// Fails if the owner cannot be read.
     pub async fn objection(
         &self,
         repository: &Repository,
@@ -91,10 +98,10 @@ impl LocalCluster {
     }
 }
 
-/// Fails if this host has a cluster and another cluster owns one of `targets`.
+/// Checks that this host's cluster, if it has one, may change all `targets`.
 ///
 /// # Errors
-/// As described, or one of the two clusters cannot be determined.
+/// Fails if another cluster owns a target, or if the owner or the local cluster cannot be determined.
 pub async fn check_owner(
     which: &RepositoryArgs,
     targets: &[(&Repository, &IncarnationKey)],
@@ -130,7 +137,8 @@ fn state_dir(file: &toml::Table) -> Option<PathBuf> {
     local_node::text(file, "node", "state_dir").map(PathBuf::from)
 }
 
-/// The new cluster of a major upgrade has its state in a subdirectory that is named after the version.
+/// Appends the cluster ID in `directory` to `ids`. Also searches the subdirectories that are named after a major
+/// version, where the new cluster of an upgrade keeps its state.
 fn read_ids(directory: &Path, ids: &mut Vec<String>) -> Result<(), Failure> {
     let failed = |path: &Path, why: &dyn std::fmt::Display| Failure::Refused {
         id: "not-owner".to_owned(),

@@ -63,7 +63,8 @@ impl PostgresSection {
         if !nix::unistd::Uid::effective().is_root() || std::env::var_os("PGUSER").is_some() {
             return None;
         }
-        // This predicts the login of a libpq program, whose default socket and GSSAPI support depend on its build.
+        // Test the login with `psql` itself, because the default socket and GSSAPI support depend on how its libpq was
+        // built.
         let login = script_runner(psql)
             .args(["-X", "--no-password", "--command=SELECT 1"])
             .arg(format!("--dbname={dbname}"))
@@ -74,7 +75,8 @@ impl PostgresSection {
     }
 }
 
-/// Runs `program` as the server's account if root has registered one and another user can modify the program.
+/// Returns a command for `program`. If pgctl runs as root for the server's account and a non-root user can modify the
+/// program, the command runs as that account instead of root.
 pub fn command(program: &Path) -> Command {
     // A bare name is found in the caller's own PATH.
     let has_directory = program.components().count() > 1;
@@ -97,18 +99,21 @@ pub fn script_runner(psql: &Path) -> Command {
     command(psql)
 }
 
+/// Returns whether pgctl runs as root on behalf of the server's account.
 fn has_account() -> bool {
     os_account::uid() != nix::unistd::Uid::effective().as_raw()
 }
 
 fn as_account(program: &Path) -> Command {
     os_account::command(program, |command| {
-        // Without these, a client could connect to a different server than the caller intended.
+        // Pass on libpq's environment variables. Otherwise the client could connect to a different server than the
+        // caller intended.
         command.envs(std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_libpq_variable)));
     })
 }
 
-/// Excludes `PGCTL_*` and the variables of backup tools, which can hold keys.
+/// Returns whether `name` is a libpq variable. This excludes `PGCTL_*` and the variables of backup tools, which can
+/// hold keys.
 fn is_libpq_variable(name: &str) -> bool {
     name == "PGCONNECT_TIMEOUT" || (name.starts_with("PG") && !name.contains('_'))
 }

@@ -1,10 +1,11 @@
-//! Protects a key that the shell redirects to a file.
+//! Restricts the permissions of the file to which the shell redirects a printed secret or credential.
 
 use std::fs::{File, Permissions};
 use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 
-/// Sets mode 0600 if standard output is a file with world access. Group access alone, as from `umask 027`, remains.
+/// Sets mode 0600 if standard output is a file that all users can access. A file with only group access, as from `umask
+/// 027`, is left unchanged.
 pub fn restrict() {
     if let Err(error) = restrict_stdout() {
         eprintln!("warning: could not make the output file private: {error}; restrict it with chmod 600");

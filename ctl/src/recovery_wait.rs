@@ -1,4 +1,5 @@
-//! A timeout that does not run while servers stop, start or replay WAL, which takes longer in a larger database.
+//! A timeout for waiting on the cluster. It is extended while a server stops, starts or replays WAL, because these take
+//! longer in a larger database.
 
 use proto::control::Member;
 use std::collections::BTreeSet;
@@ -6,7 +7,9 @@ use std::time::{Duration, Instant};
 
 pub struct RecoveryWait {
     timeout: Duration,
+    /// When progress was last observed.
     advanced: Instant,
+    /// When the last notice was printed.
     announced: Instant,
     /// The replay positions seen so far, by member ID.
     positions: BTreeSet<(u64, String)>,
@@ -46,7 +49,8 @@ impl RecoveryWait {
         match member.state.as_str() {
             // A server that is shutting down is also reported as starting.
             "starting" | "busy" => member.trouble.is_empty() && member.ailments.is_empty(),
-            // Not "streaming": such a standby advances indefinitely.
+            // A new replay position counts as progress. The state `streaming` is excluded, because such a standby's
+            // position advances indefinitely.
             "running" => member
                 .replay_lsn
                 .clone()

@@ -1,4 +1,7 @@
 //! Opens backup repositories directly, because a restore must work when no agent is running.
+//!
+//! A repository stores one or more incarnations. An incarnation is the backups and WAL of one cluster name and system
+//! identifier.
 
 use crate::failure::Failure;
 use crate::local_node;

@@ -1,4 +1,5 @@
-//! Finds pgctl's nftables tables in the firewall configuration that this machine loads at boot.
+//! Finds pgctl's nftables tables in the firewall configuration that this machine loads at boot, for `pgctl doctor`. The
+//! agent creates these tables itself, and a saved copy can make the firewall fail to load.
 
 use crate::checks::HostFinding;
 use std::collections::BTreeSet;
@@ -106,7 +107,7 @@ mod tests {
 
     #[test]
     fn tables_are_found_in_the_file_and_its_includes() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("could not create a temporary directory");
         let path = |name: &str| dir.path().join(name);
         let main = format!(
             "flush ruleset\n# table inet pgctl_commented {{\ntable inet filter {{\n}}\n\
@@ -132,7 +133,7 @@ mod tests {
 
     #[test]
     fn an_unreadable_file_is_reported() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("could not create a temporary directory");
         assert_eq!(Scan::of(&[dir.path()]).unreadable.len(), 1);
     }
 }

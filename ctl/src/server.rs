@@ -1,4 +1,5 @@
-//! Adapts `pg-client` to the command line: defaults, warnings and error ids.
+//! Connects commands directly to a PostgreSQL server. Wraps `pg-client` with the command line's defaults, warnings and
+//! error IDs.
 
 use crate::failure::Failure;
 use crate::local_node::LocalServer;
@@ -17,7 +18,8 @@ pub fn target(given: &Options) -> Result<Target, ConninfoError> {
         .with_user_search_path())
 }
 
-/// The servers that a connection string names.
+/// The servers that a connection string specifies. The second field is set when root connects to this node's server
+/// through the Unix socket.
 pub struct Server(Target, Option<LocalServer>);
 
 impl Server {

@@ -15,7 +15,8 @@ use trust::{Connector, Trust};
 /// A client for one agent's control service.
 pub type Client = ControlClient<Channel>;
 
-/// Released agents stored text of any size, which must remain readable.
+/// The maximum response size. It is large because older agents stored text of unlimited size, which must remain
+/// readable.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -26,7 +27,8 @@ const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(2);
 /// How long to keep reconnecting after the progress stream of a switchover or failover breaks.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// For requests whose duration grows with the database. The agent reports a stall, and keepalives detect a lost agent.
+/// A practically unlimited timeout, for requests whose duration grows with the database. The agent reports a stall
+/// itself, and keepalives detect a lost agent.
 pub const NO_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
 
 /// The interval between keepalives during a request, and the timeout of each.
@@ -263,8 +265,11 @@ impl AttemptError {
 /// The failed attempts of one request.
 #[derive(Default)]
 struct Attempts {
+    /// One error message per attempt.
     lines: Vec<String>,
+    /// Whether an agent may have received the request without responding.
     sent: bool,
+    /// The latest error from an agent that was reachable but could not handle the request.
     rejection: Option<Failure>,
 }
 

@@ -1,4 +1,5 @@
-//! The protobuf codec of all services. It fills the enum fields, so that handlers deal only with the string fields.
+//! The protobuf codec of all services. Messages carry some values twice, in a string field `x` and an enum field
+//! `x_enum`. The codec fills each from the other, so that handlers deal only with the string fields.
 
 use crate::FillEnums;
 use prost::Message;

@@ -1,11 +1,12 @@
-//! Enum values by name, and the enum fields that accompany released string fields.
+//! Converts between protobuf enum values and their names. A string field `x` from an earlier release can have an enum
+//! field `x_enum` with the same meaning, and this module keeps the two equal.
 
 /// An enum whose values have names such as `needs-operator`.
 pub trait Named {
-    /// Every value except the unspecified one.
+    /// The number and name of every value except the unspecified one.
     const NAMES: &[(i32, &str)];
 
-    /// 0, the unspecified value, if `name` is unknown.
+    /// Returns the number for `name`, or 0 (the unspecified value) if the name is unknown.
     #[must_use]
     fn number_of(name: &str) -> i32 {
         Self::NAMES
@@ -14,7 +15,7 @@ pub trait Named {
             .map_or(0, |(number, _)| *number)
     }
 
-    /// "unknown" for a value that a newer version has added.
+    /// Returns the name for `number`, or "unknown" for a value that a newer version has added.
     #[must_use]
     fn name_of(number: i32) -> &'static str {
         Self::NAMES
@@ -29,6 +30,7 @@ pub trait FillEnums {
     fn fill_enums(&mut self);
 }
 
+/// Sets `number` from `text`, or `text` from `number` if `text` is empty.
 fn fill<E: Named>(text: &mut String, number: &mut i32) {
     if !text.is_empty() {
         *number = E::number_of(text);

@@ -13,7 +13,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 /// For display only. Agents exchange and store the plain package version.
 pub const VERSION: &str = env!("BUILD_VERSION");
 
-/// Between agents: Raft, lease handover, observations and joining.
+/// Between agents: Raft, handover of the lease (the permission to be primary), status reports and joining.
 pub mod peer {
     tonic::include_proto!("pgctl.peer.v1");
 }
@@ -38,7 +38,7 @@ pub mod rollout {
     tonic::include_proto!("pgctl.rollout.v1");
 }
 
-/// Procedures: long-running operations of every kind.
+/// Procedures: long-running operations that the agents execute.
 pub mod procedure {
     tonic::include_proto!("pgctl.procedure.v1");
 }
@@ -50,6 +50,7 @@ pub mod upgrade {
 
 /// The request of any RPC that users call.
 pub struct DecodedRequest {
+    /// The request message as JSON.
     pub fields: serde_json::Value,
     /// Whether the response is a stream.
     pub streams: bool,

@@ -1,7 +1,7 @@
-//! Checks that another node's ports can be reached, before that node is a member.
+//! Checks that another node's ports can be reached, before that node joins the cluster.
 //!
-//! An agent's UDP port answers a probe of fixed length with a different datagram of the same length, so the probe can be
-//! neither amplified nor looped.
+//! An agent's UDP port answers a probe of fixed length with a different datagram of the same length. A forged probe
+//! therefore cannot amplify traffic or make two agents answer each other forever.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
@@ -10,9 +10,10 @@ use std::time::Duration;
 const PROBE: &[u8] = b"pgctl-reachable?";
 const ANSWER: &[u8] = b"pgctl-reachable!";
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// The number of UDP probes that are sent within `TIMEOUT`.
 const ATTEMPTS: u32 = 6;
 
-/// The answer to `datagram`, if that is a probe.
+/// Returns the answer to `datagram`, or `None` if it is not a probe.
 #[must_use]
 pub fn answer(datagram: &[u8]) -> Option<&'static [u8]> {
     (datagram == PROBE).then_some(ANSWER)

@@ -36,7 +36,8 @@ pub fn list(state: &ClusterState, now: WallTime) -> wire::Accesses {
     }
 }
 
-/// Validates a request. Without a cluster secret, an external CA issues the certificates, for any DNS name.
+/// Validates a request to grant or revoke a credential. Without a cluster secret, an external CA issues the
+/// certificates, so any DNS name is a valid credential name.
 pub fn change(request: &wire::ChangeAccessRequest, has_secret: bool) -> Result<CredentialChange, Status> {
     let invalid =
         |found: String, next: &str| Err(refuse(Code::InvalidArgument, "no-such-access", found, next));

@@ -1,4 +1,4 @@
-//! The fields of any user request: their size limits, and their form in the audit log.
+//! Enforces size limits on the fields of user requests, and formats those fields for the audit log.
 
 use super::errors::invalid;
 use agent_core::redact;
@@ -11,12 +11,13 @@ use tonic::Status;
 use tonic::body::Body;
 use trust::Role;
 
+/// The default size limit of a request.
 const REQUEST_BYTES: usize = 256 << 10;
-/// Equal to tonic's own limit.
+/// The size limit of rollout requests and of an administrator's settings requests. Equal to tonic's own limit.
 const BULK_REQUEST_BYTES: usize = 4 << 20;
-/// A denied request is read only for the audit log.
+/// The size limit of a denied request, which is read only for the audit log.
 const DENIED_REQUEST_BYTES: usize = 16 << 10;
-/// Fields that only the size of the request limits here. `unset` must be able to name any stored tag.
+/// Fields that have no size limit other than that of the whole request. `unset` must be able to name any stored tag.
 const LONG_FIELDS: [&str; 6] = [
     "assignments.value",
     "follow",
@@ -97,7 +98,7 @@ fn too_large(subject: &str, limit: usize) -> Status {
     )
 }
 
-/// The fields as JSON without secrets.
+/// Formats the fields as JSON, with secrets redacted and long values truncated.
 pub fn for_audit(mut fields: Value) -> String {
     // Redact first: truncation could remove the text that identifies a secret.
     redact::json(&mut fields);

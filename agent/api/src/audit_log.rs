@@ -28,7 +28,9 @@ pub struct AuditRecord {
     #[serde(default)]
     pub id: Option<String>,
     pub at_unix_ms: u64,
+    /// The caller's identity.
     pub by: String,
+    /// The caller's IP address.
     pub from: String,
     pub method: String,
     /// The fields of the request, redacted.
@@ -37,13 +39,13 @@ pub struct AuditRecord {
     /// The resulting change, if the service reports one.
     #[serde(default)]
     pub what: String,
-    /// [`STARTED`], `taken`, or the reason for the rejection.
+    /// `started`, `taken` (accepted), or the reason for the rejection.
     pub outcome: String,
 }
 
 pub struct AuditLog {
     path: PathBuf,
-    /// Asynchronous, so that a stalled disk occupies only one thread.
+    /// An async mutex, so that a stalled disk occupies only one thread.
     writer: Arc<Mutex<()>>,
     queue: Arc<Semaphore>,
 }
@@ -83,7 +85,7 @@ impl AuditLog {
         let _ = tokio::time::timeout(WRITE_TIMEOUT, writing).await;
     }
 
-    /// The newest `most` requests since `unix_ms`, oldest first. Blocks on the disk.
+    /// Returns the newest `most` requests since `unix_ms`, oldest first. Blocks on the disk.
     pub fn since(&self, unix_ms: u64, most: usize) -> io::Result<Vec<AuditRecord>> {
         let mut found: Vec<AuditRecord> = Vec::new();
         let mut positions = BTreeMap::new();
@@ -159,7 +161,7 @@ mod tests {
 
     #[test]
     fn records_are_merged_after_oversized_and_partial_lines() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create a temporary directory");
         let log = AuditLog::new(directory.path());
         let long = "a".repeat(120_000);
         let released =
@@ -182,7 +184,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_failed_or_stalled_write_does_not_block() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create a temporary directory");
         let log = AuditLog::new(&directory.path().join("missing"));
         log.write(record("1", STARTED)).await;
         let _stalled = log.writer.lock().await;

@@ -24,7 +24,7 @@ const RECORDED_BYTES: usize = 16 << 10;
 /// Smaller, so that viewers and denied requests cannot quickly displace other records.
 const UNPRIVILEGED_RECORDED_BYTES: usize = 1 << 10;
 
-/// A gRPC service behind these checks.
+/// Wraps a gRPC service with authorization and auditing.
 #[derive(Clone)]
 pub struct Authorized<S> {
     service: S,
@@ -106,6 +106,7 @@ where
 struct Call {
     request_state: Arc<RequestState>,
     visitor: ClientIdentity,
+    /// Whether the response is a stream.
     streams: bool,
     /// `None` if the request is not audited.
     record: Option<AuditRecord>,
@@ -123,7 +124,7 @@ async fn check_request(
     let permitted = role_permits(visitor.caller.role, required);
     let trusted = permitted && !request_state.is_revoked(&visitor.caller);
     let read = arguments::read(head.uri.path(), body, trusted.then_some(visitor.caller.role)).await;
-    // A comparison takes one request per table. It is recorded, and counted against the rate limit, by its first.
+    // A comparison takes one request per table. Only the first request is audited and counted against the rate limit.
     let continues =
         |fields: &serde_json::Value| fields["after_table"].as_str().is_some_and(|it| !it.is_empty());
     audited &= !(method == "Compare" && read.as_ref().is_ok_and(|(_, decoded)| continues(&decoded.fields)));

@@ -71,14 +71,15 @@ impl ControlService {
         super::visibility::wait_until_visible(self.consensus.as_ref(), self.overview.as_ref()).await;
     }
 
-    /// Records an event for a change that was made outside the log, and waits until the reports that follow it are visible.
+    /// Records an event for a change that was made outside the Raft log, and waits until the node reports that follow
+    /// it are visible.
     pub(super) async fn announce(&self, kind: &str, text: String) {
         let event = Command::Note {
             kind: kind.to_owned(),
             text,
             at: agent_ports::wall_time::stamp(),
         };
-        // The change has been made, with or without a majority.
+        // The change has already been made, so a failure to record the event is ignored.
         if self.consensus.propose(event, ANNOUNCE_DEADLINE).await.is_ok() {
             self.wait_until_visible().await;
         }
@@ -102,7 +103,8 @@ impl ControlService {
     }
 }
 
-/// Rejects the use of feature `feature` unless the cluster has reached `UPGRADE_LEVEL`.
+/// Rejects the use of `feature` unless the cluster's feature level (the protocol version that all agents understand)
+/// has reached `UPGRADE_LEVEL`.
 pub(super) fn require_upgrade_level(state: &ClusterState, feature: &str) -> Result<(), Status> {
     if state.level >= UPGRADE_LEVEL {
         return Ok(());

@@ -1,5 +1,5 @@
-//! A placeholder for a gRPC service that is not available yet. Until the node belongs to a cluster, only `Peer` can
-//! serve requests.
+//! A placeholder for a gRPC service that is not available yet. Until the node belongs to a cluster, only the `Peer`
+//! service, which other agents call, can serve requests.
 
 use futures::future::BoxFuture;
 use std::convert::Infallible;

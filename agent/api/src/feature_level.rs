@@ -1,4 +1,5 @@
-//! Reports the cluster's feature level, and the members that prevent an increase.
+//! Reports the cluster's feature level (the protocol version that all agents understand), and the members that prevent
+//! an increase.
 
 use agent_core::cluster::{ClusterState, FEATURE_LEVEL};
 use agent_core::decide::cluster::REPORT_MAX_AGE;

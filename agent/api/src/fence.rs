@@ -1,4 +1,5 @@
-//! Handlers for manual fencing and fence device tests.
+//! Handlers for manual fencing, which keeps a node's server stopped, and for tests of the fence devices that power off
+//! a machine.
 
 use super::validate_request::member;
 use super::{errors, milliseconds};
@@ -43,7 +44,7 @@ pub(super) fn reason(given: &str) -> String {
     }
 }
 
-/// Builds a STONITH proof from an operator's confirmation that the lease holder's machine is off.
+/// Builds the record that the old primary's machine is off (a STONITH proof) from an operator's confirmation.
 pub(super) fn operator_proof(
     state: &ClusterState,
     overview: &dyn Overview,
@@ -80,8 +81,8 @@ pub(super) fn operator_proof(
     })
 }
 
-/// Has every other agent query its fence devices for `node`. With `off`, one agent that reached its device then powers
-/// the node off.
+/// Asks every other agent to query its fence devices for `node`. With `off`, one agent that reached its device then
+/// powers the node off.
 pub(super) async fn test(
     state: &ClusterState,
     devices: &dyn FenceDevices,

@@ -194,6 +194,7 @@ struct Responder {
     snapshots: watch::Receiver<Arc<HealthSnapshot>>,
     clock: Clock,
     requests: AtomicU64,
+    /// The number of responses with a 5xx status.
     refused: AtomicU64,
 }
 

@@ -98,7 +98,7 @@ fn send(fixture: &HttpFixture, request: &[u8], behavior: ClientBehavior) -> (Vec
             if let Err(error) = stream.read_to_end(&mut answer) {
                 assert!(
                     !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut),
-                    "no end of the answer to {:?}",
+                    "the server did not finish its response to {:?}",
                     String::from_utf8_lossy(request)
                 );
             }
@@ -152,7 +152,7 @@ fn survives_corrupt_requests_without_reporting_primary() {
             }
         }
         stop.store(true, Ordering::Relaxed);
-        watcher.join().expect("liveness was answered throughout")
+        watcher.join().expect("/liveness responded throughout")
     });
     assert!(poll_count.load(Ordering::Relaxed) > 0);
     assert!(slowest < DEADLINE, "{slowest:?}");
@@ -176,7 +176,7 @@ fn closes_connection_on_oversized_headers() {
     let taken = (0..1_000)
         .take_while(|_| stream.write_all(&chunk).is_ok())
         .count();
-    assert!(taken < 1_000, "it took {taken} chunks of 64 KiB");
+    assert!(taken < 1_000, "the server accepted {taken} chunks of 64 KiB");
     assert_eq!(fixture.send_request("GET", "/liveness").0, 200);
 }
 

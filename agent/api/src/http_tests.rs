@@ -33,6 +33,7 @@ fn reading(ms: u64) -> ClockReading {
     }
 }
 
+/// Returns the snapshot of a primary at time `at_ms`, with 2 s of its lease left.
 pub(super) fn primary_snapshot(at_ms: u64) -> HealthSnapshot {
     let node = NodeId(1);
     let member = Member {
@@ -169,7 +170,7 @@ fn body(response: &str) -> &str {
 #[tokio::test]
 async fn serves_tls_and_plaintext_on_one_port() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let key = rcgen::KeyPair::generate().expect("a key");
     let certificate = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).expect("a name");
     let certificate = certificate.self_signed(&key).expect("signed").pem();
@@ -187,9 +188,9 @@ async fn serves_tls_and_plaintext_on_one_port() {
     let stream = tokio::net::TcpStream::connect(fixture.server.address())
         .await
         .expect("open");
-    let tls = pg_client::tls::Tls::verifying(&certificate).expect("an authority");
-    let mut stream = tls.connect("localhost", stream).await.expect("it is who it says");
-    stream.write_all(request).await.expect("taken");
+    let tls = pg_client::tls::Tls::verifying(&certificate).expect("load the CA certificate");
+    let mut stream = tls.connect("localhost", stream).await.expect("verify the server's certificate");
+    stream.write_all(request).await.expect("send the request");
     let mut response = Vec::new();
     // The server may close the connection without a TLS `close_notify`.
     let _ = stream.read_to_end(&mut response).await;

@@ -77,14 +77,14 @@ mod tests {
         });
         let second = take_over("peer.listen", address).expect("taken over");
         assert_eq!(second.local_addr().expect("bound"), address);
-        last_thread.join().expect("it ends");
+        last_thread.join().expect("the thread exits");
     }
 
     #[test]
     fn bind_error_names_key_and_address() {
         let first = listen("http.listen", "127.0.0.1:0".parse().expect("an address")).expect("a free port");
         let taken = first.local_addr().expect("bound");
-        let error = listen("http.listen", taken).expect_err("taken").to_string();
+        let error = listen("http.listen", taken).expect_err("the port is in use").to_string();
         assert!(
             error.contains("http.listen") && error.contains(&taken.to_string()),
             "{error}"

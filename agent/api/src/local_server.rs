@@ -68,6 +68,7 @@ pub(super) async fn reinit(
     Ok(accepted)
 }
 
+/// Converts the outcome of an operation on node `name`. `id` is the error ID of a failure.
 pub(super) fn to_response(
     id: &str,
     name: &str,

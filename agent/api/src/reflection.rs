@@ -13,7 +13,7 @@ const SERVICES: [&str; 5] = [
     "pgctl.rollout.v1.Rollout",
     "pgctl.upgrade.v1.Upgrade",
 ];
-/// A request names one symbol or file.
+/// The size limit of a request, which names only one symbol or file.
 const REQUEST_BYTES: usize = 4 << 10;
 
 /// Whether `service` is one of the two versions of the reflection service.
@@ -25,10 +25,11 @@ pub(crate) fn is_reflection(service: &str) -> bool {
     .contains(&service)
 }
 
-/// Both versions of the service, because many clients know only `v1alpha`.
+/// Returns both versions of the service, because many clients know only `v1alpha`.
 ///
 /// # Errors
-/// The embedded descriptors cannot be decoded.
+///
+/// Fails if the embedded descriptors cannot be decoded.
 pub fn services() -> Result<(CurrentServer<impl Current>, AlphaServer<impl Alpha>), Error> {
     let builder = || {
         let builder = Builder::configure().register_encoded_file_descriptor_set(proto::DESCRIPTORS);

@@ -15,8 +15,9 @@ use tokio::sync::watch;
 use tonic::{Code, Status};
 use trust::{Caller, Credentials};
 
-/// The rate limit for change requests: a client's burst size, followed by the refill rate per second.
+/// The number of change requests that a client may send in a burst.
 const RATE_BURST: f64 = 100.0;
+/// The sustained rate of change requests per client.
 const RATE_PER_SECOND: f64 = 5.0;
 /// The number of tracked clients at which those without recent requests are dropped.
 const MAX_TRACKED_CLIENTS: usize = 1_000;
@@ -90,8 +91,10 @@ fn strip_passwords(value: &mut Value) {
 /// State shared by all API requests.
 pub struct RequestState {
     pub(super) log: AuditLog,
+    /// The agent's own credentials, against which callers are verified.
     credentials: Option<Arc<Credentials>>,
     secret_file: Option<PathBuf>,
+    /// The issued and revoked user credentials.
     accesses: Mutex<CredentialRegistry>,
     /// The token bucket of each client: remaining tokens and the time of the last update.
     buckets: Mutex<BTreeMap<String, (f64, Instant)>>,
@@ -212,7 +215,7 @@ mod tests {
 
     #[test]
     fn revocation_spares_later_credentials() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
         let request_state = RequestState::new(dir.path(), None);
         assert!(!request_state.is_revoked(&ann(5).caller));
         let mut accesses = CredentialRegistry::default();
@@ -279,7 +282,7 @@ mod tests {
 
     #[test]
     fn rate_limit_applies_per_client() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
         let request_state = RequestState::new(dir.path(), None);
         let now = Instant::now();
         let taken = (0..1_000)

@@ -32,7 +32,8 @@ pub fn is_revoked(accesses: &CredentialRegistry, caller: &Caller) -> bool {
     })
 }
 
-/// Forwards `body` while the caller's credential is valid. `changes` is true if the stream reports on an operation.
+/// Forwards `body` while the caller's credential is valid. `changes` is true if the stream reports on an operation,
+/// which may continue after the stream ends.
 pub fn while_valid(body: Body, visits: Arc<RequestState>, caller: Caller, changes: bool) -> Body {
     let frames = futures::stream::unfold(Some((body, visits, caller)), move |open| async move {
         let (mut body, visits, caller) = open?;

@@ -196,6 +196,7 @@ impl Watchdogs {
         })
     }
 
+    /// Evaluates the watchdog constraints for `timing`. `arithmetic` shows each calculation.
     fn checks(&self, timing: &Timing) -> Vec<wire::TimingCheck> {
         let checks = self.evaluate(timing).map(|(_, nodes, check)| wire::TimingCheck {
             rule: format!("watchdog of {nodes}: {}", check.rule),

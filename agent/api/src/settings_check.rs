@@ -1,4 +1,5 @@
-//! `config check`, which passes a viewer's text to the PostgreSQL binaries.
+//! Validates PostgreSQL settings for `pgctl config check`. This passes text from users with only the viewer role to the
+//! PostgreSQL binaries, so they must not be able to include files.
 
 use super::settings;
 use agent_core::cluster::{ServerSettings, Settings};
@@ -31,7 +32,7 @@ pub(super) async fn problem(
     Ok(result.err().map(|status| status.message().to_owned()))
 }
 
-/// PostgreSQL's error messages quote the contents of included files.
+/// Returns whether `after` newly includes a file. PostgreSQL's error messages would reveal that file's contents.
 fn adds_file_reference(before: &ServerSettings, after: &ServerSettings) -> bool {
     let in_parameters = after
         .parameters

@@ -1,4 +1,7 @@
-//! Standby clusters: status, and the checks that guard moving writes between two sites.
+//! Reports the status of a standby cluster, and runs the checks that guard moving writes between two sites (clusters).
+//!
+//! In a standby cluster, `creator` is the node that streams from the other site. `even_if_it_serves` is the `--force`
+//! option.
 
 use super::control_service::ControlService;
 use super::errors::{conflict, invalid};
@@ -99,7 +102,7 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
         let excluded = state.fenced.contains_key(node) || state.maintenance.contains(node);
         is_running(*node) && !excluded
     });
-    // As in the coordinator: the receiving node is promoted if tags hold back all nodes.
+    // Like the coordinator, fall back to the node that streams from the other site if tags exclude all nodes.
     let best = candidates
         .filter(|(_, node)| state.no_failover_reason(*node).is_none() || state.creator == Some(*node))
         .max_by_key(|(at, node)| (state.no_failover_reason(*node).is_none(), *at));
@@ -150,7 +153,7 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
     })
 }
 
-/// Before the primary stops: refuses unless the other site is keeping up, or has been promoted already.
+/// Runs before the primary stops. Fails unless the other site is keeping up or has already been promoted.
 async fn check_successor(
     service: &ControlService,
     state: &ClusterState,
@@ -183,7 +186,7 @@ async fn check_successor(
     }
 }
 
-/// After the primary has stopped: proves that the other site has all of its WAL.
+/// Runs after the primary has stopped. Verifies that the other site has all of its WAL.
 async fn verify_handover(
     service: &ControlService,
     state: &ClusterState,

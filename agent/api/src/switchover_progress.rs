@@ -263,7 +263,8 @@ fn failover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<Stag
     ))
 }
 
-/// Returns the stage after the grant. The request is finished once the new primary accepts writes.
+/// Returns the stage after the target was chosen as primary (granted an epoch). The request is finished once it accepts
+/// writes.
 fn stage_after_grant(state: &ClusterState, watched: &WatchedRequest, why: &str) -> Stage {
     let to = state.name_of(watched.to);
     let opened = state

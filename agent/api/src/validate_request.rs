@@ -14,7 +14,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
 
-/// Longer than the interval at which a standby checks its copies of logical slots.
+/// How long to wait for a switchover target that is not ready. Longer than the interval at which a standby checks its
+/// copies of logical slots.
 const TARGET_GRACE: Duration = Duration::from_secs(6);
 const TARGET_POLL: Duration = Duration::from_millis(50);
 
@@ -141,7 +142,7 @@ pub(super) fn validate_new_member(state: &ClusterState, name: &str, peer: &str) 
     }
 }
 
-/// Whether a member can be removed. The Raft leader checks the voters.
+/// Returns the ID of member `name` if it can be removed. The Raft leader checks separately that enough voters remain.
 pub(super) fn check_removable(
     state: &ClusterState,
     name: &str,

@@ -7,7 +7,7 @@ use agent_core::view::{Progress, Server};
 use agent_ports::{Consensus, Overview};
 use std::time::Duration;
 
-/// Together with the time to commit, this stays below the default timeout of `pgctl`.
+/// The longest wait for visibility. Together with the time to commit, it stays below the default timeout of `pgctl`.
 const VISIBLE_TIMEOUT: Duration = Duration::from_secs(4);
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(10);
@@ -32,8 +32,8 @@ pub(super) fn visible_index(consensus: &dyn Consensus, overview: &dyn Overview) 
         .min()
 }
 
-/// After the removal of a silent node, for which the Raft leader does not wait: waits until a running primary has dropped
-/// the old voter set, so that the cluster tolerates as many failures as its new size allows.
+/// Waits until a running primary has dropped the old voter set, so that the cluster tolerates as many failures as its
+/// new size allows. The Raft leader does not wait for this when it removes an unresponsive node.
 pub(super) async fn wait_until_settled(consensus: &dyn Consensus, overview: &dyn Overview) {
     poll(VISIBLE_TIMEOUT, || {
         let state = consensus.state();
@@ -55,7 +55,8 @@ pub(super) async fn wait_until_rejoined(consensus: &dyn Consensus, overview: &dy
     .await;
 }
 
-/// `None` for a node that is silent, or whose agent is too old to report its progress.
+/// Returns how far the node has acted on the log, or `None` if it is unresponsive or its agent is too old to report
+/// that.
 fn progress(overview: &dyn Overview, node: NodeId) -> Option<Progress> {
     overview
         .report_age(node)

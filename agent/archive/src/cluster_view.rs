@@ -4,11 +4,13 @@ use agent_core::cluster::ClusterState;
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::pg::{Lsn, SystemId, TimelineId};
 
+/// The feature level (the protocol version that all agents understand) from which agents can read packed backups.
 const PACKED_BACKUP_LEVEL: u64 = 3;
 
 /// The archive's view of the replicated state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ArchiveView {
+    /// The current epoch: a numbered period in which at most one node may be primary.
     pub epoch: u64,
     /// The cluster's ID. Empty until the agent has loaded it.
     pub cluster_id: String,
@@ -16,16 +18,16 @@ pub struct ArchiveView {
     pub system_id: Option<SystemId>,
     /// The newest reserved timeline.
     pub timeline: TimelineId,
-    /// Whether this node is the lease holder of the newest epoch.
+    /// Whether this node is the lease holder of the newest epoch, that is, the primary or about to become it.
     pub is_holder: bool,
-    /// Whether this node should follow a primary. A node that has pledged to a later epoch or is being promoted does
-    /// not, because its WAL must not change.
+    /// Whether this node should follow a primary. It must not while it is being promoted, or once it has pledged to a
+    /// later epoch (durably committed never to support the current one again), because its WAL must not change then.
     pub follows: bool,
     /// The `host:port` of the lease holder's agent.
     pub holder: Option<String>,
     /// The `host:port` of the other data nodes' agents. The lease holder comes last, because it is the busiest.
     pub peers: Vec<String>,
-    /// The newest epoch whose primary has written, and the LSN of the commit that records it.
+    /// The newest epoch whose primary has recorded its promotion in the database, and the LSN of that commit.
     pub promotion: Option<(u64, Lsn)>,
     /// The operator's query for checking a restored server, and its database.
     pub drill_sql: String,
@@ -36,14 +38,15 @@ pub struct ArchiveView {
     pub running_jobs: Vec<String>,
     /// Whether every agent can read packed backups, which are not tar archives.
     pub packs_backups: bool,
-    /// Changes when a backup completes.
+    /// The number of the newest `backup-complete` event, or 0. It changes when a backup completes.
     pub last_backup_event: u64,
-    /// The reserved timelines, oldest first, each with the LSN of its grant. A timeline begins at or after that LSN.
+    /// The reserved timelines, oldest first, each with the LSN recorded in its grant (the Raft entry that chose the
+    /// primary). A timeline begins at or after that LSN.
     pub grants: Vec<(TimelineId, Lsn)>,
 }
 
 impl ArchiveView {
-    /// Builds the view of node `me`, which has pledged to `pledge`.
+    /// Builds the view of node `me`. `pledge` is the oldest epoch that this node may still support.
     #[must_use]
     pub fn from_state(state: &ClusterState, me: NodeId, pledge: Epoch) -> ArchiveView {
         let holder = state.holder.and_then(|holder| state.members.get(&holder));
@@ -118,12 +121,12 @@ mod tests {
         let follows = |state: &ClusterState, me, pledge| {
             ArchiveView::from_state(state, NodeId(me), Epoch(pledge)).follows
         };
-        assert!(follows(&state, 2, 5), "a standby");
-        assert!(!follows(&state, 2, 6), "it has pledged");
-        assert!(!follows(&state, 1, 5), "the holder, promoted or not yet");
+        assert!(follows(&state, 2, 5), "a standby must follow the primary");
+        assert!(!follows(&state, 2, 6), "a node that has pledged to a later epoch must not follow");
+        assert!(!follows(&state, 1, 5), "the lease holder must not follow, even before its promotion");
         let peers = ArchiveView::from_state(&state, NodeId(2), Epoch(5)).peers;
-        assert_eq!(peers, ["n3:1", "n1:1"], "standbys first, and no witness");
+        assert_eq!(peers, ["n3:1", "n1:1"], "peers must list standbys first and omit the witness");
         state.holder = None;
-        assert!(!follows(&state, 2, 5), "there is no primary");
+        assert!(!follows(&state, 2, 5), "no node may follow while there is no primary");
     }
 }

@@ -1,15 +1,15 @@
 //! Archives WAL and takes backups into the configured repositories.
 //!
 //! The server runs `pgctl-wal` for each file, which calls this crate over a Unix socket. Every node archives
-//! (`archive_mode = always`), so a standby archives the WAL that a lost primary had not. Usually the primary is faster,
-//! and a standby only compares hashes.
+//! (`archive_mode = always`), so a standby archives any WAL that a lost primary had not archived yet. Usually the
+//! primary is faster, and a standby only compares hashes.
 //!
 //! | Module | Contents |
 //! |---|---|
 //! | `wal` | Archiving WAL, and fetching it from repositories and other nodes |
 //! | `backup`, `dump` | Base backups and logical dumps |
 //! | `restore` | Restoring a standby, or the whole cluster in place |
-//! | `drill` | Restore drills on a temporary server |
+//! | `drill` | Restore drills (test restores) on a temporary server |
 //! | `repositories`, `repository_ids` | Opening the repositories; the IDs of those used before |
 //! | `scheduled_jobs`, `schedule`, `maintenance` | Scheduled jobs, including retention and verification |
 //! | `cluster_view`, `report` | The relevant part of the replicated state; this node's report to the cluster |
@@ -18,7 +18,8 @@
 //! Invariants:
 //!
 //! * The archive has its own runtime. The node loop, the lease and promotions never wait for it.
-//! * A standby's request is answered from memory, and never while its node has pledged or is about to be promoted.
+//! * A standby's request for WAL is answered from memory. It gets no WAL while its node is about to be promoted or has
+//!   pledged, that is, durably committed to stop supporting the current primary.
 //! * A file is reported as archived only if every repository has stored it durably, if the operator's queue limit was
 //!   exceeded and that is recorded durably, or if the file is invalid and no recovery needs it.
 
@@ -90,12 +91,14 @@ pub struct Archive {
     /// Limits concurrent transfers to other nodes, because each file is held in memory.
     peer_transfers: Arc<Semaphore>,
     repository_set: Arc<RepositorySet>,
+    /// Returns the current view of the replicated state.
     view: Arc<dyn Fn() -> ArchiveView + Send + Sync>,
     backups: backup::backups::BackupTracker,
     /// Allows one parallel dump at a time.
     parallel_dump_lock: tokio::sync::Mutex<()>,
     /// Allows one restore drill at a time.
     drill_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Serves WAL to the server during an in-place restore.
     recovering: Arc<RecoveryWalSource>,
     reports: watch::Sender<ArchiveReport>,
     runtime: ArchiveRuntime,
@@ -200,7 +203,8 @@ impl Archive {
         }))
     }
 
-    /// Returns the repository incarnation, from the data directory's system identifier.
+    /// Returns the key under which the repositories store this cluster's backups and WAL: the cluster name and the data
+    /// directory's system identifier.
     fn incarnation_key(&self) -> Result<IncarnationKey, String> {
         let identity = self.source.identity();
         let (system_id, _) = identity.ok_or("could not read the data directory")?;
@@ -222,8 +226,8 @@ impl Archive {
         self.pusher.counters().damaged
     }
 
-    /// Starts the tasks that run scheduled jobs and report on the archive. Call it once. `incarnation` is the number of
-    /// this agent start.
+    /// Starts the tasks that run scheduled jobs and report on the archive. Call it once. `incarnation` is the sequence
+    /// number of the agent's current start, and is unrelated to `IncarnationKey`.
     pub fn start_background_tasks(
         self: &Arc<Self>,
         consensus: &Arc<dyn Consensus>,

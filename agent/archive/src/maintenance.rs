@@ -84,7 +84,8 @@ fn summarize(report: &ExpiryReport) -> String {
     text
 }
 
-/// Verifies today's sample of every repository, and repairs what another repository has intact.
+/// Verifies today's sample of every repository, `percent` of its objects. Repairs a damaged object if another
+/// repository has an intact copy.
 pub(super) async fn verify_sample(archive: Arc<Archive>, percent: u32) -> Result<VerifyOutcome, String> {
     let (incarnation, repositories, mut last_error) = usable_repositories(&archive).await?;
     let sample = (percent < 100).then(|| Sample {

@@ -13,12 +13,13 @@ use std::time::{Duration, Instant};
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval between two searches for gaps.
 const GAP_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
-/// The time between two attempts to open the repositories of an idle node.
+/// The interval at which `report_keys` opens the repositories.
 const KEYS_EVERY: Duration = Duration::from_secs(10);
+/// The maximum number of backup end times in a report. The newest are kept.
 const MAX_REPORTED_BACKUPS: usize = 32;
 
-/// Updates the report until the archive is dropped. A slow listing is repeated less often, so its share of the time is
-/// bounded.
+/// Updates the report until the archive is dropped. A slow listing is repeated less often, so that listing takes a
+/// bounded share of the time.
 pub(super) async fn run(archive: Weak<Archive>) {
     tokio::join!(
         report_backlog(archive.clone()),
@@ -27,10 +28,12 @@ pub(super) async fn run(archive: Weak<Archive>) {
     );
 }
 
-/// Opens the repositories even if there is nothing to archive. That records this node's key, or finds that it is wrong.
+/// Opens the repositories even if there is nothing to archive. Opening records this node's encryption key, or detects
+/// that the key is wrong.
 async fn report_keys(archive: Weak<Archive>) {
     while let Some(archive) = archive.upgrade() {
-        // Data that is about to be replaced must not create an incarnation.
+        // A data directory with another system identifier is about to be replaced, and must not get its own area
+        // (incarnation) in the repository.
         let own = archive.source.identity().map(|(system_id, _)| system_id);
         let mut pause = REPORT_INTERVAL;
         if let Some(system_id) = own.filter(|_| own == (archive.view)().system_id) {
@@ -45,6 +48,7 @@ async fn report_keys(archive: Weak<Archive>) {
     }
 }
 
+/// Reports the WAL files that are waiting to be archived, and the archiving counters.
 async fn report_backlog(archive: Weak<Archive>) {
     while let Some(archive) = archive.upgrade() {
         let (data_dir, begun) = (archive.config.data_dir.clone(), Instant::now());
@@ -68,6 +72,7 @@ async fn report_backlog(archive: Weak<Archive>) {
     }
 }
 
+/// Reports gaps in the WAL archive and the recoverable period. Only the primary's node searches for them.
 async fn report_gaps(archive: Weak<Archive>) {
     let mut due = None;
     let mut searches = BTreeMap::new();
@@ -97,8 +102,8 @@ async fn report_gaps(archive: Weak<Archive>) {
     }
 }
 
-/// Returns the number of missing segments in all reachable repositories, and the recoverable period of the first that
-/// has one.
+/// Returns the number of missing segments in all reachable repositories, and the recoverable period of the first
+/// repository that has such a period.
 async fn search_gaps(
     archive: &Archive,
     searches: &mut BTreeMap<String, GapSearch>,
@@ -135,6 +140,7 @@ async fn search_gaps(
     found
 }
 
+/// Returns the newest period to which point-in-time recovery is possible.
 fn latest_period(backups: &[BackupMetadata], archived: &Inventory) -> Option<Recoverable> {
     let window = windows(backups, archived)
         .into_iter()

@@ -33,9 +33,11 @@ struct RepositorySlot {
     open: Arc<tokio::sync::Mutex<Option<OpenRepository>>>,
     /// A caller has timed out waiting, and the repository is still opening.
     slow: AtomicBool,
+    /// When and why the last attempt to open the repository failed.
     last_error: Mutex<Option<(Instant, String)>>,
     /// The last attempt to open the repository failed because of the encryption key.
     lacks_key: AtomicBool,
+    /// When `recheck_in_background` last started a check.
     last_check: Mutex<Instant>,
 }
 
@@ -49,7 +51,9 @@ struct OpenContext {
 pub(super) struct OpenRepository {
     /// A handle that encrypts with this agent's WAL data key, if the repository is encrypted.
     pub wal: Repository,
+    /// A handle without the WAL data key, for everything except writing WAL.
     pub plain: Repository,
+    /// The cluster name and system identifier for which the repository was opened.
     incarnation: IncarnationKey,
 }
 
@@ -280,8 +284,8 @@ async fn try_open(
         // This is the first use of the repository, or it replaces a lost one.
         context.ids.add(name, plain.id())?;
     }
-    // Claim the incarnation before writing anything, to reject a copy of this cluster that was bootstrapped under the
-    // same name.
+    // Claim the incarnation (the area for this cluster name and system identifier) before writing anything. This
+    // rejects a copy of this cluster that was bootstrapped under the same name.
     let owner = Owner {
         cluster_id: (context.view)().cluster_id,
         at_ms: i64::try_from(stamp().0).unwrap_or(i64::MAX),
@@ -305,7 +309,7 @@ mod tests {
 
     #[tokio::test]
     async fn reinitialized_repository_is_used_without_restart() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("create a directory");
         let (state_dir, store) = (dir.path().join("state"), dir.path().join("near"));
         for path in [&state_dir, &store] {
             std::fs::create_dir(path).expect("a folder");
@@ -337,17 +341,17 @@ mod tests {
             // Make the periodic check due.
             let long_ago = Instant::now()
                 .checked_sub(RECHECK_INTERVAL)
-                .expect("the machine runs for longer");
-            *repositories.slots[0].last_check.lock().expect("no panic") = long_ago;
+                .expect("the uptime should exceed the recheck interval");
+            *repositories.slots[0].last_check.lock().expect("the lock should not be poisoned") = long_ago;
             *repositories.slots[0].last_error() = None;
             repositories
                 .open_all(&incarnation)
                 .await
                 .map(|opened| opened[0].id().to_owned())
         };
-        let first = open_id().await.expect("opens");
-        std::fs::remove_dir_all(&store).expect("is emptied");
-        std::fs::create_dir(&store).expect("a folder");
+        let first = open_id().await.expect("open the repository");
+        std::fs::remove_dir_all(&store).expect("remove the repository directory");
+        std::fs::create_dir(&store).expect("create a directory");
         while open_id().await.is_ok() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -355,15 +359,15 @@ mod tests {
             .usable(&incarnation)
             .await
             .1
-            .expect("an error")
+            .expect("the emptied repository should report an error")
             .to_string();
         assert_eq!(cached, repositories.rows()[0].2);
         let lost = std::slice::from_ref(&first);
         let (second, _) = reinitialize(&config.repositories[0], lost)
             .await
-            .expect("reinitializes");
+            .expect("reinitialize the repository");
         assert_ne!(first, second);
-        assert_eq!(open_id().await.expect("goes on"), second);
-        assert_eq!(repositories.rows()[0].1, second, "it is known from now on");
+        assert_eq!(open_id().await.expect("open the reinitialized repository"), second);
+        assert_eq!(repositories.rows()[0].1, second, "the new repository ID must be recorded");
     }
 }

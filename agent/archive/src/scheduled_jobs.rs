@@ -25,12 +25,13 @@ type Outcome = Result<JobResult, String>;
 /// The result of a job that ran to completion.
 #[derive(Clone, Default)]
 pub(super) struct JobResult {
+    /// A summary for the operator.
     pub text: String,
     /// The job found a problem, such as damaged objects.
     pub alarm: bool,
     /// For a drill, the backups that it restored.
     pub drilled: Vec<DrilledBackup>,
-    /// For a backup, its ID if that differs from the job's.
+    /// For a backup, its ID if that differs from the job's ID, because an earlier backup was resumed.
     pub resumed: Option<String>,
 }
 
@@ -48,9 +49,12 @@ pub(super) struct JobExecutor {
     pub kind: JobKind,
     pub archive: Weak<Archive>,
     pub consensus: Arc<dyn Consensus>,
+    /// The sequence number of the agent's current start.
     pub incarnation: u64,
+    /// Receives the progress of a running job.
     pub meters: Meters,
-    /// The last job that was started, and its result. A job runs once; the coordinator schedules any retry.
+    /// The ID and result of the last job that was started. A job runs once; the coordinator (the decision-making part
+    /// of the Raft leader) schedules any retry.
     pub last: Mutex<Option<(String, Outcome)>>,
 }
 
@@ -64,6 +68,7 @@ impl JobExecutor {
         runner.run().await;
     }
 
+    /// Runs `job` and returns its result. If the job has already run, returns the stored result instead.
     async fn outcome(
         &self,
         archive: &Arc<Archive>,
@@ -130,7 +135,7 @@ impl Executor for JobExecutor {
     }
 }
 
-/// Lists a job in this node's reports, without which the coordinator reassigns it.
+/// Lists a job in this node's reports until dropped. The coordinator reassigns a job that is not listed.
 struct ReportedJob<'a>(&'a Archive, &'a str);
 
 impl<'a> ReportedJob<'a> {
@@ -232,7 +237,8 @@ fn start_job(
     }
 }
 
-/// Confirms through the cluster that the job is still assigned to this node. Its result counts from then on.
+/// Confirms through Raft that the job is still assigned to this node. From then on, the cluster accepts the job's
+/// result.
 async fn confirm_claim(consensus: Arc<dyn Consensus>, job: JobRun) -> Result<(), String> {
     let command = Command::Duty(Box::new(JobCommand::Seal {
         kind: job.kind,

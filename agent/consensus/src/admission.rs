@@ -95,8 +95,8 @@ async fn assign_node_id(node: &Node, request: &JoinRequest) -> Result<NodeId, Pr
     }
 }
 
-/// Returns whether `pgctl member add` reserved the ID and no agent has claimed it yet. An agent claims it by announcing
-/// its addresses.
+/// Returns whether `pgctl member add` reserved the ID and no agent has claimed it yet. An agent claims the ID by
+/// announcing its addresses.
 fn is_unclaimed(node: &Node, node_id: NodeId, existing: &Member) -> bool {
     existing.http.is_empty()
         && node

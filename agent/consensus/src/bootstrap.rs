@@ -1,9 +1,9 @@
-//! Bootstraps a cluster from nodes that belong to none.
+//! Bootstraps a new cluster from nodes that do not belong to one yet.
 //!
-//! Only the founder may do so: the first node by name in a member list that all of them share. It first stores its own
-//! identity, with a new cluster UUID, then assigns the others theirs, and starts the Raft group only when all have one.
-//! After a crash, the stored identity lets it resume. A second cluster cannot result, because no node ever accepts
-//! another identity.
+//! Only the founder may bootstrap. The founder is the first node by name in a member list that all the nodes share. It
+//! stores its own identity, with a new cluster UUID, then assigns an identity to each other node, and starts the Raft
+//! group only when every node has one. After a crash, the stored identity lets it resume. A second cluster cannot
+//! result, because a node never accepts a second identity.
 
 use super::config::InitialMember;
 use super::identity::{FORMAT, Identity};

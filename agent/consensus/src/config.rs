@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The arguments of [`ConsensusStartup::open`](super::ConsensusRoom::open).
+/// The arguments of `ConsensusStartup::open`.
 #[derive(Debug, Clone)]
 pub struct StartConfig {
     /// The agent's state directory, which is created if missing. It holds `identity.json`, `raft.log` and
@@ -22,11 +22,12 @@ pub struct StartConfig {
     pub members: Vec<InitialMember>,
     /// The initial settings, if this node bootstraps the cluster.
     pub settings: Settings,
-    /// A cluster that this node bootstraps initially rejects clients.
+    /// If this node bootstraps the cluster, the cluster initially rejects clients.
     pub refuses_clients: bool,
-    /// A cluster that this node bootstraps waits for an existing data directory instead of running `initdb`.
+    /// If this node bootstraps the cluster, the cluster waits for an existing data directory instead of running
+    /// `initdb`.
     pub awaits_data: bool,
-    /// This node never bootstraps a cluster.
+    /// Whether this node may only join an existing cluster, and never bootstraps one.
     pub join_only: bool,
     /// The source cluster, if this node bootstraps a standby cluster.
     pub follows: Option<SourceSite>,
@@ -150,7 +151,7 @@ mod tests {
     #[test]
     fn raft_config_has_required_safety_settings() {
         for timing in [RaftTiming::LAN, RaftTiming::WAN] {
-            let config = timing.raft_config("c").expect("sound");
+            let config = timing.raft_config("c").expect("the timing is valid");
             assert_eq!(config.enable_pre_vote, Some(true));
             assert_eq!(config.enable_leader_restore, Some(false));
             assert_eq!(config.allow_log_reversion, None);

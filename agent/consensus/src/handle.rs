@@ -67,11 +67,13 @@ impl ConsensusHandle {
     }
 
     /// Completes if a copy of this node's state directory has taken its place in the cluster. The agent must then exit.
+    /// `incarnation` is the sequence number of this start of the agent.
     pub async fn displaced(&self, incarnation: u64) -> CloneError {
         clone_check::watch(&self.context, &self.node, incarnation).await
     }
 
-    /// Returns the health of Raft on this node. [`RaftHealth::Stopped`] is a reason to fence.
+    /// Returns the health of Raft on this node. `RaftHealth::Stopped` is a reason to fence (kill) the local PostgreSQL
+    /// server.
     #[must_use]
     pub fn health(&self) -> watch::Receiver<RaftHealth> {
         self.health.clone()

@@ -33,6 +33,7 @@ pub struct Identity {
     pub founder: bool,
 }
 
+/// The current format version of the identity file.
 pub(super) const FORMAT: u32 = 2;
 /// The last format whose files carry no checksum.
 const FORMAT_WITHOUT_CHECKSUM: u32 = 1;
@@ -189,11 +190,11 @@ mod tests {
         let dir = tempfile::tempdir().expect("temp dir");
         let identity_store = IdentityStore::open(dir.path(), "n1").expect("opens");
         assert_eq!(identity_store.get(), None);
-        identity_store.assign(identity("a", 1)).await.expect("first");
+        identity_store.assign(identity("a", 1)).await.expect("the first assignment succeeds");
         identity_store
             .assign(identity("a", 1))
             .await
-            .expect("the same again");
+            .expect("repeating the assignment succeeds");
         assert!(matches!(
             identity_store.assign(identity("b", 1)).await,
             Err(IdentityError::AlreadyAssigned(_))
@@ -213,7 +214,7 @@ mod tests {
             .expect("opens")
             .assign(identity("a", 1))
             .await
-            .expect("first");
+            .expect("the first assignment succeeds");
         let error = IdentityStore::open(dir.path(), "n2")
             .expect_err("refused")
             .to_string();

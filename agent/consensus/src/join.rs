@@ -318,7 +318,7 @@ mod tests {
         answers
             .get_mut(name)
             .and_then(|answer| answer.as_mut().ok())
-            .expect("there")
+            .expect("the member has a successful reply")
     }
 
     fn assert_waits_because(next: NextStep, part: &str) {

@@ -20,7 +20,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// A learner that is at most this many entries behind becomes a voter.
 const MAX_LEARNER_LAG: u64 = 100;
-/// How often the two are compared while the state does not change.
+/// How often the Raft group is compared with the member list while the replicated state does not change.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A step that brings the Raft group closer to the replicated member list.
@@ -197,7 +197,8 @@ async fn propose_bootstrap(node: &Node) -> Result<bool, ProposalFailure> {
     Ok(true)
 }
 
-/// Makes a learner a voter, if it responds. A silent voter could cost the majority, and even the ability to remove it.
+/// Makes a learner a voter, if it responds. Adding an unresponsive voter could cost the group its majority, and with it
+/// the ability to remove that voter.
 async fn promote(node: &Node, learner: NodeId, member: &Member) -> Result<bool, ProposalFailure> {
     if !agent_responds(node, learner, member).await {
         return Ok(false);

@@ -1,4 +1,4 @@
-//! The running Raft node: local proposals, and the check whether this node is the leader.
+//! The running Raft node. It submits proposals locally and checks whether this node is the Raft leader.
 
 use super::channels::PeerChannels;
 use super::clone_check::SightingSource;
@@ -24,9 +24,10 @@ pub(super) struct Node {
     pub cluster_name: String,
     /// The initial settings, if this node bootstraps the cluster.
     pub settings: Settings,
-    /// A cluster that this node bootstraps initially rejects clients.
+    /// If this node bootstraps the cluster, the cluster initially rejects clients.
     pub refuses_clients: bool,
-    /// A cluster that this node bootstraps waits for an existing data directory instead of running `initdb`.
+    /// If this node bootstraps the cluster, the cluster waits for an existing data directory instead of running
+    /// `initdb`.
     pub awaits_data: bool,
     /// The source cluster, if this node bootstraps a standby cluster.
     pub follows: Option<SourceSite>,
@@ -44,6 +45,7 @@ pub(super) struct Node {
     pub shutting_down: AtomicBool,
     /// When a Raft leader last sent entries or a heartbeat.
     pub last_append: tokio::sync::watch::Sender<Option<std::time::Instant>>,
+    /// Supplies this agent's observations of the other members, which they need for their clone checks.
     pub sightings: OnceLock<SightingSource>,
 }
 

@@ -1,8 +1,9 @@
-//! Derives Raft's timeouts from the replicated lease timing. They affect only availability, so nodes may differ.
+//! Keeps Raft's timeouts in line with the primary lease timing in the cluster settings. Raft's timeouts affect only
+//! availability, so nodes may temporarily use different ones.
 //!
-//! openraft fixes them when it starts, so a change restarts Raft within the agent. To its peers that is an ordinary
+//! openraft cannot change its timeouts while it runs, so a change restarts Raft within the agent. Peers see an ordinary
 //! restart. The new instance assumes that the log is durable, so it starts only after the old one's writes are flushed.
-//! The lease, the state machine and its watchers are not affected.
+//! The primary's lease, the state machine and its watchers are not affected.
 
 use super::config::RaftTiming;
 use super::membership::best_successor;
@@ -55,7 +56,9 @@ pub(super) struct Launcher {
 pub(super) struct TimingUpdater {
     launcher: Launcher,
     running: RaftTiming,
+    /// Yields the state machine when the running Raft instance drops it.
     machine: oneshot::Receiver<StateMachine>,
+    /// When the running timing was first found to differ from the settings.
     outdated_since: Option<Instant>,
 }
 

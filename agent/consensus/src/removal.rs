@@ -1,4 +1,7 @@
 //! Removes a member on the Raft leader, and detects the removal of this node.
+//!
+//! The primary renews its lease with a majority of the voters, so a voter is deleted only after the lease no longer
+//! depends on it. See "Adding and removing members" in `docs/safety.md`.
 
 use super::membership::{best_successor_among, change, hello};
 use super::node::{Node, ProposalFailure, wall_time};
@@ -103,7 +106,8 @@ pub(super) async fn leave_group_then(
         .get(&leaving)
         .filter(|_| responding.contains(&leaving))
     {
-        // The node receives the log as a learner for as long as the lock is held. Older agents report no members.
+        // Wait until the removed node has learned of its removal. It receives the log as a learner for as long as the
+        // membership lock is held. Older agents report no members, so they are not waited for.
         let notified = async {
             while let Some(reply) = hello(node, member).await
                 && reply.member_ids.contains(&leaving.0)
@@ -127,7 +131,7 @@ fn require_leadership(node: &Node) -> Result<(), ProposalFailure> {
     }
 }
 
-/// Queries the other members now, because Raft's heartbeats would still show a node that has just failed.
+/// Queries the other members directly, because Raft's heartbeat metrics would still list a node that has just failed.
 async fn ask_members(node: &Node, state: &ClusterState) -> Vec<HelloReply> {
     let others = state.members.iter().filter(|(id, _)| **id != node.id());
     let replies = join_all(others.map(|(_, member)| hello(node, member))).await;
@@ -157,7 +161,8 @@ async fn transfer_leadership(node: &Node, responding: &BTreeSet<NodeId>) -> Prop
     }
 }
 
-/// Maintains [`Node::own_membership`]. Raft sends nothing to a node that was down during its removal, so it has to ask.
+/// Keeps `Node::own_membership` up to date. Raft sends nothing to a node that was down during its removal, so the node
+/// has to ask the other members.
 pub(super) async fn watch_own_membership(node: Arc<Node>, state_dir: PathBuf) {
     let marker = state_dir.join(REMOVED_FILE);
     if marker.exists() {

@@ -44,6 +44,7 @@ pub(super) struct RpcContext {
     pub identity_store: IdentityStore,
     pub channels: PeerChannels,
     node: OnceLock<Arc<Node>>,
+    /// The reasons why startup is waiting, as messages for the operator.
     waiting_for: watch::Sender<Vec<String>>,
 }
 
@@ -149,11 +150,12 @@ impl ConsensusStartup {
         self.context.waiting_for.subscribe()
     }
 
-    /// Waits until no other agent can be using this node's identity. Call it while [`ConsensusStartup::rpc`] is served,
-    /// and before [`ConsensusStartup::join_or_bootstrap`].
+    /// Waits until no other agent can be using this node's identity. Call it while `ConsensusStartup::rpc` is served,
+    /// and before `ConsensusStartup::join_or_bootstrap`. `incarnation` is the sequence number of this start of the
+    /// agent.
     ///
     /// # Errors
-    /// The state directory is a copy, or its location record cannot be read or written.
+    /// Fails if the state directory is a copy, or if its location record cannot be read or written.
     pub async fn reject_if_clone(&self, incarnation: u64) -> Result<(), CloneError> {
         let reporter = tokio::spawn(log_wait_reasons(self.context.waiting_for.subscribe()));
         let _reporter = AbortOnDrop(reporter.abort_handle());

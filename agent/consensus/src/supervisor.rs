@@ -1,8 +1,9 @@
-//! Monitors Raft on this node. Reports when it has stopped or is unresponsive, and transfers leadership when the disk
+//! Monitors Raft on this node. Reports when Raft has stopped or is unresponsive, and transfers leadership when the disk
 //! is too slow.
 //!
-//! The last metrics of a dead Raft core may still show it as the leader, and a hung core shows no sign at all. So the
-//! supervisor probes the core actively, and the agent bases its fencing on the result.
+//! The last metrics of a dead Raft core (openraft's main task) may still show it as the leader, and a hung core shows
+//! no sign at all. The supervisor therefore probes the core actively. The agent uses the result to decide whether to
+//! fence, that is, to kill its PostgreSQL server.
 
 use super::membership::best_successor;
 use super::node::Node;
@@ -24,7 +25,8 @@ pub enum RaftHealth {
     Running,
     /// The core has not responded for this long. It may recover, for example if its disk is only stalled.
     Silent { since: Duration },
-    /// The core has stopped, and only a restart of the agent recovers it. This is a reason to fence.
+    /// The core has stopped, and only a restart of the agent recovers it. This is a reason to fence (kill) the local
+    /// PostgreSQL server.
     Stopped { detail: String },
 }
 
@@ -37,10 +39,12 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 const SLOW_WRITE_THRESHOLD: Duration = Duration::from_secs(1);
 /// The minimum interval between leadership transfers caused by a slow disk.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
-/// With a shorter promise, failover from a primary that is also the Raft leader would have to wait for the election.
+/// The time allowed for a Raft election. After a primary fails, the voters first wait out their promise, the fixed time
+/// after a lease renewal during which they support no new primary. If the promise is shorter than this and the primary
+/// is also the Raft leader, the election would delay the failover.
 const ELECTION_TIME: Duration = Duration::from_millis(1_500);
-/// The minimum interval between moves off the primary. It is long because a node with a slow disk transfers leadership
-/// back.
+/// The minimum interval between transfers of Raft leadership away from the primary. It is long because a successor with
+/// a slow disk would transfer leadership back.
 const MOVE_OFF_PRIMARY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs until Raft has stopped, which is its last report.
@@ -108,8 +112,8 @@ pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingUpdater, health
     }
 }
 
-/// Transfers Raft leadership away from the primary, if the promise is shorter than an election. Returns whether a
-/// transfer was requested.
+/// Transfers Raft leadership away from the primary, if an election could delay a failover (see `ELECTION_TIME`).
+/// Returns whether a transfer was requested.
 async fn move_leadership_off_primary(node: &Node) -> bool {
     let (state, metrics) = (node.view.state(), node.metrics());
     let is_settled =
@@ -117,7 +121,8 @@ async fn move_leadership_off_primary(node: &Node) -> bool {
     let applies = metrics.state == ServerState::Leader
         && state.holder == Some(node.id())
         && state.settings.timing.promise() < ELECTION_TIME;
-    // In an idle cluster, a dead node has the whole log too.
+    // The successor is chosen by log length, and in an idle cluster a dead node has the whole log too. Check its
+    // heartbeat as well.
     let is_alive = |to: &agent_core::ids::NodeId| {
         let answered = metrics.heartbeat.as_ref().and_then(|all| *all.get(&to.0)?);
         answered.is_some_and(|at| openraft::Instant::elapsed(&*at) < CHECK_INTERVAL)

@@ -1,7 +1,7 @@
-//! Reports that the cluster has moved to a feature level or format that this agent does not support.
+//! Reports that the cluster has moved to a feature level (protocol version) or format that this agent does not support.
 //!
-//! Such an agent cannot follow the log, and would decide on outdated state. It therefore exits with a message that
-//! names the version to install.
+//! Such an agent cannot follow the log, and would base its decisions on outdated state. It therefore exits with a
+//! message that names the version to install.
 
 use super::store;
 use agent_core::cluster::FEATURE_LEVEL;

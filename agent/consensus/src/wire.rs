@@ -29,7 +29,7 @@ pub(super) fn required<T>(field: Option<T>, name: &'static str) -> Result<T, Wir
     field.ok_or(WireError::Missing(name))
 }
 
-/// Decodes a core value that is embedded as JSON.
+/// Decodes an `agent_core` value that is embedded as JSON. `what` names the value in the error.
 pub(super) fn from_json<T: serde::de::DeserializeOwned>(
     bytes: &[u8],
     what: &'static str,
@@ -82,7 +82,7 @@ fn level_too_high(level: u64) -> WireError {
     TooOld::new(format!("feature level {level}")).into()
 }
 
-/// Encodes a core value as JSON. This cannot fail, because the core's types are plain data whose map keys JSON
+/// Encodes an `agent_core` value as JSON. This cannot fail, because those types are plain data whose map keys JSON
 /// supports.
 pub(super) fn to_json<T: serde::Serialize>(value: &T) -> Vec<u8> {
     serde_json::to_vec(value).expect("plain data with string or integer keys can always be written as JSON")
@@ -428,7 +428,7 @@ mod tests {
             }),
         ) {
             if let Some(read) = peer::Snapshot::decode(found.as_slice()).ok().and_then(|read| decode_snapshot(read).ok()) {
-                let again = decode_snapshot(encode_snapshot(&read)).expect("it was read once");
+                let again = decode_snapshot(encode_snapshot(&read)).expect("a decoded snapshot can be decoded again");
                 prop_assert!((&again.meta, &again.snapshot) == (&read.meta, &read.snapshot));
             }
         }

@@ -1,4 +1,7 @@
-//! The fencer thread. It kills the server's processes, and is the only source of fence receipts.
+//! The fencer thread, which kills the processes of the PostgreSQL server.
+//!
+//! It is the only source of fence receipts. A fence receipt confirms to the other agents that this server has stopped,
+//! so that a failover need not wait for the lease to expire. See "Fence receipt" in `docs/safety.md`.
 
 use agent_core::ids::{DataId, Epoch};
 use agent_core::pg::Position;
@@ -22,6 +25,7 @@ pub type Kill = Box<dyn Fn(Duration) -> Result<KillOutcome, String> + Send>;
 /// The result of killing the server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct KillOutcome {
+    /// The number of processes that were killed.
     pub processes: usize,
     /// The time until the last process could no longer run, which may be before it exited.
     pub harmless_after: Duration,
@@ -55,7 +59,8 @@ pub struct FenceOutcome {
     request: u64,
 }
 
-/// Kills the server on request. It has its own thread, so that neither the lease thread nor the driver waits for it.
+/// Kills the server on request. It has its own thread, so that neither the lease thread nor the agent's main loop (the
+/// driver) waits for a kill.
 #[derive(Clone)]
 pub struct Fencer {
     shared: Arc<Shared>,
@@ -67,11 +72,13 @@ struct Shared {
     fenced: watch::Sender<FenceOutcome>,
 }
 
+/// The latest request to the fencer thread.
 #[derive(Default, Clone, Copy)]
 struct FenceRequest {
     /// Counts the requests. Each one is executed, even if its epoch was fenced before.
     number: u64,
     epoch: Epoch,
+    /// When the oldest pending request was made.
     at: Option<Instant>,
     /// Set if the server was shut down cleanly.
     clean_end: Option<CleanShutdown>,
@@ -280,7 +287,7 @@ mod tests {
     async fn kills_processes_that_could_commit_after_shutdown() {
         let (fencer, attempts) = fencer(0, false);
         let fenced = fencer.on_shutdown(Epoch(3), Some(END)).await;
-        assert_eq!(fenced.clean_end, None, "it may have written beyond that");
+        assert_eq!(fenced.clean_end, None, "a killed server may have written WAL beyond its recorded shutdown");
         assert_eq!(attempts.load(Ordering::SeqCst), 1);
         // Without a recorded shutdown, no process may finish.
         let (fencer, attempts) = self::fencer(0, true);

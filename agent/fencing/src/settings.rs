@@ -61,9 +61,11 @@ pub enum FenceMethod {
 #[derive(Clone, PartialEq, Eq)]
 pub struct HttpCall {
     pub method: String,
+    /// The URL of the power-off request, which is sent with the HTTP method `method`.
     pub url: String,
     /// The status code that confirms the power-off request.
     pub expect: u16,
+    /// The URL of the status query, which is sent with `GET`.
     pub status_url: String,
     /// The status code that means that the machine is off, provided that the body includes `status_contains`.
     pub status_expect: u16,

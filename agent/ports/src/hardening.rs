@@ -1,8 +1,8 @@
 //! Keeps the agent running on an overloaded host. Each measure needs a privilege. Without it, the agent runs with less
 //! protection and logs that once.
 
-/// Exempts the agent from the OOM killer and locks its memory, because it must be able to kill a server that may no
-/// longer write.
+/// Exempts the agent from the OOM killer and locks its memory, because it must always be able to kill a primary whose
+/// lease has expired.
 pub fn protect_process() {
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "-1000") {
         tracing::info!(%error, "agent is not protected from the out-of-memory killer; run it as root or with its systemd unit");

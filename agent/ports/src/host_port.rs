@@ -5,7 +5,7 @@ use std::fmt;
 /// A `host:port` address. The host is a name, an IPv4 address, or an IPv6 address in brackets.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostPort {
-    /// Without brackets.
+    /// The host name or IP address, without brackets.
     pub host: String,
     /// 1 to 65535.
     pub port: u16,

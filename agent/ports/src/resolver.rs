@@ -15,8 +15,9 @@ use tokio::sync::watch;
 
 /// After this time a lookup is considered hung, and another one may start.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-/// The maximum number of concurrent lookups of one name. `MAX_LOOKUPS` is the limit for all names.
+/// The maximum number of concurrent lookups of one name.
 const MAX_LOOKUPS_PER_NAME: usize = 3;
+/// The maximum number of concurrent lookups of all names.
 const MAX_LOOKUPS: usize = 48;
 /// The maximum number of addresses used per name.
 const MAX_ADDRESSES: usize = 4;
@@ -24,7 +25,7 @@ const MAX_ADDRESSES: usize = 4;
 /// refresh.
 const CONNECT_MAX_AGE: Duration = Duration::from_secs(1);
 const REFRESH_WAIT: Duration = Duration::from_millis(100);
-/// A name that has never resolved may belong to a host that is still starting, so its warning is delayed.
+/// The delay of the warning about a name that has never resolved, whose host may still be starting.
 const WARN_AFTER: Duration = Duration::from_secs(60);
 
 /// A cache of resolved names. Clones share the same cache.

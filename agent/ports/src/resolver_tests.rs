@@ -38,7 +38,7 @@ impl ScriptedResolver {
     fn answer(&self, name: &str, nth: usize, answer: Answer) {
         let lookups = self.lookups.lock().expect("not poisoned");
         let found = lookups.iter().filter(|(requested, _)| requested == name).nth(nth);
-        found.expect("it was asked").1.send(answer).expect("it waits");
+        found.expect("the lookup has started").1.send(answer).expect("the lookup is waiting for its result");
     }
 }
 
@@ -59,7 +59,9 @@ fn wait(what: &str, condition: impl Fn() -> bool) {
     }
 }
 
+/// A maximum age that forces a new lookup.
 const REFRESH: Duration = Duration::ZERO;
+/// A maximum age that accepts any cached result.
 const NO_REFRESH: Duration = Duration::MAX;
 
 #[test]
@@ -86,7 +88,7 @@ fn hung_lookup_does_not_delay_other_names() {
     assert_eq!(
         scripted.lookup_count("dead:7"),
         1,
-        "one that has just begun is waited for"
+        "no second lookup may start while the first is recent"
     );
 }
 
@@ -153,14 +155,14 @@ async fn connects_to_cached_address_while_resolver_hangs() {
     assert_eq!(
         match stream.inner() {
             trust::Stream::Plain(stream) => stream.peer_addr().expect("a peer"),
-            trust::Stream::Tls(_) => panic!("nobody has a secret here"),
+            trust::Stream::Tls(_) => panic!("unexpected TLS without a cluster secret"),
         },
         address
     );
     assert_eq!(
         scripted.lookup_count("n:7"),
         2,
-        "and a newer answer was asked for"
+        "the connection must start a new lookup"
     );
 }
 
@@ -172,6 +174,6 @@ async fn first_connection_waits_and_reports_lookup_failure() {
         tokio::task::yield_now().await;
     }
     scripted.answer("n:7", 0, Err(io::Error::other("no such name")));
-    let refused = calling.await.expect("no panic").err().expect("it has no address");
+    let refused = calling.await.expect("no panic").err().expect("the connection fails without an address");
     assert!(refused.to_string().contains("n:7"), "{refused}");
 }

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 /// Exists if and only if systemd manages the machine (sd_booted(3)).
 const SYSTEMD_RUN_DIR: &str = "/run/systemd/system";
-/// A reply normally takes milliseconds. A restarted agent must be back within the lease, so a hung systemd is not
-/// waited for.
+/// The timeout for `systemctl`, which normally replies in milliseconds. It is short because a restarted agent must be
+/// back before its lease expires.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns whether systemd manages this machine, and therefore its control group tree.
@@ -113,7 +113,7 @@ mod tests {
             .spawn()
             .expect("a shell");
         let reply = read_all(child.stdout.take().expect("piped"), timeout);
-        child.kill().expect("ours");
+        child.kill().expect("stop the child process");
         child.wait().expect("ours");
         reply
     }

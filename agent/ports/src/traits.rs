@@ -99,10 +99,10 @@ pub struct DeviceTest {
 
 /// The fence devices of all agents.
 pub trait FenceDevices: Send + Sync + 'static {
-    /// Has every agent except `target`'s own query that machine's power state. Changes nothing.
+    /// Asks every agent except `target`'s own to query that machine's power state. Changes nothing.
     fn test(&self, target: NodeId) -> BoxFuture<'_, Vec<DeviceTest>>;
-    /// Has the agent on `by` power off the machine of `target`. If `target` held the latest epoch, the proof is
-    /// recorded.
+    /// Asks the agent on `by` to power off the machine of `target`. If `target` was the lease holder of the latest
+    /// epoch, the proof of the power-off is recorded.
     fn turn_off(&self, target: NodeId, by: NodeId) -> BoxFuture<'_, DeviceTest>;
 }
 
@@ -133,7 +133,7 @@ pub trait LocalServerControl: Send + Sync + 'static {
     fn probe_site(&self, site: SourceSite) -> BoxFuture<'_, Vec<RemoteServer>>;
 }
 
-/// The driver's view of the cluster, as the API exposes it.
+/// The cluster as seen by the driver (the agent's observe, decide, execute loop), for use by the API.
 pub trait Overview: Send + Sync + 'static {
     /// Returns the latest report of each node known to this node. The Raft leader has all of them, and forwards them to
     /// another node whenever that node reports.
@@ -164,7 +164,7 @@ pub struct WalCommands {
 pub trait BackupSource: Send + Sync + 'static {
     /// Returns the properties of the server that a backup records.
     fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, String>>;
-    /// A copy of its data directory, as one tar archive with the server's manifest in it.
+    /// Streams a copy of the data directory as one tar archive that includes the server's backup manifest.
     fn stream(&self, max_rate_kb: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, String>>;
     /// Closes the current WAL segment. Works only on a primary.
     fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, String>>;
@@ -328,6 +328,7 @@ pub struct SourceFacts {
     pub segment_bytes: u64,
     /// `server_version_num`, such as 150018.
     pub server_version: u32,
+    /// Whether the server is a standby.
     pub standby: bool,
     /// Whether pages have checksums.
     pub checksums: bool,

@@ -167,7 +167,7 @@ pub struct ServerConf {
     pub slot_budget_bytes: u64,
     /// `restart_after_crash`.
     pub restart_after_crash: bool,
-    /// Whether connections from anyone but the agents are rejected.
+    /// Whether all connections except those of the agents are rejected.
     pub refuse_clients: bool,
     /// Whether this is a standby cluster, which promotes no node without an operator's request.
     pub standby_cluster: bool,
@@ -236,7 +236,7 @@ pub struct SlotView {
     pub active: bool,
     /// The oldest retained WAL. `None` for a slot that was never used.
     pub restart_lsn: Option<Lsn>,
-    /// Whether the slot exceeded its budget and was invalidated.
+    /// Whether the slot exceeded `max_slot_wal_keep_size` and was invalidated.
     pub lost: bool,
     /// Whether the slot keeps vacuum from removing rows.
     pub holds_xmin: bool,
@@ -258,6 +258,8 @@ pub struct RewindReport {
 pub struct OverriddenSetting {
     pub name: String,
     pub user_value: String,
+    /// The value that the agent enforces.
     pub our_value: String,
+    /// The reason for the override, as shown to the operator.
     pub why: &'static str,
 }

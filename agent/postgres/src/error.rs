@@ -114,7 +114,7 @@ pub enum PgError {
          name, or run ALTER ROLE \"{role}\" NOSUPERUSER"
     )]
     RoleIsSuperuser { role: String },
-    /// The data directory has no history in common with the server that it is to follow.
+    /// The data directory has no timeline history in common with the server that it should replicate from.
     #[error("data directory \"{path}\" has no timeline in common with its source and must be reinitialized")]
     Unrelated { path: PathBuf },
     /// A page that the source of a copy has sent is corrupt.
@@ -148,7 +148,8 @@ impl PgError {
         }
     }
 
-    /// Whether the server refused for lack of a privilege, a `pg_hba.conf` entry or the database, which no retry changes.
+    /// Returns whether the server refused because a privilege, a `pg_hba.conf` entry or the database is missing. A
+    /// retry cannot help.
     #[must_use]
     pub fn is_denied(&self) -> bool {
         let (PgError::Connect { why, .. } | PgError::Sql { why, .. }) = self else {

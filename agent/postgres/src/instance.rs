@@ -37,15 +37,19 @@ struct Inner {
     target: Arc<KillTarget>,
     process: Arc<ServerProcess>,
     control: ControlSessions,
+    /// The configuration that was written last.
     last_conf: Mutex<Option<ServerConf>>,
     confirmed: Mutex<Option<ConfirmedConf>>,
+    /// The name of the job that has claimed the data directory.
     job: Mutex<Option<&'static str>>,
     last_error: Mutex<Option<String>>,
     histories: Mutex<BTreeMap<TimelineId, TimelineHistory>>,
     /// The highest local timeline when the data diverged. A rewind removes its history file, but another standby may
     /// have followed it.
     diverged_timeline: AtomicU32,
+    /// Values that are cached between observations of the server.
     memory: ObservationCache,
+    /// The operator's settings that PostgreSQL has rejected.
     rejected: RejectedSettings,
     slot_copies: LogicalSlotCopies,
     start_attempts: StartAttempts,
@@ -80,7 +84,7 @@ impl Instance {
     pub fn open(config: InstanceConfig, credentials: Credentials) -> Result<Instance, PgError> {
         config.check()?;
         let account = Account::resolve(&config)?;
-        // This runs a program, so the account must be registered first.
+        // `Binaries::find` runs a program as the server's OS user, so the account must be resolved first.
         let binaries = Binaries::find(config.bin_dir.as_deref(), &config.data_dir)?;
         let cgroup = Cgroup::prepare(&config.cluster_name, &config.node_name, &config.data_dir);
         let target = Arc::new(KillTarget::new(&config.data_dir, cgroup, &config.state_dir));
@@ -111,7 +115,8 @@ impl Instance {
         })
     }
 
-    /// Records a diverged timeline. Until this agent exits, its pledges keep later grants above that number.
+    /// Records the highest timeline of diverged data. Until this agent exits, it reports that number during a failover,
+    /// so that a later promotion gets a higher timeline. See "Reserved timelines" in `docs/safety.md`.
     pub(crate) fn record_diverged_timeline(&self, newest: Option<TimelineId>) {
         let number = newest.map_or(0, |timeline| timeline.0);
         self.inner.diverged_timeline.fetch_max(number, Ordering::Relaxed);
@@ -187,7 +192,7 @@ impl Instance {
         &self.inner.last_copy_was_damaged
     }
 
-    /// How many times in a row a source has refused to resume a copy.
+    /// How many attempts in a row to copy from a source have failed with an error that is likely to recur.
     pub(crate) fn refused_resumes(&self) -> &AtomicU32 {
         &self.inner.refused_resumes
     }
@@ -332,6 +337,7 @@ impl Instance {
     }
 
     /// Claims the data directory for a job, until the claim is dropped. Fails if a server or another job is using it.
+    /// `action` describes the operation in error messages, and `job` names it while it runs.
     pub(crate) fn claim(&self, action: &'static str, job: &'static str) -> Result<DataDirClaim, PgError> {
         if let Some(pid) = self.process().pid() {
             return Err(PgError::StillRunning { action, pid });

@@ -1,7 +1,10 @@
 //! Updates a whole table in batches, in primary key order.
 //!
-//! Each batch commits its last key together with its changes, so a resumed backfill continues exactly after that key:
-//! no row is updated twice or skipped. Rows with a key above the initial maximum are new and are not updated.
+//! Each batch commits its last key to the ledger (the progress table `pgctl.rollout_steps`) together with its changes.
+//! A resumed backfill continues exactly after that key, so no row is updated twice or skipped. Rows with a key above
+//! the initial maximum (the *bound*) are new and are not updated.
+//!
+//! `worker` is the session that runs the step, and `agent` is the agent's monitoring session.
 
 use super::job::{Job, StepFailure};
 use super::ledger::{self, Entry};
@@ -314,7 +317,7 @@ async fn run_batch(
     match attempt.await {
         Ok((run_batch, commit)) => {
             if !commit.is_empty() {
-                // Do not commit if the epoch has ended.
+                // Do not commit if this node is no longer the primary of the same epoch.
                 job.ensure_still_primary()?;
                 worker.run(&commit).await?;
             }

@@ -1,5 +1,7 @@
-//! Aborts and undoes rollouts. An interrupted step is cleaned up or found to be complete. Completed steps are reverted
-//! in reverse order.
+//! Aborts and undoes rollouts (multi-step schema changes). An interrupted step is cleaned up or found to be complete.
+//! Completed steps are reverted in reverse order.
+//!
+//! The *ledger* is the table in the database that records the progress of each step.
 
 use super::job::{Job, StepFailure};
 use super::ledger;
@@ -50,8 +52,8 @@ pub(super) async fn clean_up(job: &Job, number: u32) -> Result<(), StepFailure> 
     .await
 }
 
-/// Reverts the earlier steps of a statement after the server rejected its step `rejected_step`. Run unsplit, the failed
-/// statement would have changed nothing.
+/// Reverts the earlier steps of a statement after the server rejected its step `rejected_step`. If the statement had
+/// not been split into steps, its failure would have changed nothing.
 ///
 /// Returns the number of the statement's first step, or `None` if there are no earlier steps. Fails if one of them
 /// cannot be undone.
@@ -71,7 +73,8 @@ pub(super) async fn revert_statement(job: &Job, rejected_step: u32) -> Result<Op
     for number in (first..rejected_step).rev() {
         revert_step(job, number).await?;
     }
-    // Otherwise a retry would resume at the old position, although the objects are then recreated.
+    // Delete the rejected step's progress too. Otherwise a retry would resume at the old position, although it
+    // recreates the objects.
     let agent = job.agent_session().await?;
     agent.rows(&ledger::delete_sql(job, rejected_step)).await?;
     Ok(Some(first))

@@ -1,7 +1,10 @@
 //! Executes non-transactional steps, such as `CREATE INDEX CONCURRENTLY`.
 //!
 //! These steps are monitored while they run and can leave objects behind if interrupted. Most block no other session,
-//! so they run without a lock timeout.
+//! so they run without a lock timeout (`RolloutStep::patient`).
+//!
+//! `worker` is the session that runs the step, and `agent` is the agent's monitoring session. The *ledger* is the table
+//! that records the progress of each step.
 
 use super::job::{Job, StepFailure};
 use super::ledger;

@@ -1,4 +1,7 @@
-//! Executes the moves that the core's step function returns.
+//! Drives the current rollout (a multi-step schema change) on the primary. `next_move` decides the next action from the
+//! replicated state, and this module executes it.
+//!
+//! The *ledger* is the table in the database that records which steps have taken effect.
 
 use super::job::{Job, StepFailure};
 use super::{Rollouts, backfill, cleanup, concurrent, fingerprint, ledger, transaction};
@@ -169,7 +172,8 @@ async fn execute_step(job: &Job, number: u32) -> Result<StepReport, StepFailure>
     }
 }
 
-/// Records in the replicated state how many steps are in effect in the database.
+/// Records in the replicated state how many steps are in effect in the database. `reverted` means that the later steps
+/// were reverted on purpose.
 async fn record_verified_steps(job: &Job, completed_steps: u32, reverted: bool) -> Result<(), StepFailure> {
     let command = RolloutCommand::Verified {
         id: job.rollout.id.clone(),
@@ -180,7 +184,8 @@ async fn record_verified_steps(job: &Job, completed_steps: u32, reverted: bool) 
     job.propose(command).await
 }
 
-/// Records a step that the server rejected, which then waits for an operator. The runner retries other failures.
+/// Handles a failed action. A step that the server rejected is recorded as failed, and the rollout then waits for an
+/// operator. The runner retries other failures.
 async fn handle_failure(job: &Job, next: RolloutAction, failure: StepFailure) -> Result<Then, StepError> {
     let (next, failure) = match (next, failure) {
         (RolloutAction::Execute(step), StepFailure::Rejected(reason)) => {
@@ -210,12 +215,12 @@ async fn handle_failure(job: &Job, next: RolloutAction, failure: StepFailure) ->
             return Err(StepError::retry(reason));
         }
     }
-    // By then this node has applied the change of phase.
+    // After this delay, this node will have applied the rollout's new phase.
     Ok(Then::RepeatAfter(Duration::from_millis(300)))
 }
 
-/// Reverts the earlier steps of a rejected statement before the failure is reported. Run unsplit, the statement would
-/// have left nothing behind. Returns the step at which the rollout stops, and the failure.
+/// Reverts the earlier steps of a rejected statement before the failure is reported. If the statement had not been
+/// split into steps, it would have left nothing behind. Returns the step at which the rollout stops, and the failure.
 async fn revert_rejected_statement(job: &Job, step: u32, reason: String) -> (RolloutAction, StepFailure) {
     match cleanup::revert_statement(job, step).await {
         Ok(None) => (RolloutAction::Execute(step), StepFailure::Rejected(reason)),

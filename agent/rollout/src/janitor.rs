@@ -138,7 +138,7 @@ async fn pending_detaches(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
 /// Finds disabled triggers, and columns and triggers whose names suggest a schema migration tool. Only an operator can
 /// decide whether they are still needed.
 async fn migration_leftovers(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
-    // Objects that an open schema version needs are not leftovers.
+    // Objects that an unfinished expand-and-contract migration still needs are not leftovers.
     let has_versions_table = "SELECT to_regclass('pgctl.versions') IS NOT NULL";
     let needed = if agent.query_bool(has_versions_table).await? {
         "EXISTS (SELECT FROM pgctl.versions v CROSS JOIN LATERAL jsonb_array_elements(v.expansion->'tables') e \

@@ -1,4 +1,5 @@
-//! The context of one move: database sessions, Raft proposals and cancellation checks.
+//! The context for executing one *move*, which is a single action of a rollout (a multi-step schema change). It
+//! provides database sessions, Raft proposals and cancellation checks.
 
 use super::Rollouts;
 use super::sql::Db;
@@ -24,7 +25,8 @@ pub(super) enum StepFailure {
     /// The server rejected the step. An operator must intervene.
     #[error("{0}")]
     Rejected(String),
-    /// Other sessions blocked the step for its whole lock budget. It can be retried unchanged.
+    /// Other sessions blocked the step for its whole lock budget, the time that it may spend on acquiring locks. It can
+    /// be retried unchanged.
     #[error("{0}")]
     Blocked(String),
     /// The outcome is unknown, or this node is no longer the executor. The state must be checked again.
@@ -52,7 +54,7 @@ impl From<ProposeError> for StepFailure {
     }
 }
 
-/// One move of one rollout in one epoch.
+/// The context of one move of a rollout. It is valid only within `epoch`, this node's current period as primary.
 pub(super) struct Job {
     pub service: Arc<Rollouts>,
     pub server: Arc<dyn SchemaServer>,

@@ -1,8 +1,8 @@
-//! The ledger: a table that records which steps have taken effect.
+//! The ledger: the table `pgctl.rollout_steps`, which records which steps of a schema change have taken effect.
 //!
 //! A step's row is committed in the same transaction as its effect, or afterward. Any server that has the row therefore
-//! has the effect too. A separate commit confirms that both have reached the synchronous set, because a commit keeps
-//! its locks while it waits for standbys.
+//! has the effect too. A separate commit then confirms that both have reached the synchronous standbys. The step's own
+//! commit does not wait for them, because it would keep its locks meanwhile.
 
 use super::job::{Job, StepFailure};
 use super::sql::{Db, field, literal, name};
@@ -16,12 +16,13 @@ const CREATE: &str = "BEGIN; CREATE SCHEMA IF NOT EXISTS pgctl; \
     begun timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp(), \
     changed timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp()); COMMIT";
 const CREATE_VIEWS: &str = include_str!("ledger_views.sql");
-/// A `FOR ALL TABLES` publication would include the tables, and a subscriber stops at a table that it lacks. Other databases
-/// keep tables, which earlier releases can write and which only the rollout role can read.
+/// Checks whether the ledger must be created as views instead of tables. A `FOR ALL TABLES` publication would include
+/// the tables, and a subscriber stops at a table that it lacks. Databases without such a publication use tables, which
+/// earlier releases can write and which only the rollout role can read.
 const NEEDS_VIEWS: &str = "SELECT EXISTS (SELECT FROM pg_publication WHERE puballtables) \
     AND to_regclass('pgctl.rollout_steps') IS NULL AND to_regclass('pgctl.versions') IS NULL";
-/// If a less privileged role owned the schema or a table, it could add triggers that would run with the agent's
-/// privileges.
+/// Checks that superusers own the schema and its tables. A less privileged owner could add triggers that would run with
+/// the agent's privileges.
 const OWNED_BY_SUPERUSER: &str = "SELECT coalesce(bool_and(r.rolsuper), false) FROM (\
     SELECT nspowner AS owner FROM pg_namespace WHERE nspname = 'pgctl' UNION ALL \
     SELECT relowner FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
@@ -32,10 +33,12 @@ const OWNED_BY_SUPERUSER: &str = "SELECT coalesce(bool_and(r.rolsuper), false) F
 pub(super) struct Entry {
     /// True if the step has taken effect, false if it has only started.
     pub complete: bool,
-    /// For a backfill, the last key of the last batch, as a text array literal. (`bound` is the maximum key at the
-    /// start.) For an index step, an empty array if the index already existed.
+    /// For a backfill, the last key of the last batch, as a text array literal. For an index step, an empty array if
+    /// the index already existed.
     pub position: Option<String>,
+    /// For a backfill, the table's maximum key at the start, followed by the start time, as a text array literal.
     pub bound: Option<String>,
+    /// The number of rows that a backfill has updated.
     pub rows: u64,
 }
 
@@ -141,7 +144,8 @@ pub(super) fn mark_started_sql(job: &Job, step: u32) -> String {
     upsert_sql(job, step, job.epoch, false)
 }
 
-/// Views do not support `ON CONFLICT`. Only one session writes a step (`Job::terminate_stale_sessions`).
+/// Returns a statement that inserts or updates a step's row. It avoids `ON CONFLICT`, which the ledger's views do not
+/// support. That is safe because only one session writes a step (see `Job::terminate_stale_sessions`).
 fn upsert_sql(job: &Job, step: u32, epoch: Epoch, complete: bool) -> String {
     format!(
         "WITH changed AS (UPDATE pgctl.rollout_steps SET epoch = {epoch}, complete = {complete}, \
@@ -166,7 +170,7 @@ pub(super) fn row_condition(job: &Job, step: u32) -> String {
     format!("rollout = {} AND step = {step}", literal(&job.rollout.id.0))
 }
 
-/// Waits until the synchronous set has the step's row and everything committed before it.
+/// Waits until the synchronous standbys have the step's row and everything committed before it.
 ///
 /// This uses a separate commit that holds no lock that other sessions need. A canceled wait only produces a warning,
 /// which is treated as an unknown outcome.

@@ -1,9 +1,9 @@
 //! Executes schema changes (rollouts) step by step on the primary.
 //!
-//! The plan is stored in the replicated state (`agent_core::cluster::Rollout`). Progress is stored in the database, in
-//! the same transaction as the step's effect if the step is transactional. The lease holder's agent asks the core for
-//! the next move and executes it. The agent keeps no state of its own, so a successor recovers the progress from the
-//! database.
+//! The plan is stored in the Raft-replicated state (`agent_core::cluster::Rollout`). Progress is stored in a table in
+//! the database, the *ledger*, in the same transaction as the step's effect if the step is transactional. The primary's
+//! agent asks `agent_core` for the next action (a *move*) and executes it. The agent keeps no state of its own, so
+//! after a failover the next primary recovers the progress from the database.
 //!
 //! Modules:
 //!
@@ -25,9 +25,9 @@
 //!
 //! Invariants:
 //!
-//! * A step starts only after its intent is committed to Raft. It is reported as done only after the synchronous set
-//!   has acknowledged a commit that follows its effect.
-//! * The node loop, the lease and promotions never wait for this crate.
+//! * A step starts only after the intent to run it is committed to Raft. It is reported as done only after the
+//!   synchronous standbys have acknowledged a commit that follows its effect.
+//! * The agent's main loop, lease renewals and promotions never wait for this crate.
 
 mod backfill;
 mod cleanup;
@@ -62,7 +62,7 @@ use tokio::sync::watch;
 /// This node's rollout executor and gRPC service.
 pub struct Rollouts {
     consensus: Arc<dyn Consensus>,
-    /// `None` on a witness.
+    /// The local PostgreSQL server. `None` on a witness, which runs no server.
     server: Option<Arc<dyn SchemaServer>>,
     /// Returns the epoch in which this node's server currently accepts writes, if any.
     writable_epoch: Box<dyn Fn() -> Option<Epoch> + Send + Sync>,

@@ -35,6 +35,7 @@ pub(super) struct BlockingSession {
     pub age_ms: u64,
     /// True for an ordinary client session, which may be canceled.
     pub cancelable: bool,
+    /// Whether the session is idle in a transaction.
     pub idle: bool,
 }
 
@@ -173,7 +174,7 @@ pub(super) async fn measure_stall<T>(agent: &Db, pid: i32, work: impl Future<Out
 async fn sample_waits(agent: &Db, sql: &str, longest: &AtomicU64) -> Infallible {
     loop {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
-        // PostgreSQL 13 has no `waitstart`, so the query fails there and the caller has only its upper bound.
+        // PostgreSQL 13 has no `waitstart`, so the query fails there and no wait is recorded.
         if let Ok(seen) = agent.query_number::<u64>(sql).await {
             longest.fetch_max(seen, Ordering::Relaxed);
         }

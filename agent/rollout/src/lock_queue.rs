@@ -1,7 +1,8 @@
-//! Acquires locks that block other sessions.
+//! Acquires a schema change's locks without blocking other sessions for long.
 //!
 //! A waiting lock request blocks every request queued behind it. Each attempt therefore uses a short timeout, and
-//! starts only when no long transaction holds a conflicting lock.
+//! starts only when no long transaction holds a conflicting lock. A step with `patient` set runs without a lock
+//! timeout, and skips this check.
 
 use super::job::{Job, StepFailure};
 use super::lock_monitor::{self, BlockingSession, LockTarget};
@@ -19,6 +20,7 @@ pub(super) struct LockQueue<'a> {
     agent: &'a Db,
     targets: Vec<LockTarget>,
     started: Instant,
+    /// The total time that the step may spend on acquiring its locks.
     budget: Duration,
 }
 

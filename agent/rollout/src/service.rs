@@ -160,6 +160,7 @@ impl Wire for RolloutService {
         Ok(Response::new(self.status()))
     }
 
+    /// Pauses, resumes or aborts the current rollout. The request's `order` field names the action.
     async fn direct(&self, request: Request<wire::DirectRequest>) -> Result<Response<wire::Status>, Status> {
         let wire::DirectRequest {
             request, order, undo, ..

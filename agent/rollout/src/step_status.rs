@@ -4,6 +4,7 @@
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct StepStatus {
     pub step: u32,
+    /// What the step is doing, such as `running` or `waiting-for-lock`. Empty if no step is running.
     pub activity: &'static str,
     pub detail: String,
     /// The number of attempts to acquire the locks.

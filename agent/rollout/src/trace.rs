@@ -288,7 +288,9 @@ async fn run_with_timeout(session: &dyn SqlSession, sql: &str) -> Result<SqlRows
 
 struct Relation {
     name: String,
+    /// The value of `pg_class.relkind`.
     kind: String,
+    /// The value of `pg_class.relfilenode`, which changes when the table is rewritten.
     file: String,
 }
 

@@ -1,4 +1,7 @@
-//! Executes and reverts steps that run as a single transaction.
+//! Executes and reverts the steps of a schema change that run as a single transaction.
+//!
+//! A step is retried with short lock timeouts, unless its `patient` flag disables the timeout. Its completion is
+//! recorded in the ledger (the progress table) in the same transaction.
 
 use super::job::{Job, StepFailure};
 use super::ledger;
@@ -92,7 +95,7 @@ async fn attempt(
         .rows(&ledger::mark_complete_sql(job, number))
         .await
         .map_err(StepFailure::from)?;
-    // This is the last chance to prevent the step from taking effect after the epoch has ended.
+    // This is the last chance to keep the step from taking effect if this node is no longer the primary.
     job.ensure_still_primary()?;
     worker.run("COMMIT").await.map_err(StepFailure::from)?;
     Ok(())

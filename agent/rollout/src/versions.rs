@@ -1,4 +1,5 @@
-//! Reads the open schema versions and the objects that depend on the columns of given tables.
+//! Reads the state of expand-and-contract migrations: the schema versions that are still in use, and the objects that
+//! depend on the columns of given tables.
 //!
 //! The queries belong to `ddl::expand`, which turns the results into steps. This module only runs them.
 

@@ -23,7 +23,8 @@ use std::time::Duration;
 
 /// The steps of one kind of procedure that run on this node.
 pub trait Executor: Send + Sync {
-    /// Two equal steps of a procedure are the same claim. Include the epoch if a new epoch needs a new claim.
+    /// Identifies a step. Two equal steps of a procedure are the same `Claim`, so include the epoch if a step must
+    /// start over in a new epoch.
     type Step: Copy + Eq + Send + Sync + std::fmt::Debug;
 
     /// Returns this node's next action in `state`.
@@ -44,6 +45,7 @@ pub enum Next<S> {
     Idle,
     /// There is nothing to do yet. That can change without a new state, for example when the lease is acquired.
     Poll,
+    /// This node must execute the given step.
     Run(Claim<S>),
 }
 
@@ -54,13 +56,16 @@ pub struct Claim<S> {
     pub step: S,
     /// How long the step may keep failing before it needs an operator; `None` if clients are waiting for it.
     pub deadline: Option<Duration>,
-    /// The attempt is dropped when the claim is lost. Otherwise the step checks the state at its own safe points.
+    /// Whether a running attempt is dropped when the step function stops returning this claim. If not, the step checks
+    /// the state at its own safe points.
     pub interruptible: bool,
 }
 
 /// The action after a successful attempt, unless the step function returns another step first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Then {
+    /// Execute the same step again after this delay.
     RepeatAfter(Duration),
+    /// Wait until the step function returns another step, or an operator asks for a retry.
     Done,
 }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// For each kind of procedure, when its measurement started and its latest progress.
 type Measurements = BTreeMap<ProcedureKind, (Instant, WorkProgress)>;
 
 /// One meter for each kind of procedure. Clones share the meters.

@@ -1,4 +1,5 @@
-//! The loop that calls a step function and executes, retries and interrupts its steps.
+//! The loop that asks a step function (`Executor::next`) for this node's next step, and executes, retries and
+//! interrupts it.
 
 use crate::{Claim, Executor, Meters, Next, Then};
 use agent_core::cluster::{
@@ -14,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// How often the step function is called for inputs outside the replicated state.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Keeps the recording of an error from delaying the next attempt for long.
+/// The timeout for recording an error. It is short, so that the next attempt is not delayed for long.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 /// How much of one attempt counts toward the deadline. A long attempt has probably made progress.
 const MAX_COUNTED_ATTEMPT_TIME: Duration = Duration::from_secs(10);
@@ -29,8 +30,11 @@ pub struct Runner<'a, E> {
 /// The failed attempts at a step since its last success.
 #[derive(Default)]
 struct Failures {
+    /// How long the step has been failing, for comparison with its deadline.
     duration: Duration,
+    /// When the runner last tried to store an error in the procedure's record.
     recorded_at: Option<Instant>,
+    /// The last error written to the agent's log.
     logged: Option<StepError>,
 }
 

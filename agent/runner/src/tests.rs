@@ -20,6 +20,7 @@ struct Fixture {
     /// The result of each attempt; `None` hangs.
     result: Mutex<Option<Result<Then, StepError>>>,
     attempts: AtomicU32,
+    /// Each running attempt holds a clone, so the reference count shows whether the attempt was dropped.
     in_flight: Arc<()>,
     meters: Meters,
     deadline: Option<Duration>,

@@ -35,7 +35,7 @@ impl Agent<'_> {
 
     /// Starts the packet filter that blocks clients when the lease expires. It is off on a witness.
     pub(super) fn start_kernel_lease(&self) -> anyhow::Result<KernelLeaseSetup> {
-        // Also on a witness, whose HTTP port a major upgrade redirects.
+        // A witness needs this too, because a major upgrade redirects its HTTP port with nftables.
         agent_fencing::kernel_lease::remove_saved_copies()
             .context("could not start the thread that checks nftables (check the thread limit)")?;
         let Some(postgres) = &self.config.postgres else {
@@ -99,7 +99,7 @@ impl Agent<'_> {
     }
 }
 
-/// Leaves the table in the kernel only if it still fences a server.
+/// Removes the kernel lease's nftables table before the agent exits, unless the table still fences a server.
 pub(super) async fn leave_kernel_lease(leasing: &KernelLeaseSetup) {
     if let Some(lease) = leasing.handle() {
         let removed = lease.wait_until_applied(lease.prepare_for_exit());

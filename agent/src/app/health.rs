@@ -1,4 +1,4 @@
-//! Starts the HTTP server, before the node has anything to report.
+//! Starts the HTTP server for the health endpoints. It serves an empty snapshot until the node publishes its first one.
 
 use super::{Clock, HttpServer, OptionalTlsAcceptor};
 use crate::config::NodeConfig;

@@ -18,6 +18,8 @@ pub(super) fn stop_trigger(file: &NodeFile) -> StopTrigger {
     }
 }
 
+/// Starts the upgrade tasks. Both agents run hooks at the cutover. The new agent also follows the old cluster's
+/// configuration, and the old agent forwards ports.
 pub(super) fn run_effects(
     file: &NodeFile,
     node: &Arc<Node>,

@@ -1,4 +1,5 @@
-//! Supplies the observations that another agent needs for its clone check.
+//! Supplies the observations that another agent needs for its clone check, which detects two agents running from copies
+//! of one state directory. See "Clone check" in `docs/safety.md`.
 
 use crate::driver::node::Node;
 use agent_consensus::SightingSource;

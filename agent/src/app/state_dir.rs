@@ -19,7 +19,8 @@ pub(super) fn create(path: &Path) -> anyhow::Result<()> {
 }
 
 /// Fails if a member has lost a file that every agent writes before it joins. Starting from the default values would
-/// revoke the node's pledge, or reuse an incarnation.
+/// revoke the node's commitment never to support an earlier epoch (`pledge`), or reuse a value of its start counter
+/// (`incarnation`).
 pub(super) fn check_complete(path: &Path) -> anyhow::Result<()> {
     if !path.join(IDENTITY_FILE).exists() {
         return Ok(());

@@ -69,7 +69,7 @@ key_file = "/etc/pgctl/repository.key"
 
     #[test]
     fn parses_and_dumps_repositories_without_secrets() {
-        let loaded = read(TWO_REPOSITORIES).expect("is right");
+        let loaded = read(TWO_REPOSITORIES).expect("the configuration is valid");
         let names: Vec<&str> = loaded
             .config
             .repositories

@@ -1,8 +1,9 @@
-//! The `ca_file` of an HTTPS fence device.
+//! Checks the `ca_file` of each HTTPS fence device.
 
 use super::{FenceDevice, FenceMethod, load_ca_file};
 
-/// An unusable file does not prevent startup, because each request reads it again.
+/// Returns a warning for each device whose CA file is unusable. Such a file does not prevent startup, because each
+/// request reads it again.
 pub(super) fn warnings(devices: &[FenceDevice]) -> Vec<String> {
     let warning = |device: &FenceDevice| {
         let FenceMethod::Http(call) = &device.method else {

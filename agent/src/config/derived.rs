@@ -70,7 +70,7 @@ mod tests {
             ("postgres.parameters.wal_level", Value::from("logical")),
             ("peer.listen", Value::from("127.0.0.1:7433")),
         ];
-        let text = with_changes(file.path(), environment, changes).expect("it is TOML");
+        let text = with_changes(file.path(), environment, changes).expect("the result is valid TOML");
         let table: Table = text.parse().expect("it is TOML");
         assert_eq!(table["node"]["name"].as_str(), Some("n2"));
         assert_eq!(table["log"]["level"].as_str(), Some("debug,x=y"));

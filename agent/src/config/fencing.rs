@@ -1,4 +1,5 @@
-//! Parses the `[fencing]` section: the kernel lease, the watchdog, suspension and STONITH devices.
+//! Parses the `[fencing]` section: the packet filter (kernel lease), the watchdog, freezing the server instead of
+//! killing it (suspension), and the devices that power off other nodes (STONITH).
 
 use super::closest_match;
 use super::reader::{Reader, scalar};
@@ -361,20 +362,20 @@ headers = { Authorization = "Bearer hunter2" }
         let fencing = read(THREE_DEVICES).expect("valid").config.fencing;
         assert_eq!(fencing.watchdog, FencePolicy::Off);
         let [agent, command, http] = &fencing.devices[..] else {
-            panic!("three devices: {fencing:?}");
+            panic!("expected three devices: {fencing:?}");
         };
         assert_eq!((agent.node.as_str(), agent.delay), ("n1", Duration::from_secs(5)));
         let FenceMethod::Agent { options, .. } = &agent.method else {
-            panic!("an agent");
+            panic!("the first device is not a fence agent");
         };
         assert_eq!(options["lanplus"], "1");
         assert_eq!(options["password"], "hunter2");
         let FenceMethod::Command { arguments, .. } = &command.method else {
-            panic!("a command");
+            panic!("the second device is not a command");
         };
         assert_eq!(arguments, &["rack4"]);
         let FenceMethod::Http(call) = &http.method else {
-            panic!("HTTP");
+            panic!("the third device is not an HTTP device");
         };
         assert_eq!(
             (call.method.as_str(), call.expect, call.status_expect),
@@ -382,7 +383,7 @@ headers = { Authorization = "Bearer hunter2" }
         );
         assert_eq!(
             call.headers["Authorization"], "Bearer hunter2",
-            "its name keeps its capitals"
+            "header names keep their case"
         );
     }
 
@@ -395,8 +396,8 @@ headers = { Authorization = "Bearer hunter2" }
             "{dump}"
         );
         assert!(!format!("{:?}", loaded.config).contains("hunter2"));
-        read(&dump[dump.find("[fencing]").expect("shown")..dump.find("[log]").expect("shown")])
-            .expect("what is shown is a valid file");
+        read(&dump[dump.find("[fencing]").expect("the dump has this section")..dump.find("[log]").expect("shown")])
+            .expect("the dumped section is valid");
     }
 
     #[test]
@@ -406,7 +407,7 @@ headers = { Authorization = "Bearer hunter2" }
         let warned = |mode| {
             use std::os::unix::fs::PermissionsExt;
             std::fs::set_permissions(file.path(), std::fs::Permissions::from_mode(mode))
-                .expect("our own file");
+                .expect("the test owns the file");
             let warnings = crate::config::load(file.path(), []).expect("valid").warnings;
             warnings.iter().any(|warning| warning.contains("chmod 600"))
         };

@@ -22,6 +22,7 @@ pub struct Hook {
     pub program: PathBuf,
     pub arguments: Vec<String>,
     pub timeout: Duration,
+    /// The maximum number of attempts.
     pub tries: u32,
     /// Whether the triggering operation waits for the hook to finish.
     pub wait: bool,

@@ -12,6 +12,7 @@ pub(super) struct Key {
     pub(super) doc: String,
 }
 
+/// The keys outside `[bootstrap]`, as (name, valid values, default, documentation).
 const KEYS: &[(&str, &str, &str, &str)] = &[
     (
         "node.name",

@@ -52,6 +52,7 @@ pub struct Loaded {
     pub warnings: Vec<String>,
     /// The state directory of the cluster that the last major upgrade has replaced.
     pub replaced: Option<std::path::PathBuf>,
+    /// The source of each value that was set, by key.
     origins: BTreeMap<String, String>,
 }
 

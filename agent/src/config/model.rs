@@ -52,7 +52,7 @@ pub struct NodeConfig {
 pub struct Node {
     /// Unique in the cluster: 1 to 40 of `a-z 0-9 _ -`.
     pub name: String,
-    /// The absolute path of the directory for the agent's Raft log, vote and pledge.
+    /// The absolute path of the directory for the agent's durable state, such as its Raft log and vote.
     pub state_dir: PathBuf,
     /// For health checks (`?tag_zone=a`) and `pgctl list`.
     pub tags: BTreeMap<String, String>,
@@ -72,7 +72,8 @@ pub struct Cluster {
     pub awaits_data: bool,
     /// This node never bootstraps a cluster.
     pub join_only: bool,
-    /// The distances to the ports of the clusters that this one has replaced, the most recent one first.
+    /// For each cluster that this one has replaced in a major upgrade, how much lower its port numbers were, the most
+    /// recent cluster first. Connections to those ports are also accepted.
     pub forward_port_offsets: Vec<u16>,
     /// The source cluster, if this cluster is bootstrapped as a standby cluster.
     pub follows: Option<SourceSite>,

@@ -1,10 +1,11 @@
-//! The connection string of a PgBouncer admin console.
+//! Parses the connection string of a PgBouncer admin console.
 
 use pg_client::Target;
 use pg_client::conninfo::{ConninfoError, Environment, Options};
 use tokio_postgres::config::Host;
 
-/// The messages complete "entry N". Syntax errors are not quoted, because they can contain a password.
+/// An invalid connection string. Each message is appended to "entry N". The details of a syntax error are omitted,
+/// because they can contain a password.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum InvalidPooler {
     #[error("must be a connection string with a host, such as \"host=10.0.0.5 port=6432 user=pgctl\"")]
@@ -28,7 +29,8 @@ pub(super) fn parse(text: &str) -> Result<Target, InvalidPooler> {
     Ok(target.with_default("dbname", "pgbouncer").with_user_search_path())
 }
 
-/// Version 0.2.0 accepted the dialect of `tokio-postgres`, so its differences from libpq remain valid.
+/// Parses libpq connection options. pgctl 0.2.0 used the syntax of `tokio-postgres`, so its differences from libpq
+/// remain valid.
 fn options(text: &str) -> Result<Options, ConninfoError> {
     let mut options = match Options::parse(text) {
         Err(ConninfoError::UnknownOption(_) | ConninfoError::UnknownParameter(_)) => {
@@ -37,11 +39,11 @@ fn options(text: &str) -> Result<Options, ConninfoError> {
         Err(ConninfoError::Spaces(_)) => Options::parse(&text.replace(' ', "%20"))?,
         parsed => parsed?,
     };
-    // The unit was seconds. In libpq, it is milliseconds.
+    // `tokio-postgres` takes seconds, and libpq takes milliseconds.
     if let Some(Ok(seconds @ 1..1_000)) = options.get("tcp_user_timeout").map(str::parse::<u32>) {
         options.set("tcp_user_timeout", (seconds * 1_000).to_string())?;
     }
-    // Repeated keywords formed a list. In libpq, the last one counts.
+    // In `tokio-postgres`, repeated keywords form a list. In libpq, the last one counts.
     if let Ok(old) = text.parse::<tokio_postgres::Config>()
         && old.get_hosts().len() > 1
     {

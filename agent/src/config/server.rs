@@ -1,4 +1,4 @@
-//! Keys of `[postgres]` that are validated on their own.
+//! Parses `postgres.names`, `postgres.initdb_options` and `postgres.log_max_bytes`.
 
 use super::reader::Reader;
 use agent_core::units::Unit;

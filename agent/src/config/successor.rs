@@ -1,5 +1,7 @@
-//! After `pgctl upgrade start --replace` has finished, a file in the old state directory names the directories of the new
-//! version. They override `node.toml`, which the agent cannot write and which configuration management may restore.
+//! Redirects the agent to the directories of the new PostgreSQL version after a major upgrade.
+//!
+//! When `pgctl upgrade start --replace` finishes, it names those directories in a file in the old state directory. They
+//! override `node.toml`, which the agent cannot write and which configuration management may restore.
 
 use super::{ConfigError, Loaded};
 use serde::{Deserialize, Serialize};
@@ -29,7 +31,8 @@ impl Successor {
     fn read(path: &Path, state_dir: &Path) -> io::Result<Option<Successor>> {
         let text = match limits::read_to_string(path) {
             Ok(text) => text,
-            // An account that cannot enter the state directory can check the file, but cannot run an agent.
+            // Treat an inaccessible file as absent. An account that cannot enter the state directory may validate the
+            // configuration, but cannot run an agent.
             Err(_) if !path.exists() => return Ok(None),
             Err(error) => return Err(error),
         };

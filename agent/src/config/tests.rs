@@ -49,7 +49,7 @@ fn valid(text: &str) -> NodeConfig {
 fn problems(result: Result<Loaded, ConfigError>) -> Vec<Problem> {
     match result {
         Err(ConfigError::Invalid { problems }) => problems,
-        Err(other) => panic!("another error: {other}"),
+        Err(other) => panic!("unexpected kind of error: {other}"),
         Ok(_) => panic!("the configuration was accepted"),
     }
 }
@@ -119,7 +119,7 @@ fn reports_all_missing_keys_together() {
 #[test]
 fn reports_each_invalid_value_with_source_and_hint() {
     let text = full_with("name = \"n1\"", "name = \"N 1\"").replacen("data_dir = \"/", "data_dir = \"", 1);
-    let error = read(&text).expect_err("wrong").to_string();
+    let error = read(&text).expect_err("the configuration is invalid").to_string();
     assert!(
         error.contains("node.toml: node.name = \"N 1\": must be 1 to 40 characters from a-z 0-9 _ -"),
         "{error}"
@@ -388,7 +388,7 @@ fn reports_invalid_environment_variables_by_name() {
 
 #[test]
 fn rejects_invalid_toml() {
-    let error = read("[node\nname = 1").expect_err("no TOML");
+    let error = read("[node\nname = 1").expect_err("the text is not valid TOML");
     assert!(matches!(error, ConfigError::Syntax { .. }));
     assert!(
         error.to_string().contains("node.toml is not valid TOML"),
@@ -398,7 +398,7 @@ fn rejects_invalid_toml() {
 
 #[test]
 fn missing_file_error_includes_path() {
-    let error = load(Path::new("/nonexistent/node.toml"), []).expect_err("no file");
+    let error = load(Path::new("/nonexistent/node.toml"), []).expect_err("the file does not exist");
     assert!(error.to_string().contains("/nonexistent/node.toml"), "{error}");
 }
 

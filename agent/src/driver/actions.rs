@@ -1,4 +1,8 @@
-//! Executes the actions that `decide::node` returns.
+//! Executes the actions on the local PostgreSQL server that `decide::node` returns.
+//!
+//! Two terms recur. A node *pledges* before a failover: it commits never to support the old epoch again, and
+//! disconnects its standby. The *lineage* of a data directory is the epoch whose primary's timeline history it is known
+//! to follow.
 
 use super::copy;
 use super::node::{BackgroundTask, DriverState, ManagedServer, Node, server_conf};
@@ -527,6 +531,8 @@ pub(super) async fn restore_agent_lines(node: Arc<Node>) -> Result<(), String> {
     Ok(())
 }
 
+/// Records the current WAL flush position as the marker of a synchronous set change. The change completes when the new
+/// standbys have confirmed it. `from_zero` means that the previous rule required no standby.
 async fn mark_sync(node: Arc<Node>, rule: SyncRule, from_zero: bool) -> Result<(), String> {
     let server = server_of(&node).map_err(|error| error.to_string())?;
     if from_zero {

@@ -1,4 +1,5 @@
-//! Before the first epoch, reports where this node's WAL ends, so that the coordinator can compare data directories.
+//! During bootstrap, reports where this node's WAL ends, so that the coordinator can compare existing data directories
+//! to choose the first primary.
 
 use super::actions::spawn_background;
 use super::node::{BackgroundTask, ManagedServer, Node};
@@ -11,10 +12,11 @@ use std::time::{Duration, Instant};
 
 const RESCAN_AFTER: Duration = Duration::from_secs(1);
 
-/// A scan describes the data directory only while its last checkpoint and its postmaster stay the same.
+/// The system identifier, last checkpoint and postmaster PID at the time of a scan. The scan describes the data
+/// directory only while they stay the same.
 pub(super) type ScanKey = (SystemId, Lsn, Option<i32>);
 
-/// The latest scan of the WAL, if another node has data too. Keeps scanning in the background.
+/// Returns the latest scan of the WAL, if another node has data too. Keeps scanning in the background.
 pub(super) fn wal_scan(
     node: &Arc<Node>,
     server: &ManagedServer,

@@ -1,4 +1,11 @@
 //! The cluster-wide control loop. It runs on every node, but makes decisions only on the Raft leader.
+//!
+//! A failover involves these terms (see "The lease" in `docs/safety.md`):
+//! * With each lease renewal, a voter *promises* to support no new primary for a fixed time. It is *bound* until that
+//!   time has passed.
+//! * A *fence receipt* confirms that the old primary has stopped, and ends the promise early.
+//! * A voter that is no longer bound *releases* the old epoch on request. It first *pledges*: it records on disk that
+//!   it will never support that epoch again.
 
 use super::node::Node;
 use super::peers::{Peers, call_with_timeout, envelope};
@@ -47,9 +54,12 @@ pub struct Coordinator {
 #[derive(Default)]
 pub(super) struct CoordinatorState {
     pub(super) memory: CoordinatorMemory,
+    /// The epoch that `memory` refers to.
     epoch: Epoch,
+    /// The running switchover and its phase when last seen, to detect a change.
     switchover: Option<(RequestId, SwitchoverPhase)>,
     reasons: Vec<Reason>,
+    /// The ID of the rule that made the last decision.
     rule: String,
 }
 
@@ -262,7 +272,7 @@ impl Coordinator {
         let mut queries: FuturesUnordered<_> = others
             .map(|node| self.query_promise(state, node, next, receipt))
             .collect();
-        // A dead voter never answers, so stop at a majority that is free.
+        // A dead voter never answers, so stop as soon as a majority is no longer bound by a promise.
         let mut free: BTreeSet<NodeId> = own_remaining
             .is_zero()
             .then(|| self.node.id())
@@ -277,7 +287,8 @@ impl Coordinator {
         self.node.reports.notify_watchers();
     }
 
-    /// Returns `node` if it is no longer bound.
+    /// Asks the voter `node` how long its promise still lasts, and records the answer. Returns `node` if the promise
+    /// has ended.
     async fn query_promise(
         &self,
         state: &ClusterState,

@@ -1,4 +1,6 @@
 //! Creates a standby's data directory from a base backup of a running server or from a repository.
+//!
+//! A source that fails is added to `failed_rungs`, the set of copy sources to skip.
 
 use super::actions::{PerformError, record_event, server_of, spawn_background};
 use super::node::{BackgroundTask, Node};

@@ -1,7 +1,8 @@
 //! Facts about the data directory that must survive an agent restart: its timeline history, and whether a rewind was
 //! interrupted.
 //!
-//! The file is in the agent's state directory, so copies of the data directory do not inherit it.
+//! They are stored in `data-marks.json` in the agent's state directory, so copies of the data directory do not inherit
+//! them.
 
 use agent_core::ids::Epoch;
 use agent_ports::checksummed::{self, Checksummed};
@@ -15,7 +16,7 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct DataState {
-    /// The data is in the timeline history of this epoch's lease holder.
+    /// The data directory is known to follow the timeline history of this epoch's primary.
     pub lineage: Option<Epoch>,
     /// A rewind or copy was started and has not finished.
     pub broken: bool,
@@ -130,7 +131,7 @@ mod tests {
 
     #[test]
     fn unreadable_file_counts_as_interrupted_rewind() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let file = DataStateFile::new(dir.path());
         fs::create_dir(&file.path).expect("a directory instead of the file");
         assert_eq!(file.load(), DAMAGED);

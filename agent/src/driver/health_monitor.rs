@@ -1,7 +1,7 @@
 //! Monitors the local server and its disks, and releases the lease if they are unhealthy.
 //!
-//! Several times a second, a dedicated thread evaluates [`fence_if_unhealthy`] with the probe results and in-memory state. The
-//! node loop evaluates the same rule; whichever is first releases the lease.
+//! Several times a second, a dedicated thread evaluates [`fence_if_unhealthy`] with the probe results and in-memory
+//! state. The node loop evaluates the same rule; whichever is first releases the lease.
 //!
 //! Invariant: the thread never accesses the server or a disk, so neither a hung disk nor a busy node loop can delay it.
 

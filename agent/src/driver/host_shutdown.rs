@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 
 /// How long a shutdown may make no progress before the server is left for the system to kill.
 const SHUTDOWN_STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to delay the host shutdown for the next grant once this server has stopped. The other nodes no longer need
-/// this one.
+/// How long to delay the host shutdown for the choice of a new primary once this server has stopped. The other nodes no
+/// longer need this one.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the switchover is checked between state changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -33,7 +33,8 @@ pub async fn prepare_host_shutdown(node: &Arc<Node>) {
     }
     let state = node.consensus.state();
     if is_holder(&state, me) {
-        // The fence receipt saves the other nodes from waiting for the lease to expire.
+        // A clean stop yields a confirmation (the fence receipt) that saves the other nodes from waiting for the lease
+        // to expire.
         if let Err(error) = stop_primary(node, server, state.epoch).await {
             tracing::error!(%error, "could not shut down the primary cleanly");
         }

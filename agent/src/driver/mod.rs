@@ -3,8 +3,8 @@
 //!
 //! Invariants:
 //! * The driver makes no decisions. Every operation on a server is an action from `agent_core::decide`.
-//! * One operation runs on the server at a time. Each action holds the operation lock of [`node::Node`], as does the
-//!   step of a release that disconnects a standby. Only fencing bypasses the lock.
+//! * One operation runs on the server at a time. Each action holds the operation lock of [`node::Node`], as does
+//!   disconnecting a standby from the old primary before a failover. Only fencing bypasses the lock.
 //! * The node loop never waits for an action. It keeps observing, explaining and updating its heartbeat.
 
 mod action_task;

@@ -1,4 +1,10 @@
 //! The state of the local node that the driver's tasks share.
+//!
+//! Terms used here (see `docs/safety.md`):
+//! * The *write gate* is open while the node accepts writes as the primary.
+//! * A *grant* is the Raft log entry that starts an epoch and names its primary.
+//! * A *pledge* is a node's durable commitment, before a grant, never to support an earlier epoch again.
+//! * A *fence receipt* confirms that this node's server has stopped.
 
 use super::data_state::{DataState, DataStateFile};
 use super::restore::{RestoreMarker, RestoreMarkerFile};
@@ -32,6 +38,7 @@ use tokio::sync::{Notify, watch};
 /// The local node: its Raft handle, its lease and, unless it is a witness, its server.
 pub struct Node {
     pub clock: Clock,
+    /// The number of this start of the agent.
     pub incarnation: u64,
     /// Opens connections to other agents.
     pub connector: Connector,
@@ -76,6 +83,7 @@ pub struct Node {
 /// Values that are specific to this start of the agent.
 pub struct NodeStartup {
     pub clock: Clock,
+    /// The number of this start of the agent.
     pub incarnation: u64,
     /// Opens connections to other agents.
     pub connector: Connector,
@@ -97,7 +105,7 @@ pub struct ManagedServer {
     pub probe_results: watch::Sender<ProbeResults>,
     /// Held during each operation on the server. It protects the record of the applied configuration.
     pub(super) operation_lock: tokio::sync::Mutex<AppliedConf>,
-    /// The disconnection from the upstream for a pledge.
+    /// Lets concurrent requests for the same pledge share one disconnection of the standby from its upstream.
     pub(super) pledging: SingleFlight<Epoch, Release>,
     /// Held while the agent archives or removes WAL for the server.
     pub(super) wal_backlog: tokio::sync::Mutex<()>,
@@ -107,17 +115,27 @@ pub struct ManagedServer {
 /// stalls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum BackgroundTask {
+    /// Makes the epoch's first commit, and then starts accepting writes.
     OpenGate,
+    /// Records the WAL position that standbys must confirm to complete a synchronous set change.
     MarkSync,
+    /// Prepares the primary for a switchover.
     Checkpoint,
+    /// Proposes a change of the cluster state through Raft.
     Propose,
+    /// Maintains the physical replication slots.
     Slots,
     LogicalSlots,
     SearchBackup,
+    /// Records that rewound or restored data has become consistent.
     MarkConsistent,
+    /// Completes the timeline history in the operator's WAL archive.
     ArchiveHistory,
+    /// Terminates the sessions that block WAL replay.
     ReplayConflicts,
+    /// Restores the agent's lines in a configuration file that was replaced.
     RestoreAgentLines,
+    /// Finds the end of WAL during bootstrap.
     ScanWal,
     Fence,
 }
@@ -157,9 +175,9 @@ pub(super) struct DriverState {
     pub restored_file: RestoreMarkerFile,
     /// Since when this standby has been streaming without interruption.
     pub streaming_since: Option<MonoTime>,
-    /// Since when this standby has had an upstream without streaming steadily. The next field is its last observed end
-    /// of WAL.
+    /// Since when this standby has had an upstream without streaming steadily.
     pub without_stream_since: Option<MonoTime>,
+    /// This standby's last observed end of WAL.
     pub last_wal_end: Option<Lsn>,
     /// The time and result of the last search for a backup.
     pub backup: Option<(MonoTime, Option<RestorableBackup>)>,
@@ -192,9 +210,12 @@ pub(super) struct DriverState {
     pub task_failures: BTreeMap<BackgroundTask, Failures>,
     /// An epoch, and the number of failed rewinds in it.
     pub rewind_failures: (Epoch, u32),
+    /// The latest scan for the end of WAL during bootstrap.
     pub wal_scan: Option<(super::bootstrap::ScanKey, WalScan)>,
+    /// The latest confirmation that this node's server has stopped.
     pub receipt: Option<FenceReceipt>,
     pub last_error: Option<String>,
+    /// The reasons for the last decision, for `pgctl explain`.
     pub explain: Vec<Reason>,
 }
 
@@ -313,7 +334,7 @@ impl Node {
     /// Runs the hooks for `moment`. Waits only for those with `wait = true`.
     pub(super) async fn run_hooks(&self, moment: HookEvent) {
         let state = self.consensus.state();
-        // Hooks direct clients, and a cluster that rejects them must not attract them.
+        // Promotion and demotion hooks route clients to this node, so skip them while the cluster rejects clients.
         let concerns_clients = !matches!(moment, HookEvent::BeforeRestart | HookEvent::Restart);
         if let Some(hooks) = self
             .hooks
@@ -409,7 +430,8 @@ impl Node {
 }
 
 impl Node {
-    /// Records the lineage of the data directory and whether it is unusable. Only the caller waits for the disk.
+    /// Records the epoch whose timeline history the data directory follows (`lineage`), and whether the directory is
+    /// unusable. Only the caller waits for the disk.
     pub(super) async fn set_data_state(&self, lineage: Option<Epoch>, broken: bool) -> std::io::Result<()> {
         self.update_data_state(|_| DataState {
             lineage,
@@ -508,7 +530,7 @@ pub(super) fn startup_conf(conf: &Conf, recovery: Option<Recovery>) -> ServerCon
         apply_delay_ms: conf.apply_delay_ms,
         settings: conf.settings.clone(),
         // After an automatic restart, the server could acknowledge commits before the new checkpointer tells backends
-        // to wait for standbys. So it exits instead, and has to pass the promotion gate again.
+        // to wait for standbys. So the server exits instead, and must pass the checks for a promotion again.
         restart_after_crash: false,
         recovery,
         lowers_limits: false,

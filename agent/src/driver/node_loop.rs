@@ -1,4 +1,6 @@
 //! The control loop for the local server: observes it, decides, starts the actions, and sleeps until woken.
+//!
+//! It also issues fence receipts, which confirm to the other agents that the server has stopped.
 
 use super::action_task::{self, ActionTask};
 use super::actions::{restore_agent_lines, spawn_background};
@@ -91,8 +93,8 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         }
         super::replay_conflicts::resolve(&node, &current, &pg);
         let is_standby = matches!(pg.server, Server::Standby(_));
-        // An earlier agent may have left the kernel lease blocking clients. A standby that should be readable needs no
-        // lease: it was not promoted, and any epoch that its node still holds has ended.
+        // An earlier agent may have left the packet filter (kernel lease) blocking clients. A standby that should be
+        // readable needs no lease: it was not promoted, and any epoch that its node still holds has ended.
         let restored = current.restores.running.is_some() && node.lock_state().memory.restored.is_some();
         let other_node_is_holder = current.holder.is_some_and(|holder| holder != node.id());
         let must_be_readable = restored || other_node_is_holder || current.is_standby_cluster();
@@ -229,7 +231,7 @@ fn decide_and_start(
         (Some(doing), _) => (Some(doing), None),
         (None, Ok(conf)) => (None, conf),
         (None, Err(_)) if busy => (None, None),
-        // The only other holder of the lock is a pledge, which is disconnecting the server from its upstream.
+        // The lock's only other user is a pledge, which disconnects the standby from the old primary before a failover.
         (None, Err(_)) => (Some("a pledge"), None),
     };
     let decision = {
@@ -298,7 +300,7 @@ fn decide_and_start(
             .lock_state()
             .without_stream_since
             .is_some_and(|since| now.since(since) < FAST_POLL_WINDOW);
-    // A silent standby's WAL sender exits only at its timeout.
+    // Do not poll fast while a standby is silent, because its WAL sender exits only at its timeout.
     if (in_transition && node.lock_state().memory.presence.silent.is_empty()) || connecting {
         sleep = sleep.min(BUSY_INTERVAL);
     }
@@ -326,7 +328,7 @@ fn record_progress(node: &Node, view: &NodeView<'_>, actions: &[NodeAction], ind
             .as_ref()
             .is_some_and(|conf| conf.settings == settings.postgres),
         Server::Starting | Server::Unresponsive { .. } => false,
-        // The next start applies them.
+        // The next server start applies the settings.
         Server::NoData | Server::Down | Server::Busy { .. } | Server::Unusable { .. } => true,
     };
     let mut driver_state = node.lock_state();
@@ -423,7 +425,7 @@ fn update_memory(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
                 .is_none_or(|before| end > before);
             if steady {
                 driver_state.last_copy_source = None;
-                // A standby cluster's epoch never changes.
+                // Reset these here, because a standby cluster never has the epoch change that would reset them.
                 driver_state.rewind_failures.1 = 0;
                 driver_state.memory.failed_rungs.clear();
             }

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 pub struct Reports {
     clock: Clock,
     view: Arc<Mutex<Arc<ClusterView>>>,
+    /// A counter that is incremented to wake watchers.
     arrived: watch::Sender<u64>,
 }
 

@@ -1,4 +1,7 @@
-//! Promotes a standby, and opens it to clients once the first commit of its epoch is acknowledged.
+//! Promotes a standby, and starts accepting writes once the first commit of its epoch is acknowledged.
+//!
+//! A promotion requires a valid lease and a grant: the Raft log entry that starts the epoch, names its primary and
+//! reserves its timeline. The kernel lease is the packet filter that passes client traffic only while the lease lasts.
 
 use super::actions::{PerformError, propose_until_committed, record_event, server_of, spawn_background};
 use super::node::{BackgroundTask, ManagedServer, Node, server_conf};
@@ -66,7 +69,7 @@ pub(super) async fn promote(
             node.lock_state().memory.copy_ordered = false;
             match configured {
                 Ok(_) => applied.conf = Some(conf),
-                // The node loop applies it in its next iteration.
+                // The node loop applies the configuration in its next iteration.
                 Err(error) => tracing::warn!(%error, "could not apply the new primary's configuration yet"),
             }
             // The data now defines this epoch's timeline history, so the earlier data state is obsolete.
@@ -80,7 +83,8 @@ pub(super) async fn promote(
         Err(error) => {
             if matches!(error, PgError::DamagedWal { .. }) {
                 record_event(node, "wal-damaged", error.to_string());
-                // PostgreSQL can keep rereading the damaged record instead of streaming it again.
+                // Request a reinitialization, because PostgreSQL can keep rereading the damaged record instead of
+                // streaming it again.
                 node.lock_state().memory.copy_ordered = true;
             }
             // The server's state is unknown, so it must not keep running.
@@ -158,6 +162,7 @@ async fn set_passwords_if_slow(server: &ManagedServer) -> Infallible {
     std::future::pending().await
 }
 
+/// Makes the first commit of `epoch` and, once it is acknowledged, starts accepting writes ("opens the write gate").
 pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), String> {
     let server = server_of(&node).map_err(|error| error.to_string())?;
     let state = node.consensus.state();
@@ -204,7 +209,7 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), Strin
     propose_until_committed(&node, open).await?;
     if !needs_roles && let Err(error) = server.instance.ensure_roles().await {
         tracing::warn!(%error, "could not set the passwords of the agents' roles");
-        // A restarted agent finds them set.
+        // Retry only after a promotion. After a mere agent restart, the passwords are already set.
         if state.promotion.is_none() {
             node.passwords_outdated.notify_one();
         }

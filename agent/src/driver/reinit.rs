@@ -24,15 +24,17 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Local reinitialization state, in addition to the replicated request.
 #[derive(Debug, Default)]
 pub(super) struct Reinit {
-    /// A request that was made below the feature level of procedure records.
+    /// A request that is kept only in memory, because the cluster's feature level was too low to replicate it as a
+    /// procedure.
     pub request: Option<Request>,
+    /// The time and error message of the last failed volume check.
     blocked: Option<(MonoTime, String)>,
 }
 
 /// An operator's request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Request {
-    /// The permission to delete ends with this epoch.
+    /// The epoch of the request. `delete_old_data` applies only while it is the current one.
     pub epoch: Epoch,
     pub delete_old_data: bool,
 }
@@ -151,7 +153,7 @@ pub(super) async fn set_data_aside(
                 key: reinit.key(),
                 failure: Some(error.to_string()),
             };
-            // Otherwise the request remains due, and the next attempt reports its own result.
+            // If this proposal fails, the request stays pending, and the next attempt reports its own result.
             if let Err(error) = propose(node, end).await {
                 tracing::warn!(%error, "could not record the failure of the reinitialization");
             }
@@ -172,7 +174,7 @@ async fn propose(node: &Node, procedure_command: ProcedureCommand) -> Result<(),
     node.consensus.propose(command, PROPOSAL_TIMEOUT).await.map(drop)
 }
 
-/// The data is about to be replaced, so a server that had to be killed is no obstacle.
+/// Stops the server, and kills it if that fails. Killing is acceptable, because the data is about to be replaced.
 async fn stop_or_kill(server: &ManagedServer) -> Result<(), PerformError> {
     if stop(server).await.is_err() {
         server.instance.abort_shutdown().await?;
@@ -236,7 +238,8 @@ async fn replace(
     Ok(())
 }
 
-/// The checks and the shutdown can be slow, and a failover that began meanwhile may depend on this node's data.
+/// Fails if a change of primary has begun since `epoch`. The checks and the shutdown can be slow, and a failover that
+/// began meanwhile may depend on this node's data.
 fn check_epoch(node: &Node, epoch: Epoch) -> Result<(), ReinitError> {
     if node.must_stay_disconnected() || node.consensus.state().epoch != epoch {
         return Err(ReinitError::PrimaryChanging);

@@ -24,7 +24,7 @@ fn urgency(node: &Node, state: &ClusterState, pg: &PgObservation) -> Option<Repl
     )
 }
 
-/// Keeps replay moving, in the background, for as long as it is urgent.
+/// Starts a background task that terminates blocking queries for as long as replay is urgent.
 pub(super) fn resolve(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
     if urgency(node, state, pg).is_some() {
         spawn_background(node, BackgroundTask::ReplayConflicts, unblock(node.clone()));

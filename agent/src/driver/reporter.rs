@@ -1,4 +1,5 @@
-//! Sends this node's report to the coordinator, periodically and after important changes.
+//! Sends this node's status report to the coordinator on the Raft leader, periodically and after important changes. The
+//! reply contains the other nodes' reports.
 
 use super::node::Node;
 use super::peers::{Peers, call_with_timeout, envelope};

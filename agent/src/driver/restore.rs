@@ -41,7 +41,9 @@ pub(super) struct RestoreMarker {
 /// The state of the data directory that was set aside. It is reinstated if that directory is moved back.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct AsideCondition {
+    /// A rewind or copy of that directory was interrupted.
     broken: bool,
+    /// That directory was rewound or restored, and needs more WAL to become consistent.
     needs_wal: bool,
 }
 
@@ -140,8 +142,8 @@ pub(super) fn recovery(node: &Node) -> Option<Recovery> {
     })
 }
 
-/// Returns whether a pledge may include the server's position. Restored data counts only while its restore is being
-/// committed.
+/// Returns whether this node may report its WAL position as a candidate for the next primary. Restored data counts only
+/// while its restore is being committed.
 pub(super) fn may_report_position(node: &Node) -> bool {
     let state = node.consensus.state();
     let driver_state = node.lock_state();
@@ -375,13 +377,13 @@ mod tests {
         };
         file.store(&marker).expect("written");
         assert_eq!(file.load(), Ok(Some(marker)));
-        let mut bytes = fs::read(&file.path).expect("there");
+        let mut bytes = fs::read(&file.path).expect("the marker file exists");
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
         fs::write(&file.path, bytes).expect("damaged");
         assert!(file.load().is_err());
         file.remove().expect("removed");
-        file.remove().expect("and again");
+        file.remove().expect("removing a missing marker succeeds");
         assert_eq!(file.load(), Ok(None));
     }
 }

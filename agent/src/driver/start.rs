@@ -7,17 +7,20 @@ use crate::integrations::HookEvent;
 use agent_core::decide::node::Conf;
 use std::sync::Arc;
 
+/// Starts the server with `conf`. Does nothing if `conf` has an upstream and the node must stay disconnected.
 pub(super) async fn start(node: &Arc<Node>, server: &ManagedServer, conf: Conf) -> Result<(), PerformError> {
     let mut applied = server.operation_lock.lock().await;
     if conf.upstream.is_some() && node.must_stay_disconnected() {
-        // The node pledged after the decision was made. Reconnecting to an upstream would break the pledge.
+        // Since the decision was made, the node has pledged to receive no more WAL from the old primary. Connecting to
+        // an upstream would break that pledge.
         return Ok(());
     }
     applied.conf = None;
     let state = node.consensus.state();
     let mut start_conf = startup_conf(&conf, restore::recovery(node));
-    // In a restart in place no other node takes over, so WAL written before the next promotion stays in the cluster's
-    // timeline history.
+    // When the primary restarts in place (a switchover to itself), no other node takes over. WAL written before the
+    // next promotion therefore stays in the cluster's timeline history, and the start may lower limits such as
+    // `max_connections`.
     start_conf.lowers_limits = state.switchover.as_ref().is_some_and(|running| {
         (running.from, running.to) == (node.id(), node.id()) && running.epoch == state.epoch
     });

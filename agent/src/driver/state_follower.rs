@@ -1,5 +1,5 @@
-//! Passes each newly applied state to the lease, and reports to the cluster when the lease relies only on the new
-//! voters.
+//! Passes each newly applied cluster state to the lease thread. After a change of the Raft voters, reports to the
+//! cluster when the lease no longer relies on the former voters (see "Voter changes" in `docs/safety.md`).
 //!
 //! Invariant: a new epoch takes effect immediately. Disk writes, name resolution and proposals run in the background.
 
@@ -61,7 +61,8 @@ pub async fn follow_state(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// Lets this node's voter give promises of the newly configured duration, which must be stored on disk first.
+/// Stores a newly configured promise duration on disk, which must happen before this voter uses it. A promise is the
+/// time after a lease renewal during which the voter supports no new primary.
 async fn persist_promise_duration(node: Arc<Node>, promise: Duration) {
     let allowed = tokio::task::spawn_blocking(move || node.lease.allow_promises(promise)).await;
     let why = match allowed {
@@ -129,6 +130,7 @@ mod tests {
 
     const ME: NodeId = NodeId(1);
 
+    /// Returns a state in which this node holds the lease, and the voters have changed from version 7 to version 8.
     fn unsettled() -> ClusterState {
         let mut state = ClusterState {
             epoch: Epoch(4),
@@ -140,6 +142,7 @@ mod tests {
         state
     }
 
+    /// Returns a valid lease that relies on the voter set with version `voters`.
     fn lease(voters: u64) -> LeaseStatus {
         LeaseStatus {
             epoch: Epoch(4),

@@ -1,5 +1,5 @@
-//! Operates the STONITH devices: for the coordinator's failovers, for requests from other agents, and for an operator's
-//! tests.
+//! Operates the devices that power off another node's machine (STONITH): for the coordinator's failovers, for requests
+//! from other agents, and for an operator's tests.
 
 use super::coordinator::Coordinator;
 use super::node::Node;

@@ -1,4 +1,8 @@
-//! The driver's gRPC service, which agents use to exchange reports, promises and pledges.
+//! The gRPC service through which agents exchange status reports and prepare a failover.
+//!
+//! A voter is *bound* while its *promise* to support the current primary lasts. Afterward, the coordinator can ask it
+//! to *release* the old epoch. The node then *pledges*: it records on disk that it will never support that epoch again,
+//! disconnects its standby, and reports its end of WAL. See sections 2 and 3 of `docs/safety.md`.
 
 use super::coordinator::Coordinator;
 use super::local_server::try_settings;
@@ -186,7 +190,9 @@ impl Supervision for SupervisionService {
 
 /// A node's reply to a release request.
 pub(super) enum ReleaseOutcome {
+    /// The node has pledged. The value has its WAL position, if that is known.
     Pledged(Release),
+    /// The node has not pledged, because its promise lasts this much longer.
     Bound(Duration),
 }
 
@@ -215,6 +221,8 @@ pub(super) async fn release(
     }
 }
 
+/// Returns the result of `pledged_position`, sharing one run among concurrent requests.
+///
 /// The coordinator repeats its request more often than a busy standby can answer it. If each request disconnected the
 /// standby itself, they would queue up and time out in turn, and none would report a position.
 async fn shared_position(node: &Arc<Node>, epoch: Epoch) -> Release {
@@ -253,7 +261,7 @@ async fn wait_for_wal(server: &ManagedServer, lsn: Lsn) {
 /// The replication part of a pledge: disconnects the standby and reads its end of WAL.
 ///
 /// The result has no position if the server is not running or cannot be disconnected. The node then does not count in
-/// the promotion gate.
+/// the checks that precede a promotion.
 async fn disconnect_standby(node: &Arc<Node>, server: &ManagedServer, epoch: Epoch) -> Release {
     if !may_report_position(node) {
         return Release::default();
@@ -263,7 +271,8 @@ async fn disconnect_standby(node: &Arc<Node>, server: &ManagedServer, epoch: Epo
         .lock_state()
         .receipt
         .filter(|receipt| receipt.epoch.next() == epoch && receipt.clean_end.is_some())
-        // After a restore, the receipt describes the data directory that was set aside.
+        // After a restore, the record of the clean shutdown (the fence receipt) describes the data directory that was
+        // set aside.
         .filter(|receipt| !restored && receipt.data.is_some());
     if let Some(receipt) = stopped
         && server.instance.data_id().await == receipt.data

@@ -1,4 +1,4 @@
-//! The primary's proof that a switchover will be quick, before any client is paused.
+//! Prepares a switchover on the primary: checks that it will be quick before any client is paused.
 //!
 //! Writes stop for as long as the shutdown checkpoint and the target's replay take. The primary rehearses both while it
 //! still serves clients, and proceeds only after a rehearsal that was short enough.
@@ -193,7 +193,8 @@ impl Preparer<'_> {
                 "node \"{name}\" has {left} of WAL left to replay; {hint}"
             ));
         }
-        // This node takes the target's place among the standbys that the first commit needs.
+        // After the switchover, this node replaces the target as a standby. So the new primary's first commit needs as
+        // many ready standbys as the current synchronous rule does.
         let rule = state.sync_rule()?;
         let is_ready = |member: &&NodeId| {
             primary.standbys.iter().any(|sender| {

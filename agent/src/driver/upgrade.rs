@@ -53,7 +53,7 @@ pub async fn follow_old_configuration(node: Arc<Node>, mut stop: watch::Receiver
         if !matches!(server.instance.has_configuration_to_import().await, Ok(true)) {
             continue;
         }
-        // Any other action on the server writes its configuration too.
+        // Skip this round if an action is running, because every action on the server writes its configuration too.
         let Ok(applied) = server.operation_lock.try_lock() else {
             continue;
         };

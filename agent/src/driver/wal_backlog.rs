@@ -12,7 +12,8 @@ use tokio::sync::watch;
 const INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const REPORT_MAX_AGE: Duration = Duration::from_secs(5);
-/// Applies if `disk_reserve_bytes` is lower: a promotion needs space for new segments.
+/// The free space to keep on the WAL volume even if `disk_reserve_bytes` is lower, because a promotion needs space for
+/// new segments.
 const MIN_RESERVE: u64 = 32 << 20;
 /// How long archiving may delay a rewind. The primary's commits may be waiting for this standby.
 const REWIND_DELAY: Duration = Duration::from_secs(15);
@@ -68,7 +69,7 @@ async fn clear_backlog(node: &Node, server: &ManagedServer) -> Result<(), PgErro
 
 /// Makes a last attempt to archive the backlog, which `pg_rewind` removes.
 pub(super) async fn archive_before_rewind(node: &Node, server: &ManagedServer) {
-    // The operator's archive is the only one that depends on this node.
+    // This is needed only for the operator's own `archive_command`. pgctl's archive does not depend on this node.
     if node.archive.get().is_some() {
         return;
     }

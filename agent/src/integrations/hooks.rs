@@ -69,6 +69,7 @@ impl HookEvent {
 pub struct Hooks {
     hooks: Arc<Vec<Hook>>,
     queue: mpsc::UnboundedSender<QueuedEvent>,
+    /// The epoch of the latest queued event.
     newest: Arc<AtomicU64>,
     /// An earlier agent has run `promotion`, and no agent has run `demotion` since.
     was_promoted: Arc<AtomicBool>,
@@ -76,8 +77,10 @@ pub struct Hooks {
 
 /// The paths of the hooks' state files.
 pub struct HookFiles {
+    /// The file that exists from the `promotion` hooks until the `demotion` hooks have run.
     promoted: PathBuf,
-    /// During a major upgrade, both agents of a node share it, so that one's `demotion` ends before the other's `promotion`.
+    /// The lock file that is held while hooks run. During a major upgrade, both agents of a node share it, so that
+    /// one's `demotion` ends before the other's `promotion`.
     lock: PathBuf,
 }
 
@@ -96,11 +99,13 @@ impl HookFiles {
         }
     }
 
-    /// Waits for the other agent's hooks. They stay excluded until the result is dropped.
+    /// Waits for the other agent's hooks, and records a promotion. The other agent runs no hooks until the returned
+    /// lock file is dropped.
     fn begin(&self, moment: HookEvent) -> std::io::Result<File> {
         let lock = File::options().create(true).append(true).open(&self.lock)?;
         lock.lock()?;
-        // The file need not be durable, and a failover must not wait for a flush. A reboot also drops addresses.
+        // The file need not be durable, because a reboot also drops any addresses that the hooks have added. A failover
+        // must not wait for a flush.
         if moment == HookEvent::Promotion {
             File::create(&self.promoted)?;
         }

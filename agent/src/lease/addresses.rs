@@ -23,18 +23,20 @@ struct Peer {
     name: String,
     resolved: Vec<SocketAddr>,
     last_source: Option<SocketAddr>,
-    /// The stamp of the peer's latest renewal and, in the next field, of its latest reply to ours. A replayed datagram
-    /// is never newer than these.
+    /// The stamp of the peer's latest renewal. A replayed renewal is never newer.
     last_renewal: Stamp,
+    /// The stamp of the peer's latest reply to this node's renewals. A replayed reply is never newer.
     last_reply: Stamp,
     /// When the peer's latest datagram arrived.
     heard: Option<ClockReading>,
+    /// The longest observed delay of the peer's datagrams.
     longest_silence: Option<Duration>,
-    /// The incarnation of the peer's agent, according to its reports.
+    /// The start counter of the peer's agent, according to its reports.
     agent_incarnation: Option<u64>,
 }
 
-/// The epoch, the incarnation of the lease holder's agent, and the round. It increases with every renewal.
+/// Identifies a renewal by its epoch, the start counter (incarnation) of the lease holder's agent, and its round. It
+/// increases with every renewal.
 type Stamp = (Epoch, u64, u64);
 
 impl Addresses {
@@ -107,14 +109,15 @@ impl Addresses {
         resolved.chain(learned)
     }
 
-    /// Datagrams that are further apart than `interval` count as a silence. After a change, either interval may apply.
+    /// Sets the renewal interval. Datagrams that are further apart count as a silence. A change restarts the gap
+    /// measurement, because either interval may apply for a while.
     pub(super) fn set_interval(&mut self, interval: Duration) {
         if std::mem::replace(&mut self.1, interval) != interval {
             self.0.values_mut().for_each(|peer| peer.heard = None);
         }
     }
 
-    /// A restart of a peer's agent is no stall, so it begins a new measurement.
+    /// Records the start counter of a peer's agent. A restart is not a stall, so it begins a new measurement.
     pub(super) fn set_incarnation(&mut self, node: NodeId, incarnation: u64) {
         if let Some(peer) = self.0.get_mut(&node)
             && peer
@@ -240,7 +243,7 @@ mod tests {
             at("10.0.0.1:7"),
             ClockReading::default(),
         );
-        assert_eq!(peer_addresses(&book), [at("10.0.0.1:7")], "each once");
+        assert_eq!(peer_addresses(&book), [at("10.0.0.1:7")], "each address is listed once");
     }
 
     #[test]
@@ -272,7 +275,7 @@ mod tests {
         book.set_members([(PEER, "other:7".to_owned())].into());
         assert!(
             !book.set_resolved(PEER, "w:7", vec![at("10.0.0.3:7")]),
-            "its former name"
+            "a lookup of the former name is ignored"
         );
         assert_eq!(peer_addresses(&book), [at("10.0.0.1:7")]);
         assert!(book.set_resolved(PEER, "other:7", vec![at("10.0.0.2:7")]));

@@ -1,4 +1,8 @@
 //! The lease thread's connection to the guard: sends it deadlines and tracks which ones it has confirmed.
+//!
+//! The guard is a separate process that kills the server at the lease deadline. On request, it freezes the server at
+//! the deadline instead and kills it later. That is called a deferral. See "The guard" and "Suspension" in
+//! `docs/safety.md`.
 
 use agent_core::ids::Epoch;
 use agent_core::time::ClockReading;
@@ -29,6 +33,7 @@ struct LinkState {
     unanswered_since: Option<ClockReading>,
     /// When the guard last replied.
     last_reply: Option<ClockReading>,
+    /// The latest deadline that a guard has confirmed.
     confirmed: Option<ClockReading>,
     /// The last deferral request to this guard: the time of the deferred kill, or `None` to cancel the deferral.
     requested_deferral: Option<Option<ClockReading>>,
@@ -40,9 +45,12 @@ struct LinkState {
 /// The guard's reply to a request to defer the kill.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 enum Deferral {
+    /// The guard kills the server at the deadline.
     #[default]
     None,
+    /// The guard has agreed to freeze the server at the deadline.
     Promised,
+    /// The guard has frozen the server.
     Frozen,
 }
 
@@ -81,7 +89,7 @@ impl GuardLink {
         self.state.deferral != Deferral::None
     }
 
-    /// Whether the guard is there, and was armed for `epoch` by an earlier agent.
+    /// Whether a guard is connected, and was armed for `epoch` by an earlier agent.
     pub fn has_inherited(&self, epoch: Epoch) -> bool {
         self.socket.is_some() && self.state.inherited == Some(epoch)
     }
@@ -188,7 +196,8 @@ impl LinkState {
         let is_past_deadline = self.confirmed.is_some_and(|until| now.any_reached(until));
         let awaits_freeze =
             is_past_deadline && self.deferral == Deferral::Promised && self.unanswered_since.is_none();
-        // After the end of the lease, the agent kills the server itself. An earlier agent may have left a deferral.
+        // Cancel a deferral only while the lease lasts; afterward, the agent kills the server itself. The cancellation
+        // is sent even if this agent requested no deferral, because an earlier agent may have.
         let is_cancelable = self.confirmed.is_some() && !is_past_deadline && held.is_some();
         if kill_at.is_none() && !is_cancelable {
             return None;
@@ -303,7 +312,7 @@ mod tests {
         assert_eq!(
             state.confirmed,
             Some(at(100)),
-            "the guard has not confirmed it yet"
+            "the guard has not confirmed the new deadline yet"
         );
     }
 
@@ -342,7 +351,7 @@ mod tests {
         state.on_frame(armed(100), at(51));
         assert!(
             state.has_expired(at(100), within),
-            "an older guard promises nothing"
+            "an older guard does not agree to freeze, so the deadline applies"
         );
         state.on_frame(deferred(false), at(52));
         assert_eq!(state.next_deferral_frame(None, kill_at, at(99)), None);

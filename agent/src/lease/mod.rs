@@ -1,9 +1,12 @@
 //! Runs the lease protocol on a dedicated OS thread with a UDP socket.
 //!
+//! The lease is a time-limited permission to be primary, which a majority of the voters keep renewing. See "The lease"
+//! in `docs/safety.md`.
+//!
 //! Invariants:
 //! * The thread never waits for a disk, name resolution, the async runtime, or a lock that is held across any of them.
-//!   The requesting task writes a pledge before replying, and names are resolved in the background
-//!   ([`agent_ports::names`]).
+//!   The pledge file is written by the task that handles the request, and names are resolved in the background
+//!   (`agent_ports::resolver`).
 //! * The thread itself triggers the fence when the lease expires, without involving the driver.
 
 mod addresses;

@@ -1,5 +1,8 @@
 //! A voter's durable state: its pledge and its longest possible promise. The file is checksummed and replaced
 //! atomically.
+//!
+//! A *promise* is a voter's commitment, given with each lease renewal, to support no new primary for a fixed time. A
+//! *pledge* is its permanent commitment never to support an earlier epoch again. See "The lease" in `docs/safety.md`.
 
 use agent_core::ids::Epoch;
 use agent_ports::durable;
@@ -10,14 +13,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const MAGIC: [u8; 8] = *b"pgPledg1";
+/// The file size in bytes: magic number, epoch, promise limit in milliseconds, and CRC-32C.
 const LENGTH: usize = 8 + 8 + 8 + 4;
 
 /// The contents of the pledge file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Pledge {
-    /// No epoch below this one is supported.
+    /// The voter supports no epoch below this one.
     pub epoch: Epoch,
-    /// No promise longer than this is given.
+    /// The voter gives no longer promise. After a restart, it waits this long before it supports a new primary.
     pub promise_limit: Duration,
 }
 

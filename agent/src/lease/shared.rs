@@ -1,4 +1,11 @@
-//! The lease's state, shared between its thread and the rest of the agent.
+//! The handle through which the rest of the agent reads and controls the lease.
+//!
+//! Terms used here (see "The lease" in `docs/safety.md`):
+//! * With each renewal, a voter *promises* to support no new primary for a fixed time, and is *bound* until then.
+//! * A *fence receipt* confirms that the old primary has stopped, and ends the promise early.
+//! * A voter that is no longer bound *releases* the old epoch by *pledging*, on disk, never to support it again.
+//! * The *guard* is a separate process that kills or freezes the server at the deadline.
+//! * The *kernel lease* is a packet filter that blocks the server's clients before the deadline.
 
 use super::addresses::Addresses;
 use super::clock;
@@ -266,7 +273,9 @@ impl Lease {
             lease_state.next_renewal = clock::read();
         }
         lease_state.voters = state.voters.clone();
-        // Older voters take a probe for a sign of new commits. STONITH would power off a node that gives no receipt.
+        // Suspension needs feature level 3, because older voters take a suspended node's probe (a renewal without a
+        // promise) for a sign of new commits. It also needs STONITH to be off, which would power off a node that gives
+        // no fence receipt.
         lease_state.may_suspend = state.level >= 3 && state.settings.stonith == StonithMode::None;
         if lease_state.voter.promise_limit() >= state.settings.timing.promise() {
             lease_state.timing = state.settings.timing;
@@ -365,7 +374,8 @@ impl Lease {
         Ok(())
     }
 
-    /// The longest delay of a lease datagram from each node since both agents started. `agents` are the peers' incarnations.
+    /// Returns the longest delay of a lease datagram from each node since both agents started. `agents` has the start
+    /// counter of each peer's agent.
     #[must_use]
     pub fn longest_silences_ms(&self, agents: &[(NodeId, u64)]) -> Vec<(NodeId, u64)> {
         let mut lease_state = self.shared.lock();
@@ -425,8 +435,8 @@ impl Lease {
 
     /// Records that the server of `epoch` was fenced. This agent never renews that epoch again.
     pub fn record_fenced(&self, epoch: Epoch) {
-        // First, or the end of the lease would close the packet filter briefly. That resets the connection of a standby
-        // that is still receiving the shutdown checkpoint.
+        // Disarm the packet filter first, or the end of the lease would close it briefly. That would reset the
+        // connection of a standby that is still receiving the shutdown checkpoint.
         self.disarm_kernel_lease(epoch);
         let mut guard = self.shared.lock();
         let lease_state = &mut *guard;
@@ -480,7 +490,7 @@ impl Lease {
             fenced: Epoch(0),
             voters: LeaseVoters::default(),
             peers: Addresses::default(),
-            // No lease outlasts the promises that support it.
+            // The deadlines that earlier agents used are unknown, but none can be later than the longest promise.
             support: Support::unknown(now.plus(pledge.promise_limit)),
             timing: Timing::default(),
             next_renewal: now,

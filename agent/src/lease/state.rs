@@ -1,4 +1,8 @@
 //! The lease state of one node: its voter and lease holder state machines, and the actions that they require.
+//!
+//! With each renewal, a voter *promises* to support no new primary for a fixed time, and is *bound* until then. The
+//! *guard* is a separate process that kills the server at the deadline or, during a *suspension*, freezes it. See "The
+//! lease" in `docs/safety.md`.
 
 use super::addresses::Addresses;
 use super::clock;
@@ -21,7 +25,9 @@ const RESUME_GRACE: Duration = Duration::from_secs(3);
 /// The state that the lease thread and the rest of the agent share under one lock. No method blocks.
 pub(super) struct LeaseState {
     pub(super) me: NodeId,
+    /// The number of this start of the agent.
     pub(super) incarnation: u64,
+    /// The key that authenticates datagrams. `None` until the cluster state is known.
     pub(super) key: Option<Key>,
     /// The previous key, and until when it is accepted. Nodes learn of a new key at different times.
     pub(super) former_key: Option<(Key, ClockReading)>,
@@ -29,6 +35,7 @@ pub(super) struct LeaseState {
     pub(super) holder: Option<Holder>,
     /// The previous epoch's holder state, kept while this node continues into the next epoch without interruption.
     pub(super) previous_holder: Option<Holder>,
+    /// The latest epoch whose server this agent has fenced.
     pub(super) fenced: Epoch,
     pub(super) voters: LeaseVoters,
     pub(super) peers: Addresses,
@@ -102,8 +109,9 @@ impl LeaseState {
         self.guard_link.as_ref()?.limit(holder.deadline()?)
     }
 
-    /// Until when the guard should defer the kill. Only a running agent asks for that, when renewals are failing or before
-    /// a planned restart. If the agent dies or hangs, the others fail over anyway, and clients should not wait.
+    /// Returns until when the guard should defer the kill. Only a running agent asks for that, when renewals are
+    /// failing or before a planned restart. If the agent dies or hangs, the other nodes fail over anyway, and clients
+    /// should not wait.
     fn kill_at(&self, now: ClockReading) -> Option<ClockReading> {
         let deadline = self
             .resumable_deadline(now)
@@ -175,7 +183,7 @@ impl LeaseState {
     /// Epochs that were already fenced are ignored, because the first renewal of a later epoch may still be in flight.
     pub(super) fn expired_epoch(&mut self, now: ClockReading) -> Option<Epoch> {
         let fenced = self.fenced;
-        // The rest of the fence time remains for the kill.
+        // Allow a third of `fence_ms` for the freeze. The rest remains for the kill if the freeze fails.
         let freeze_within = Duration::from_millis(self.timing.fence_ms) / 3;
         let guard_is_due = self
             .guard_link
@@ -367,7 +375,8 @@ mod tests {
         }
     }
 
-    /// Returns a node whose lease of epoch 5 expires at 100 ms, and which has just been granted epoch 6.
+    /// Returns a node whose lease of epoch 5 expires at 100 ms, and which has just been granted epoch 6. `fenced` is
+    /// the latest epoch whose server it has fenced.
     fn granted_again(fenced: u64) -> LeaseState {
         let lease = Duration::from_millis(100);
         let mut voters = LeaseVoters::default();

@@ -1,4 +1,7 @@
-//! Turns suspension on, and prepares the lease for a planned restart of the agent.
+//! Enables suspension, and prepares the lease for a planned restart of the agent.
+//!
+//! With suspension, an expired lease freezes the server instead of killing it, so that it can resume with its sessions.
+//! See "Suspension" in `docs/safety.md`.
 
 use super::clock;
 use super::shared::Lease;
@@ -10,7 +13,8 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(6);
 const PREPARE_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(2);
 
-/// Connections must be reset again by the time the guard kills the server: see `KernelLease::reset_connections`.
+/// Returns until when the packet filter should hold back packets for a server that is killed at `kill_at`. It must be
+/// resetting connections again by the time of the kill: see `KernelLease::reset_connections`.
 pub(super) fn keep_until(kill_at: ClockReading) -> ClockReading {
     const MARGIN_NS: u64 = 100_000_000;
     ClockReading {

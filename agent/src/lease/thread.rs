@@ -36,12 +36,15 @@ pub enum StartError {
 
 /// The longest wait for a datagram. It bounds how late the thread notices changes made by other threads.
 const MAX_WAIT: Duration = Duration::from_millis(50);
-/// Short, so that a guard that fails to freeze the server is noticed well within the fence time.
+/// The longest wait while the server is suspended. It is short, so that a guard that fails to freeze the server is
+/// noticed well within `fence_ms`.
 const SUSPENDED_WAIT: Duration = Duration::from_millis(5);
 
-/// Starts the lease thread. The node votes immediately, and renews once [`Lease::apply_cluster_state`] shows that it holds an epoch.
+/// Starts the lease thread. The node votes immediately, and renews once [`Lease::apply_cluster_state`] shows that it
+/// holds an epoch.
 ///
-/// `promise` is the configured promise duration, which lets a new node vote from the start.
+/// `promise` is the configured time for which a voter supports the primary after each renewal. It lets a new node vote
+/// from the start. `incarnation` is the number of this start of the agent.
 pub fn start(
     address: SocketAddr,
     state_dir: &Path,

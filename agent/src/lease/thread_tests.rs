@@ -29,6 +29,7 @@ struct TestNode {
     _dir: tempfile::TempDir,
 }
 
+/// Starts a lease on a free local port. `incarnation` is the agent's start counter.
 fn start_node(records: &Arc<FakeResolver>, incarnation: u64) -> TestNode {
     let dir = tempfile::tempdir().expect("a directory");
     let free = UdpSocket::bind("127.0.0.1:0").expect("a port");
@@ -81,7 +82,7 @@ fn state(peers: &[&str]) -> ClusterState {
         awaits_data: false,
         follows: None,
     };
-    state.apply(&bootstrap).expect("founded");
+    state.apply(&bootstrap).expect("the bootstrap command is accepted");
     state.apply_voters(1, &[ids().take(peers.len()).collect()]);
     state.epoch = Epoch(1);
     state.holder = Some(NodeId(1));
@@ -109,7 +110,7 @@ fn hung_name_lookup_does_not_block_an_epoch() {
     assert_eq!(
         holder.lease.status().voters,
         1,
-        "no earlier incarnation could have a later deadline"
+        "voter set 1 gave every deadline, because no earlier agent can have had a later one"
     );
 }
 

@@ -1,4 +1,6 @@
 //! The wire format of lease datagrams. They have a fixed size and are authenticated with a per-cluster key.
+//!
+//! The lease holder sends renewals, and each voter replies. See "The lease" in `docs/safety.md`.
 
 use agent_core::ids::{Epoch, NodeId};
 use hmac::{Hmac, Mac};
@@ -56,7 +58,7 @@ pub struct Datagram {
     pub epoch: Epoch,
     /// The renewal round.
     pub round: u64,
-    /// The incarnation of the lease holder's agent.
+    /// The start counter of the lease holder's agent.
     pub incarnation: u64,
     pub kind: Kind,
 }
@@ -64,13 +66,13 @@ pub struct Datagram {
 /// The type of a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Asks the voter to be bound to the epoch for `promise`.
+    /// Asks the voter to support no later epoch for the duration `promise`.
     Renew { promise: Duration },
-    /// The voter is bound as requested.
+    /// The voter has given the requested promise.
     Granted,
-    /// The voter refuses, because it has pledged to the later epoch `to`.
+    /// The voter refuses, because it has committed (pledged) to support no epoch before `to`.
     Pledged { to: Epoch },
-    /// The voter refuses, because its pledge file does not yet cover so long a promise.
+    /// The voter refuses, because the promise is longer than the limit that it has stored on disk so far.
     TooLong,
     /// The lease holder's agent is restarting. Voters wait `timeout` after this renewal before a failover. Older
     /// agents ignore it.

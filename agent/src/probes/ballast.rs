@@ -65,6 +65,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
+    /// Returns a volume of 10,000 MiB with `mib` MiB free.
     fn free(mib: u64) -> DiskSpace {
         DiskSpace {
             free: mib * MIB,

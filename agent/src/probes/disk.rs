@@ -191,21 +191,21 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let data = dir.path().join("data");
         assert!(find_target(VolumeKind::Data, &data).is_none());
-        std::fs::create_dir_all(data.join("pg_wal")).expect("made");
+        std::fs::create_dir_all(data.join("pg_wal")).expect("the directory is created");
         let both = find_target(VolumeKind::Data, &data).expect("a volume");
         assert!(both.wal && both.data);
         assert!(find_target(VolumeKind::Wal, &data).is_none());
         let ballast = dir
             .path()
             .canonicalize()
-            .expect("there")
+            .expect("the directory exists")
             .join("data.pgctl-ballast");
         assert_eq!(both.volume.ballast_file(), ballast);
         let disk = both.inspect(1 << 20);
         assert!(disk.free_bytes.is_some() && disk.total_bytes > 0, "{disk:?}");
         assert_eq!(
             disk.ballast_bytes,
-            std::fs::metadata(&ballast).expect("made").len()
+            std::fs::metadata(&ballast).expect("the ballast file exists").len()
         );
         assert_eq!(both.inspect(0).ballast_bytes, 0);
         assert!(!ballast.exists());

@@ -62,6 +62,7 @@ struct Shared {
     crashes: Mutex<Incidents>,
     postmaster: Mutex<Stopwatch>,
     clients_wait_for_wal: Mutex<bool>,
+    /// When there was last evidence that the server serves clients.
     client_served: Mutex<Option<Instant>>,
     /// The furthest known WAL position, and when it was first seen.
     wal_end: Mutex<Option<(Position, Instant)>>,

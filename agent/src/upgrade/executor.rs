@@ -18,8 +18,8 @@ use agent_core::redact;
 use agent_ports::{ProposeError, SchemaServer, SqlRole};
 use agent_postgres::{Instance, upgrade_role_sql};
 
-/// The error for a lost slot after a file copy. The rows could be copied again, but that is what this method was chosen
-/// to avoid.
+/// The error for a lost slot with `--copy-files`. The upgrade could fall back to copying rows, but that method was
+/// chosen to avoid this.
 pub(super) const SLOT_LOST_MESSAGE: &str = "the old cluster changed its primary, and later writes are missing on the new cluster; \
     run `pgctl upgrade abort` and start again";
 
@@ -34,7 +34,7 @@ pub(super) struct UpgradeExecutor<'a> {
 
 impl UpgradeExecutor<'_> {
     /// Records the upgrade's status message for operators, unless it is unchanged. `order_dropped` also discards the
-    /// pending request.
+    /// operator's pending request, such as a cutover. `pause_ms` records how long clients were paused.
     pub(super) async fn set_status(&self, text: &str, order_dropped: bool, pause_ms: Option<u64>) {
         let text = redact::status_message(text);
         let current_status = self.upgrade.note.as_deref().unwrap_or_default();
@@ -58,6 +58,8 @@ impl UpgradeExecutor<'_> {
             .map_err(|error| error.to_string())
     }
 
+    /// Proposes entering `phase`. `turn` is the sequence number of the client admission state (accepting or rejecting)
+    /// that the caller has seen.
     pub(super) async fn advance_from_turn(&self, turn: u64, phase: UpgradePhase) -> Result<(), ProposeError> {
         let command = UpgradeCommand::Reach {
             id: self.upgrade.id.clone(),
@@ -178,7 +180,8 @@ impl UpgradeExecutor<'_> {
     pub(super) async fn follow(&self) -> Result<(), StepError> {
         let (old, new) = (self.old_primary()?, self.new_primary().await?);
         let databases = self.databases(&old).await?;
-        // After a rollback, the slots can survive such a failover. Without them, every database is copied again.
+        // If the old cluster has failed over with data loss, drop the slots, which can survive that after a rollback.
+        // Every database is then copied again.
         if super::replication::continuity::lost_commits_since(&old, self.upgrade.phase_since) {
             for database in &databases {
                 replication::drop_slot(&old.open(&database.name).await?, database).await?;

@@ -1,5 +1,5 @@
-//! The `pg_upgrade` method. It runs on the primary's node, before and after the server stops, and converts that node's
-//! data directory.
+//! The offline method of a major upgrade, with `pg_upgrade`. It runs on the primary's node, before and after the server
+//! stops, and converts that node's data directory.
 //!
 //! The new cluster's agents run from the start, without a data directory. The one on this node receives the converted
 //! directory once it is complete.
@@ -41,6 +41,7 @@ fn has_checkpoint_of(standby: &PgObservation, primary: &ControlFile) -> bool {
 }
 
 impl UpgradeExecutor<'_> {
+    /// Describes the new version's binaries and directories on this node, once this upgrade owns them.
     pub(super) async fn successor(&self) -> Result<Successor, String> {
         let paths = self.upgrades.file.paths(self.upgrade.to);
         // Until this upgrade owns the directory, the files of an aborted one may still be being removed.
@@ -94,7 +95,8 @@ impl UpgradeExecutor<'_> {
             let cluster = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
             let (_, obstacles) = self.decide_on_forwarding().await?;
             let mut differences = self.classify_obstacles(obstacles).0;
-            // While some agents are outdated, nothing can be accepted.
+            // Skip this check while some agents are too old for `--accept`, because the operator could not accept its
+            // findings.
             if self.state.level >= UPGRADE_GATE_LEVEL {
                 differences.extend(self.subscriptions_that_stop().await?);
             }
@@ -133,7 +135,7 @@ impl UpgradeExecutor<'_> {
         }
     }
 
-    /// `pg_upgrade` keeps the state of subscriptions only from PostgreSQL 17 on.
+    /// Finds the subscriptions that `pg_upgrade` would disable. It keeps their state only from PostgreSQL 17 on.
     async fn subscriptions_that_stop(&self) -> Result<Vec<Difference>, String> {
         let sql = "SELECT format('subscription:%s:%s', datname, subname) FROM pg_catalog.pg_subscription \
                    JOIN pg_catalog.pg_database d ON d.oid = subdbid \

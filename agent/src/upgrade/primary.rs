@@ -1,4 +1,4 @@
-//! Locates the primary of either cluster, and opens sessions with it.
+//! Locates the primary of the old or the new cluster of a major upgrade, and opens sessions with it.
 
 use super::Upgrades;
 use super::new_cluster::node_file::with_port_offset;
@@ -131,7 +131,7 @@ impl Primary {
     pub fn through_bypass(&self, upgrade: &Upgrade) -> Primary {
         let mut moved = self.clone();
         for server in moved.servers.values_mut().chain([&mut moved.address]) {
-            // Nothing listens on port 0.
+            // If there is no valid bypass port, use port 0, so that connections fail.
             server.port = upgrade.bypass_port(server.port).unwrap_or(0);
         }
         moved

@@ -34,6 +34,7 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(6);
 const POLL: Duration = Duration::from_millis(1);
 /// The maximum length of a cluster name.
 const NAME_MAX: usize = 60;
+/// The maximum number of names in `--accept`.
 const MAX_ACCEPTED: usize = 100;
 
 /// Serves `pgctl` on any node, and the other cluster's agents on a primary.
@@ -332,7 +333,8 @@ impl Wire for UpgradeService {
             }
         }
         let mut options = UpgradeOptions::default();
-        // Otherwise the state machine rejects the request, or repeats its first answer.
+        // Run the checks only if an upgrade can start. Otherwise the state machine rejects the request, or repeats its
+        // first answer.
         if state.upgrade.is_none() && state.may_start(ProcedureKind::Upgrade).is_ok() {
             let plan = wire::PlanRequest {
                 to,
@@ -489,7 +491,7 @@ pub(super) async fn set_new_cluster_admission(
     wanted: ClientAdmission,
 ) -> Result<(), String> {
     if wanted.turn == 0 {
-        // Turn 0 is the state in which the cluster was bootstrapped.
+        // Sequence number 0 is the setting with which the cluster was bootstrapped, so it is already in effect.
         return Ok(());
     }
     let request = wire::AdmitRequest {

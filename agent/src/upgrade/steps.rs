@@ -1,4 +1,4 @@
-//! Connects the upgrade's step function and its steps to the runner.
+//! Connects major upgrades to the procedure runner: chooses the next step from the cluster state, and executes it.
 
 use super::executor::UpgradeExecutor;
 use super::{Upgrades, plan::disk_space};
@@ -33,7 +33,8 @@ impl Upgrades {
 }
 
 impl Executor for Upgrades {
-    /// Includes the number of phase changes, so that returning to a phase is a new claim.
+    /// The epoch, the sequence number of the client admission state, and the step. The number counts phase changes, so
+    /// that the runner treats a return to a phase as a new step.
     type Step = (Epoch, u64, UpgradeStep);
 
     fn next(&self, state: &ClusterState) -> Next<Self::Step> {
@@ -50,7 +51,8 @@ impl Executor for Upgrades {
             key: ProcedureKey::new(ProcedureKind::Upgrade, &upgrade.id),
             step: (state.epoch, state.clients.turn, step),
             deadline: (!may_block_clients(step)).then_some(DEADLINE),
-            // A dropped attempt's statement could run concurrently with a cutover. Only an abort interrupts.
+            // A statement of an interrupted attempt could still be running during a cutover. So only an abort
+            // interrupts a step.
             interruptible: false,
         })
     }
@@ -102,8 +104,8 @@ fn precedes_cutover(step: UpgradeStep) -> bool {
 }
 
 impl UpgradeExecutor<'_> {
-    /// Completes a grace period after an abort request. A step that waits for the new cluster must not keep an operator
-    /// from removing it.
+    /// Returns once `ABORT_GRACE` has passed since an abort request. A step that waits for the new cluster must not
+    /// keep an operator from removing that cluster.
     async fn abort_is_overdue(&self) {
         self.wait_for_abort().await;
         tokio::time::sleep(ABORT_GRACE).await;

@@ -15,8 +15,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+/// Passes the node's directory to the child process that acts as the agent.
 const DIR_ENV: &str = "PGCTL_KILLED_IN";
-/// The number of segments that are waiting when an agent starts.
+/// The number of segments that await archiving when an agent starts.
 const WAITING: u64 = 6;
 
 fn env_number(variable: &str, default: u64) -> u64 {
@@ -40,7 +41,7 @@ impl SplitMix {
 #[test]
 #[ignore = "a process that another test starts"]
 fn agent_that_is_killed() {
-    let dir = std::env::var(DIR_ENV).expect("it is started by the other test");
+    let dir = std::env::var(DIR_ENV).expect("the parent test sets the directory");
     let node = TestNode { dir: dir.into() };
     let view = ArchiveView {
         is_holder: true,
@@ -85,7 +86,7 @@ fn archive_next(node: &TestNode, done: &mut u64) -> bool {
     if node.push(next) != "ok\n" {
         return false;
     }
-    fs::rename(node.status(next, "ready"), node.status(next, "done")).expect("it was ready");
+    fs::rename(node.status(next, "ready"), node.status(next, "done")).expect("mark the segment as done");
     fs::remove_file(node.wal().join(name(next).to_string())).expect("recycled");
     *done = next;
     true
@@ -95,7 +96,7 @@ fn archive_next(node: &TestNode, done: &mut u64) -> bool {
 async fn assert_archived(node: &TestNode, done: u64, context: &str) {
     let incarnation = IncarnationKey::new("alone", SYSTEM);
     for config in node.repositories() {
-        let repository = Repository::open(&config).await.expect("it was begun");
+        let repository = Repository::open(&config).await.expect("open the initialized repository");
         let stored = inventory(&repository, &incarnation).await.expect("lists");
         // Later segments may be present in any order, because they are archived ahead.
         let missing = (1..=done).find(|number| !stored.has(TimelineId(1), *number));
@@ -106,7 +107,7 @@ async fn assert_archived(node: &TestNode, done: u64, context: &str) {
             let same = fetched.is_ok_and(|fetched| fetched.content == content(number, 0));
             assert!(
                 same,
-                "{context}, {}: {number} is said to be archived",
+                "{context}, {}: acknowledged segment {number} is unreadable or differs",
                 config.name
             );
         }
@@ -156,8 +157,8 @@ fn acknowledged_segments_survive_random_kills() {
         let lifetime = Duration::from_micros(rng.next_below(20_000));
         let killing = std::thread::spawn(move || {
             std::thread::sleep(lifetime);
-            agent.kill().expect("it is killed");
-            agent.wait().expect("it is ours");
+            agent.kill().expect("kill the agent");
+            agent.wait().expect("wait for the agent");
         });
         while !killing.is_finished() && done < written {
             if rng.next_below(4) == 0 {
@@ -167,7 +168,7 @@ fn acknowledged_segments_survive_random_kills() {
                 std::thread::sleep(Duration::from_millis(1));
             }
         }
-        killing.join().expect("it was killed");
+        killing.join().expect("join the thread that kills the agent");
         if done > 0 {
             let context = format!("seed {seed}, round {round}, {done} archived");
             runtime.block_on(assert_archived(&node, done, &context));
@@ -186,8 +187,8 @@ fn acknowledged_segments_survive_random_kills() {
             std::thread::sleep(Duration::from_millis(5));
         }
     }
-    agent.kill().expect("it is killed");
-    agent.wait().expect("it is ours");
+    agent.kill().expect("kill the agent");
+    agent.wait().expect("wait for the agent");
     runtime.block_on(async {
         assert_archived(&node, done, "in the end").await;
         for config in node.repositories() {
@@ -200,12 +201,12 @@ fn acknowledged_segments_survive_random_kills() {
                 |_, _| {},
             )
             .await;
-            assert_eq!(read.expect("is read").findings, [], "{}", config.name);
+            assert_eq!(read.expect("verify the repository").findings, [], "{}", config.name);
         }
     });
     assert!(
         done > rounds && failed_pushes > rounds / 10,
-        "{done} archived, {failed_pushes} in vain: they never met"
+        "{done} archived, {failed_pushes} failed pushes: too few to exercise the kills"
     );
     println!(
         "seed {seed}: {rounds} agents killed in {:?}, {done} segments archived, {failed_pushes} questions in vain",

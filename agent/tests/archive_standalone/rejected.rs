@@ -1,4 +1,4 @@
-//! Files whose content does not match their name: which ones block the archiver, and that no WAL is lost.
+//! Tests WAL files whose content does not match their name: which of them block the archiver, and that no WAL is lost.
 
 use crate::requests::{block_on, is_archived, node, primary_view, put, wait_for};
 use crate::server::{MIB, SYSTEM, TestNode, content, name};
@@ -8,7 +8,7 @@ use repository::{IncarnationKey, Repository};
 use std::fs;
 use std::sync::Arc;
 
-/// Timeline 2 begins in segment 5.
+/// Writes a history file according to which timeline 2 begins in segment 5.
 fn fork(place: &TestNode) {
     let text = format!("1\t{}\tbefore\n", Lsn(5 * MIB + 100));
     fs::write(place.wal().join("00000002.history"), text).expect("written");
@@ -20,7 +20,7 @@ fn quarantined(place: &TestNode) -> [usize; 2] {
     ["near", "far"].map(|name| fs::read_dir(place.dir.join(name).join(&directory)).map_or(0, Iterator::count))
 }
 
-/// A segment whose first page header is destroyed, and whose second page is in place.
+/// Returns a segment whose first page header is zeroed, but whose second page has the correct WAL address.
 fn headless(number: u64) -> Vec<u8> {
     let mut content = content(number, 0);
     content[..40].fill(0);

@@ -88,11 +88,11 @@ fn archive_ahead_result_is_invalid_after_file_changes() {
     let reply = node.push(2);
     assert!(
         reply.contains("different content"),
-        "an old answer for a new file: {reply}"
+        "a cached result was used for a changed file: {reply}"
     );
     node.write(2, &content(2, 0));
     assert_eq!(node.push(2), "ok\n");
-    assert_ne!(node.push(3), "ok\n", "an empty file");
+    assert_ne!(node.push(3), "ok\n", "a zero-filled segment must be rejected");
     // The earlier failure must not be cached.
     node.write(3, &content(3, 0));
     assert_eq!(node.push(3), "ok\n");
@@ -119,7 +119,7 @@ fn misses_are_not_cached() {
         assert_eq!(
             get(number),
             b"absent\n",
-            "both repositories answer, and have none"
+            "neither repository has the segment"
         );
         put(&node, number);
         let expected = [format!("content {MIB}\n").as_bytes(), &content(number, 0)].concat();
@@ -144,8 +144,8 @@ fn timeline_existence_follows_cluster_state() {
         String::from_utf8_lossy(&answer).into_owned()
     };
     // A server treats the first absent timeline number as unused.
-    assert_ne!(follow(3), "absent\n", "it was reserved, wherever its history is");
-    assert_eq!(follow(4), "absent\n", "nobody has it");
+    assert_ne!(follow(3), "absent\n", "timeline 3 is reserved, even without a history file");
+    assert_eq!(follow(4), "absent\n", "timeline 4 is unused");
     let text = "1\t0/500000\tbefore\n2\t0/600000\tbefore\n";
     std::fs::write(node.wal().join("00000003.history"), text).expect("written");
     assert_eq!(follow(3), format!("content {}\n{text}", text.len()));
@@ -154,7 +154,8 @@ fn timeline_existence_follows_cluster_state() {
 #[test]
 fn serves_placeholders_for_unused_timelines() {
     let (_dir, node) = node();
-    // Timeline 9 was reserved for a grant without a promotion. The numbers in between were never reserved.
+    // Timeline 9 was reserved for a new primary that was never promoted. The numbers between 5, 9 and 13 were never
+    // reserved.
     let view = || ArchiveView {
         is_holder: true,
         follows: true,
@@ -171,7 +172,7 @@ fn serves_placeholders_for_unused_timelines() {
     };
     assert!(
         !follow(6).starts_with("content"),
-        "it would take 6 for the last one"
+        "the server would mistake timeline 6 for the latest"
     );
 
     let newest = node.wal().join("0000000D.history");
@@ -222,7 +223,7 @@ fn wal_beyond_fork_is_neither_archived_nor_served() {
     let history = node.request("push pg_wal/00000002.history");
     assert_eq!(history, b"ok\n");
     wait_for("it is put apart", || node.push(6) == "ok\n");
-    assert!(!is_archived(&node, 6), "it pollutes the line");
+    assert!(!is_archived(&node, 6), "a segment after the fork was archived");
     // The segment is not served even if an older version has archived it.
     put(&node, 6);
     assert!(node.request(&format!("get {}", name(4))).starts_with(b"content "));
@@ -279,5 +280,5 @@ fn shutdown_does_not_wait_for_unresponsive_store() {
     node.wait_for_socket();
     node.write(1, &content(1, 0));
     let reply = node.push(1);
-    assert!(reply.contains("server shutdown"), "it was waited for: {reply}");
+    assert!(reply.contains("server shutdown"), "the push waited for the store: {reply}");
 }

@@ -63,7 +63,7 @@ pub struct TestNode {
 impl TestNode {
     pub fn create_dirs(&self) {
         for subdir in ["near", "far", "state", "data/pg_wal/archive_status"] {
-            fs::create_dir_all(self.dir.join(subdir)).expect("folders");
+            fs::create_dir_all(self.dir.join(subdir)).expect("create the directories");
         }
         fs::write(self.dir.join("key"), "0f".repeat(32)).expect("a key");
     }
@@ -98,7 +98,7 @@ impl TestNode {
             connector: Default::default(),
             tablespace_map: std::collections::BTreeMap::new(),
         };
-        Archive::start(config, source, view).expect("it starts")
+        Archive::start(config, source, view).expect("start the archive")
     }
 
     pub fn socket(&self) -> PathBuf {
@@ -108,7 +108,7 @@ impl TestNode {
     pub fn wait_for_socket(&self) {
         let begun = Instant::now();
         while !self.socket().exists() {
-            assert!(begun.elapsed() < TIMEOUT, "it does not listen");
+            assert!(begun.elapsed() < TIMEOUT, "the archive socket was not created");
             std::thread::sleep(Duration::from_millis(1));
         }
     }
@@ -129,11 +129,11 @@ impl TestNode {
         fs::write(&path, content).expect("written");
         // File timestamps have a resolution of milliseconds. A real server never rewrites a segment that quickly, so
         // make each mtime distinct.
-        let file = fs::File::options().write(true).open(&path).expect("it is there");
+        let file = fs::File::options().write(true).open(&path).expect("open the segment");
         let written = file.metadata().and_then(|metadata| metadata.modified());
         let later = Duration::from_secs(WRITES.fetch_add(1, Ordering::Relaxed));
-        file.set_modified(written.expect("its time") + later)
-            .expect("another time");
+        file.set_modified(written.expect("read the mtime") + later)
+            .expect("set the mtime");
         fs::write(self.status(number, "ready"), "").expect("written");
     }
 
@@ -161,6 +161,8 @@ pub fn name(number: u64) -> WalName {
     WalName::Segment(Segment::numbered(TimelineId(1), number, MIB))
 }
 
+/// Returns 1 MiB of content that passes as segment `number` of timeline 1. Different values of `fill` give different
+/// content.
 pub fn content(number: u64, fill: u8) -> Vec<u8> {
     let mut content = vec![0; 1 << 20];
     for (at, line) in content.chunks_mut(64).enumerate() {
@@ -184,5 +186,5 @@ pub fn fast_tempdir() -> TempDir {
         true => tempfile::tempdir_in(memory),
         false => tempfile::tempdir(),
     };
-    made.expect("a folder")
+    made.expect("create a temporary directory")
 }

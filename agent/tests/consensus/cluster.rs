@@ -28,7 +28,7 @@ async fn wait_for_handles(agents: &[Agent]) -> Vec<ConsensusHandle> {
 }
 
 async fn wait_for_bootstrap(handle: &ConsensusHandle) -> String {
-    eventually("a founded cluster", || {
+    eventually("a bootstrapped cluster", || {
         Some(handle.state().cluster_id.clone()).filter(|id| !id.is_empty())
     })
     .await
@@ -45,11 +45,11 @@ async fn single_node_stays_leader_while_idle() {
     let agent = nodes[0].start(&members);
     let handle = agent.handle().await;
     wait_for_bootstrap(&handle).await;
-    eventually("the only voter to lead", || handle.leads().then_some(())).await;
+    eventually("the only voter to become the leader", || handle.leads().then_some(())).await;
     // There are no followers to reply, so just wait for longer than any leader lease.
     let until = std::time::Instant::now() + Duration::from_secs(3);
     while std::time::Instant::now() < until {
-        assert!(handle.leads(), "the only voter has lost the lead to nobody");
+        assert!(handle.leads(), "the only voter lost its leadership");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -80,7 +80,7 @@ async fn bootstraps_one_cluster_in_any_start_order() {
             assert_eq!(
                 handle.node_id(),
                 NodeId(at as u64 + 1),
-                "numbers follow the names"
+                "node IDs are assigned in name order"
             );
         }
         assert_eq!(ids.len(), 1);
@@ -129,7 +129,7 @@ async fn interrupted_bootstrap_resumes_with_same_cluster_id() {
         let third = nodes[2].start(&members);
         let first = nodes[0].start(&members);
         let identity_file = nodes[0].state_dir().join(agent_consensus::IDENTITY_FILE);
-        eventually("the founder's identity", || identity_file.exists().then_some(())).await;
+        eventually("the identity file of the bootstrapping node", || identity_file.exists().then_some(())).await;
         tokio::time::sleep(Duration::from_millis(delay)).await;
         third.kill().await;
         first.kill().await;
@@ -217,7 +217,7 @@ async fn acknowledged_entries_survive_leader_and_total_loss() {
         let text = format!("before {round}");
         propose_note(&leading, &text).await;
         acknowledged.push(text);
-        let at = usize::try_from(leading.node_id().0 - 1).expect("small");
+        let at = usize::try_from(leading.node_id().0 - 1).expect("fits in usize");
         agents[at].take().expect("running").kill().await;
         // The other two nodes continue without the leader.
         let rest: Vec<_> = handles
@@ -320,7 +320,7 @@ async fn planned_shutdown_transfers_leadership() {
     })
     .await;
     // The old leader learns of the change with the next message.
-    eventually("the old leader to know", || (!leading.leads()).then_some(())).await;
+    eventually("the old leader to step down", || (!leading.leads()).then_some(())).await;
     propose_note(next, "after").await;
     for agent in agents {
         agent.kill().await;

@@ -9,6 +9,7 @@ struct Cluster {
     disks: Vec<FaultyDisk>,
     agents: Vec<Agent>,
     handles: Vec<ConsensusHandle>,
+    /// The state directory and address of each agent.
     homes: Vec<TestNode>,
     members: Vec<InitialMember>,
 }

@@ -27,7 +27,7 @@ async fn cluster(size: usize) -> Cluster {
         handles.push(agent.handle().await);
     }
     for handle in &handles {
-        eventually("a founded cluster", || {
+        eventually("a bootstrapped cluster", || {
             (!handle.state().cluster_id.is_empty()).then_some(())
         })
         .await;
@@ -69,7 +69,8 @@ fn request(text: &str) -> RequestId {
     RequestId(text.to_owned())
 }
 
-/// Waits until the lease's voters, which follow Raft's, equal `expected`.
+/// Waits until the voters of the primary's lease, which follow Raft's membership, are the nodes with the IDs
+/// `expected`.
 async fn wait_for_voters(handle: &ConsensusHandle, expected: &[u64]) {
     let expected: BTreeSet<NodeId> = expected.iter().copied().map(NodeId).collect();
     eventually(&format!("the voters {expected:?}"), || {
@@ -321,7 +322,7 @@ async fn lagging_node_receives_snapshot() {
     .await;
     assert!(
         cluster.nodes[at].state_dir().join("raft.snapshot").exists(),
-        "it was sent a snapshot"
+        "the lagging node must receive a snapshot"
     );
     agent.kill().await;
     // The node also restarts from that snapshot.

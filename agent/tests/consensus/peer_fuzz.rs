@@ -14,8 +14,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::Code;
 
-/// Returns a route to another cluster. Corrupting a few bytes cannot turn it into this cluster's, so no decoded message
-/// has an effect.
+/// Returns a `Route` (cluster ID, sender and recipient) for another cluster. Corrupting a few bytes cannot turn it into
+/// this cluster's, so no decoded message has an effect.
 fn foreign_route() -> Option<peer::Route> {
     Some(peer::Route {
         cluster_id: "8b0f7f4e-0000-4000-8000-000000000000".to_owned(),
@@ -119,6 +119,8 @@ fn field(name: &str, value: &str) -> Vec<u8> {
     bytes
 }
 
+/// Encodes an HTTP/2 frame. `kind` is 0 for DATA, 1 for HEADERS and 4 for SETTINGS. Flag 1 is END_STREAM, and flag 4 is
+/// END_HEADERS.
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("short").to_be_bytes();
     let mut bytes = length[1..].to_vec();
@@ -194,7 +196,7 @@ async fn survives_corrupt_messages_and_frames() {
         let bytes = inputs.new_tree(&mut runner).expect("a case").current();
         answered += usize::from(!send(address, &bytes).await.is_empty());
     }
-    assert!(answered > 0, "no noise was answered at all");
+    assert!(answered > 0, "no corrupt request got a response");
     assert!(handle.leads());
     propose_note(&handle, "after").await;
     assert!(!notes(&handle).contains(&"forged".to_owned()));

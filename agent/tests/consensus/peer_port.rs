@@ -1,4 +1,4 @@
-//! Tests that the peer port rejects misaddressed messages and garbage.
+//! Tests that the peer port, on which agents talk to each other, rejects misaddressed messages and garbage.
 
 use crate::support::*;
 use agent_ports::Consensus;

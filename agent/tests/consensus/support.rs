@@ -1,4 +1,4 @@
-//! Runs the consensus of several agents in one process over loopback. Each has its own state directory, port and gRPC
+//! Runs the Raft layer of several agents in one process over loopback. Each has its own state directory, port and gRPC
 //! server.
 
 use agent_consensus::store::{AppendFile, Directory, OpenError, StateDir};
@@ -22,6 +22,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 /// Longer than any operation takes on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Gives each start of an agent a unique ID.
 static START_ID: AtomicU64 = AtomicU64::new(1);
 
 /// A node's state directory and address, which outlive its agent.
@@ -256,11 +257,12 @@ impl AppendFile for FaultyFile {
     }
 }
 
-/// The consensus of one running agent.
+/// The Raft layer of one running agent.
 pub struct Agent {
     pub name: String,
     runtime: Option<Runtime>,
     handle: watch::Receiver<Option<ConsensusHandle>>,
+    /// The reasons why the agent has not joined or bootstrapped a cluster yet.
     pub waiting_for: watch::Receiver<Vec<String>>,
 }
 
@@ -291,7 +293,7 @@ impl Agent {
             .wait_for(|reasons| reasons.iter().any(|reason| reason.contains(part)));
         if tokio::time::timeout(TIMEOUT, reported).await.is_err() {
             panic!(
-                "{name} does not say {part:?}, but {:?}",
+                "{name} does not report {part:?}, only {:?}",
                 *self.waiting_for.borrow()
             );
         }
@@ -302,7 +304,7 @@ impl Agent {
         let runtime = self.runtime.take().expect("running");
         tokio::task::spawn_blocking(move || runtime.shutdown_timeout(TIMEOUT))
             .await
-            .expect("ends");
+            .expect("shut down the runtime");
         // A test may still hold a handle, which keeps the state directory locked.
         let handle = self.handle.borrow().clone();
         if let Some(handle) = handle {
@@ -326,7 +328,7 @@ pub async fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>)
         if let Some(found) = condition() {
             return found;
         }
-        assert!(Instant::now() < until, "never: {what}");
+        assert!(Instant::now() < until, "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -339,6 +341,7 @@ pub async fn leader<'a>(handles: &'a [&'a ConsensusHandle]) -> &'a ConsensusHand
     .await
 }
 
+/// Returns a command that only appends `text` to the cluster's event log.
 pub fn note(text: &str) -> Command {
     Command::Note {
         kind: "test".to_owned(),

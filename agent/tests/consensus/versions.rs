@@ -1,4 +1,5 @@
-//! Tests agents of different feature levels. An agent that is too old for a cluster reports that, and may not join.
+//! Tests agents of different feature levels (protocol versions). An agent that is too old for a cluster reports that,
+//! and may not join.
 
 use crate::support::*;
 use agent_consensus::ConsensusStartup;
@@ -70,7 +71,7 @@ async fn outdated_agent_stops_and_names_required_version() {
         client.append_entries(newer).await.expect_err("refused");
         let why = tokio::time::timeout(TIMEOUT, handle.failed())
             .await
-            .expect("it ends");
+            .expect("the outdated agent stops");
         assert!(why.contains("install pgctl 77.0.1 or newer"), "{why}");
         agent.kill().await;
     }
@@ -91,7 +92,7 @@ async fn newer_log_format_is_not_reported_as_damage() {
     agent.kill().await;
     std::fs::write(nodes[0].state_dir().join("agent-version"), "77.0.1").expect("written");
     let Err(error) = ConsensusStartup::open(nodes[0].config(&members)) else {
-        panic!("it was read");
+        panic!("a log of a newer feature level was opened");
     };
     assert!(matches!(error, OpenError::TooOld { .. }), "{error}");
     let message = error.to_string();
@@ -127,7 +128,7 @@ async fn join_of_outdated_agent_is_rejected() {
     };
     let mut join_answer = async |request| client.join(request).await.expect("answered").into_inner().answer;
     let Some(peer::join_reply::Answer::Refused(why)) = join_answer(request.clone()).await else {
-        panic!("it was not refused");
+        panic!("the outdated agent was not refused");
     };
     assert!(why.contains("\"n2\" is too old for cluster \"testing\""), "{why}");
     let newer = peer::JoinRequest {
@@ -135,7 +136,7 @@ async fn join_of_outdated_agent_is_rejected() {
         ..request
     };
     let Some(peer::join_reply::Answer::Refused(why)) = join_answer(newer).await else {
-        panic!("it is no member");
+        panic!("a node that is not a member was not refused");
     };
     assert!(why.contains("pgctl member add"), "{why}");
     agent.kill().await;

@@ -31,6 +31,7 @@ pub struct Links {
     start: Instant,
     /// A hash of every delivered message and its time.
     pub trace: u64,
+    /// The number of snapshots sent.
     pub snapshots: usize,
 }
 
@@ -51,7 +52,8 @@ impl SimNetwork {
         use_links(&mut self.0.lock().expect("no panic"))
     }
 
-    /// Draws the delay of a message, or returns `None` if the message is lost.
+    /// Draws the delay of a message, or returns `None` if the message is lost. `kind` identifies the type of message in
+    /// `trace`.
     fn draw_delay(&self, from: u64, to: u64, kind: u64) -> Option<Duration> {
         self.with(|links| {
             let delay = if links.random.chance(3) {

@@ -29,7 +29,7 @@ openraft::declare_raft_types!(
         AsyncRuntime = SimRuntime,
 );
 
-/// The tasks of one incarnation of a node.
+/// The tasks of one node, from its start until it crashes.
 #[derive(Clone, Default)]
 pub struct Tasks(Arc<Mutex<Vec<AbortHandle>>>);
 
@@ -127,6 +127,6 @@ impl AsyncRuntime for SimRuntime {
     where
         F: Future<Output = T>,
     {
-        unreachable!("the simulation makes its runtime itself")
+        unreachable!("the simulation builds its own runtime")
     }
 }

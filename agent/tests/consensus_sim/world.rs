@@ -24,7 +24,7 @@ pub struct Plan {
     pub nodes: u64,
     /// How long faults are injected.
     pub fault_duration: Duration,
-    /// Crashed disks lose their last acknowledged record. The checks must detect this.
+    /// If set, a crashed node's disk loses its last acknowledged record. The checks must detect this.
     pub forgetful_disks: bool,
 }
 
@@ -43,6 +43,7 @@ impl Default for Plan {
 pub struct Outcome {
     pub seed: u64,
     pub violations: Vec<String>,
+    /// The number of acknowledged proposals.
     pub acknowledged: usize,
     pub crashes: usize,
     /// The number of distinct leaderships observed.
@@ -80,12 +81,14 @@ struct World {
     running: BTreeMap<u64, Running>,
     acknowledged: Arc<Mutex<BTreeSet<String>>>,
     proposals: u64,
+    /// The node that was first observed as leader under each leader ID.
     leaders: BTreeMap<LeaderIdKey, u64>,
     /// The state after each log index, with the node on which it was first observed.
     states: BTreeMap<u64, (u64, Arc<ClusterState>)>,
     outcome: Outcome,
 }
 
+/// A Raft leader ID, as (term, node).
 type LeaderIdKey = (u64, u64);
 
 struct Running {

@@ -1,4 +1,5 @@
-//! Fuzzes the supervision service with corrupted reports, receipts and fence requests from a non-member.
+//! Fuzzes the supervision service, through which agents coordinate failover. A non-member sends corrupted node reports,
+//! fence requests and fence receipts (confirmations that a server has stopped).
 
 use crate::nodes::Nodes;
 use agent_core::ids::NodeId;
@@ -17,7 +18,7 @@ const CASES: u32 = 300;
 /// Returns valid payloads to corrupt, including a report and a receipt.
 fn payloads(nodes: &Nodes) -> Vec<Vec<u8>> {
     let holder = nodes.log.state().holder.expect("a holder");
-    let report = nodes.report(holder).expect("it has reported");
+    let report = nodes.report(holder).expect("the primary's report");
     let report = serde_json::to_vec(&report).expect("JSON");
     let receipt = br#"{"node":1,"epoch":1,"incarnation":7,"clean_end":null}"#.to_vec();
     vec![report, receipt, b"{}".to_vec(), b"[]".to_vec(), Vec::new()]
@@ -52,7 +53,7 @@ pub async fn assert_fuzzing_is_harmless(nodes: &Nodes) {
             .connect_to(nodes.address(to))
             .await
             .map(SupervisionClient::new)
-            .expect("it listens");
+            .expect("connect to the agent");
         let case = (
             envelope(&before.cluster_id, to),
             prop::sample::select(payloads.clone()).prop_flat_map(|payload| mangled::bytes(&payload)),
@@ -62,7 +63,8 @@ pub async fn assert_fuzzing_is_harmless(nodes: &Nodes) {
             .boxed();
         for _ in 0..mangled::cases(CASES).cases / 3 {
             let (envelope, bytes, number, which) = draw(&case);
-            // A release request for a new epoch would be honored whatever its sender, so use a past epoch.
+            // A release request asks a voter to stop supporting an epoch (a primary's period in office). For a new
+            // epoch, it would be honored whatever its sender, so use a past epoch.
             let past_epoch = number % before.epoch.0.max(1);
             let has_envelope = envelope.is_some();
             let outcome = match which {
@@ -102,17 +104,17 @@ pub async fn assert_fuzzing_is_harmless(nodes: &Nodes) {
             };
             match outcome {
                 Ok(()) => {
-                    assert!(has_envelope, "a message without an envelope was taken");
+                    assert!(has_envelope, "a message without an envelope was accepted");
                     accepted += 1;
                 }
                 Err(status) => {
-                    assert!(!status.message().is_empty(), "{status:?} says nothing");
+                    assert!(!status.message().is_empty(), "{status:?} has no message");
                     refused += 1;
                 }
             }
         }
     }
-    assert!(accepted > 0 && refused > 0, "{accepted} taken, {refused} refused");
+    assert!(accepted > 0 && refused > 0, "{accepted} accepted, {refused} refused");
     let after = nodes.log.state();
     assert_eq!(
         (after.epoch, after.holder, after.timeline),

@@ -1,5 +1,6 @@
-//! Tests the driver with real servers, a real lease and real calls between agents. Only Raft is replaced, by a log that
-//! all nodes share, so these tests cover the effects of decisions rather than consensus.
+//! Tests the driver, the agent's code that executes high-availability decisions, with real servers, a real lease and
+//! real calls between agents. Only Raft is replaced, by a log that all nodes share, so these tests cover the effects of
+//! decisions rather than consensus.
 
 mod fuzz;
 mod nodes;
@@ -27,7 +28,7 @@ async fn cluster_bootstraps_fails_over_and_switches_back() {
     })
     .await;
     let second = nodes.log.state().holder.expect("a holder");
-    assert_ne!(first, second, "a server in sync was there to take over");
+    assert_ne!(first, second, "a synchronous standby should have taken over");
     wait("all in sync again", || nodes.settled(2)).await;
 
     fuzz::assert_fuzzing_is_harmless(&nodes).await;

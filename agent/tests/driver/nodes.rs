@@ -32,7 +32,7 @@ pub async fn wait(what: &str, condition: impl Fn() -> bool) {
     while !condition() {
         assert!(
             started.elapsed() < DEADLINE,
-            "{what}: did not come within {DEADLINE:?}"
+            "{what}: timed out after {DEADLINE:?}"
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -99,7 +99,7 @@ impl Nodes {
                 awaits_data: false,
                 follows: None,
             })
-            .expect("founded");
+            .expect("bootstrap the cluster");
         state.apply_voters(1, &[ids().collect::<BTreeSet<_>>()]);
         let log = SharedLog::new(state);
         let (stop, stopped) = watch::channel(false);

@@ -1,4 +1,5 @@
-//! Tests that no reply leaves the server after the last deadline if the agent freezes or dies.
+//! Tests the kernel lease's packet filter when the agent freezes or dies: no reply may leave the server after the last
+//! lease deadline.
 
 use crate::network::{
     Client, attach_test_filter, echo, from_now, in_network_namespace, table_id, wait_until,
@@ -17,7 +18,7 @@ fn frozen_agent_blocks_replies_before_deadline() {
     in_network_namespace("a_frozen_agent_s_server", || {
         let server = echo("127.0.0.1:0");
         let renewer = Renewer::start(server, 1_000, 50);
-        wait_until("an open gate", || Client::ping(server).is_ok());
+        wait_until("the filter to open", || Client::ping(server).is_ok());
         let mut client = Client::connect(server).expect("open");
         for _ in 0..500 {
             client.round_trip("busy").expect("renewed");
@@ -31,7 +32,7 @@ fn frozen_agent_blocks_replies_before_deadline() {
                 // The request was sent after `before`, so its reply is later too.
                 Ok(_) => assert!(
                     !before.any_reached(deadline),
-                    "an answer to what was asked after the deadline"
+                    "a request sent after the deadline got a reply"
                 ),
                 Err(error) => {
                     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
@@ -56,9 +57,9 @@ fn frozen_agent_blocks_replies_before_deadline() {
     });
 }
 
-/// The process may be stopped anywhere: between reading the clock and calling the kernel, between the two messages, or
-/// inside a call. A naive implementation that sets a relative timer and opens immediately would admit clients again
-/// when it resumes.
+/// The process may be stopped anywhere: between reading the clock and calling the kernel, between the messages that set
+/// and activate the timer, or inside a call. A naive implementation that sets a relative timer and opens immediately
+/// would admit clients again when it resumes.
 #[test]
 fn agent_resumed_mid_renewal_does_not_open_filter() {
     in_network_namespace("an_agent_that_wakes_up", || {
@@ -103,7 +104,7 @@ fn renewal_stalled_before_timer_is_rejected() {
     in_network_namespace("held_up_before_its_timer", || {
         let server = echo("127.0.0.1:0");
         let mut filter = PacketFilter::attach(table_id(server), clock_stalling_after(0)).expect("a table");
-        filter.close().expect("shut");
+        filter.close().expect("close the filter");
         assert_eq!(filter.open_until(from_now(300)), Err(KernelLeaseError::TooLate));
         assert_eq!(
             filter.state(),
@@ -120,8 +121,8 @@ fn renewal_stalled_before_activation_has_expired() {
     in_network_namespace("held_up_before_it_is_put_in_force", || {
         let server = echo("127.0.0.1:0");
         let mut filter = PacketFilter::attach(table_id(server), clock_stalling_after(1)).expect("a table");
-        filter.close().expect("shut");
-        filter.open_until(from_now(300)).expect("it cannot know");
+        filter.close().expect("close the filter");
+        filter.open_until(from_now(300)).expect("a stall after the last clock reading is undetectable");
         assert_closed(server);
         // The filter still works afterward.
         filter.open_until(from_now(60_000)).expect("a new lease");
@@ -134,7 +135,7 @@ fn new_agent_adopts_open_filter_without_disruption() {
     in_network_namespace("a_new_agent_takes_over", || {
         let server = echo("127.0.0.1:0");
         let mut old = Renewer::start(server, 60_000, 50);
-        wait_until("an open gate", || Client::ping(server).is_ok());
+        wait_until("the filter to open", || Client::ping(server).is_ok());
         let mut client = Client::connect(server).expect("open");
 
         let attach_error = PacketFilter::attach(table_id(server), Box::new(clock::read)).err();
@@ -161,7 +162,7 @@ fn new_agent_adopts_open_filter_without_disruption() {
                 "a new agent"
             );
         }
-        new.close().expect("shut");
+        new.close().expect("close the filter");
         assert_eq!(error_kind(client.round_trip("over")), ErrorKind::ConnectionReset);
     });
 }
@@ -171,7 +172,7 @@ fn dead_agents_filter_closes_and_stays_armed() {
     in_network_namespace("a_dead_agent_s_gate", || {
         let server = echo("127.0.0.1:0");
         let mut old = Renewer::start(server, 300, 20);
-        wait_until("an open gate", || Client::ping(server).is_ok());
+        wait_until("the filter to open", || Client::ping(server).is_ok());
         old.terminate();
         let deadline = old.last_deadline();
         wait_until("the deadline", || clock::read().all_reached(deadline));

@@ -1,5 +1,8 @@
-//! Tests the kernel lease against the real kernel. Checks what clients see while the packet filter is unarmed, open or
-//! closed, and when the agent freezes, dies or restarts.
+//! Tests the kernel lease against the real kernel. The kernel lease is an nftables packet filter that blocks
+//! PostgreSQL's TCP traffic before the primary's lease expires (section 8 of `docs/safety.md`).
+//!
+//! The tests check what clients see when the agent freezes, dies or restarts, and in each state of the filter: unarmed
+//! (all traffic passes, as on a standby), open (traffic passes until a deadline) and closed.
 
 mod freezes;
 mod network;
@@ -17,7 +20,7 @@ use std::time::{Duration, Instant};
 /// Returns the kind of error with which a client was rejected.
 #[track_caller]
 fn error_kind<T: std::fmt::Debug>(outcome: io::Result<T>) -> ErrorKind {
-    outcome.expect_err("the gate should be shut").kind()
+    outcome.expect_err("the filter should be closed").kind()
 }
 
 /// Asserts that a new connection is refused immediately instead of timing out.
@@ -28,7 +31,7 @@ fn assert_closed(server: SocketAddr) {
 
 #[track_caller]
 fn assert_open(server: SocketAddr) {
-    assert_eq!(Client::ping(server).expect("the gate should be open"), "hello");
+    assert_eq!(Client::ping(server).expect("the filter should be open"), "hello");
 }
 
 #[test]
@@ -41,15 +44,15 @@ fn armed_filter_passes_clients_only_with_lease() {
             let mut standby = Client::connect(server).expect("unarmed");
             assert_eq!(standby.round_trip("one").expect("an answer"), "one");
 
-            filter.close().expect("armed and shut");
+            filter.close().expect("arm and close the filter");
             assert_eq!(error_kind(standby.round_trip("two")), ErrorKind::ConnectionReset);
             assert_closed(server);
 
             filter.open_until(from_now(60_000)).expect("a minute is enough");
-            let mut client = Client::connect(server).expect("let through");
+            let mut client = Client::connect(server).expect("connect through the open filter");
             assert_eq!(client.round_trip("three").expect("an answer"), "three");
 
-            filter.close().expect("shut again");
+            filter.close().expect("close the filter again");
             assert_eq!(error_kind(client.round_trip("four")), ErrorKind::ConnectionReset);
             assert_closed(server);
 
@@ -83,7 +86,7 @@ fn expiry_resets_waiting_client_without_reply() {
         // Test a reply that fits in one packet, and one that needs many.
         for length in [10, 1_000_000] {
             filter.open_until(from_now(1_500)).expect("open");
-            let mut client = Client::connect(server).expect("let through");
+            let mut client = Client::connect(server).expect("connect through the open filter");
             client
                 .send(&format!("later 2000 {}", "x".repeat(length)))
                 .expect("the timer still runs");
@@ -105,7 +108,7 @@ fn renewals_keep_connections_until_last_expires() {
         let lease = 1_500;
         let mut deadline = from_now(lease);
         filter.open_until(deadline).expect("open");
-        let mut client = Client::connect(server).expect("let through");
+        let mut client = Client::connect(server).expect("connect through the open filter");
         // Renew far more often than in production, to expose any gap between two timers.
         let until = Instant::now() + Duration::from_millis(2 * lease);
         let (mut answers, mut timers) = (0, 0);
@@ -135,7 +138,7 @@ fn renewals_keep_connections_until_last_expires() {
         };
         assert!(
             !last.any_reached(deadline),
-            "it ended by itself, before the lease"
+            "the connection must be reset before the lease expires"
         );
         assert_closed(server);
     });
@@ -157,7 +160,7 @@ fn servers_on_one_host_do_not_disturb_each_other() {
         let mut closed = attach_filter(first, "/n1");
         let mut open = attach_filter(same_port, "/n2");
         let _unarmed = attach_filter(other_port, "/n3");
-        closed.close().expect("shut");
+        closed.close().expect("close the filter");
         open.open_until(from_now(60_000)).expect("open");
         assert_closed(first);
         assert_open(same_port);
@@ -176,7 +179,7 @@ fn flushing_the_ruleset_does_not_open_filter() {
     in_network_namespace("somebody_who_flushes", || {
         let server = echo("127.0.0.1:0");
         let mut filter = attach_test_filter(server);
-        filter.close().expect("shut");
+        filter.close().expect("close the filter");
         if !filter.is_protected() {
             test_support::skip("linux-6.9", "the kernel cannot protect an nftables table");
             return;
@@ -234,7 +237,7 @@ fn imminent_deadline_does_not_open_filter() {
     in_network_namespace("a_deadline_that_is_here", || {
         let server = echo("127.0.0.1:0");
         let mut filter = attach_test_filter(server);
-        filter.close().expect("shut");
+        filter.close().expect("close the filter");
         assert_eq!(filter.open_until(from_now(0)), Err(KernelLeaseError::TooLate));
         assert_eq!(filter.open_until(from_now(5)), Err(KernelLeaseError::TooLate));
         assert_closed(server);

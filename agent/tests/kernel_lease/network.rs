@@ -42,7 +42,7 @@ pub fn from_now(milliseconds: u64) -> ClockReading {
 /// Attaches the packet filter for a server at `address`.
 pub fn attach_test_filter(address: SocketAddr) -> PacketFilter {
     PacketFilter::attach(table_id(address), Box::new(clock::read))
-        .expect("nf_tables in a namespace of its own")
+        .expect("nf_tables is usable in a private network namespace")
 }
 
 pub fn table_id(address: SocketAddr) -> TableId {
@@ -119,7 +119,7 @@ impl Client {
 pub fn wait_until(what: &str, condition: impl Fn() -> bool) {
     let started = std::time::Instant::now();
     while !condition() {
-        assert!(started.elapsed() < TIMEOUT, "waited in vain for {what}");
+        assert!(started.elapsed() < TIMEOUT, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(1));
     }
 }

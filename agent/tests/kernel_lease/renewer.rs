@@ -1,4 +1,5 @@
-//! Runs an agent's lease renewals in a separate process, which tests can freeze and kill.
+//! Runs the renewals of the kernel lease (the packet filter that passes traffic until a deadline) in a separate
+//! process, which tests can freeze and kill.
 
 use crate::network::{attach_test_filter, from_now};
 use agent::lease::clock;
@@ -21,16 +22,16 @@ const PAUSE: &str = "PGCTL_TEST_RENEWER_PAUSE_MS";
 #[test]
 #[ignore = "a process that other tests start"]
 fn renewing_process() {
-    let variable = |name: &str| std::env::var(name).expect("set by the test that starts it");
+    let variable = |name: &str| std::env::var(name).expect("set by the parent test");
     let server: SocketAddr = variable(ADDRESS).parse().expect("an address");
     let lease: u64 = variable(LEASE).parse().expect("milliseconds");
     let pause = Duration::from_millis(variable(PAUSE).parse().expect("milliseconds"));
     let mut filter = attach_test_filter(server);
-    filter.close().expect("armed and shut");
+    filter.close().expect("arm and close the filter");
     let mut out = std::io::stdout();
     let mut deadline = from_now(lease);
     loop {
-        writeln!(out, "\nuntil {} {}", deadline.boot_ns, deadline.raw_ns).expect("the test listens");
+        writeln!(out, "\nuntil {} {}", deadline.boot_ns, deadline.raw_ns).expect("write to the parent test");
         let _ = filter.open_until(deadline);
         std::thread::sleep(pause);
         let next = from_now(lease);
@@ -51,12 +52,14 @@ pub struct Renewer {
 
 #[derive(Default, Clone, Copy)]
 struct RenewerStatus {
+    /// The last deadline that the process printed.
     until: Option<ClockReading>,
     expired: bool,
 }
 
 impl Renewer {
-    /// Starts the process in the calling thread's network namespace, and waits for its first renewal.
+    /// Starts the process in the calling thread's network namespace, and waits for its first renewal. Each renewal
+    /// lasts `lease_ms`, and the process sleeps `pause_ms` between renewals.
     pub fn start(server: SocketAddr, lease_ms: u64, pause_ms: u64) -> Renewer {
         let mut process = Command::new(std::env::current_exe().expect("this test's program"))
             .args(["--exact", "renewer::renewing_process", "--ignored", "--nocapture"])
@@ -97,7 +100,7 @@ impl Renewer {
     pub fn last_deadline(&self) -> ClockReading {
         // Its last line may still be in the pipe.
         std::thread::sleep(Duration::from_millis(20));
-        self.status().until.expect("it began")
+        self.status().until.expect("the process printed a deadline")
     }
 
     /// Returns whether the process has noticed that its lease expired.
@@ -108,13 +111,13 @@ impl Renewer {
     /// Sends SIGSTOP and waits until all threads have stopped, which can take long on a busy machine.
     pub fn freeze(&self) {
         let process = Pid::from_raw(self.process.id() as i32);
-        kill(process, Signal::SIGSTOP).expect("it runs");
+        kill(process, Signal::SIGSTOP).expect("send SIGSTOP");
         let wait_status = waitpid(process, Some(WaitPidFlag::WUNTRACED));
         assert_eq!(wait_status, Ok(WaitStatus::Stopped(process, Signal::SIGSTOP)));
     }
 
     pub fn thaw(&self) {
-        kill(Pid::from_raw(self.process.id() as i32), Signal::SIGCONT).expect("it is frozen");
+        kill(Pid::from_raw(self.process.id() as i32), Signal::SIGCONT).expect("send SIGCONT");
     }
 
     /// Kills the process with SIGKILL.

@@ -1,4 +1,5 @@
-//! An administrator saves the firewall with `nft list ruleset`, and loads the file at boot or while the agent runs.
+//! Tests what happens to pgctl's nftables tables when an administrator saves the firewall with `nft list ruleset`, and
+//! loads the file at boot or while the agent runs.
 
 use crate::network::{
     Client, attach_test_filter, echo, from_now, in_network_namespace, table_id, wait_until,
@@ -13,6 +14,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+/// The administrator's own firewall rules, which pgctl must leave intact.
 const OWN_RULES: &str =
     "table inet mine { chain input { type filter hook input priority 0; tcp dport 2222 drop; }; }\n";
 
@@ -45,8 +47,8 @@ fn load(rules: &str) {
     run("nft -f -", rules);
 }
 
-/// The listing as on a kernel before 6.9, where no table has an owner. With an owner, nft 1.0.6 loads a table that
-/// disappears when nft exits.
+/// Returns the ruleset as a kernel before 6.9 would list it, where no table has an owner. With an owner, nft 1.0.6
+/// loads a table that disappears when nft exits.
 fn saved_without_owner() -> String {
     run("nft list ruleset | sed -E '/^\\tflags /d; s/ # progname.*//'", "")
 }
@@ -160,7 +162,8 @@ fn copies_loaded_later_are_removed_and_originals_stay() {
 
             // Without a flush, the stale redirect is merged into the original table.
             load(&format!("{flush}{saved}"));
-            // The originals of another agent, one of which has exited, and a table of a released agent.
+            // Add tables that must stay: two of other agents, one of which has exited, and one of an earlier pgctl
+            // release.
             redirect("/other", address("127.0.0.1:6432"), new_server.port());
             attach_test_filter(address("127.0.0.1:7432"))
                 .close()
@@ -207,7 +210,7 @@ fn the_documented_command_saves_rules_that_reload_while_the_agent_runs() {
     });
 }
 
-/// The table can be one of a released agent, whose rules nft 1.0.6 cannot load, or a copy from another node.
+/// The table can come from an earlier pgctl release, whose rules nft 1.0.6 cannot load, or be a copy from another node.
 #[test]
 fn an_agent_replaces_the_rules_of_the_table_that_it_takes_over() {
     in_network_namespace("an_agent_replaces_the_rules", || {

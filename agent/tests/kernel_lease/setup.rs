@@ -1,4 +1,5 @@
-//! Tests kernel lease setup, from the configured policy to the filter's worker thread.
+//! Tests the setup of the kernel lease (the packet filter that blocks a primary without a lease), from the configured
+//! policy to the filter's worker thread.
 
 use crate::network::{Client, attach_test_filter, echo, from_now, in_network_namespace, table_id};
 use crate::{assert_closed, assert_open, error_kind};
@@ -15,8 +16,8 @@ use std::process::Command;
 
 fn started(server: SocketAddr) -> KernelLease {
     let leasing = KernelLeaseSetup::start(FencePolicy::Required, table_id(server), clock::read);
-    let leasing = leasing.expect("nf_tables in a namespace of its own");
-    leasing.handle().expect("required, so it is on").clone()
+    let leasing = leasing.expect("nf_tables is usable in a private network namespace");
+    leasing.handle().expect("a required kernel lease is enabled").clone()
 }
 
 fn request_state(lease: &KernelLease, epoch: u64, desired: FilterState) -> FilterStatus {
@@ -60,7 +61,8 @@ fn worker_applies_requested_states() {
         assert_eq!(request_state(&lease, 1, FilterState::Unarmed).last_error, None);
         assert_open(server);
 
-        // After a new grant, a repeated receipt of the previous epoch must not disarm the new primary's filter.
+        // The node is now the primary of epoch 2. A repeated fence receipt (confirmation that the server stopped) for
+        // epoch 1 must not disarm its filter.
         assert_eq!(
             request_state(&lease, 2, FilterState::Closed).state,
             FilterState::Closed
@@ -77,7 +79,7 @@ fn worker_applies_requested_states() {
 fn policy_off_removes_leftover_filter() {
     in_network_namespace("switched_off", || {
         let server = echo("127.0.0.1:0");
-        attach_test_filter(server).close().expect("shut");
+        attach_test_filter(server).close().expect("close the filter");
         assert_closed(server);
         let leasing = KernelLeaseSetup::start(FencePolicy::Off, table_id(server), clock::read).expect("off");
         assert!(leasing.handle().is_none());
@@ -90,8 +92,8 @@ fn policy_off_removes_leftover_filter() {
 fn probe_leaves_no_table_and_blocks_nothing() {
     in_network_namespace("a_trial", || {
         let server = echo("127.0.0.1:0");
-        let mut client = Client::connect(server).expect("no gate at all");
-        probe(&table_id(server), Box::new(clock::read)).expect("nf_tables in a namespace of its own");
+        let mut client = Client::connect(server).expect("connect without a filter");
+        probe(&table_id(server), Box::new(clock::read)).expect("nf_tables is usable in a private network namespace");
         assert_eq!(client.round_trip("one").expect("an answer"), "one");
         let tables = Command::new("nft")
             .args(["list", "tables"])
@@ -106,7 +108,7 @@ fn probe_leaves_no_table_and_blocks_nothing() {
 fn process_without_the_capability() {
     let server = SocketAddr::from(([127, 0, 0, 1], 5432));
     let start = |policy| KernelLeaseSetup::start(policy, table_id(server), clock::read);
-    let automatic = start(FencePolicy::Automatic).expect("it does without");
+    let automatic = start(FencePolicy::Automatic).expect("the automatic policy tolerates a missing capability");
     assert!(
         matches!(
             automatic,
@@ -116,7 +118,7 @@ fn process_without_the_capability() {
         automatic.report()
     );
     assert_eq!(automatic.report().state, FenceLayerState::Missing);
-    let required = start(FencePolicy::Required).err().expect("it must not start");
+    let required = start(FencePolicy::Required).err().expect("the required policy must fail without the capability");
     assert!(required.to_string().contains("CAP_NET_ADMIN"), "{required}");
     assert!(matches!(start(FencePolicy::Off), Ok(KernelLeaseSetup::Off)));
 }

@@ -37,7 +37,7 @@ fn base_backup_does_not_wait_for_failing_archiver() {
             .await
             .unwrap();
         node.pg.ensure_roles().await.unwrap();
-        // Any member archives what a lost primary had not archived.
+        // Standbys archive too, so that WAL is not lost with a primary that had not archived it yet.
         assert_eq!(node.value("SHOW archive_mode").await, "always");
         let version: u32 = node.value("SHOW server_version_num").await.parse().unwrap();
         if version >= 170_000 {
@@ -48,7 +48,7 @@ fn base_backup_does_not_wait_for_failing_archiver() {
         let by_program = node.pg.stream_with_pg_basebackup(None, ()).unwrap();
         for (method, stream) in [("streamed", streamed), ("by program", by_program)] {
             let copied = tokio::time::timeout(TIMEOUT, read_all(stream)).await;
-            let archive = copied.expect("it waits for the archiver");
+            let archive = copied.expect("the backup must not wait for the archiver");
             // Without `backup_label`, a server would treat the copy as consistent and lose the changes after its
             // checkpoint.
             for name in ["backup_label", "backup_manifest", "global/pg_control"] {
@@ -63,7 +63,7 @@ fn base_backup_does_not_wait_for_failing_archiver() {
             .await
             .parse()
             .unwrap();
-        assert!(pending > 0, "nothing waited to be archived");
+        assert!(pending > 0, "no WAL was awaiting archiving");
     });
 }
 

@@ -43,7 +43,7 @@ fn required_settings_override_and_are_reported() {
         assert_eq!(
             show("maintenance_work_mem").await,
             "33MB",
-            "what is not ours stays as ALTER SYSTEM set it"
+            "a setting that the agent does not manage keeps its ALTER SYSTEM value"
         );
         assert_eq!(show("log_line_prefix").await, "it's mine ");
         assert_eq!(show("cluster_name").await, "contract");
@@ -257,7 +257,7 @@ fn rejects_invalid_instance_config() {
             let mut config = fixture.config("n1");
             change(&mut config);
             Instance::open(config, credentials())
-                .expect_err("it was taken")
+                .expect_err("the invalid configuration was accepted")
                 .to_string()
         };
         assert!(open(&|config| config.port = 0).contains("port"));
@@ -308,8 +308,8 @@ fn replaced_binaries_are_pending_restart() {
     on_each_version(|fixture| async move {
         let node = fixture.primary("n1", 2).await;
         // Simulate a package upgrade: the same directory with another `postgres` binary.
-        let real = node.config.bin_dir.clone().expect("the bench says where");
-        let dir = tempfile::tempdir().expect("a folder");
+        let real = node.config.bin_dir.clone().expect("the fixture sets bin_dir");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
         let program = dir.path().join("postgres");
         let install_version = |version: &str| {

@@ -23,6 +23,7 @@ fn control_file_matches_pg_controldata() {
     });
 }
 
+/// Asserts that the agent reads the same values from the control file as `pg_controldata`.
 fn compare(node: &Node) {
     let program = node.config.bin_dir.as_ref().unwrap().join("pg_controldata");
     let mut ours = node.pg.control_file().unwrap().expect("a control file");
@@ -71,7 +72,7 @@ fn rejects_unusable_directories_with_hints() {
         let data = &node.config.data_dir;
         let unusable_reason = async || match node.pg.observe().await.server {
             Server::Unusable { why: unusable_reason } => unusable_reason,
-            other => panic!("it was taken for {other:?}"),
+            other => panic!("the directory was classified as {other:?}"),
         };
         std::fs::create_dir(data).unwrap();
         assert_eq!(node.pg.observe().await.server, Server::NoData);

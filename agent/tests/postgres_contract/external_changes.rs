@@ -17,11 +17,11 @@ async fn until_up(pg: &Instance, conf: &ServerConf) -> PgObservation {
         let observation = pg.observe().await;
         match observation.server {
             Server::Primary(_) | Server::Standby(_) => return observation,
-            // Like the driver, restart a server that has exited.
+            // Restart a server that has exited, as the agent would.
             Server::Down => drop(pg.start(conf).await),
             _ => {}
         }
-        assert!(started.elapsed() < TIMEOUT, "it never comes up: {observation:#?}");
+        assert!(started.elapsed() < TIMEOUT, "the server did not start: {observation:#?}");
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
 }
@@ -174,7 +174,7 @@ fn former_standbys_slot_releases_its_xmin() {
         let held = "SELECT count(*) FROM pg_replication_slots WHERE xmin IS NOT NULL";
         let started = Instant::now();
         while primary.value(held).await != "1" {
-            assert!(started.elapsed() < TIMEOUT, "no feedback ever came");
+            assert!(started.elapsed() < TIMEOUT, "no hot standby feedback arrived");
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
         standby.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
@@ -188,6 +188,6 @@ fn former_standbys_slot_releases_its_xmin() {
         let before = primary.value(kept).await;
         primary.pg.ensure_slots(&slots).await.unwrap();
         assert_eq!(primary.value(held).await, "0");
-        assert_eq!(primary.value(kept).await, before, "the WAL is kept as before");
+        assert_eq!(primary.value(kept).await, before, "the slot must still retain its WAL");
     });
 }

@@ -1,4 +1,4 @@
-//! Test servers. Each has its own directory, port and control group, and is removed when the test ends.
+//! PostgreSQL servers for tests. Each has its own directory, port and cgroup, and is removed when the test ends.
 
 use agent_core::pg::{Position, TimelineId};
 use agent_core::view::{PgObservation, PrimaryView, Server, StandbyView, Upstream};
@@ -47,7 +47,7 @@ pub fn bin_dirs() -> Vec<PathBuf> {
     };
     assert!(
         !dirs.is_empty(),
-        "no PostgreSQL server programs: install a server or set PGCTL_TEST_PG_BINDIRS"
+        "no PostgreSQL binaries: install a server or set PGCTL_TEST_PG_BINDIRS"
     );
     dirs
 }
@@ -179,7 +179,7 @@ impl Node {
             if condition(&observation) {
                 return observation;
             }
-            assert!(started.elapsed() < TIMEOUT, "never {what}: {observation:#?}");
+            assert!(started.elapsed() < TIMEOUT, "timed out waiting for {what}: {observation:#?}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -231,6 +231,7 @@ impl Node {
     }
 }
 
+/// Returns a minimal server configuration that streams from `upstream`, if any.
 pub fn conf(upstream: Option<Upstream>) -> ServerConf {
     ServerConf {
         upstream,

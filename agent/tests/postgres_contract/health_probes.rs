@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// A probe timeout that only a completely unresponsive server exceeds.
 const LONG: Duration = Duration::from_secs(30);
-/// The probe timeout for a stopped server.
+/// The probe timeout for a server that is frozen with SIGSTOP.
 const SHORT: Duration = Duration::from_millis(300);
 
 fn signal(pid: i32, signal: nix::sys::signal::Signal) {
@@ -100,7 +100,7 @@ fn only_unexpected_exits_count_as_crashes() {
         let node = fixture.primary("n1", 2).await;
         node.pg.killer().kill(TIMEOUT).unwrap();
         node.until_down().await;
-        assert_eq!(node.pg.crashes(), 0, "we ended it ourselves");
+        assert_eq!(node.pg.crashes(), 0, "a kill by the agent is not a crash");
         node.pg.start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
         signal(postmaster(&node), nix::sys::signal::Signal::SIGKILL);

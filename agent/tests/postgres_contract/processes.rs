@@ -148,7 +148,7 @@ fn nothing_commits_after_the_tree_was_killed() {
         while wal(&node) == orphaned {
             assert!(
                 started.elapsed() < TIMEOUT,
-                "the orphan does not commit, so this test shows nothing"
+                "the orphaned backend does not commit, so this test proves nothing"
             );
         }
         let killer = node.pg.killer();
@@ -160,7 +160,7 @@ fn nothing_commits_after_the_tree_was_killed() {
         let after = wal(&node);
         assert!(
             busy.await.unwrap().is_err(),
-            "the procedure's client was told of a success"
+            "the procedure's client saw a success"
         );
         for pid in report.killed {
             // The kernel may still be tearing the process down.
@@ -259,7 +259,7 @@ fn ignores_stale_or_foreign_pid_file() {
             assert_eq!(
                 node.pg.adopt().await,
                 None,
-                "process {pid} was taken for the server"
+                "process {pid} was mistaken for the server"
             );
             assert_eq!(node.pg.observe().await.server, Server::Down);
             node.pg

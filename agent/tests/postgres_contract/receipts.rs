@@ -1,4 +1,6 @@
-//! Tests when a server counts as certainly stopped. That requires a recorded identity, not just a data directory path.
+//! Tests when an agent may issue a fence receipt, its confirmation that the server has stopped. That requires the
+//! server identity recorded in `server-identity.json`, not just a data directory path. See "Fence receipt" in
+//! `docs/safety.md`.
 
 use crate::fixture::{Node, TIMEOUT};
 use agent_core::view::Server;
@@ -10,6 +12,7 @@ fn alive(pid: i32) -> bool {
     std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
 }
 
+/// Kills the server's processes and returns their number.
 async fn fence(killer: TreeKiller) -> Result<usize, KillFailed> {
     tokio::task::spawn_blocking(move || killer.fence(TIMEOUT))
         .await
@@ -37,7 +40,7 @@ fn finds_server_after_data_directory_is_renamed() {
         assert_eq!(next.pg.adopt().await, None);
         let config = &node.config;
         let guard = TreeKiller::for_server("no group", "of it", data_dir, &config.state_dir);
-        assert!(guard.refresh_and_count() >= 5, "the guard does not see it");
+        assert!(guard.refresh_and_count() >= 5, "the guard does not find the server's processes");
         assert!(alive(pid));
         assert!(fence(guard).await.unwrap() >= 5);
         assert!(!alive(pid));
@@ -109,13 +112,13 @@ fn processes_may_finish_after_clean_shutdown() {
     crate::fixture::on_each_version(|fixture| async move {
         let primary = fixture.primary("n1", 2).await;
         let standby = fixture.standby_of(&primary, "n2").await;
-        assert!(!primary.pg.killer().is_only_finishing(), "it serves its clients");
+        assert!(!primary.pg.killer().is_only_finishing(), "the server is still serving clients");
         let stopped = primary.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
         assert!(stopped.clean_end.is_some());
         // A client that connects now is rejected by a short-lived process, so poll.
         let started = Instant::now();
         while !primary.pg.killer().is_only_finishing() {
-            assert!(started.elapsed() < TIMEOUT, "somebody is served");
+            assert!(started.elapsed() < TIMEOUT, "a backend is still serving a client");
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         primary.pg.wait_exit(TIMEOUT).await.unwrap();

@@ -196,7 +196,7 @@ fn node_files_survive_interrupted_reinit() {
         standby.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
         standby.pg.wait_exit(TIMEOUT).await.unwrap();
 
-        // A slot without a connected standby is no evidence of a second copy.
+        // A replication slot without a connected standby does not prove that the source's data has a second copy.
         let create = "SELECT pg_create_physical_replication_slot('idle', true)";
         primary.pg.run_sql(create).await.unwrap();
         let slots = ["idle".to_owned()];

@@ -28,7 +28,7 @@ fn a_copy_streams_from_its_source() {
             .base_backup(&primary.upstream("copy"), progress)
             .await
             .unwrap();
-        let (done, total) = *updates.lock().unwrap().last().expect("no progress was told");
+        let (done, total) = *updates.lock().unwrap().last().expect("no progress was reported");
         assert!(
             done > 1 << 20 && total.is_some_and(|total| total >= 1 << 20),
             "{done} of {total:?}"

@@ -45,7 +45,8 @@ fn node_with_tablespace_map(fixture: &Fixture, name: &str, locations: &[&Path]) 
     Node::open(config)
 }
 
-/// Drops a copy as soon as the file `relation` has arrived, and returns its path in the unfinished copy.
+/// Starts a base backup and cancels it as soon as the file `relation` has arrived. Returns that file's path in the
+/// unfinished copy.
 async fn interrupt_copy(node: &Node, from: &Node, relation: &str) -> PathBuf {
     // Add a few megabytes that are copied last, or at least prolong the copy.
     run(from, &["CREATE DATABASE last"]).await;

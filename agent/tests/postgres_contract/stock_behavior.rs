@@ -1,4 +1,4 @@
-//! Applications and other tools see stock PostgreSQL, apart from the differences that the manual lists.
+//! Tests that applications and other tools see stock PostgreSQL, apart from the differences that the manual lists.
 
 use crate::fixture::{Fixture, Node, TIMEOUT, conf, on_each_version};
 use agent_core::pg::TimelineId;

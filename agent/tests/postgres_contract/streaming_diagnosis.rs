@@ -19,7 +19,7 @@ async fn wait_for_diagnosis(
             observation.not_streaming.as_ref().is_some_and(&condition)
         })
         .await;
-    observation.not_streaming.expect("it was just there")
+    observation.not_streaming.expect("the condition matched a diagnosis")
 }
 
 fn refused_with(code: &str) -> impl Fn(&StreamingDiagnosis) -> bool {
@@ -188,8 +188,8 @@ fn reports_low_limits_and_restart_fixes_them() {
     });
 }
 
-/// Returns the commands for an archive in a directory. If `broken`, a fetch fails without saying whether the file
-/// exists.
+/// Returns the commands for an archive in a directory. If `broken`, a fetch fails with an exit status that does not
+/// reveal whether the file exists.
 fn archive(dir: &Path, broken: bool) -> agent_ports::WalCommands {
     let file = dir.join("%f").display().to_string();
     let exact = if broken {

@@ -26,7 +26,7 @@ fn removes_only_archived_and_unneeded_wal() {
         node.pg.start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
         node.pg.promote(TimelineId(2), TIMEOUT).await.unwrap();
-        // More than wal_keep_size follows the slot's position.
+        // Write more WAL than `wal_keep_size` after the slot's position.
         for segment in 0..22 {
             if segment == 2 {
                 node.pg.checkpoint().await.unwrap();

@@ -13,7 +13,7 @@ fn run_helper(arguments: &[&str]) -> Option<i32> {
     let done = Command::new(env!("CARGO_BIN_EXE_pgctl-wal"))
         .args(arguments)
         .output()
-        .expect("it runs");
+        .expect("pgctl-wal can be run");
     done.status.code()
 }
 
@@ -21,9 +21,9 @@ fn run_helper(arguments: &[&str]) -> Option<i32> {
 fn fake_agent(socket: &Path, reply: &'static [u8]) -> thread::JoinHandle<String> {
     let listener = UnixListener::bind(socket).expect("a socket");
     thread::spawn(move || {
-        let (stream, _) = listener.accept().expect("a question");
+        let (stream, _) = listener.accept().expect("the helper connects");
         let mut request = String::new();
-        BufReader::new(&stream).read_line(&mut request).expect("a line");
+        BufReader::new(&stream).read_line(&mut request).expect("the helper sends a request");
         // The client may already have disconnected.
         let _ = (&stream).write_all(reply);
         request
@@ -40,7 +40,7 @@ fn push_succeeds_only_if_agent_confirms() {
         (b"", 1),
     ];
     for (reply, code) in cases {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let socket = dir.path().join("s");
         let agent_thread = fake_agent(&socket, reply);
         let socket = socket.display().to_string();
@@ -50,7 +50,7 @@ fn push_succeeds_only_if_agent_confirms() {
             "{reply:?}"
         );
         assert_eq!(
-            agent_thread.join().expect("asked"),
+            agent_thread.join().expect("the fake agent received a request"),
             "push pg_wal/000000010000000000000001\n"
         );
     }
@@ -71,7 +71,7 @@ fn get_reports_absent_only_if_agent_does() {
     ];
     for (reply, code, streaming, content) in cases {
         for (verb, request_verb, code) in [("get", "get", code), ("get-or-stream", "follow", streaming)] {
-            let dir = tempfile::tempdir().expect("a folder");
+            let dir = tempfile::tempdir().expect("a temporary directory");
             let (socket, into) = (dir.path().join("s"), dir.path().join("RECOVERYXLOG"));
             let agent_thread = fake_agent(&socket, reply);
             let (socket, path) = (socket.display().to_string(), into.display().to_string());
@@ -81,15 +81,15 @@ fn get_reports_absent_only_if_agent_does() {
                 "{verb} {reply:?}"
             );
             assert_eq!(
-                agent_thread.join().expect("asked"),
+                agent_thread.join().expect("the fake agent received a request"),
                 format!("{request_verb} 00000002.history\n")
             );
             assert_eq!(std::fs::read(&into).ok().as_deref(), content, "{reply:?}");
-            let file_count = std::fs::read_dir(dir.path()).expect("a folder").count();
+            let file_count = std::fs::read_dir(dir.path()).expect("the directory is readable").count();
             assert_eq!(
                 file_count,
                 1 + usize::from(content.is_some()),
-                "nothing unfinished is left"
+                "no temporary file may be left behind"
             );
         }
     }
@@ -97,7 +97,7 @@ fn get_reports_absent_only_if_agent_does() {
 
 #[test]
 fn without_agent_push_fails_and_recovery_stops() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let missing_socket = dir.path().join("nobody").display().to_string();
     let path = dir.path().join("x").display().to_string();
     assert_eq!(run_helper(&[&missing_socket, "push", "pg_wal/x"]), Some(1));
@@ -109,7 +109,7 @@ fn without_agent_push_fails_and_recovery_stops() {
     assert_eq!(
         run_helper(&[&missing_socket, "get"]),
         Some(200),
-        "a mistake in the command must not end a recovery"
+        "a mistyped command must stop the server instead of ending its recovery"
     );
     assert_eq!(run_helper(&[&missing_socket, "push"]), Some(2));
     assert_eq!(run_helper(&[]), Some(2));
@@ -118,7 +118,7 @@ fn without_agent_push_fails_and_recovery_stops() {
 #[test]
 fn helper_dies_on_sigterm() {
     for verb in ["push", "get", "get-or-stream"] {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let (socket, into) = (dir.path().join("s"), dir.path().join("RECOVERYXLOG"));
         let silent = UnixListener::bind(&socket).expect("a socket");
         let mut waiting = Command::new(env!("CARGO_BIN_EXE_pgctl-wal"))
@@ -126,15 +126,15 @@ fn helper_dies_on_sigterm() {
             .args([verb, "000000010000000000000001"])
             .args((verb != "push").then_some(&into))
             .spawn()
-            .expect("it runs");
+            .expect("pgctl-wal can be run");
         // The helper sends its request, and waits for a reply that never comes.
-        let (stream, _) = silent.accept().expect("a question");
+        let (stream, _) = silent.accept().expect("the helper connects");
         let mut request = String::new();
-        BufReader::new(&stream).read_line(&mut request).expect("a line");
+        BufReader::new(&stream).read_line(&mut request).expect("the helper sends a request");
         let kill_status = Command::new("kill").arg(waiting.id().to_string()).status();
         assert!(kill_status.expect("kill runs").success());
-        let exit_status = waiting.wait().expect("it ends");
-        assert_eq!(exit_status.signal(), Some(15), "{verb}: the server waits for it");
+        let exit_status = waiting.wait().expect("the helper exits");
+        assert_eq!(exit_status.signal(), Some(15), "{verb}: the helper must die on SIGTERM, because the server waits for it");
         assert!(!into.exists(), "{verb}");
     }
 }

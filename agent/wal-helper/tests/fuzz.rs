@@ -29,7 +29,7 @@ fn run_helper(arguments: &[&str]) -> Option<i32> {
     let done = Command::new(env!("CARGO_BIN_EXE_pgctl-wal"))
         .args(arguments)
         .output()
-        .expect("it runs");
+        .expect("pgctl-wal can be run");
     done.status.code()
 }
 
@@ -38,9 +38,9 @@ fn fake_agent(socket: &Path, reply: Vec<u8>) -> thread::JoinHandle<()> {
     let listener = UnixListener::bind(socket).expect("a socket");
     thread::spawn(move || {
         for _ in 0..2 {
-            let (stream, _) = listener.accept().expect("a question");
+            let (stream, _) = listener.accept().expect("the helper connects");
             let mut request = String::new();
-            BufReader::new(&stream).read_line(&mut request).expect("a line");
+            BufReader::new(&stream).read_line(&mut request).expect("the helper sends a request");
             // The client may already have disconnected.
             let _ = (&stream).write_all(&reply);
         }
@@ -54,7 +54,7 @@ fn garbage_means_neither_archived_nor_absent() {
     let mut runner = TestRunner::new(config);
     for _ in 0..cases {
         let reply = any_reply().new_tree(&mut runner).expect("a case").current();
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let (socket, into) = (dir.path().join("s"), dir.path().join("RECOVERYXLOG"));
         let running = fake_agent(&socket, reply.clone());
         let (socket, path) = (socket.display().to_string(), into.display().to_string());
@@ -79,12 +79,12 @@ fn garbage_means_neither_archived_nor_absent() {
             Some(200) => assert_eq!(content, None, "{reply:?}"),
             other => panic!("exit code {other:?} for {reply:?}"),
         }
-        running.join().expect("asked twice");
-        let file_count = std::fs::read_dir(dir.path()).expect("a folder").count();
+        running.join().expect("the fake agent received both requests");
+        let file_count = std::fs::read_dir(dir.path()).expect("the directory is readable").count();
         assert_eq!(
             file_count,
             1 + usize::from(into.exists()),
-            "nothing unfinished is left"
+            "no temporary file may be left behind"
         );
     }
 }

@@ -19,10 +19,10 @@ pub const CLUSTER: &str = "bench";
 pub struct Args {
     #[arg(long)]
     data: PathBuf,
-    /// The folder of PostgreSQL's programs
+    /// Directory of the PostgreSQL binaries
     #[arg(long)]
     programs: PathBuf,
-    /// Where the server's socket and ours are
+    /// Directory of the server's and the archiver's sockets
     #[arg(long)]
     sockets: PathBuf,
     #[arg(long)]
@@ -31,7 +31,7 @@ pub struct Args {
     repository: PathBuf,
     #[arg(long)]
     state: PathBuf,
-    /// The repository is encrypted with this key
+    /// Encrypt the repository with the key in this file
     #[arg(long)]
     key_file: Option<PathBuf>,
 }
@@ -80,7 +80,7 @@ pub fn run(args: &Args) -> Result<()> {
     let archive = Archive::start(config, Arc::clone(&source) as Arc<dyn BackupSource>, move || {
         primary_view.clone()
     });
-    let _archive = archive.context("the archive does not start")?;
+    let _archive = archive.context("could not start the archiver")?;
     println!("ready");
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)

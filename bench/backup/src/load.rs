@@ -10,11 +10,13 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+/// The rate at which the workload generates WAL.
 const SEGMENTS_PER_SECOND: u64 = 5;
 /// The fraction of the server's maximum transaction rate to apply.
 const LOAD_FRACTION: f64 = 0.6;
 /// How often to list the segments that are waiting to be archived.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// pgbench options for the measured clients: four connections on one thread.
 const CLIENTS: [&str; 4] = ["-c", "4", "-j", "1"];
 
 /// A workload that is identical for every tool.

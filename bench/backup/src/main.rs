@@ -29,35 +29,35 @@ use tools::{BackupTool, PgBackRest, Pgctl};
 struct Args {
     #[command(subcommand)]
     role: Option<Role>,
-    /// How many times everything is run; the report gives medians
+    /// Number of rounds; the report shows medians
     #[arg(long, default_value_t = 5)]
     rounds: u32,
-    /// Segments that wait to be archived
+    /// Number of WAL segments in the archive backlog
     #[arg(long, default_value_t = 128)]
     segments: u64,
-    /// pgbench's scale: 15 MB each
+    /// pgbench scale factor (15 MB per unit)
     #[arg(long, default_value_t = 60)]
     scale: u32,
-    /// The folder of PostgreSQL's programs (default: the oldest that is found, which Debian's pgBackRest knows)
+    /// Directory of the PostgreSQL binaries (default: the oldest installation, which Debian's pgBackRest supports)
     #[arg(long)]
     postgres: Option<PathBuf>,
-    /// Where everything is put: of the kind of disk that is of interest
+    /// Directory for all temporary files; choose one on the disk to measure
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
-    /// Leave out the rounds with encrypted repositories
+    /// Skip the runs with encrypted repositories
     #[arg(long)]
     plain_only: bool,
-    /// How long each is put under load in a round; 0 leaves that out
+    /// Seconds of load per tool and round; 0 skips the load test
     #[arg(long, default_value_t = 20)]
     load_seconds: u32,
-    /// Where the figures go
+    /// File to write the results to
     #[arg(long, default_value = "bench/results/backup.json")]
     out: PathBuf,
 }
 
 #[derive(Subcommand)]
 enum Role {
-    /// What of the agent archives and backs up, as a program of its own (started by the comparison itself)
+    /// Run the agent's archiving and backup code as a standalone process (started by the benchmark)
     #[command(hide = true)]
     Archiver(archiver::Args),
 }
@@ -107,10 +107,10 @@ fn compare(args: &Args) -> Result<()> {
             args.rounds,
             measure::load_average()
         );
-        workspace.drain_baseline(&mut samples).context("an empty drain")?;
+        workspace.drain_baseline(&mut samples).context("could not measure archiving with a no-op command")?;
         workspace
             .drain_floor(&mut samples)
-            .context("the archiver's floor")?;
+            .context("could not measure archiving with a stub archiver")?;
         if let Some(load) = &load {
             load.run_baseline(&workspace, &mut samples).context("load")?;
         }

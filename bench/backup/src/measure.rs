@@ -93,7 +93,7 @@ pub fn drain_rate(data: &Path, all: u64, started: Instant) -> Result<f64> {
         }
         anyhow::ensure!(
             started.elapsed() < DRAIN_TIMEOUT,
-            "{remaining} of {all} files still wait"
+            "{remaining} of {all} files are still not archived"
         );
         std::thread::sleep(POLL_INTERVAL);
     }

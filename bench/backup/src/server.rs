@@ -13,9 +13,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-/// The names under which the baselines are recorded.
+/// Result label for the baseline whose `archive_command` does nothing.
 pub const NOTHING: &str = "nothing";
+/// Result label for the baseline that runs `pgctl-wal` against a stub archiver.
 pub const FLOOR: &str = "floor";
+/// Result label for plain `pg_basebackup`.
 pub const PLAIN: &str = "pg_basebackup";
 
 /// Server settings, identical for every tool.
@@ -35,10 +37,13 @@ logging_collector = off
 /// A temporary directory with the template server, its working copy and the repositories.
 pub struct Workspace {
     dir: tempfile::TempDir,
+    /// The directory of the PostgreSQL binaries.
     pub postgres: PathBuf,
     pub user: OsUser,
     pub port: u16,
+    /// The number of WAL segments in the template's archive backlog.
     pub segments: u64,
+    /// The size of the template's data directory without `pg_wal`.
     pub data_bytes: u64,
 }
 
@@ -176,7 +181,7 @@ impl Workspace {
         let status = command.status()?;
         ensure!(
             status.success(),
-            "the server does not start: {}",
+            "could not start the server: {}",
             fs::read_to_string(&log).unwrap_or_default()
         );
         Ok(())
@@ -251,6 +256,7 @@ impl Workspace {
         Ok(())
     }
 
+    /// Measures how fast `tool` archives the whole WAL backlog.
     pub fn drain(&self, tool: &dyn BackupTool, samples: &mut Samples) -> Result<()> {
         let data = self.fresh_copy(&tool.archive_command(self)?)?;
         tool.prepare(self, &data)?;

@@ -33,7 +33,7 @@ pub type HelperProcess = Option<Child>;
 
 /// Reads one line from the helper, which writes only in reply to a request.
 fn read_reply(child: &mut Child) -> Result<String> {
-    let output = child.stdout.as_mut().context("it has a pipe")?;
+    let output = child.stdout.as_mut().context("the helper has no output pipe")?;
     let mut line = Vec::new();
     let mut byte = [0];
     while output.read(&mut byte)? == 1 && byte != *b"\n" {
@@ -142,9 +142,9 @@ impl BackupTool for Pgctl {
             .gid(workspace.user.gid.as_raw())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
-        let mut child = command.spawn().context("the archiver does not start")?;
+        let mut child = command.spawn().context("could not start the archiver")?;
         let reply = read_reply(&mut child)?;
-        ensure!(reply == "ready", "the archiver says {reply:?}");
+        ensure!(reply == "ready", "unexpected reply from the archiver: {reply:?}");
         Ok(Some(child))
     }
 
@@ -166,8 +166,8 @@ impl BackupTool for Pgctl {
     }
 
     fn back_up(&self, _: &Workspace, helper: &mut HelperProcess) -> Result<()> {
-        let child = helper.as_mut().context("the archiver runs")?;
-        let input = child.stdin.as_mut().context("it has a pipe")?;
+        let child = helper.as_mut().context("the archiver is not running")?;
+        let input = child.stdin.as_mut().context("the archiver has no input pipe")?;
         writeln!(input, "bench-{}", std::process::id())?;
         let reply = read_reply(child)?;
         ensure!(reply == "done", "the backup failed: {reply}");

@@ -9,8 +9,8 @@ use crate::model::{Body, Constraint, ConstraintKind, Name};
 use crate::parse::{Subquery, UpdateParts, pin_current_time, update_parts};
 use std::collections::BTreeSet;
 
-/// SQL for the start time of the whole update. The agent sets `pgctl.begun` for each batch. If it is unset, the batch's
-/// own start time is used.
+/// SQL for the start time of the whole update. `pgctl-agent`, which runs the batches, passes that time in the setting
+/// `pgctl.begun`. If the setting is missing, the batch's own start time is used.
 const START_TIME_SQL: &str =
     "coalesce(nullif(pg_catalog.current_setting('pgctl.begun', true), '')::timestamptz, pg_catalog.now())";
 
@@ -107,6 +107,7 @@ pub fn split_update(sql: &str, table: &Name, catalog: &Catalog) -> Result<Update
     Ok(parts)
 }
 
+/// Rejects the functions in `names` that may read a relation in `changed`, or whose inputs are unknown.
 fn check_calls(names: &[String], changed: &BTreeSet<String>, catalog: &Catalog) -> Result<(), String> {
     for call in names {
         let name = call.rsplit('.').next().unwrap_or_default();
@@ -138,6 +139,7 @@ fn check_calls(names: &[String], changed: &BTreeSet<String>, catalog: &Catalog) 
     Ok(())
 }
 
+/// Rejects a subquery whose result may differ between batches.
 fn check_subquery(query: &Subquery, changed: &BTreeSet<String>, catalog: &Catalog) -> Result<(), String> {
     for name in &query.reads {
         let lower = name.name.to_lowercase();

@@ -5,7 +5,8 @@
 //! * [`catalog`] tracks the schema.
 //! * [`analysis`] analyzes one statement, and [`lint`] a set of scripts.
 //! * [`report`] formats the findings, and [`rules`] explains them.
-//! * [`plan`] turns scripts into rollout steps.
+//! * [`plan`] turns scripts into the steps of a rollout, which is a schema change that can be resumed after an
+//!   interruption.
 //! * [`expand`] plans type changes and renames during which the old and the new application run concurrently.
 
 pub mod analysis;

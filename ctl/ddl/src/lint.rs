@@ -1,5 +1,5 @@
 //! Analyzes a set of scripts. It tracks the objects that earlier statements created, the locks that the open
-//! transaction holds, and suppression comments.
+//! transaction holds, and suppression comments. Strings such as `H46` are lint rule IDs (see `docs/ddl-rules.md`).
 
 mod savepoints;
 mod suppression;
@@ -21,10 +21,10 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Options {
     /// The server's major version, 13 to 18.
     pub pg: u16,
-    /// Fixes must run on every supported version, because the target version is unknown.
+    /// Whether fixes must run on every supported version, because the target version is unknown.
     #[serde(skip)]
     pub portable: bool,
-    /// Each file runs in a transaction of its own, as most migration tools do.
+    /// Whether each file runs in a transaction of its own, as with most migration tools.
     pub transaction: bool,
     /// Disabled rules, by ID or name.
     pub ignore: Vec<String>,
@@ -79,8 +79,10 @@ impl Options {
         toml::from_str::<toml::Table>(text).is_ok_and(|table| table.contains_key("pg"))
     }
 
+    /// Validates the options.
+    ///
     /// # Errors
-    /// The version is out of range, or a rule does not exist.
+    /// Fails if the version is out of range or a rule does not exist.
     pub fn check(&self) -> Result<(), String> {
         if !(OLDEST..=NEWEST).contains(&self.pg) {
             return Err(format!(
@@ -178,7 +180,7 @@ fn read_schema(dump: &str) -> (Catalog, Option<Remark>) {
     (catalog, incomplete)
 }
 
-/// Analyzes files together, in the given order.
+/// Analyzes files together, in the given order. Each file is a pair of path and text.
 #[must_use]
 pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options) -> Vec<AnalyzedFile> {
     files
@@ -219,7 +221,8 @@ pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options)
         .collect()
 }
 
-/// Reports a pasted character in a statement that is valid, but probably names the wrong object.
+/// Reports a lookalike character, such as a curly quote, in a statement that is valid but probably names the wrong
+/// object.
 fn lookalike(statement: &Statement) -> Option<Remark> {
     if matches!(
         statement.kind,
@@ -291,9 +294,11 @@ struct Session<'o> {
     /// The migration tool that wraps the file in a transaction.
     runner: Option<MigrationTool>,
     explicit_transaction: bool,
+    /// Whether the script has set the time zone to UTC.
     utc: bool,
     /// The statement that set `lock_timeout`, while that setting is in effect.
     lock_timeout: Option<String>,
+    /// Whether the missing `lock_timeout` has been reported. It is reported once per file.
     advised: bool,
     /// Tables that the open transaction has locked against writes, in locking order.
     held: Vec<Name>,
@@ -374,7 +379,8 @@ impl<'o> Session<'o> {
         analyzed
     }
 
-    /// Applies the rules that depend on several statements: H46, H64, H75, H76 and H78.
+    /// Applies the rules that depend on earlier statements or settings: uncommitted enum values, locks held by the
+    /// transaction, and `lock_timeout`. Also warns about the WAL volume of a table rewrite.
     fn check_across_statements(&mut self, statement: &Statement, verdict: &mut Analysis, catalog: &Catalog) {
         let mut report = |rule, severity, message: String, safe: &str| {
             verdict.findings.push(Finding {
@@ -471,7 +477,8 @@ impl<'o> Session<'o> {
             report("H76", Severity::Advice, message, "SET lock_timeout = '100ms';");
         }
         if let (Some(timeout), Some(fix)) = (&self.lock_timeout, &mut verdict.fix) {
-            // H46: a lock timeout would cancel a CONCURRENTLY command and leave an invalid index.
+            // Disable the lock timeout around each CONCURRENTLY command. A timeout would cancel it and leave an invalid
+            // index.
             *fix = std::mem::take(fix)
                 .into_iter()
                 .flat_map(|step| {

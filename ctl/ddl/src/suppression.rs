@@ -7,12 +7,15 @@ use crate::rules::{RULES, find};
 const STATEMENT: &str = "ignore";
 /// The directive that suppresses findings in the whole file.
 const FILE: &str = "ignore-file";
-/// The directive for an expansion's reverse conversion, which the `expand` module parses.
+/// The directive with which `pgctl ddl expand` converts a new column value back to the old type. The `expand` module
+/// parses it.
 const DOWN: &str = "down";
 
+/// A parsed suppression comment.
 pub struct Suppression {
     /// The IDs of the suppressed rules.
     pub rules: Vec<&'static str>,
+    /// Whether a reason follows `because`. Without a reason, the suppression has no effect.
     pub has_reason: bool,
 }
 

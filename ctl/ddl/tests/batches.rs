@@ -1,4 +1,4 @@
-//! Tests that an update runs in batches only if the result equals that of a single statement.
+//! Tests that the planner splits an `UPDATE` into batches only if the result equals that of a single statement.
 
 use ddl::lint::{Options, schema};
 use ddl::plan::{PlanOptions, plan};
@@ -27,6 +27,8 @@ CREATE TABLE once (id int PRIMARY KEY, n int);
 CREATE TRIGGER once AFTER UPDATE ON once FOR EACH STATEMENT EXECUTE FUNCTION note();
 ";
 
+/// Plans `sql` against `SCHEMA` plus `extra_schema`. Returns `"backfill"` if it runs in batches, or `"transaction"` if
+/// it runs as one statement.
 fn class(extra_schema: &str, sql: &str) -> &'static str {
     let files = [("x.sql".to_owned(), sql.to_owned())];
     let catalog = schema(&format!("{SCHEMA}{extra_schema}"));
@@ -100,7 +102,7 @@ fn all_batches_use_the_same_current_time() {
         "UPDATE w SET made = now(), a = current_date::text WHERE made < pg_catalog.now() - interval '1 day'"
             .to_owned(),
     )];
-    let steps = plan(&files, &schema(SCHEMA), &PlanOptions::default()).expect("a plan");
+    let steps = plan(&files, &schema(SCHEMA), &PlanOptions::default()).expect("planning should succeed");
     let ddl::plan::Class::Backfill { set, filter, .. } = &steps[0].class else {
         panic!("{:?}", steps[0])
     };

@@ -1,4 +1,4 @@
-//! A script gives the same result with LF, CRLF and CR line endings.
+//! Tests that a script gives the same lint results with LF, CRLF and CR line endings.
 
 use ddl::catalog::Catalog;
 use ddl::lint::{AnalyzedFile, Options, apply_fixes, lint};
@@ -55,6 +55,6 @@ fn reports_and_fixes_do_not_depend_on_line_endings() {
 
 #[test]
 fn encoding_errors_count_mixed_line_endings() {
-    let error = ddl::text::decode(b"a\rb\r\nc\n\xfc").expect_err("invalid UTF-8");
+    let error = ddl::text::decode(b"a\rb\r\nc\n\xfc").expect_err("invalid UTF-8 should be rejected");
     assert_eq!(error.line(), 4);
 }

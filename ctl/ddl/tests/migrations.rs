@@ -1,4 +1,5 @@
-//! Tests linting a migration history, which a migration tool applies file by file.
+//! Tests linting a migration history, which a migration tool applies file by file. Strings such as `H45` are lint rule
+//! IDs (see `docs/ddl-rules.md`).
 
 use ddl::analysis::Severity;
 use ddl::catalog::Catalog;
@@ -19,7 +20,7 @@ fn analyzed(files: &[(&str, &str)], catalog: Catalog) -> Vec<AnalyzedFile> {
 /// Returns the rule and severity of each warning and danger in the last file.
 fn count_findings(files: &[(&str, &str)], catalog: Catalog) -> Vec<(&'static str, Severity)> {
     let analyzed = analyzed(files, catalog);
-    let last = analyzed.last().expect("a file");
+    let last = analyzed.last().expect("the result should contain a file");
     let findings = last
         .statements
         .iter()
@@ -133,7 +134,7 @@ fn tracks_rewrites_and_scans_across_renames() {
         ),
     ] {
         let analyzed = analyzed(&[("1.sql", sql)], schema(dump));
-        let last = &analyzed[0].statements.last().expect("a statement").verdict;
+        let last = &analyzed[0].statements.last().expect("the script should contain a statement").verdict;
         assert_eq!(!last.rewrites.is_empty(), rewrites, "{sql}: {last:?}");
         assert_eq!(!last.scans.is_empty(), scans, "{sql}: {last:?}");
     }
@@ -181,7 +182,7 @@ fn detects_tools_that_wrap_files_in_transactions() {
     assert_eq!(
         apply_fixes(text, &analyzed[0]),
         (text.to_owned(), 0),
-        "the server would refuse it"
+        "no fix must be applied, because the server rejects CONCURRENTLY in a transaction"
     );
 }
 

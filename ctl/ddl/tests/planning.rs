@@ -1,4 +1,5 @@
-//! Tests how scripts are split into rollout steps, and how each step is classified and undone.
+//! Tests how scripts are split into the steps of a rollout (a resumable schema change), and how each step is classified
+//! and undone.
 
 use ddl::lint::{Options, schema};
 use ddl::plan::{Class, PlanOptions, Step, plan};
@@ -76,11 +77,11 @@ fn substitutes_safer_form_unless_as_written() {
     let sql = "SELECT 1;\nCREATE INDEX ON orders (amount);";
     let safer = steps(sql);
     assert!(safer[1].rewritten);
-    assert_eq!(safer[1].line, 2, "the line of the script as written");
+    assert_eq!(safer[1].line, 2, "the step must report its line in the original script");
     let Class::CreateIndex { index, .. } = &safer[1].class else {
         panic!("{:?}", safer[1])
     };
-    assert_eq!(index, "orders_amount_idx1", "a name that is free");
+    assert_eq!(index, "orders_amount_idx1", "the generated index name must be unused");
     assert_eq!(
         safer[1].sql,
         ["CREATE INDEX CONCURRENTLY orders_amount_idx1 ON orders (amount)"]
@@ -89,7 +90,7 @@ fn substitutes_safer_form_unless_as_written() {
         as_written: true,
         ..options()
     };
-    let kept = planned(sql, &as_written).expect("steps");
+    let kept = planned(sql, &as_written).expect("the steps should be planned");
     assert_eq!(kept[1].class, Class::Transaction);
     assert_eq!(kept[1].sql, ["CREATE INDEX ON orders (amount)"]);
 }
@@ -182,10 +183,10 @@ fn keeps_explicit_schema_regardless_of_search_path() {
         ("public.orders", "orders_expr_idx"),
         ("public.orders", "orders_expr_idx1"),
     ];
-    assert_eq!(built, expected, "and no name twice");
+    assert_eq!(built, expected, "the schema must be kept, and each index must get a distinct name");
     assert_eq!(all[4].undo, ["ALTER TABLE public.orders DROP CONSTRAINT \"C d\""]);
     assert_eq!(all[4].scans, Vec::<String>::new());
-    assert_eq!(all[4].locks[0].0, "public.orders", "the agent looks for this one");
+    assert_eq!(all[4].locks[0].0, "public.orders", "the lock must name the schema, because the agent looks up the relation by this name");
 }
 
 #[test]
@@ -303,7 +304,7 @@ fn a_file_can_be_one_transaction() {
         "CREATE TABLE a (x int); CREATE INDEX ON a (x); INSERT INTO a VALUES (1)",
         &single_transaction,
     )
-    .expect("steps");
+    .expect("the steps should be planned");
     assert_eq!(all.len(), 1);
     assert_eq!(all[0].sql.len(), 3);
     assert!(all[0].undo.is_empty(), "an INSERT cannot be undone");

@@ -1,4 +1,5 @@
-//! Tests that each dangerous example triggers its rule, and that no harmless example is reported as dangerous.
+//! Tests that each dangerous example triggers its lint rule, and that no harmless example is reported as dangerous.
+//! Rule IDs such as `H58` are described in `docs/ddl-rules.md`.
 
 use ddl::analysis::Severity;
 use ddl::lint::{Options, lint, schema};

@@ -7,7 +7,7 @@ fn reference() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/ddl-rules.md");
     let page = ddl::rules::reference();
     if std::env::var_os("PGCTL_BLESS").is_some() {
-        std::fs::write(&path, &page).expect("docs/ can be written");
+        std::fs::write(&path, &page).expect("docs/ddl-rules.md should be writable");
     }
     for line in page.lines() {
         assert!(line.len() <= 120, "line is too long: {line}");

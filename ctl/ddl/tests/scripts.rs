@@ -1,4 +1,5 @@
-//! Tests linting whole scripts: transactions, newly created tables, suppressions, fixes and invalid input.
+//! Tests linting whole scripts: transactions, newly created tables, suppressions, fixes and invalid input. Strings such
+//! as `H45` are lint rule IDs (see `docs/ddl-rules.md`).
 
 use ddl::catalog::Catalog;
 use ddl::lint::{AnalyzedFile, Options, apply_fixes, lint, load_schema_file, schema};
@@ -17,6 +18,7 @@ fn lint_sql(sql: &str) -> AnalyzedFile {
     .remove(0)
 }
 
+/// Returns the IDs of the rules that `sql` triggers, except `H76` (no `lock_timeout`), which most scripts trigger.
 fn rules(sql: &str) -> Vec<&'static str> {
     let mut rules: Vec<&str> = lint_sql(sql)
         .statements
@@ -206,7 +208,8 @@ fn context_dependent_rules_fire_once_and_only_in_context() {
         ),
         ("H80", indexed, "CREATE INDEX CONCURRENTLY j ON t (a);", 1),
         ("H80", indexed, "CREATE INDEX CONCURRENTLY j ON t (a, id);", 0),
-        // Only a running server reveals a vacuum, so the plan reports it and the linter never does.
+        // An anti-wraparound autovacuum is visible only on a running server, so the plan reports it and the linter
+        // never does.
         ("H81", SCHEMA, "ALTER TABLE t ALTER a TYPE bigint;", 0),
     ] {
         assert_eq!(count_findings(setup, sql, rule), expected, "{rule}: {sql}");
@@ -314,7 +317,7 @@ fn rejects_non_schemas_and_marks_partial_dumps_incomplete() {
 fn plan_skips_down_migration() {
     let script = "-- +goose Up\nCREATE INDEX i ON t (a);\n-- +goose Down\nDROP INDEX i;\nDROP TABLE t;\n";
     let files = [("1.sql".to_owned(), script.to_owned())];
-    let steps = plan(&files, &schema(SCHEMA), &PlanOptions::default()).expect("a plan");
+    let steps = plan(&files, &schema(SCHEMA), &PlanOptions::default()).expect("planning should succeed");
     let sql: Vec<&str> = steps
         .iter()
         .flat_map(|step| &step.sql)

@@ -106,6 +106,7 @@ struct Revoked {
 
 #[derive(Serialize)]
 struct Granted {
+    /// The contents of the credential file.
     access: String,
     until_unix_ms: u64,
 }

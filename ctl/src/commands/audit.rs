@@ -45,12 +45,15 @@ pub async fn run(
     }
 }
 
-/// Gives a query two subsets of `pg_hba_file_rules`. `fallback` is the entry that the agent writes if `postgres.hba` is
-/// empty. `editable` excludes that entry and the four entries for the agents' roles.
+/// Prefixes a query with two subsets of `pg_hba_file_rules`:
 ///
-/// A joining node can have any address, and the connecting side enforces TLS. The entries are found by position,
-/// because a standby cluster's role can have any name. The agent writes a comment after them only if it also writes the
-/// fallback. `file_name` exists from PostgreSQL 16.
+/// * `fallback` is the entry that the agent writes if `postgres.hba` is empty.
+/// * `editable` is every entry except the fallback and the four entries for the agents' own roles.
+///
+/// Those four are not reported because a joining node can have any address, and the connecting side enforces TLS. They
+/// are identified by their line numbers relative to the `pgctl_upgrade` entry, because a standby cluster's role can
+/// have any name. The agent writes a comment line after them only if it also writes the fallback. The `file_name`
+/// column is read through JSON because it exists only from PostgreSQL 16.
 macro_rules! with_editable_entries {
     ($query:literal) => {
         concat!(
@@ -76,6 +79,7 @@ macro_rules! with_editable_entries {
     };
 }
 
+/// The security checks. Each query returns one row per finding: the problem, and a hint on how to fix it.
 const CHECKS: &[Check] = &[
     server(
         "hba-error",

@@ -69,7 +69,7 @@ proptest! {
         };
         prop_assert!(list::headline(&cluster).contains(&cluster.name));
         prop_assert!(cluster.members.iter().map(list::row).all(|row| row.len() == 10));
-        prop_assert_eq!(topology::tree(&cluster).len(), cluster.members.len(), "each is shown once");
+        prop_assert_eq!(topology::tree(&cluster).len(), cluster.members.len(), "each member must appear once");
         prop_assert!(!status::lines(&cluster).is_empty());
         for record in &cluster.history {
             prop_assert_eq!(history::row(record).len(), 9);

@@ -59,6 +59,7 @@ pub async fn run(
     Ok(code)
 }
 
+/// Recommends a timing profile, given the longest time for which one agent received nothing from another.
 fn timing_advice(longest_ms: Option<u64>) -> String {
     let Some(longest_ms) = longest_ms else {
         return "timing: the agents have not measured each other yet".to_owned();
@@ -78,6 +79,7 @@ fn timing_advice(longest_ms: Option<u64>) -> String {
     )
 }
 
+/// The health checks. Each query returns one row per finding: the problem, and a hint on how to fix it.
 const CHECKS: &[Check] = &[
     server(
         "wraparound",

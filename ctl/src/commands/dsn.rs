@@ -226,7 +226,7 @@ fn keywords(hosts: &[(String, String)], args: &DsnOptions) -> String {
     words.join(" ")
 }
 
-/// Released versions print paths in quotes, and scripts may depend on that.
+/// Quotes a connection string value where necessary. Paths are always quoted, because scripts may depend on that.
 fn quoted(value: &str) -> String {
     if value.contains('/') {
         pg_quote::conninfo_quoted(value)

@@ -1,4 +1,7 @@
 //! `pgctl explain`: shows each check behind the cluster's decisions, its result, and how to unblock it.
+//!
+//! In the gRPC messages, a check is a `Gate`. `open` means that it passed, `found` is the detail and `next` is the
+//! hint. `--shut` selects the blocked checks.
 
 use super::CommandContext;
 use crate::failure::Failure;

@@ -1,4 +1,5 @@
-//! `pgctl fence`: fences a node manually, and tests fence devices.
+//! `pgctl fence`: fences a node manually, which stops its server and prevents its promotion. Also tests fence devices,
+//! with which agents power off a failed primary's machine (STONITH).
 
 use super::CommandContext;
 use super::pause::report;
@@ -161,7 +162,8 @@ async fn fence(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
 async fn test(ctx: &CommandContext, request: TestFenceRequest) -> Result<(), Failure> {
     let mut session = ctx.session.clone();
     if request.off {
-        // Allow the agents' own STONITH deadline, plus time for the status queries that precede it.
+        // Wait for as long as the agents may take to power off the machine, plus time for the status queries that
+        // precede it.
         let rpc = async |mut client: Client| client.get_settings(GetSettingsRequest {}).await;
         let settings = ctx.session.call(Intent::Read, rpc).await?.settings;
         let deadline = settings
@@ -243,6 +245,7 @@ fn check_test_results(test: &FenceTest, off: bool) -> Result<(), Failure> {
 mod tests {
     use super::*;
 
+    /// Returns the result of the agent on node `by`, which saw the power state `power` or failed with `error`.
     fn test_result(by: &str, power: &str, error: &str) -> FenceTestResult {
         FenceTestResult {
             by: by.to_owned(),
@@ -261,7 +264,7 @@ mod tests {
         };
         assert_eq!(check_test_results(&test, false), Ok(()));
         test.results[1] = test_result("n3", "", "no route");
-        let failure = check_test_results(&test, false).expect_err("n3 cannot reach the device");
+        let failure = check_test_results(&test, false).expect_err("the test should fail because n3 cannot reach the device");
         assert_eq!(failure.code(), 1);
         assert!(
             format!("{failure:?}").contains("n3 could not query"),

@@ -106,7 +106,7 @@ fn keepalived(cluster: &Cluster, args: &Args) -> Result<String, Failure> {
     ))
 }
 
-/// Transactions share server connections. The operator configures `auth_query` and client TLS.
+/// The PgBouncer configuration, with transaction pooling. The operator must configure `auth_query` and client TLS.
 const PGBOUNCER: &str = "\
 ; PgBouncer for a pgctl cluster: HAProxy on this machine (`pgctl generate haproxy`) finds the primary.
 [databases]
@@ -148,7 +148,8 @@ async fn lease_ms(ctx: &CommandContext) -> Result<u64, Failure> {
         .ok_or_else(|| Failure::refused("failed", "the agent did not report \"timing.lease_ms\""))
 }
 
-/// Lets the primary's checks, which repeat every 500 ms, fail for longer than the lease before sessions are terminated.
+/// Raises HAProxy's `fall` count, so that it terminates sessions only after the primary's checks have failed for longer
+/// than the lease. The checks repeat every 500 ms.
 fn adjust_checks_for_lease(haproxy: &str, lease_ms: u64) -> String {
     let fall = (lease_ms.div_ceil(500) + 2).max(8);
     haproxy.replace(" fall 8 rise ", &format!(" fall {fall} rise "))
@@ -230,7 +231,7 @@ mod tests {
             members: vec![member("a", "10.1.0.1"), member("b", "10.1.0.2")],
             ..Cluster::default()
         };
-        let text = haproxy(&cluster).expect("it has servers");
+        let text = haproxy(&cluster).expect("the configuration should be generated");
         let servers: Vec<&str> = text
             .lines()
             .filter(|line| line.contains(" check port "))

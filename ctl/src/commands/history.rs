@@ -1,4 +1,5 @@
-//! `pgctl history`: lists each epoch with its time and cause.
+//! `pgctl history`: lists each epoch with its time and cause. An epoch is a numbered period in which at most one node
+//! may be primary.
 
 use super::CommandContext;
 use crate::failure::Failure;
@@ -75,6 +76,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Describes how a failed primary's machine was powered off (STONITH).
 pub(super) fn describe_power_off(epoch: u64, proof: &StonithProof) -> String {
     let code = proof
         .exit_code

@@ -100,7 +100,8 @@ pub fn headline(cluster: &Cluster) -> String {
 }
 
 pub(super) fn row(member: &Member) -> Vec<String> {
-    // A silent node keeps its last reported role. Label a former primary, so that the table shows only one primary.
+    // A node that has stopped reporting (state `silent`) keeps its last reported role. Label a former primary, so that
+    // the table shows only one primary.
     let role = match member.role.as_str() {
         "primary" if member.state == "silent" && !member.holder => "was primary",
         role => role,

@@ -1,4 +1,4 @@
-//! `pgctl logs`: the agent's journal and the server's log on this node.
+//! `pgctl logs`: prints the agent's journal and the server's log on this node.
 
 use crate::failure::Failure;
 use crate::local_node::{self, DEFAULT_CONFIG};
@@ -96,7 +96,7 @@ async fn agent_log(args: &Args) -> Result<(), Failure> {
     }
 }
 
-/// The data directory and the default log directory. `None` on a witness.
+/// Returns the data directory and the default log directory, or `None` on a witness, which runs no server.
 fn server_directories(config: &Path) -> Result<Option<[PathBuf; 2]>, Failure> {
     let file = local_node::read(config)?;
     let Some(section) = file.get("postgres").cloned() else {
@@ -123,7 +123,8 @@ fn server_directories(config: &Path) -> Result<Option<[PathBuf; 2]>, Failure> {
     }))
 }
 
-/// The newest file among the server's current log and the default directory, which also has the log of a failed start.
+/// Returns the most recently written log file. It also searches the default log directory, because the log of a failed
+/// start is stored there.
 fn newest_log([data, logs]: &[PathBuf; 2]) -> Option<PathBuf> {
     let current = os_account::read_to_string(data.join("current_logfiles")).unwrap_or_default();
     let current = current

@@ -55,8 +55,8 @@ struct TableResult {
 /// Session settings that throttle I/O as autovacuum does.
 const THROTTLE_SQL: &str = "SET vacuum_cost_delay = '2ms'; SET vacuum_cost_limit = 400; SET statement_timeout = 0; SET lock_timeout = '2s'";
 const DATABASES: &str = "SELECT datname::text FROM pg_database WHERE datallowconn AND datname <> 'template0' ORDER BY age(datfrozenxid) DESC";
-/// Selects tables with a high XID age or a tenth of autovacuum's default dead-row fraction. The former come first, then
-/// those with the most dead rows.
+/// Selects tables with a high XID age, or with more than 2% dead rows (a tenth of autovacuum's default threshold).
+/// Tables with a high XID age come first, then those with the most dead rows.
 const TO_VACUUM: &str =
     "SELECT n.nspname::text, c.relname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
      LEFT JOIN pg_stat_all_tables s ON s.relid = c.oid
@@ -111,7 +111,8 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             let quoted = format!("{}.{}", name(&table[0]), name(&table[1]));
             wait_for_standbys(&client, done).await?;
             let started = Instant::now();
-            // Use the user's search path, because index expressions can depend on it. They run as the table's owner.
+            // Use the user's search path, because index expressions can depend on it. PostgreSQL evaluates them as the
+            // table's owner.
             let outcome = client.rows_with_user_path(&format!("{verb} {quoted}")).await;
             let problem = match outcome {
                 Ok(_) => String::new(),

@@ -10,7 +10,7 @@ use clap::{Subcommand, ValueEnum};
 use proto::control::{AddMemberRequest, MaintenanceRequest, Member, RemoveMemberRequest, TagMemberRequest};
 use std::time::Duration;
 
-/// Longer than an agent takes to complete or abandon a removal.
+/// The timeout for a removal request. It is longer than an agent takes to complete or abandon the removal.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Add, remove, list and tag members, or set maintenance mode

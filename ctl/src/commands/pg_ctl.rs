@@ -1,5 +1,6 @@
 //! Detects command lines that are meant for PostgreSQL's `pg_ctl`, whose name differs by only an underscore.
 
+/// The commands of `pg_ctl`.
 const VERBS: [&str; 11] = [
     "start",
     "stop",

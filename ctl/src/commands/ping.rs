@@ -52,7 +52,7 @@ struct PingOutput {
     answer: PingStatus,
 }
 
-/// The default of pg_isready, in seconds.
+/// The connection timeout in seconds, as in `pg_isready`.
 const CONNECT_TIMEOUT: &str = "3";
 
 pub async fn run(format: Format, args: &Args) -> Result<ExitCode, Failure> {

@@ -1,4 +1,5 @@
-//! `pgctl procedure`: one interface to every long operation.
+//! `pgctl procedure`: lists, watches and controls procedures, which are long operations that the agents execute, such
+//! as switchovers and restarts.
 
 mod display;
 
@@ -73,6 +74,7 @@ struct Target {
 #[derive(Debug, Clone, Copy)]
 enum Selector {
     Id(u64),
+    /// A value of the protobuf enum `Kind`, such as restart.
     Kind(i32),
 }
 
@@ -217,8 +219,8 @@ async fn find(session: &Session, target: &Target) -> Result<Procedure, Failure> 
     }
 }
 
-/// Returns the procedure once it has ended. Calls `changed` with each new step, state or error, and shows the progress
-/// in between on a terminal. Polling lets any agent take over from one that fails.
+/// Polls the procedure until it has ended, and returns it. Calls `changed` with each new step, state or error, and
+/// shows the progress in between on a terminal. Unlike a stream, polling can continue with another agent if one fails.
 pub(super) async fn watch(
     session: &Session,
     selector: GetRequest,

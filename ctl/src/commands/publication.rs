@@ -57,6 +57,7 @@ struct Create {
 #[derive(Serialize)]
 struct PublicationsOutput {
     publications: Vec<Publication>,
+    /// The logical replication slots, one per consumer.
     readers: Vec<LogicalSlot>,
 }
 
@@ -71,8 +72,9 @@ struct Publication {
 #[derive(Serialize)]
 struct LogicalSlot {
     slot: String,
+    /// Whether a consumer is connected to the slot.
     reads_now: bool,
-    /// `None` if unknown.
+    /// The consumer's lag in bytes, or `None` if unknown.
     behind_bytes: Option<u64>,
     /// `lost` means that the required WAL was removed and the slot is unusable.
     wal_status: Option<String>,

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long the node may take to begin. The shutdown and the copy have no time limit.
+/// How long the node may take to begin the reinitialization. The shutdown and the copy have no time limit.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Reinitialize a standby; by default, its old data directory is kept
@@ -123,7 +123,8 @@ async fn follow_events(ctx: &CommandContext, name: &str, next_event: u64) -> Res
                     _ => {}
                 }
             }
-            // A standby that streams again has lost the request, for example in an agent restart.
+            // Extend the timeout only while the standby is not streaming. If it streams again, its agent has lost the
+            // request, for example in a restart.
             if started
                 && state_of(ctx, name)
                     .await

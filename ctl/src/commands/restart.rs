@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long an agent may take to start up.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The agent waits up to 10 s for the nodes to apply the current settings.
+/// The timeout for planning a restart. It covers the 10 s for which the agent waits for the nodes to apply the current
+/// settings.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to wait without progress before printing a notice.
 const WAIT_NOTICE_INTERVAL: Duration = Duration::from_secs(15);
@@ -80,7 +81,8 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     })
 }
 
-/// Having nothing to restart is not a success if a cluster setting cannot take effect on any server.
+/// Fails if `node.toml` overrides a cluster setting on every node. No restart is pending then, but the setting cannot
+/// take effect either.
 fn reject_overridden_settings(plan: &RestartPlan) -> Result<(), Failure> {
     match plan.overridden.first() {
         None => Ok(()),
@@ -126,7 +128,7 @@ async fn plan(session: &Session, args: &Args) -> Result<RestartPlan, Failure> {
     }
 }
 
-/// Agents of version 0.2.0 have no `PlanRestart`.
+/// Plans the restart locally, because agents of version 0.2.0 do not implement `PlanRestart`.
 fn plan_for_older_agents(cluster: &Cluster, args: &Args) -> Result<RestartPlan, Failure> {
     let candidate = |member: &Member| RestartCandidate {
         node: member.name.clone(),
@@ -152,7 +154,8 @@ fn plan_for_older_agents(cluster: &Cluster, args: &Args) -> Result<RestartPlan, 
     })
 }
 
-/// An agent that has just started lists no members until it has applied its Raft log.
+/// Fetches the cluster's state. Fails if it has no members, which means that the agent has just started and has not
+/// applied its Raft log yet.
 async fn loaded_cluster(session: &Session) -> Result<Cluster, Failure> {
     let cluster = session.cluster().await?;
     if cluster.members.is_empty() {

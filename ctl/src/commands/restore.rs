@@ -177,6 +177,7 @@ struct RestoreOutput {
     bytes: u64,
     /// The part of `bytes` that was already present and was reused.
     kept: u64,
+    /// The command that starts the server.
     start: String,
     /// The command that opens a superuser session.
     connect: String,
@@ -256,12 +257,14 @@ fn shell_word(path: &Path) -> String {
     }
 }
 
+/// A restore plan, with the backup (`entry`) and the archived WAL that it uses.
 struct PreparedPlan {
     plan: RestorePlan,
     entry: BackupMetadata,
     wal_inventory: Inventory,
     /// The minimum size of the data directory in bytes, and of each tablespace.
     sizes: (u64, Vec<Tablespace>),
+    /// The estimated cost of the restore.
     forecast: RestoreEstimate,
 }
 
@@ -355,7 +358,8 @@ async fn plan_with(
             entry.id
         );
     }
-    // An unreadable drill report only affects the time estimate, so it must not prevent the restore.
+    // The time estimate uses the speed of the last restore drill (a test restore). An unreadable report must not
+    // prevent the restore.
     let pace = latest_drill_speed(&opened.repository, &opened.incarnation_key)
         .await
         .ok()
@@ -396,7 +400,7 @@ async fn restore(
             account.provide_dir(&mapping.to, mapping.to == mapping.from)?;
         }
         account.provide_dir(into, false)?;
-        // Earlier releases left restored files owned by root.
+        // Take over the existing files for a delta restore. Older pgctl releases may have left them owned by root.
         if args.delta
             && ["global/pg_control", "pgctl.restoring"]
                 .iter()
@@ -452,7 +456,8 @@ async fn restore(
     Ok(Restored { into, unpacked })
 }
 
-/// Whether the files in `into` are compared with the backup.
+/// Returns whether `into` already contains files to compare with the backup: with `--delta`, or after an interrupted
+/// restore.
 fn is_over_existing(args: &Args, into: &Path) -> bool {
     args.delta || repository::is_interrupted(into) || RecoverySetup::is_interrupted(into)
 }

@@ -58,6 +58,7 @@ enum Verb {
 #[derive(Serialize)]
 struct Report {
     statements: Vec<String>,
+    /// Whether the statements were applied.
     done: bool,
 }
 

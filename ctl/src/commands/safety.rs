@@ -1,4 +1,5 @@
-//! The agent's assessment of the cluster, for `pgctl status` and `pgctl top`.
+//! Formats the agent's assessment of the cluster for `pgctl status` and `pgctl top`: whether it is available, which
+//! failures it survives, and its recovery window.
 
 use crate::failure::Failure;
 use crate::output;

@@ -1,4 +1,4 @@
-//! Selects the node that runs a backup, dump or drill, and connects to its agent.
+//! Selects the node that runs a backup, a dump or a restore drill (a test restore), and connects to its agent.
 
 use crate::cli::Globals;
 use crate::failure::Failure;

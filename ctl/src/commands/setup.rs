@@ -1,6 +1,7 @@
-//! `pgctl init` and `pgctl join`: one command configures and starts a node.
+//! `pgctl init` and `pgctl join`: configure and start a node with one command.
 //!
-//! Both check everything before they keep a file, and can be repeated at any point.
+//! Both commands complete their checks before they write any permanent file, and are safe to run again after a failure
+//! at any point.
 
 mod encryption;
 mod machine;

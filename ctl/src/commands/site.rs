@@ -1,4 +1,5 @@
-//! `pgctl site`: turns a cluster into a standby cluster of another site, or promotes it.
+//! `pgctl site`: turns a cluster into a standby cluster, which is read-only and replicates from a cluster at another
+//! site, or promotes it.
 
 use super::{CommandContext, procedure};
 use crate::failure::Failure;
@@ -11,9 +12,10 @@ use proto::procedure::{Kind, State};
 use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// How long a check of the other site is repeated, because servers there or here may still be restarting.
+/// How long to retry a check of the other site, because servers at either site may still be restarting.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long the verification of a handover is repeated. It needs the former primary to be running again.
+/// How long to retry the verification that the other cluster has every commit. It requires the former primary to be
+/// running again.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The IDs of errors that a restart in progress can cause.
 const TRANSIENT: [&str; 4] = [
@@ -154,7 +156,8 @@ async fn follow(ctx: &CommandContext, args: &Follow) -> Result<(), Failure> {
         site.is_some_and(|site| site.phase == "following")
     })
     .await?;
-    // A cluster that never had a primary has nothing to hand over. A repeated command verifies again.
+    // Verify that the other cluster has every commit, unless this cluster never had a primary. Repeating the command
+    // repeats the verification.
     if !args.force && !before.history.is_empty() {
         let verify = DirectSiteRequest {
             verify_handover: true,

@@ -54,7 +54,8 @@ fn describe_disk(disk: &Disk) -> String {
     format!("{free} free of {} for {purpose}", bytes(disk.total_bytes))
 }
 
-/// Describes the fencing layers that stop a member's server if its agent fails to.
+/// Describes the mechanisms that stop a member's server if its agent fails to: the guard (a separate process), the
+/// kernel lease (a packet filter) and the watchdog.
 fn describe_fencing(member: &Member) -> Option<String> {
     let layer = |name: &str, layer: &FenceLayer| match layer.detail.as_str() {
         "" => format!("{name} {}", layer.state),
@@ -71,7 +72,8 @@ fn describe_fencing(member: &Member) -> Option<String> {
     ))
 }
 
-/// Describes the feature level and the members that hold it back. Returns `None` at the newest level.
+/// Describes the feature level (the protocol version that all agents understand) and the members that hold it back.
+/// Returns `None` at the newest level.
 fn describe_feature_level(level: &FeatureLevel) -> Option<String> {
     let by: Vec<String> = level
         .held_back_by
@@ -240,7 +242,7 @@ mod tests {
             node: "n2".to_owned(),
             why: "upgrade its agent".to_owned(),
         };
-        let line = feature_level_line(0, vec![n2]).expect("shown");
+        let line = feature_level_line(0, vec![n2]).expect("the feature level should be shown");
         assert!(
             line.contains("0 of 1, held back by n2 (upgrade its agent)"),
             "{line}"

@@ -67,15 +67,16 @@ struct Create {
 struct Subscription {
     name: String,
     enabled: bool,
+    /// Whether the apply worker is running.
     runs: bool,
     tables: u64,
     /// The number of tables whose initial copy is complete.
     ready: u64,
-    /// `None` if the publisher could not be queried.
+    /// The lag in bytes, or `None` if the publisher could not be queried.
     behind_bytes: Option<u64>,
     /// The number of errors since statistics were last reset. `None` before PostgreSQL 15.
     errors: Option<u64>,
-    /// `None` before PostgreSQL 18.
+    /// The number of conflicts. `None` before PostgreSQL 18.
     conflicts: Option<u64>,
 }
 

@@ -43,6 +43,7 @@ struct Positions {
     lags: BTreeMap<String, VecDeque<Option<u64>>>,
 }
 
+/// The number of samples in a lag chart.
 const LAG_SAMPLES: usize = 60;
 
 impl Positions {

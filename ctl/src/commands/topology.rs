@@ -51,6 +51,8 @@ fn streams_from(member: &Member, upstream: &Member) -> bool {
     !member.holder && !member.upstream.is_empty() && member.upstream == upstream.postgres
 }
 
+/// Appends the lines for `members[index]` and its standbys. `own_indent` precedes its own line, and `inner_indent` the
+/// lines below it.
 fn branch(
     members: &[Member],
     index: usize,

@@ -1,4 +1,4 @@
-//! `pgctl unfence`: returns a manually fenced node to service.
+//! `pgctl unfence`: undoes `pgctl fence`, so that the node can run PostgreSQL and be promoted again.
 
 use super::CommandContext;
 use super::pause::report;

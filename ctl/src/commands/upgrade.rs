@@ -1,4 +1,5 @@
-//! `pgctl upgrade`: upgrades PostgreSQL to a new major version, with cutover and rollback.
+//! `pgctl upgrade`: upgrades PostgreSQL to a new major version. The agents build a new cluster next to the old one. The
+//! cutover switches clients to it, and a rollback switches them back.
 
 mod replacement;
 mod reports;
@@ -22,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const WAIT_NOTICE_INTERVAL: Duration = Duration::from_secs(20);
 /// The number of polls to wait for the measured write downtime.
 const DOWNTIME_POLLS: u32 = 25;
-/// The same limit after `pg_upgrade`, when the new servers must start first.
+/// Replaces `DOWNTIME_POLLS` after `pg_upgrade`, when the new servers must start first.
 const IN_PLACE_DOWNTIME_POLLS: u32 = 600;
 /// The number of polls to wait for the reason why a request was not executed.
 const REASON_POLLS: u32 = 15;
@@ -146,6 +147,7 @@ impl AcceptArgs {
     }
 }
 
+/// Returns a request for `command`, such as `cutover` or `abort`. The gRPC field for the command is called `order`.
 fn request(command: &str) -> DirectRequest {
     DirectRequest {
         request: Session::request_id(),
@@ -232,7 +234,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             output::warn_unlogged("the rollback");
             // Without `--accept-data-loss`, the agent rejects the request, so no prompt is needed.
             confirm(question, args.answer.yes || !args.accept_data_loss)?;
-            // This rollback is never undone. An agent that still shows "switched" is only lagging.
+            // This rollback cannot be reverted, so no phase means failure. An agent that still shows `switched` is only
+            // lagging.
             let request = DirectRequest {
                 accept_data_loss: args.accept_data_loss,
                 ..request("rollback")

@@ -66,7 +66,7 @@ fn scan_gauges(source: &str, metrics: &mut Metrics) {
     for call in [".gauge(", ".labeled("] {
         for rest in source.split(call).skip(1) {
             let name = rest.split(',').next().unwrap_or_default().trim();
-            // These two variables pass on literals from the same file.
+            // `metric` and `name` are variables whose values are literals elsewhere in the same file.
             let is_known =
                 matches!(name, "metric" | "name") || name.strip_prefix('"').is_some_and(has_prefix);
             assert!(is_known, "unsupported metric name: {name}");

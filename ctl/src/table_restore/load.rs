@@ -1,4 +1,4 @@
-//! Loads tables in one transaction, which commits only if they have all rows of the source.
+//! Loads tables into a database in one transaction, which commits only if the row counts match the source.
 
 use super::archive::Archive;
 use super::psql::{Psql, SETTINGS, objects};
@@ -132,7 +132,7 @@ fn send<'a>(
     // Hash values can differ between databases, so pg_dump may route such rows through the partitioned table.
     let is_hashed = |entry: &&Entry| entry.definition.contains("\nPARTITION BY HASH ");
     let check = check_counts(toc, &counts, !before.iter().any(is_hashed));
-    // Row security is not enabled yet.
+    // Check the counts before the post-data entries enable row security, which could hide rows.
     writeln!(script, "{check}").map_err(unsent)?;
     append("pg_restore", archive.script(&after)?, &mut script)?;
     writeln!(script, "COMMIT;")
@@ -155,8 +155,8 @@ fn append(program: &str, mut command: Command, script: &mut impl Write) -> Resul
     succeeded(program, ended)
 }
 
-/// One statement for each kind, so that references among the tables do not matter. Without CASCADE, an object that
-/// would be lost makes the transaction fail.
+/// Returns SQL that drops `relations`. It uses one `DROP` per kind of relation, so that references among the tables do
+/// not matter. It omits `CASCADE`, so the transaction fails rather than dropping a dependent object.
 fn drop_relations(toc: &Toc, relations: &[&Entry]) -> String {
     let block = format!(
         "DECLARE statement text; BEGIN FOR statement IN \
@@ -169,7 +169,8 @@ fn drop_relations(toc: &Toc, relations: &[&Entry]) -> String {
     format!("{};", pg_quote::do_block(&block))
 }
 
-/// Fails unless the total is right and, if `each_table`, every single count.
+/// Returns SQL that raises an error unless the total row count matches `counts`. With `each_table`, it also checks the
+/// count of each table.
 fn check_counts(toc: &Toc, counts: &[(&Entry, u64)], each_table: bool) -> String {
     let tables: Vec<&Entry> = counts.iter().map(|(table, _)| *table).collect();
     let expected: Vec<String> = counts.iter().map(|(_, rows)| rows.to_string()).collect();

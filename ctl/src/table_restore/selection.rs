@@ -11,8 +11,9 @@ const LINKS: [&str; 3] = ["FK CONSTRAINT", "PUBLICATION TABLE", "TABLE ATTACH"];
 #[derive(Clone)]
 pub struct Selection<'a> {
     pub toc: &'a Toc,
-    /// The entries that are part of each entry.
+    /// The entries that belong to each entry, such as a table's data, indexes and constraints, by the owner's ID.
     parts: BTreeMap<u32, Vec<&'a Entry>>,
+    /// The IDs of the selected entries.
     ids: BTreeSet<u32>,
 }
 
@@ -54,7 +55,7 @@ impl<'a> Selection<'a> {
         self.ids.contains(&entry.id)
     }
 
-    /// In the order of the archive.
+    /// Returns the selected entries in the order of the archive.
     pub fn entries(&self) -> impl Iterator<Item = &'a Entry> {
         self.toc.entries.iter().filter(|entry| self.contains(entry))
     }
@@ -73,12 +74,13 @@ impl<'a> Selection<'a> {
         parts.iter().copied().find(|part| part.kind == "TABLE DATA")
     }
 
-    /// The objects outside the selection that it needs.
+    /// Returns the objects outside the selection on which it depends.
     pub fn prerequisites(&self) -> Vec<&'a Entry> {
         self.needed_through(|_| true)
     }
 
-    /// Also follows the dependencies of the prerequisites that can be created, if `is_followed`.
+    /// Returns the prerequisites, including the dependencies of each prerequisite that can be created and that
+    /// `is_followed` accepts.
     fn needed_through(&self, is_followed: impl Fn(&Entry) -> bool) -> Vec<&'a Entry> {
         let mut needed = BTreeMap::new();
         let mut pending: Vec<&Entry> = self.entries().collect();
@@ -115,7 +117,7 @@ impl<'a> Selection<'a> {
         let mut added = self.needed_through(is_absent);
         added.retain(|entry| is_absent(entry) && can_be_created(entry));
         for entry in &added {
-            // The owner of such a sequence is a table that is not restored.
+            // Omit `OWNED BY`, because a sequence added here belongs to a table that is not restored.
             let parts = self
                 .with_parts(entry)
                 .filter(|part| part.kind != "SEQUENCE OWNED BY");
@@ -227,7 +229,8 @@ fn parts(toc: &Toc) -> BTreeMap<u32, Vec<&Entry>> {
             | "ROW SECURITY"
             | "SEQUENCE SET"
             | "SEQUENCE OWNED BY" => by_name(&entry.name).into_iter().collect(),
-            // These are named "TABLE OBJECT", and can depend on other tables too.
+            // The name of these entries is the table's name, a space and the object's name. Their dependencies can
+            // include other tables too.
             "DEFAULT" | "CONSTRAINT" | "CHECK CONSTRAINT" | "FK CONSTRAINT" | "TRIGGER" | "RULE"
             | "POLICY" => {
                 let spaces = (0..entry.name.len()).filter(|at| entry.name[*at] == b' ');
@@ -249,8 +252,9 @@ fn parts(toc: &Toc) -> BTreeMap<u32, Vec<&Entry>> {
     parts
 }
 
-/// A table also depends on another one whose row type it uses. Before version 14, `pg_dump` attaches a partition in
-/// the partition's own entry.
+/// Returns whether `table` is a child or a partition of `dependency`. A dependency alone is not enough, because a table
+/// also depends on one whose row type it uses. Before version 14, `pg_dump` attaches a partition in the partition's own
+/// entry.
 fn inherits(table: &Entry, dependency: &Entry) -> bool {
     let name = String::from_utf8_lossy(&dependency.name).replace('"', "\"\"");
     let clause = table.definition.split_once("\nINHERITS (").map(|(_, rest)| rest);

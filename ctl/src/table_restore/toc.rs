@@ -19,12 +19,13 @@ pub enum Section {
     PostData,
 }
 
+/// One object in the table of contents.
 #[derive(Debug)]
 pub struct Entry {
     pub id: u32,
     /// Such as `TABLE` or `FK CONSTRAINT`.
     pub kind: String,
-    /// Names are in the encoding of the archive.
+    /// The schema name. Like `name`, it is in the encoding of the archive.
     pub schema: Vec<u8>,
     pub name: Vec<u8>,
     pub section: Section,
@@ -75,10 +76,12 @@ impl Entry {
     }
 }
 
+/// The table of contents of an archive.
 #[derive(Debug)]
 pub struct Toc {
-    /// In the order in which they must be restored.
+    /// The entries, in the order in which they must be restored.
     pub entries: Vec<Entry>,
+    /// The index of each entry in `entries`, by ID.
     positions: BTreeMap<u32, usize>,
     pub encoding: String,
 }
@@ -94,7 +97,7 @@ impl Toc {
             return Err(invalid(&format!("unsupported archive version {major}.{minor}")));
         }
         reader.int_size = int_size;
-        // The compression method, the creation time, the database name and two version strings.
+        // Skip the compression method, the creation time, the database name and two version strings.
         let int_bytes = u64::from(int_size) + 1;
         reader.bytes(if minor >= 15 { 1 } else { int_bytes })?;
         reader.bytes(7 * int_bytes)?;
@@ -143,7 +146,7 @@ struct Reader<R> {
 impl<R: Read> Reader<R> {
     fn entry(&mut self, minor: u8) -> io::Result<Entry> {
         let id = u32::try_from(self.int()?).map_err(|_| invalid("invalid entry ID"))?;
-        // Whether it has data, and two OIDs.
+        // Skip the flag for whether the entry has data, and two OIDs.
         self.int()?;
         self.skip_strings(2)?;
         let name = self.string()?.unwrap_or_default();
@@ -156,10 +159,10 @@ impl<R: Read> Reader<R> {
             _ => return Err(invalid("invalid section")),
         };
         let definition = self.text()?;
-        // The DROP and COPY statements.
+        // Skip the `DROP` and `COPY` statements.
         self.skip_strings(2)?;
         let schema = self.string()?.unwrap_or_default();
-        // The tablespace, the access method, the relkind, the owner and an obsolete flag.
+        // Skip the tablespace, the access method, the relkind, the owner and an obsolete flag.
         self.skip_strings(2)?;
         if minor >= 16 {
             self.int()?;
@@ -195,7 +198,7 @@ impl<R: Read> Reader<R> {
         Ok(bytes)
     }
 
-    /// A sign byte, and the magnitude with the least significant byte first.
+    /// Reads an integer: a sign byte, and the magnitude with the least significant byte first.
     fn int(&mut self) -> io::Result<i64> {
         let [sign] = self.array()?;
         let mut magnitude = [0; 8];
@@ -205,7 +208,7 @@ impl<R: Read> Reader<R> {
         Ok(if sign == 0 { magnitude } else { -magnitude })
     }
 
-    /// A negative length stands for NULL.
+    /// Reads a length-prefixed string. A negative length stands for NULL.
     fn string(&mut self) -> io::Result<Option<Vec<u8>>> {
         let length = u64::try_from(self.int()?).ok();
         length.map(|length| self.bytes(length)).transpose()

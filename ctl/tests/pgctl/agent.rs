@@ -38,7 +38,7 @@ pub struct Script {
 
 impl Agent {
     fn write(&self, request: &str) -> Result<Response<Change>, Status> {
-        let mut script = self.script.lock().expect("no panic");
+        let mut script = self.script.lock().expect("the script lock is poisoned");
         script.requests.push(request.to_owned());
         match &script.refusal {
             Some(status) => Err(status.clone()),
@@ -47,7 +47,7 @@ impl Agent {
     }
 
     fn stream(&self, request: String) -> Result<Response<ReceiverStream<ProgressResult>>, Status> {
-        let mut script = self.script.lock().expect("no panic");
+        let mut script = self.script.lock().expect("the script lock is poisoned");
         script.requests.push(request);
         if let Some(status) = &script.refusal {
             return Err(status.clone());
@@ -69,7 +69,7 @@ impl Control for Agent {
 
     async fn get_cluster(&self, _: Request<wire::GetClusterRequest>) -> Result<Response<Cluster>, Status> {
         Ok(Response::new(
-            self.script.lock().expect("no panic").cluster.clone(),
+            self.script.lock().expect("the script lock is poisoned").cluster.clone(),
         ))
     }
     async fn check_reachability(
@@ -95,7 +95,7 @@ impl Control for Agent {
         request: Request<wire::EventsRequest>,
     ) -> Result<Response<Self::EventsStream>, Status> {
         let from = request.into_inner().from;
-        let events = self.script.lock().expect("no panic").events.clone();
+        let events = self.script.lock().expect("the script lock is poisoned").events.clone();
         let (sender, receiver) = tokio::sync::mpsc::channel(events.len().max(1));
         for event in events.into_iter().filter(|event| event.number >= from) {
             sender.try_send(Ok(event)).expect("the channel has capacity");
@@ -112,7 +112,7 @@ impl Control for Agent {
         &self,
         _: Request<wire::PreviewFailoverRequest>,
     ) -> Result<Response<FailoverRisk>, Status> {
-        Ok(Response::new(self.script.lock().expect("no panic").risk.clone()))
+        Ok(Response::new(self.script.lock().expect("the script lock is poisoned").risk.clone()))
     }
     async fn failover(
         &self,
@@ -282,7 +282,7 @@ impl Control for Agent {
         _: Request<wire::TestFenceRequest>,
     ) -> Result<Response<wire::FenceTest>, Status> {
         Ok(Response::new(
-            self.script.lock().expect("no panic").fence_test.clone(),
+            self.script.lock().expect("the script lock is poisoned").fence_test.clone(),
         ))
     }
 }
@@ -296,18 +296,18 @@ pub struct RunningAgent {
 
 pub fn start(agent: Agent) -> RunningAgent {
     let (stop, stopped) = oneshot::channel::<()>();
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    listener.set_nonblocking(true).expect("a socket");
-    let address = listener.local_addr().expect("bound");
+    let listener = TcpListener::bind("127.0.0.1:0").expect("could not bind a port");
+    listener.set_nonblocking(true).expect("could not set up the socket");
+    let address = listener.local_addr().expect("could not get the local address");
     let service = ControlServer::new(agent.clone());
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
-            .expect("a runtime");
+            .expect("could not start the async runtime");
         runtime.block_on(async {
             let incoming =
-                TcpListenerStream::new(tokio::net::TcpListener::from_std(listener).expect("a socket"));
+                TcpListenerStream::new(tokio::net::TcpListener::from_std(listener).expect("could not set up the socket"));
             let shutdown = async {
                 let _ = stopped.await;
             };
@@ -315,7 +315,7 @@ pub fn start(agent: Agent) -> RunningAgent {
             server
                 .serve_with_incoming_shutdown(incoming, shutdown)
                 .await
-                .expect("a server");
+                .expect("the mock agent failed");
         });
     });
     RunningAgent {
@@ -331,6 +331,7 @@ pub fn scripted(script: Script) -> RunningAgent {
     })
 }
 
+/// Returns an error status as an agent sends it, with the error ID and the hint in the metadata.
 pub fn refusal(code: Code, id: &'static str, message: &str, hint: &str) -> Status {
     let mut status = Status::new(code, message);
     status
@@ -346,7 +347,7 @@ pub fn refusal(code: Code, id: &'static str, message: &str, hint: &str) -> Statu
 pub fn unused_address() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0")
         .and_then(|listener| listener.local_addr())
-        .expect("a free port")
+        .expect("could not bind a port")
 }
 
 pub fn pgctl(endpoints: &[SocketAddr], args: &[&str]) -> Output {
@@ -356,7 +357,7 @@ pub fn pgctl(endpoints: &[SocketAddr], args: &[&str]) -> Output {
         .env_clear()
         .env("PGCTL_ENDPOINT", endpoints.join(","))
         .output()
-        .expect("the program runs")
+        .expect("could not run pgctl")
 }
 
 pub fn code(output: &Output) -> i32 {
@@ -383,6 +384,7 @@ fn fence_layer(state: &str, detail: &str) -> wire::FenceLayer {
     }
 }
 
+/// Returns a healthy cluster with the primary `n1` and the synchronous standby `n2`.
 pub fn cluster() -> Cluster {
     let member = |id: u64, name: &str| wire::Member {
         id,
@@ -442,6 +444,7 @@ pub fn cluster() -> Cluster {
     }
 }
 
+/// Returns a progress message. If `succeeded` is set, it is the final message and has an outcome.
 pub fn stage(phase: &str, succeeded: Option<bool>) -> ProgressResult {
     let outcome = succeeded.map(|succeeded| Outcome {
         succeeded,

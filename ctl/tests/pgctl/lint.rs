@@ -4,12 +4,12 @@ use crate::agent::{code, err, json, out};
 use std::path::Path;
 use std::process::{Command, Output};
 
-/// Two statements: one danger, one warning.
+/// Two statements: a blocking index build (rule H45, a danger) and disabled triggers (rule H54, a warning).
 const SCRIPT: &str = "CREATE INDEX i ON t (a);\nALTER TABLE t DISABLE TRIGGER ALL;\n";
 
 fn script_dir() -> tempfile::TempDir {
-    let dir = tempfile::tempdir().expect("a directory");
-    std::fs::write(dir.path().join("up.sql"), SCRIPT).expect("written");
+    let dir = tempfile::tempdir().expect("could not create a directory");
+    std::fs::write(dir.path().join("up.sql"), SCRIPT).expect("could not write the file");
     dir
 }
 
@@ -19,7 +19,7 @@ fn lint(dir: &Path, args: &[&str]) -> Output {
         .args(args)
         .current_dir(dir)
         .output()
-        .expect("pgctl runs")
+        .expect("could not run pgctl")
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn sarif_lists_rules_locations_and_levels() {
     for result in results {
         assert!(
             rules.iter().any(|rule| rule["id"] == result["ruleId"]),
-            "{result} is of a rule that the tool does not list"
+            "{result} refers to a rule that is not listed"
         );
     }
 }
@@ -51,13 +51,13 @@ fn sarif_lists_rules_locations_and_levels() {
 #[test]
 fn threshold_sets_exit_code_without_hiding_findings() {
     let dir = script_dir();
-    std::fs::write(dir.path().join("up.sql"), "ALTER TABLE t DISABLE TRIGGER ALL;").expect("written");
+    std::fs::write(dir.path().join("up.sql"), "ALTER TABLE t DISABLE TRIGGER ALL;").expect("could not write the file");
     for (threshold, expected) in [("danger", 0), ("warning", 1), ("advice", 1)] {
         let output = lint(dir.path(), &["--threshold", threshold, "up.sql"]);
         assert_eq!(code(&output), expected, "{threshold}: {}", out(&output));
         assert!(out(&output).contains("H54"), "{threshold}: {}", out(&output));
     }
-    std::fs::write(dir.path().join("up.sql"), "CREATE TABEL x").expect("written");
+    std::fs::write(dir.path().join("up.sql"), "CREATE TABEL x").expect("could not write the file");
     assert_eq!(
         code(&lint(dir.path(), &["up.sql"])),
         2,
@@ -69,7 +69,7 @@ fn threshold_sets_exit_code_without_hiding_findings() {
 fn finds_config_file_and_options_override_it() {
     let dir = script_dir();
     let config = "pg = 13\nignore = [\"H45\"]\nseverity = { H54 = \"danger\" }\n";
-    std::fs::write(dir.path().join(".pgctl-ddl.toml"), config).expect("written");
+    std::fs::write(dir.path().join(".pgctl-ddl.toml"), config).expect("could not write the file");
     let with_default_config = lint(dir.path(), &["up.sql"]);
     assert!(
         !out(&with_default_config).contains("H45") && out(&with_default_config).contains("danger H54"),
@@ -77,11 +77,11 @@ fn finds_config_file_and_options_override_it() {
         out(&with_default_config)
     );
     assert_eq!(code(&with_default_config), 1);
-    std::fs::write(dir.path().join("other.toml"), "").expect("written");
+    std::fs::write(dir.path().join("other.toml"), "").expect("could not write the file");
     let named = lint(dir.path(), &["--config", "other.toml", "up.sql"]);
     assert!(out(&named).contains("H45"), "{}", out(&named));
     // DETACH CONCURRENTLY requires PostgreSQL 14, so the suggestion depends on the version.
-    std::fs::write(dir.path().join("up.sql"), "ALTER TABLE p DETACH PARTITION c;").expect("written");
+    std::fs::write(dir.path().join("up.sql"), "ALTER TABLE p DETACH PARTITION c;").expect("could not write the file");
     let by_file = out(&lint(dir.path(), &["up.sql"]));
     let by_option = out(&lint(dir.path(), &["--pg", "18", "up.sql"]));
     assert!(
@@ -93,7 +93,7 @@ fn finds_config_file_and_options_override_it() {
         ("ignore = [\"H99\"]", "H99"),
         ("pq = 15", "pq"),
     ] {
-        std::fs::write(dir.path().join("other.toml"), text).expect("written");
+        std::fs::write(dir.path().join("other.toml"), text).expect("could not write the file");
         let output = lint(dir.path(), &["--config", "other.toml", "up.sql"]);
         assert_eq!(code(&output), 2, "{text}");
         assert!(err(&output).contains(word), "{}", err(&output));
@@ -104,7 +104,7 @@ fn finds_config_file_and_options_override_it() {
 fn transaction_option_wraps_each_file() {
     let dir = script_dir();
     let text = "ALTER TABLE t ADD c int;\nUPDATE t SET c = 1 WHERE a = 2;\n";
-    std::fs::write(dir.path().join("up.sql"), text).expect("written");
+    std::fs::write(dir.path().join("up.sql"), text).expect("could not write the file");
     assert!(!out(&lint(dir.path(), &["up.sql"])).contains("H75"));
     let in_transaction = lint(dir.path(), &["--transaction", "up.sql"]);
     assert!(out(&in_transaction).contains("H75"), "{}", out(&in_transaction));
@@ -180,8 +180,8 @@ fn reports_invalid_input_with_location_in_every_format() {
         ),
     ];
     for (name, bytes, line, reason, is_unreadable) in cases {
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::write(dir.path().join("x.sql"), bytes).expect("written");
+        let dir = tempfile::tempdir().expect("could not create a directory");
+        std::fs::write(dir.path().join("x.sql"), bytes).expect("could not write the file");
         let output = lint(dir.path(), &["x.sql"]);
         let report = out(&output);
         assert_eq!(
@@ -244,8 +244,8 @@ fn reports_blocks_and_function_calls_as_opaque() {
         ("SELECT change_it(id) FROM t;", "advice"),
         ("SELECT count(id) FROM t;", ""),
     ] {
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::write(dir.path().join("x.sql"), sql).expect("written");
+        let dir = tempfile::tempdir().expect("could not create a directory");
+        std::fs::write(dir.path().join("x.sql"), sql).expect("could not write the file");
         let document = json(&lint(dir.path(), &["-o", "json", "x.sql"]));
         let findings = document["statements"][0]["findings"]
             .as_array()
@@ -260,10 +260,10 @@ fn reports_blocks_and_function_calls_as_opaque() {
 /// A file larger than any schema change is rejected before it is loaded into memory.
 #[test]
 fn rejects_oversized_file_without_reading_it_all() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let file = std::fs::File::create(dir.path().join("x.sql")).expect("made");
+    let dir = tempfile::tempdir().expect("could not create a directory");
+    let file = std::fs::File::create(dir.path().join("x.sql")).expect("could not create the file");
     // The file is sparse, so it uses no disk space, but it would not fit in memory.
-    file.set_len(1 << 40).expect("large");
+    file.set_len(1 << 40).expect("could not set the file size");
     let output = lint(dir.path(), &["x.sql"]);
     assert_eq!(code(&output), 2);
     assert!(
@@ -276,7 +276,7 @@ fn rejects_oversized_file_without_reading_it_all() {
 #[test]
 fn rejects_invalid_schema_file() {
     let dir = script_dir();
-    std::fs::write(dir.path().join("s.sql"), "SELECT 1;\nthis is no schema").expect("written");
+    std::fs::write(dir.path().join("s.sql"), "SELECT 1;\nthis is no schema").expect("could not write the file");
     let output = lint(dir.path(), &["--schema", "s.sql", "up.sql"]);
     assert_eq!(code(&output), 2, "{}", out(&output));
     assert!(
@@ -288,7 +288,7 @@ fn rejects_invalid_schema_file() {
         dir.path().join("s.sql"),
         "CREATE TABLE t (a int);\nCREATE TABEL u;",
     )
-    .expect("written");
+    .expect("could not write the file");
     let output = lint(dir.path(), &["--schema", "s.sql", "up.sql"]);
     assert_eq!(code(&output), 1, "{}", out(&output));
     assert!(err(&output).contains("s.sql:2: "), "{}", err(&output));
@@ -297,11 +297,11 @@ fn rejects_invalid_schema_file() {
 /// The linter reads the same files, in the same order, as `apply` would run.
 #[test]
 fn reads_directory_in_migration_order_without_down_migrations() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("could not create a directory");
     let write = |name: &str, text: &str| {
         let path = dir.path().join(name);
-        std::fs::create_dir_all(path.parent().expect("a folder")).expect("made");
-        std::fs::write(path, text).expect("written");
+        std::fs::create_dir_all(path.parent().expect("the path should have a parent directory")).expect("could not create the directory");
+        std::fs::write(path, text).expect("could not write the file");
     };
     write("m/V10__index.sql", "CREATE INDEX i ON new (a);");
     write("m/V2__table.sql", "CREATE TABLE new (a int);");
@@ -356,22 +356,22 @@ fn reads_directory_in_migration_order_without_down_migrations() {
 
 #[test]
 fn fix_preserves_down_section() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("could not create a directory");
     let script =
         "-- +goose NO TRANSACTION\n-- +goose Up\nCREATE INDEX i ON t (a);\n-- +goose Down\nDROP INDEX i;\n";
-    std::fs::write(dir.path().join("x.sql"), script).expect("written");
+    std::fs::write(dir.path().join("x.sql"), script).expect("could not write the file");
     lint(dir.path(), &["--fix", "x.sql"]);
-    let fixed = std::fs::read_to_string(dir.path().join("x.sql")).expect("read");
+    let fixed = std::fs::read_to_string(dir.path().join("x.sql")).expect("could not read the file");
     assert_eq!(fixed, script.replace("CREATE INDEX", "CREATE INDEX CONCURRENTLY"));
 }
 
 #[test]
 fn reads_diesel_and_sqitch_directories_in_order() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("could not create a directory");
     let write = |path: &str, text: &str| {
         let path = dir.path().join(path);
-        std::fs::create_dir_all(path.parent().expect("a folder")).expect("made");
-        std::fs::write(path, text).expect("written");
+        std::fs::create_dir_all(path.parent().expect("the path should have a parent directory")).expect("could not create the directory");
+        std::fs::write(path, text).expect("could not write the file");
     };
     let (table, index) = ("CREATE TABLE n (id int, a int);", "CREATE INDEX n_a ON n (a);");
     write("diesel/20170305100000_table/up.sql", table);
@@ -390,11 +390,11 @@ fn reads_diesel_and_sqitch_directories_in_order() {
         let report = json(&output).to_string();
         assert!(
             report.contains("H45"),
-            "{directory}: the table may be in use by now\n{report}"
+            "{directory}: H45 should be reported, because the table may already be in use\n{report}"
         );
     }
     let since = ["--since", "2017-08-31-230457_index", "diesel"];
-    assert_eq!(code(&lint(dir.path(), &since)), 1, "the table is in use");
+    assert_eq!(code(&lint(dir.path(), &since)), 1, "an index on an already deployed table should be a danger");
 }
 
 #[test]
@@ -408,10 +408,10 @@ fn fix_uses_new_syntax_only_for_a_known_target_version() {
     ] {
         let directory = script_dir();
         let script = directory.path().join("up.sql");
-        std::fs::write(&script, "ALTER TABLE t ALTER c SET NOT NULL;").expect("written");
+        std::fs::write(&script, "ALTER TABLE t ALTER c SET NOT NULL;").expect("could not write the file");
         std::fs::write(directory.path().join(".pgctl-ddl.toml"), config).expect("written");
         lint(directory.path(), &[flags, &["--fix", "up.sql"]].concat());
-        let fixed = std::fs::read_to_string(script).expect("read");
+        let fixed = std::fs::read_to_string(script).expect("could not read the file");
         assert!(fixed.contains("VALIDATE"), "{fixed}");
         assert_eq!(fixed.contains("NOT NULL c"), new_syntax, "{config} {flags:?}");
     }

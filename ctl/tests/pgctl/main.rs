@@ -154,7 +154,7 @@ fn switchover_continues_on_another_agent_with_same_request_id() {
     });
     let output = pgctl(&[failing.address, finishing.address], &["switchover", "--yes"]);
     assert_eq!(code(&output), 0, "{}", err(&output));
-    let requests = |running: &RunningAgent| running.agent.script.lock().expect("no panic").requests.clone();
+    let requests = |running: &RunningAgent| running.agent.script.lock().expect("the script lock is poisoned").requests.clone();
     assert_eq!(requests(&failing), requests(&finishing));
 }
 
@@ -167,7 +167,7 @@ fn switchover_requires_confirmation() {
     let output = pgctl(&[running.address], &["switchover"]);
     assert_eq!(code(&output), 2);
     assert!(err(&output).contains("--yes"), "{}", err(&output));
-    assert!(running.agent.script.lock().expect("no panic").requests.is_empty());
+    assert!(running.agent.script.lock().expect("the script lock is poisoned").requests.is_empty());
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn failover_shows_risk_and_requires_accepting_data_loss() {
         "{}",
         err(&refused)
     );
-    assert!(running.agent.script.lock().expect("no panic").requests.is_empty());
+    assert!(running.agent.script.lock().expect("the script lock is poisoned").requests.is_empty());
     let preview = json(&pgctl(
         &[running.address],
         &["failover", "--to", "n2", "--preview", "-o", "json"],
@@ -312,8 +312,8 @@ fn unreachable_agents_exit_with_4_and_are_listed() {
 #[test]
 fn hanging_agent_makes_write_outcome_unknown() {
     // The kernel accepts connections on this socket, but nothing ever responds.
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let address = listener.local_addr().expect("bound");
+    let listener = TcpListener::bind("127.0.0.1:0").expect("could not bind a port");
+    let address = listener.local_addr().expect("could not get the local address");
     let read = pgctl(&[address], &["list", "--timeout", "0.3"]);
     assert_eq!(code(&read), 4, "{}", err(&read));
     let written = pgctl(&[address], &["pause", "--timeout", "0.3"]);
@@ -430,7 +430,7 @@ fn context_is_saved_shown_and_used() {
             .env_clear()
             .env("XDG_CONFIG_HOME", &dir)
             .output()
-            .expect("the program runs")
+            .expect("could not run pgctl")
     };
     assert_eq!(code(&pgctl(&["context", "show"])), 1);
     let dead = unused_address().to_string();
@@ -439,9 +439,9 @@ fn context_is_saved_shown_and_used() {
     assert!(out(&pgctl(&["context", "show"])).contains(&dead));
     let list = pgctl(&["list"]);
     assert_eq!(code(&list), 0, "{}", err(&list));
-    std::fs::write(dir.join("pgctl/context.toml"), "endpoint = 5").expect("written");
+    std::fs::write(dir.join("pgctl/context.toml"), "endpoint = 5").expect("could not write the context file");
     assert_eq!(code(&pgctl(&["list"])), 2);
-    std::fs::remove_dir_all(&dir).expect("removed");
+    std::fs::remove_dir_all(&dir).expect("could not remove the directory");
 }
 
 #[test]
@@ -466,13 +466,13 @@ fn fence_test_reports_result_of_every_agent() {
         ..Script::default()
     });
     let table = pgctl(&[running.address], &["fence", "test", "n2"]);
-    assert_eq!(code(&table), 1, "n3 does not reach it");
+    assert_eq!(code(&table), 1, "the test should fail because n3 cannot reach the device");
     assert!(out(&table).contains("no route to 10.0.9.2"), "{}", out(&table));
     assert!(err(&table).contains("n3 could not query"), "{}", err(&table));
     let document = json(&pgctl(&[running.address], &["fence", "test", "n2", "-o", "json"]));
     assert_eq!(document["results"][0]["power"], "on");
     let unconfirmed = pgctl(&[running.address], &["fence", "test", "n2", "--off"]);
-    assert_eq!(code(&unconfirmed), 2, "nothing is turned off without a yes");
+    assert_eq!(code(&unconfirmed), 2, "--off should require confirmation");
     let without_node = pgctl(&[running.address], &["fence"]);
     assert_eq!(code(&without_node), 2);
 }

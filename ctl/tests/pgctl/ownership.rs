@@ -1,4 +1,5 @@
-//! Commands that change a repository, run on a node of its owner, on another cluster's node, and on a host without one.
+//! Tests that only the cluster that owns an archive can change it. The commands run on a node of the owner, on another
+//! cluster's node, and on a host without a cluster.
 
 use crate::agent::*;
 use repository::{Dump, DumpWriter, IncarnationKey, Owner, Repository, RepositoryConfig};
@@ -7,15 +8,17 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+/// A temporary directory with repositories, keys and configuration files.
 struct Site(tempfile::TempDir);
 
 impl Site {
-    /// Two encrypted repositories, each with a dump of every `(name, incarnation, owner)`.
+    /// Creates two encrypted repositories, each with a dump for every `(cluster name, system identifier, owner's
+    /// cluster ID)`.
     fn new(clusters: &[(&str, &str, &str)]) -> Site {
-        let site = Site(tempfile::tempdir().expect("a directory"));
-        fs::write(site.path("old.key"), "0f".repeat(32)).expect("is written");
+        let site = Site(tempfile::tempdir().expect("could not create a directory"));
+        fs::write(site.path("old.key"), "0f".repeat(32)).expect("could not write the data");
         fs::write(site.path("new.key"), "1f".repeat(32)).expect("is written");
-        let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+        let runtime = tokio::runtime::Runtime::new().expect("could not start the async runtime");
         for name in ["near", "far"] {
             let directory = site.path("repositories").join(name);
             fs::create_dir_all(&directory).expect("a directory");
@@ -24,18 +27,18 @@ impl Site {
                 ..RepositoryConfig::directory(name, directory)
             };
             runtime.block_on(async {
-                let shared = Repository::open_to_write(&config, None).await.expect("opens");
+                let shared = Repository::open_to_write(&config, None).await.expect("could not open the repository");
                 for (cluster, incarnation, id) in clusters {
                     let line = IncarnationKey::from_parts(cluster, incarnation);
                     let owner = Owner {
                         cluster_id: (*id).to_owned(),
                         at_ms: 1,
                     };
-                    let owned = [shared.owned_by(&line, &owner).await.expect("claims")];
+                    let owned = [shared.owned_by(&line, &owner).await.expect("could not claim the archive")];
                     let writer = DumpWriter::begin(&owned, &line, Dump::new("d", &line)).await;
-                    let mut writer = writer.expect("begins");
-                    writer.write(b"rows").await.expect("is written");
-                    writer.finish(1).await.expect("ends");
+                    let mut writer = writer.expect("could not begin the dump");
+                    writer.write(b"rows").await.expect("could not write the data");
+                    writer.finish(1).await.expect("could not finish the dump");
                 }
             });
         }
@@ -46,14 +49,15 @@ impl Site {
         self.0.path().join(name)
     }
 
-    /// A configuration file for the cluster name "main". `id` is the cluster of the node; `None` for a file without one.
+    /// Writes a configuration file for the cluster name "main" with the key file `key`. `id` is the node's cluster ID,
+    /// or `None` for a file that describes no node.
     fn file(&self, id: Option<&str>, key: &str) -> PathBuf {
         let mut text = "[cluster]\nname = \"main\"\n".to_owned();
         if let Some(id) = id {
             let state = self.path(id);
-            fs::create_dir_all(&state).expect("a directory");
+            fs::create_dir_all(&state).expect("could not create a directory");
             let identity = format!("sealed\n{{\"format\":2,\"cluster_id\":\"{id}\"}}\n00000000\n");
-            fs::write(state.join("identity.json"), identity).expect("is written");
+            fs::write(state.join("identity.json"), identity).expect("could not write the data");
             text += &format!("[node]\nstate_dir = {state:?}\n");
         }
         for name in ["near", "far"] {
@@ -63,7 +67,7 @@ impl Site {
             );
         }
         let file = self.path(&format!("{}-{key}.toml", id.unwrap_or("none")));
-        fs::write(&file, text).expect("is written");
+        fs::write(&file, text).expect("could not write the data");
         file
     }
 
@@ -74,12 +78,12 @@ impl Site {
     fn contents(&self) -> BTreeMap<PathBuf, Vec<u8>> {
         let (mut directories, mut found) = (vec![self.path("repositories")], BTreeMap::new());
         while let Some(directory) = directories.pop() {
-            for entry in fs::read_dir(directory).expect("lists") {
+            for entry in fs::read_dir(directory).expect("could not list the directory") {
                 let path = entry.expect("an entry").path();
                 if path.is_dir() {
                     directories.push(path);
                 } else {
-                    found.insert(path.clone(), fs::read(path).expect("is read"));
+                    found.insert(path.clone(), fs::read(path).expect("could not read the file"));
                 }
             }
         }
@@ -87,7 +91,7 @@ impl Site {
     }
 }
 
-/// `node` is the configuration of the machine's own node.
+/// Runs `pgctl` with the arguments `words` and `--config file`, on a machine whose own `node.toml` is `node`.
 fn run_on(node: &Path, file: &Path, words: &str) -> Output {
     Command::new(env!("CARGO_BIN_EXE_pgctl"))
         .args(words.split(' '))
@@ -97,7 +101,7 @@ fn run_on(node: &Path, file: &Path, words: &str) -> Output {
         .env("PGCTL_ENDPOINT", unused_address().to_string())
         .env("PGCTL_NODE_CONFIG", node)
         .output()
-        .expect("the program runs")
+        .expect("could not run pgctl")
 }
 
 #[track_caller]
@@ -143,7 +147,7 @@ fn a_clone_changes_nothing_until_it_takes_over() {
     is_refused(&staging, &staging, EXPIRE);
     is_refused(&production, &production, EXPIRE);
 
-    fs::remove_file(site.path("repositories/far/repository.json")).expect("exists");
+    fs::remove_file(site.path("repositories/far/repository.json")).expect("could not remove repository.json");
     is_refused(&staging, &staging, "repo adopt --repository far");
     succeeds(&production, "repo adopt --repository far");
 }
@@ -152,14 +156,14 @@ fn a_clone_changes_nothing_until_it_takes_over() {
 fn an_unknown_local_cluster_is_not_taken_for_none() {
     let site = Site::new(&[("main", "7", "production")]);
     let file = site.file(Some("staging"), "old.key");
-    fs::write(site.path("staging/identity.json"), "").expect("is truncated");
+    fs::write(site.path("staging/identity.json"), "").expect("could not truncate the file");
     is_refused(&file, &file, EXPIRE);
 
-    fs::remove_dir_all(site.path("staging")).expect("exists");
+    fs::remove_dir_all(site.path("staging")).expect("could not remove the state directory");
     succeeds(&file, EXPIRE);
-    fs::create_dir_all(site.path("data/global")).expect("a directory");
-    fs::write(site.path("data/global/pg_control"), 7_u64.to_ne_bytes()).expect("is written");
-    let text = fs::read_to_string(&file).expect("is read");
+    fs::create_dir_all(site.path("data/global")).expect("could not create a directory");
+    fs::write(site.path("data/global/pg_control"), 7_u64.to_ne_bytes()).expect("could not write the data");
+    let text = fs::read_to_string(&file).expect("could not read the file");
     fs::write(
         &file,
         format!("{text}[postgres]\ndata_dir = {:?}\n", site.path("data")),

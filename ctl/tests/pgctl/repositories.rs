@@ -11,13 +11,13 @@ const ROWS: &[u8] = b"a database and its rows";
 
 /// Writes the same dump to two repositories.
 fn write_dump(paths: [&Path; 2]) {
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let runtime = tokio::runtime::Runtime::new().expect("could not start the async runtime");
     runtime.block_on(async {
         let mut repositories = Vec::new();
         for (name, path) in ["near", "far"].into_iter().zip(paths) {
-            fs::create_dir(path).expect("a directory");
+            fs::create_dir(path).expect("could not create a directory");
             let config = RepositoryConfig::directory(name, path);
-            repositories.push(Repository::open_to_write(&config, None).await.expect("opens"));
+            repositories.push(Repository::open_to_write(&config, None).await.expect("could not open the repository"));
         }
         let incarnation = IncarnationKey::from_parts("demo", "7");
         let dump = Dump {
@@ -26,16 +26,16 @@ fn write_dump(paths: [&Path; 2]) {
         };
         let mut writer = DumpWriter::begin(&repositories, &incarnation, dump)
             .await
-            .expect("begins");
-        writer.write(ROWS).await.expect("is written");
-        writer.finish(1).await.expect("ends");
+            .expect("could not begin the dump");
+        writer.write(ROWS).await.expect("could not write the data");
+        writer.finish(1).await.expect("could not finish the dump");
     });
 }
 
 /// Follows the procedure in `docs/backup.md`.
 #[test]
 fn emptied_repository_is_reinitialized_and_refilled() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("could not create a directory");
     let path_of = |name: &str| dir.path().join(name);
     let (near, far, file) = (path_of("near"), path_of("far"), path_of("node.toml"));
     write_dump([&near, &far]);
@@ -43,7 +43,7 @@ fn emptied_repository_is_reinitialized_and_refilled() {
         "[cluster]\nname = \"demo\"\n[[archive.repositories]]\nname = \"near\"\npath = {near:?}\n\
          [[archive.repositories]]\nname = \"far\"\npath = {far:?}\n"
     );
-    fs::write(&file, entries).expect("written");
+    fs::write(&file, entries).expect("could not write the file");
     let file = file.display().to_string();
     let run = |words: &str, more: &[&str]| -> Output {
         let words: Vec<&str> = words.split(' ').chain(["--config", &file]).collect();
@@ -56,8 +56,8 @@ fn emptied_repository_is_reinitialized_and_refilled() {
     };
     let copy = "repo copy --from far --to near";
 
-    fs::remove_dir_all(&near).expect("is emptied");
-    fs::create_dir(&near).expect("a directory");
+    fs::remove_dir_all(&near).expect("could not remove the repository");
+    fs::create_dir(&near).expect("could not create a directory");
     let early = run(copy, &[]);
     assert_eq!(code(&early), 1);
     assert!(err(&early).contains("pgctl repo adopt"), "{}", err(&early));
@@ -65,23 +65,23 @@ fn emptied_repository_is_reinitialized_and_refilled() {
     assert_eq!(
         code(&unconfirmed),
         2,
-        "an empty mount point looks the same: {}",
+        "--lost should require confirmation, because an unmounted volume also looks empty: {}",
         err(&unconfirmed)
     );
     assert!(err(&unconfirmed).contains("mounted"), "{}", err(&unconfirmed));
-    assert_eq!(code(&run("repo adopt --lost --yes", &[])), 2, "which one?");
+    assert_eq!(code(&run("repo adopt --lost --yes", &[])), 2, "--lost should require --repository if several are configured");
 
     run_ok("repo adopt --repository near --lost --yes", &[]);
     let copied = json(&run_ok(copy, &["-o", "json"]));
     assert_eq!(copied[0]["dumps"][0], DUMP);
     run_ok("backup verify --repository near", &[]);
     let again = json(&run_ok(copy, &["-o", "json"]));
-    assert_eq!(again[0]["objects"], 0, "what is there is not copied again");
+    assert_eq!(again[0]["objects"], 0, "existing objects should not be copied again");
     let restored = path_of("shop.dump");
     let words = format!(
         "dump restore {DUMP} --repository near -o json --file {}",
         restored.display()
     );
     assert_eq!(json(&run_ok(&words, &[]))["bytes"], ROWS.len());
-    assert_eq!(fs::read(&restored).expect("is there"), ROWS);
+    assert_eq!(fs::read(&restored).expect("could not read the restored dump"), ROWS);
 }

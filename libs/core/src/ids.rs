@@ -41,8 +41,10 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// The fencing token for the right to run a writable primary. Every grant increments it, even a grant to the same node.
-/// Zero means that there has been no grant.
+/// The number of a period in which at most one node may be primary. It serves as the fencing token.
+///
+/// Every grant (the log entry that names a primary) increments it, even a grant to the same node. Zero means that there
+/// has been no grant.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Epoch(pub u64);
@@ -102,8 +104,8 @@ mod tests {
         let value = Tagged::Map {
             by_node: BTreeMap::from([(NodeId(1), NodeId(2)), (NodeId(u64::MAX), NodeId(0))]),
         };
-        let json = serde_json::to_string(&value).expect("writes");
-        assert_eq!(serde_json::from_str::<Tagged>(&json).expect("reads"), value);
+        let json = serde_json::to_string(&value).expect("the value serializes");
+        assert_eq!(serde_json::from_str::<Tagged>(&json).expect("the JSON deserializes"), value);
     }
 
     #[test]

@@ -37,7 +37,7 @@ pub struct ProbeResults {
     /// When an application's query was last seen to run or finish; `None` if none was.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_served_ms_ago: Option<u64>,
-    /// An application is waiting for WAL to be written.
+    /// Whether an application's session is waiting for WAL to be written.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub clients_wait_for_wal: bool,
     /// When the WAL was last seen to grow, here or on a standby; `None` if it was not.
@@ -78,7 +78,7 @@ pub struct Disk {
     pub free_bytes: Option<u64>,
     /// The size of the volume.
     pub total_bytes: u64,
-    /// The size of the ballast file, which the agent releases when the volume is full.
+    /// The size of the ballast file: reserved space that the agent frees when the volume is full.
     pub ballast_bytes: u64,
 }
 

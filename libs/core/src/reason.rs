@@ -1,4 +1,4 @@
-//! Check results, with which the core explains its decisions.
+//! The results of the checks behind each decision. `pgctl explain` prints them.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,8 @@
-//! Switches that disable individual safety rules, to prove that the fault suite detects the resulting violations.
+//! Switches that disable individual safety rules, to prove that the fault injection tests detect the resulting
+//! violations. `docs/safety.md` explains the rules and their terms.
 //!
-//! They work only with the `sabotage` feature, which release builds reject. In all other builds [`Rule::is_off`] is
-//! constant `false`, and the compiler removes the branches.
+//! The switches work only with the `sabotage` feature, which release builds reject. In all other builds
+//! [`Rule::is_off`] is constant `false`, and the compiler removes the branches.
 
 #[cfg(all(feature = "sabotage", not(debug_assertions)))]
 compile_error!("the feature `sabotage` turns safety rules off; no release build may have it");
@@ -14,17 +15,19 @@ pub const VARIABLE: &str = "SABOTAGE_PGCTL";
 pub enum Rule {
     /// A lease is measured from the time the renewal was sent, not from the arrival of the reply.
     DeadlineFromSendTime,
-    /// A voter that has just started releases nothing until every promise it may have given has expired.
+    /// A voter that has just started agrees to no new primary until every lease that it may have renewed earlier has
+    /// expired.
     Quarantine,
-    /// A voter keeps its promise for the full duration. If disabled, for a quarter of it.
+    /// After renewing a lease, a voter supports no other primary for the full promised time. If disabled, it waits a
+    /// quarter of that.
     Promise,
-    /// A promotion requires the pledged nodes to intersect every quorum that may have acknowledged a commit.
+    /// A promotion requires WAL positions from enough nodes that one of them must have every acknowledged commit.
     AcknowledgedCommitsAreKept,
-    /// A standby that has pledged receives nothing more from the old primary.
+    /// A standby that has reported its WAL position for a failover receives nothing more from the old primary.
     PledgedStandbyDisconnects,
     /// The agent kills the server when its lease expires.
     Fence,
-    /// The guard kills the server when the agent cannot.
+    /// The guard, a separate process, kills the server when the agent cannot.
     Guard,
     /// Fencing kills every server process, not only the postmaster.
     KillAllProcesses,

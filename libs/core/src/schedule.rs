@@ -217,6 +217,7 @@ impl Schedule {
 
 // A "local" time is a clock reading in the schedule's time zone, in milliseconds since it read 1970-01-01 00:00.
 impl Cron {
+    /// Returns the last due time at or before `now` in `zone`, searching back to about `since`.
     fn last_in(&self, zone: &TimeZone, now: u64, since: u64) -> Option<u64> {
         // After the clocks go back, a later local time than the current one has already occurred.
         let offset = offset_ms(zone, now)?.max(offset_ms(zone, now.saturating_sub(DAY_MS))?);
@@ -300,6 +301,7 @@ impl Cron {
     }
 }
 
+/// Returns whether the bit set `bits` contains `value`.
 fn has(bits: u64, value: u64) -> bool {
     bits >> value & 1 == 1
 }

@@ -1,6 +1,7 @@
-//! Checks that writes can move between two sites without a lost commit or a second primary.
+//! Checks that writes can move between two sites without a lost commit or a second primary. One site runs the active
+//! cluster, and the other a standby cluster that replicates from it.
 //!
-//! The two clusters share no Raft log, so the evidence is what the other site's servers answer on a replication
+//! The two clusters share no Raft log, so the only evidence is what the other site's servers answer on a replication
 //! connection. A server that answers without revealing its role counts as a possible primary.
 
 use crate::pg::{Position, SystemId};

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// The results of the diagnosis. A field is empty while its value is unknown.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamingDiagnosis {
-    /// The wait event of the startup process.
+    /// The wait event of the startup process, which replays the WAL.
     #[serde(default)]
     pub replay_waits: Option<String>,
     /// Settings that are lower than on the primary. Replay is paused until the server restarts with higher values.
@@ -41,6 +41,7 @@ pub struct OutdatedBinaries {
 pub struct ReplayProgress {
     /// The start of the segment being replayed.
     pub segment: Position,
+    /// How long replay has stayed in that segment.
     pub unmoved_ms: u64,
 }
 
@@ -72,12 +73,14 @@ pub enum UpstreamAnswer {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "is", rename_all = "kebab-case")]
 pub enum UpstreamSlotState {
+    /// The slot exists and is not in use.
     Free,
     Missing,
     /// A connection is using the slot.
     Active,
     /// The slot was invalidated because its WAL was removed.
     Lost,
+    /// A variant added by a newer agent.
     #[serde(other)]
     Other,
 }

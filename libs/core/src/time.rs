@@ -34,8 +34,9 @@ pub struct WallTime(pub u64);
 /// One reading of the two lease clocks, in nanoseconds. `CLOCK_BOOTTIME` counts suspend but may be slewed by NTP.
 /// `CLOCK_MONOTONIC_RAW` is never slewed but stops in suspend.
 ///
-/// Neither is trusted alone. A lease expires as soon as *either* clock reaches its deadline, and a promise only when
-/// *both* have. Slew and suspend therefore only add safety margin.
+/// Neither is trusted alone. The primary's lease expires as soon as *either* clock reaches its deadline. A voter's
+/// *promise* to support no other primary expires only when *both* have. Slew and suspend therefore only add safety
+/// margin.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockReading {
     /// `CLOCK_BOOTTIME`, nanoseconds.

@@ -1,4 +1,8 @@
 //! Lease timing parameters, and the constraint that makes them safe.
+//!
+//! The primary (the lease *holder*) may write for `lease_ms` after each renewal. A voter that acknowledges the renewal
+//! *promises* to support no other primary for `promise_ms`. The promise must outlast the lease plus the time needed to
+//! stop the server. The symbols in parentheses are those of "Timing constraint" in `docs/safety.md`.
 
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -12,7 +16,7 @@ pub struct Timing {
     pub lease_ms: u64,
     /// The maximum time from the lease deadline until the last reply leaves the node, in milliseconds (`F`).
     pub fence_ms: u64,
-    /// How long a voter is bound after a renewal arrives, in milliseconds (`L_w`).
+    /// How long a voter supports no other primary after a renewal arrives, in milliseconds (`L_w`).
     pub promise_ms: u64,
     /// The largest rate error of a host's `CLOCK_MONOTONIC_RAW`, parts per million (`rho`).
     pub clock_error_ppm: u64,
@@ -58,8 +62,8 @@ impl TimingProfile {
         }
     }
 
-    /// Returns whether a silence of twice `longest_ms` would end before the kernel lease expires, at five sixths of the
-    /// lease.
+    /// Returns whether this profile tolerates twice the observed network silence `longest_ms`. The silence must end
+    /// before the packet filter (the *kernel lease*) blocks clients, at five sixths of the lease.
     #[must_use]
     pub fn tolerates(self, longest_ms: u64) -> bool {
         let timing = self.timing();
@@ -97,25 +101,25 @@ pub struct TimingCheck {
 }
 
 impl Timing {
-    /// `r` as a duration.
+    /// Returns the renewal interval (`r`).
     #[must_use]
     pub fn renew(&self) -> Duration {
         Duration::from_millis(self.renew_ms)
     }
 
-    /// `L_h` as a duration.
+    /// Returns the lease duration (`L_h`).
     #[must_use]
     pub fn lease(&self) -> Duration {
         Duration::from_millis(self.lease_ms)
     }
 
-    /// `F` as a duration.
+    /// Returns the time allowed for stopping the server's replies (`F`).
     #[must_use]
     pub fn fence(&self) -> Duration {
         Duration::from_millis(self.fence_ms)
     }
 
-    /// `L_w` as a duration.
+    /// Returns the duration of a voter's promise (`L_w`).
     #[must_use]
     pub fn promise(&self) -> Duration {
         Duration::from_millis(self.promise_ms)
@@ -310,7 +314,7 @@ mod tests {
             window(TimingProfile::Default, 1),
             Some(Duration::from_millis(1_194))
         );
-        assert_eq!(window(TimingProfile::Default, 2), None, "195 ms are too few");
+        assert_eq!(window(TimingProfile::Default, 2), None, "the remaining keepalive window is below the minimum");
         assert_eq!(window(TimingProfile::LanFast, 1), None);
         assert_eq!(window(TimingProfile::Wan, 8), Some(Duration::from_millis(882)));
         assert_eq!(window(TimingProfile::Wan, 9), None);

@@ -142,6 +142,7 @@ impl Unit {
 
 /// A number with nine decimal places. Floating point would not preserve every `u64`.
 type Fixed = u128;
+/// The value 1 as a `Fixed`.
 const ONE: Fixed = 1_000_000_000;
 
 fn unsigned(text: &str) -> &str {

@@ -1,4 +1,10 @@
 //! Observations of servers and agents. These and the replicated state are the only inputs of a decision.
+//!
+//! Terms (see section 2 of `docs/safety.md`):
+//!
+//! * An *epoch* is a numbered period in which only one node, the *lease holder*, may be primary. A *grant* starts one.
+//! * Each lease renewal *binds* a voter for a fixed time (its *promise*) to support no other primary.
+//! * To *fence* a server is to stop it from acknowledging writes, normally by killing it.
 
 use crate::ids::{DataId, Epoch, NodeId};
 use crate::pg::{ControlFile, Lsn, Position, SystemId, TimelineHistory, WalScan};
@@ -37,10 +43,11 @@ pub struct PgObservation {
     /// does not count. The mark remains until a rewind.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub strayed: Option<String>,
-    /// The data directory is a copy that no server has recovered yet, so its control file is still that of the source.
+    /// Whether the data directory is a copy that no server has recovered yet, so that its control file is still that of
+    /// the source.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unrecovered: bool,
-    /// The data directory was set up as a standby by something other than pgctl.
+    /// Whether the data directory was set up as a standby by something other than pgctl.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub external_standby: bool,
     /// The names of the replication slots in the data directory; `None` if they could not be listed.
@@ -67,7 +74,7 @@ pub struct PgObservation {
     /// agents that do not report this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certified: Option<bool>,
-    /// Only at a bootstrap with several data directories.
+    /// Where the WAL in the data directory ends. Reported only at a bootstrap with several data directories.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wal_scan: Option<WalScan>,
 }
@@ -76,7 +83,7 @@ pub struct PgObservation {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MissingSlots {
     pub names: Vec<String>,
-    /// Copies are ready, and the server will load them at its next start.
+    /// Whether copies are ready, which the server will load at its next start.
     pub at_start: bool,
     /// The standby has not compared its slots with the primary's since it started, so `names` may be incomplete.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -142,7 +149,8 @@ pub struct StandbyView {
 pub struct Upstream {
     pub host: String,
     pub port: u16,
-    /// Includes the epoch, as in `n2_e5`, so an old primary's synchronous set never matches a standby of a new epoch.
+    /// The name with which the standby connects. It includes the epoch, as in `n2_e5`, so an old primary's synchronous
+    /// set never matches a standby of a new epoch.
     pub application_name: String,
     /// The connection uses TLS, and the upstream's certificate must match this address.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -181,7 +189,7 @@ pub struct PrimaryView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandbyConnection {
     pub application_name: String,
-    /// `state` is `streaming`.
+    /// Whether `state` is `streaming`.
     pub streaming: bool,
     /// `sync_state`: `async`, `potential`, `sync` or `quorum`.
     pub sync_state: String,
@@ -193,7 +201,7 @@ pub struct StandbyConnection {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NodeReport {
     pub node: NodeId,
-    /// Changes with every start of the agent.
+    /// The agent's start counter.
     pub incarnation: u64,
     /// `None` on a witness, and before the first probe.
     pub pg: Option<PgObservation>,
@@ -274,6 +282,7 @@ impl Progress {
 /// The outcome of a server restart that an operator requested.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestartReport {
+    /// The ID of the restart request.
     pub order: crate::ids::RequestId,
     /// Set if the server did not start with the new settings: names them and the reason. The server runs with its
     /// previous settings.
@@ -302,9 +311,9 @@ pub struct ArchiveReport {
     pub damaged: u64,
     /// The number of segments missing from a repository at the last check. Only the primary's node checks.
     pub missing_segments: Option<u64>,
-    /// The scheduled jobs that this node has claimed and is running.
+    /// The IDs of the scheduled jobs that this node is running.
     pub duties: Vec<String>,
-    /// Found by the same search as `missing_segments`.
+    /// The period that the backups can restore, as of the check that set `missing_segments`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recoverable: Option<Recoverable>,
     /// The node does not have the current encryption key of a repository, so it cannot write to it.
@@ -321,8 +330,8 @@ pub struct Recoverable {
     pub backups: Vec<crate::time::WallTime>,
 }
 
-/// The mechanisms that fence the server at the lease deadline if the agent cannot. For display only: `F` in the timing
-/// constraint assumes the slowest layer, so it holds even if the others are missing.
+/// The mechanisms that fence the server at the lease deadline if the agent cannot. For display only: `Timing::fence_ms`
+/// assumes the slowest mechanism, so it holds even if the others are missing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FencingReport {
     /// The separate process that kills the server.
@@ -381,8 +390,8 @@ pub struct VoterReport {
     pub epoch: Epoch,
     /// How much longer the voter is bound by its promise or its quarantine.
     pub bound_for: Duration,
-    /// The remaining quarantine after an agent restart, during which the voter releases nothing even with a fence
-    /// receipt.
+    /// The remaining quarantine after an agent restart. The voter has forgotten its promises, so until then it agrees
+    /// to no new primary, even with a `FenceReceipt`.
     #[serde(default)]
     pub quarantine: Duration,
     /// The time since the last renewal of the current epoch arrived; `None` if none has since the agent started.
@@ -407,6 +416,7 @@ pub struct FenceReceipt {
     /// The epoch that has ended on that node.
     pub epoch: Epoch,
     pub node: NodeId,
+    /// The start counter of the agent that issued the receipt. The receipt does not cover later starts.
     pub incarnation: u64,
     /// After a clean shutdown, the end of WAL including the shutdown checkpoint.
     pub clean_end: Option<Position>,

@@ -1,9 +1,11 @@
 //! Decides when to arm the machine's watchdog, send it keepalives and disarm it.
 //!
 //! An expired watchdog resets the machine, which stops any server that could still write. Keepalives are sent only
-//! while the latest renewal that a majority acknowledged is recent, so the watchdog expires before that majority can
-//! release the epoch ([`Timing::watchdog_keepalive_window`](crate::timing::Timing::watchdog_patience)). The device is disarmed
-//! only once the server has stopped, or if the timing parameters no longer accommodate it.
+//! shortly after a lease renewal that a majority of the voters acknowledged, so the watchdog expires before that
+//! majority can agree to a new primary (`Timing::watchdog_keepalive_window`). The device is disarmed only once the
+//! server has stopped, or if the timing parameters no longer accommodate it.
+//!
+//! An *epoch* is one term of a primary.
 
 use crate::ids::Epoch;
 use crate::time::ClockReading;
@@ -60,6 +62,7 @@ pub fn decide(armed: Option<Epoch>, lease: &LeaseObservation) -> WatchdogAction 
 mod tests {
     use super::*;
 
+    /// Returns the reading of both clocks at `ms` milliseconds.
     fn at(ms: u64) -> ClockReading {
         ClockReading {
             boot_ns: ms * 1_000_000,
@@ -143,7 +146,7 @@ mod tests {
         assert_eq!(
             decide(None, &receipt),
             WatchdogAction::Idle,
-            "an epoch that has ended arms nothing"
+            "the watchdog is not armed for an epoch that has ended"
         );
     }
 

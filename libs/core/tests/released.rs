@@ -1,5 +1,7 @@
-//! Checks that released agents can read the serialized types. They share logs, snapshots and messages with current
-//! agents until the feature level rises, and reject unknown settings and commands.
+//! Checks that agents of released versions can read the serialized types.
+//!
+//! Older agents share Raft logs, snapshots and messages with current ones until the feature level (the protocol version
+//! that all agents understand) rises. They reject unknown settings and commands.
 //!
 //! `released/COMMIT.txt` lists every field and variant that the core's serialized types had in a release.
 
@@ -12,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+/// The fields and variants of the release at feature level 0.
 const RELEASED: &str = include_str!("released/0b0d566.txt");
 
 /// Variants that are written only above feature level 0. The comments name the code that enforces this.
@@ -51,7 +54,7 @@ const ALWAYS_WRITTEN: [&str; 4] = [
     "ControlFile.min_recovery_timeline",
 ];
 
-/// The latest release's list, and its feature level.
+/// The fields and variants of the latest release, whose feature level is `FROZEN_LEVEL`.
 const FROZEN: &str = include_str!("released/48344fd7.txt");
 const FROZEN_LEVEL: u64 = 3;
 
@@ -189,7 +192,7 @@ fn new_fields_are_hidden_from_older_agents() {
     let removed: Vec<&&str> = released.iter().filter(|name| !now.contains_key(**name)).collect();
     assert!(
         removed.is_empty(),
-        "older agents write these, and need them: {removed:?}"
+        "released fields or variants were removed, but older agents need them: {removed:?}"
     );
     let types: BTreeSet<&str> = released.iter().map(|name| type_of(name)).collect();
     for (name, shape) in &now {
@@ -355,7 +358,7 @@ fn level_0_grant_has_only_released_fields() {
         };
         let command = Command::ChangeEpoch(Box::new(change.clone().with_gate_decision(&state, &[])));
         let mut found = BTreeSet::new();
-        keys(&serde_json::to_value(command).expect("plain data"), &mut found);
+        keys(&serde_json::to_value(command).expect("serialize the command"), &mut found);
         // Ignore the enum tag and node IDs.
         found.retain(|key| key != "do" && key.parse::<u64>().is_err());
         found

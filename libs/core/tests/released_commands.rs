@@ -1,4 +1,5 @@
-//! Commands and states written by released commits. `released/README.md` describes the corpora.
+//! Replays commands and states that released versions wrote, and checks that the current code handles them identically.
+//! `released/README.md` describes the corpora.
 
 use agent_core::cluster::{ClusterState, Command};
 use serde_json::Value;
@@ -25,7 +26,7 @@ fn released_commands_round_trip_and_have_the_same_outcome() {
     }
 }
 
-/// Replaces top-level fields. `changes` has `set` and `unset`.
+/// Applies `changes` to the top-level fields of `state`: `set` has the new values, and `unset` the names to remove.
 fn patch(state: &mut Value, changes: &Value) {
     let fields = state.as_object_mut().expect("an object");
     fields.extend(changes["set"].as_object().cloned().expect("an object"));
@@ -34,7 +35,8 @@ fn patch(state: &mut Value, changes: &Value) {
     }
 }
 
-/// Blanks the messages, which each version may word differently. Only they contain spaces.
+/// Blanks the human-readable messages, which each version may word differently. They are the only strings that contain
+/// spaces.
 fn without_messages(mut value: Value) -> Value {
     match &mut value {
         Value::String(text) if text.contains(' ') => *text = "(message)".to_owned(),

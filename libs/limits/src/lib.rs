@@ -1,6 +1,6 @@
 //! Size limits for input, and single-line display of text from users. `docs/size-limits.md` lists all limits.
 //!
-//! The limits apply to new input only. Stored data is read whatever its size.
+//! The limits apply to new input only. Stored data is read regardless of its size.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -49,7 +49,7 @@ pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
     text_from(File::open(path)?)
 }
 
-/// Parses a command-line value that is stored without passing through an agent.
+/// Parses a command-line value that is stored without passing through `pgctl-agent`, so its size must be checked here.
 ///
 /// # Errors
 /// The value exceeds [`TEXT_BYTES`].
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn endless_input_is_refused() {
-        let error = read_to_string("/dev/zero").expect_err("too large");
+        let error = read_to_string("/dev/zero").expect_err("endless input should be rejected");
         assert_eq!(error.kind(), io::ErrorKind::FileTooLarge);
         assert!(read_from(io::repeat(0).take(FILE_BYTES as u64)).is_ok());
     }

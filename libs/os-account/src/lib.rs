@@ -22,7 +22,8 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// Other variables may hold credentials, and the `PG*` variables would redirect the WAL receiver's connection.
+/// The environment variables that child programs inherit. Other variables may hold credentials, and the `PG*` variables
+/// would redirect the WAL receiver's connection.
 const KEPT_ENVIRONMENT: [&str; 4] = ["PATH", "LANG", "TZ", "LD_LIBRARY_PATH"];
 
 static ACCOUNT: OnceLock<Account> = OnceLock::new();
@@ -31,6 +32,8 @@ struct Account {
     uid: Uid,
     gid: Gid,
     groups: Vec<Gid>,
+    /// Whether the process had the kernel's "dumpable" attribute at registration. A change of user ID clears that
+    /// attribute.
     process_is_dumpable: bool,
 }
 
@@ -95,6 +98,7 @@ fn account_to_switch_to() -> Option<&'static Account> {
         .filter(|account| setfsuid(Uid::from_raw(u32::MAX)) != account.uid)
 }
 
+/// Restores the thread's own IDs and attributes when a scope ends.
 struct Restore {
     groups: Vec<Gid>,
     parent_death_signal: Option<Signal>,
@@ -115,6 +119,7 @@ impl Drop for Restore {
     }
 }
 
+/// Sets the file system IDs and supplementary groups of the calling thread only.
 #[expect(unsafe_code, reason = "the C library's setgroups changes every thread")]
 fn switch_thread(uid: Uid, gid: Gid, groups: &[Gid]) -> io::Result<()> {
     #[cfg(any(target_arch = "x86", target_arch = "arm"))]
@@ -217,7 +222,7 @@ pub fn read_log(path: impl AsRef<Path>, from: u64) -> io::Result<String> {
     if start == from {
         return Ok(text.into_owned());
     }
-    // A partial line may lack the keyword that redaction depends on.
+    // Drop the partial first line. It may lack the keyword by which secrets in the log are recognized and redacted.
     Ok(text.split_once('\n').map_or("", |(_, rest)| rest).to_owned())
 }
 

@@ -1,4 +1,5 @@
-//! Access to the directories and files that pgctl itself manages, where the account's rights may not suffice.
+//! Access to the directories and files that pgctl itself manages, where the rights of PostgreSQL's operating system
+//! account (the account) may not suffice.
 //!
 //! The parent of a data directory may belong to root, and earlier releases left files owned by root. Each function
 //! first acts as the account. If permission is denied, root repeats the operation relative to an open parent directory,
@@ -15,7 +16,8 @@ use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, OpenOptionsExt,
 use std::path::{Component, Path, PathBuf};
 
 const LOST_AND_FOUND: &str = "lost+found";
-/// Root's programs read configuration or code from new directories here.
+/// Directories in which root creates nothing for the account, because root's programs read configuration or code from
+/// new directories there.
 const SYSTEM_DIRECTORIES: [&str; 17] = [
     "/bin",
     "/boot",
@@ -49,6 +51,7 @@ impl Handle {
             .map(Handle)
     }
 
+    /// Opens `path`, following only symbolic links that root owns.
     fn resolve(path: &Path) -> io::Result<Handle> {
         let mut links_left = MAX_LINKS;
         Handle::open(Path::new("/"))?.walk(&std::path::absolute(path)?, &mut links_left)
@@ -77,6 +80,7 @@ impl Handle {
         PathBuf::from(format!("/proc/self/fd/{}", self.0.as_raw_fd()))
     }
 
+    /// Makes the account the owner.
     fn transfer(&self) -> io::Result<()> {
         account_to_switch_to().map_or(Ok(()), |account| {
             chown(
@@ -141,6 +145,8 @@ fn in_parent<T>(path: &Path, work: impl FnOnce(&Path) -> io::Result<T>) -> io::R
     work(&parent.path().join(name))
 }
 
+/// Runs `as_account`. If permission is denied and this process can act as root, runs `as_root` relative to the open
+/// parent directory.
 fn attempt<T>(
     path: &Path,
     as_account: impl FnOnce(&Path) -> io::Result<T>,
@@ -184,7 +190,8 @@ pub fn create_parents(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Creates a private directory for the account, with its parents. Transfers an existing directory only if it is empty.
+/// Creates a private directory for the account, with its parents. An existing directory is transferred to the account
+/// only if it is empty.
 pub fn provide_dir(path: &Path) -> io::Result<()> {
     create_parents(path)?;
     match create_dir(path, 0o700) {
@@ -197,8 +204,9 @@ pub fn provide_dir(path: &Path) -> io::Result<()> {
     Handle::resolve(path)?.transfer_if_empty()
 }
 
-/// Runs `work`, which creates directories at a `location` that the server chose, such as a tablespace's. Root does not
-/// help in system directories or hidden directories, or if `location` is shared like `/tmp` or belongs to another user.
+/// Runs `work`, which creates directories at a `location` that the server chose, such as a tablespace's. `work` gets
+/// only the account's rights in system directories and hidden directories, and if `location` is shared like `/tmp` or
+/// belongs to another user.
 pub fn at_untrusted_location<T>(location: &Path, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let existing = location
         .ancestors()
@@ -227,7 +235,8 @@ pub fn transfer_tree(path: &Path) -> io::Result<()> {
         return Ok(());
     }
     match Handle::resolve(path) {
-        // Behind another user's link, the account's own rights must suffice.
+        // The path leads through a link that root does not own, so transfer nothing. The account's own rights must
+        // suffice there.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
         handle => handle?.transfer_tree(),
     }

@@ -4,6 +4,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+/// The maximum number of symbolic links to follow in one path.
 pub(crate) const MAX_LINKS: u8 = 40;
 
 /// Returns whether only root or `account` (a user ID and a group ID) can modify `path` or a directory or link that
@@ -42,6 +43,8 @@ fn walk(path: &Path, account: (u32, u32), is_ancestor: bool, links_left: u8) -> 
     Ok(true)
 }
 
+/// Returns whether only root or `account` can write to a file with this `owner` and `mode`. Both pairs are a user ID
+/// and a group ID. For an ancestor directory, the sticky bit is enough to protect its entries.
 fn mode_protects(owner: (u32, u32), mode: u32, is_ancestor: bool, account: (u32, u32)) -> bool {
     let others_write = if [0, account.1].contains(&owner.1) {
         0o002

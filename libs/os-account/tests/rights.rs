@@ -1,4 +1,5 @@
-//! Tests in which root acts for the user `nobody` in a temporary directory.
+//! Tests that a root process that acts for an unprivileged account (`nobody`) does not give that account access to
+//! root's files.
 
 use nix::unistd::{Uid, User, getgroups};
 use os_account::managed;
@@ -12,7 +13,7 @@ fn with_directories(test: impl FnOnce(&Path, &Path) -> io::Result<()>) -> io::Re
     if !test_support::require("root", Uid::effective().is_root(), "only root can switch users") {
         return Ok(());
     }
-    os_account::register(&User::from_name("nobody")?.expect("user nobody"))?;
+    os_account::register(&User::from_name("nobody")?.expect("the user nobody should exist"))?;
     let directory = tempfile::Builder::new().prefix("rights").tempdir()?;
     let root = directory.path();
     fs::set_permissions(root, Permissions::from_mode(0o755))?;

@@ -32,6 +32,7 @@ enum Address {
     Socket(PathBuf),
 }
 
+/// How far a connection attempt proceeds.
 #[derive(Clone, Copy)]
 enum Goal<'a> {
     /// Stop at the first authentication request.
@@ -88,6 +89,7 @@ impl Target {
         result
     }
 
+    /// Shuffles `all` if `load_balance_hosts` is `random`.
     fn balanced<T>(&self, mut all: Vec<T>) -> Vec<T> {
         if self.get("load_balance_hosts") == Some("random") {
             all.sort_by_cached_key(|_| RandomState::new().hash_one(0_u8));
@@ -148,7 +150,8 @@ impl Target {
         Ok(connection)
     }
 
-    /// Authenticates over TCP. With `allow` and `prefer`, a rejected attempt is repeated with the other method.
+    /// Authenticates over TCP. With `sslmode` `allow` or `prefer`, a rejected attempt is repeated with the opposite
+    /// choice of encryption.
     async fn negotiate(&self, host: &Host, address: SocketAddr, goal: Goal<'_>) -> Result<Connection, Error> {
         let mode = self.sslmode();
         let mut stream = self.open_tcp(address).await?;
@@ -304,8 +307,8 @@ fn socket_path(directory: &Path, port: u16) -> PathBuf {
     }
 }
 
-/// Returns why the session does not match `target_session_attrs`, if it does not. PostgreSQL 14 and later report both
-/// settings at login.
+/// Returns why the session does not match `target_session_attrs`, if it does not. PostgreSQL 14 and later report
+/// `in_hot_standby` and `default_transaction_read_only` at login, so only older servers need a query.
 async fn role_mismatch(connection: &mut Connection, required: &str) -> Result<Option<&'static str>, Error> {
     let standby = connection.reported("in_hot_standby");
     let read_only = connection.reported("default_transaction_read_only");

@@ -1,4 +1,4 @@
-//! SQL through `tokio-postgres`, on a connection that is already authenticated.
+//! Runs SQL through `tokio-postgres`, on a connection that is already authenticated.
 
 use crate::{Connection, Error, Rows, Stream};
 use std::io;
@@ -27,7 +27,7 @@ impl Connection {
     }
 }
 
-/// An SQL session that pins `search_path` for each query.
+/// An SQL session that sets a safe `search_path` for each query, instead of once per session.
 ///
 /// PgBouncer rejects the setting in a startup packet. With transaction pooling, a plain `SET` would not reach the next
 /// query, and would leak into the sessions of applications.
@@ -73,12 +73,12 @@ pub fn text_rows(messages: Vec<SimpleQueryMessage>) -> Rows {
     rows.collect()
 }
 
-/// `AuthenticationOk` and `ReadyForQuery`.
+/// The messages `AuthenticationOk` and `ReadyForQuery`, which complete a login.
 const GREETING: &[u8] = b"R\0\0\0\x08\0\0\0\0Z\0\0\0\x05I";
 
 /// `tokio-postgres` always logs in. This stream discards its startup packet and responds with [`GREETING`].
 struct Authenticated {
-    /// The unread part.
+    /// The part of the greeting that has not been read yet.
     greeting: &'static [u8],
     stream: Box<dyn Stream>,
 }

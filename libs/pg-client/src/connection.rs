@@ -1,4 +1,4 @@
-//! Messages of the wire protocol. Callers set their own timeouts.
+//! Sends and receives messages of PostgreSQL's wire protocol. Callers set their own timeouts.
 
 use crate::{Error, ServerError};
 use bytes::BytesMut;
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 
-/// A WAL sender's messages have at most 128 KiB.
+/// The maximum size of a received message in bytes. A WAL sender's messages have at most 128 KiB.
 const MESSAGE_MAX: usize = 4 << 20;
 
 /// Rows as text; `None` is NULL.
@@ -161,7 +161,8 @@ pub(crate) fn explain_eof(error: io::Error) -> io::Error {
 
 /// The names in a `RowDescription`; `None` if it is truncated.
 fn column_names(description: &[u8]) -> Option<Vec<String>> {
-    /// The terminator, followed by the table, column number, type, size, modifier and format.
+    /// The bytes after a column's name: its terminator, followed by the table, column number, type, size, modifier and
+    /// format.
     const AFTER_NAME: usize = 1 + 18;
     let (count, mut rest) = description.split_first_chunk::<2>()?;
     let mut names = Vec::new();
@@ -179,7 +180,7 @@ fn columns(row: &[u8]) -> Option<Vec<Option<String>>> {
     let mut values = Vec::new();
     for _ in 0..u16::from_be_bytes(*count) {
         let (length, after) = rest.split_first_chunk::<4>()?;
-        // -1 is NULL.
+        // A length of -1 means NULL.
         let length = usize::try_from(i32::from_be_bytes(*length)).ok();
         let (value, after) = after.split_at_checked(length.unwrap_or(0))?;
         values.push(length.map(|_| String::from_utf8_lossy(value).into_owned()));

@@ -13,6 +13,8 @@ pub struct ServerError {
 }
 
 impl ServerError {
+    /// Parses the body of an `ErrorResponse`. Its fields are tagged `C` (SQLSTATE), `M` (message), `D` (detail) and `H`
+    /// (hint).
     pub(crate) fn parse(body: &[u8]) -> ServerError {
         let field = |wanted: u8| {
             let mut fields = body.split(|byte| *byte == 0);

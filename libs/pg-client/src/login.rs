@@ -1,4 +1,5 @@
-//! Authentication, within the limits of `require_auth`, `channel_binding` and `sslcertmode`.
+//! Authenticates a connection, using only methods that the libpq options `require_auth`, `channel_binding` and
+//! `sslcertmode` allow. The constants are the request codes of the protocol's `Authentication` messages.
 
 use crate::conninfo::Host;
 use crate::tls::Handshake;
@@ -19,7 +20,8 @@ const SASL: u32 = 10;
 const SASL_CONTINUE: u32 = 11;
 const SASL_FINAL: u32 = 12;
 
-/// Responds to the server's requests up to `AuthenticationOk`. All checks precede the use of the password.
+/// Responds to the server's requests up to `AuthenticationOk`. The password is used only after all of those libpq
+/// options have been checked.
 pub(crate) async fn authenticate(
     connection: &mut Connection,
     target: &Target,

@@ -1,4 +1,4 @@
-//! Where and how to log in.
+//! Describes a connection target: the servers to try, and the options for logging in.
 
 use crate::conninfo::{self, ConninfoError, Environment, Host, HostLocation, Options, keyword};
 use crate::tls::{Tls, TlsOptions};
@@ -17,14 +17,18 @@ pub struct Target {
     pub(crate) hosts: Vec<Host>,
     options: BTreeMap<&'static str, String>,
     home: Option<PathBuf>,
-    /// If set, no TLS file is read during a connection attempt.
+    /// The preloaded TLS configuration, or the error from loading it. If set, no TLS file is read during a connection
+    /// attempt.
     tls: Option<Result<Tls, String>>,
+    /// Whether the startup packet sets `search_path` to `pg_catalog`, so that unqualified names refer only to the
+    /// system catalog.
     pins_search_path: bool,
+    /// Receives warnings, such as the one about an insecure password file.
     pub(crate) warn: fn(&str),
 }
 
 impl Target {
-    /// One server over TCP, with `sslmode=prefer` and a pinned `search_path`.
+    /// One server over TCP, with `sslmode=prefer` and `search_path` set to `pg_catalog`.
     pub fn tcp(host: &str, port: u16, user: &str) -> Target {
         let (name, place) = (host.to_owned(), HostLocation::Address(host.to_owned()));
         Target::new(vec![Host {
@@ -35,7 +39,7 @@ impl Target {
         .with("user", user)
     }
 
-    /// One server over its Unix-domain socket, with a pinned `search_path`.
+    /// One server over its Unix-domain socket, with `search_path` set to `pg_catalog`.
     pub fn socket(directory: impl AsRef<Path>, port: u16, user: &str) -> Target {
         let directory = directory.as_ref();
         let (name, place) = (
@@ -61,7 +65,7 @@ impl Target {
         }
     }
 
-    /// Completes a connection string from its service and `environment`, with a pinned `search_path`.
+    /// Completes a connection string from its service and `environment`, with `search_path` set to `pg_catalog`.
     ///
     /// # Errors
     /// If libpq would reject the options, or one of them demands an unsupported feature.
@@ -86,7 +90,8 @@ impl Target {
         }
     }
 
-    /// Options that have no effect here, but guarantee nothing in libpq either. Report them to the user.
+    /// Returns the options that are set but ignored here. Ignoring them is safe because libpq guarantees nothing for
+    /// them either. Report them to the user.
     #[must_use]
     pub fn ineffective_options(&self) -> Vec<&'static str> {
         self.outside_of(&[
@@ -272,7 +277,7 @@ impl Target {
     }
 }
 
-/// The agent reconnects often, so a recent warning is not repeated.
+/// Logs a warning unless it was logged recently, because the agent reconnects often.
 fn log_once(warning: &str) {
     const REMEMBERED: usize = 64;
     static LOGGED: Mutex<Vec<String>> = Mutex::new(Vec::new());

@@ -1,4 +1,5 @@
-//! Recovers a repository whose marker object was lost, either alone or with all other content.
+//! Recovers a repository whose marker (the object that holds the repository's ID) was lost, either alone or with all
+//! other content.
 //!
 //! Agents identify a repository by its ID, so that they do not mistake an empty mount point for it. A repository whose
 //! content is permanently lost is reinitialized with a new ID, and its marker lists the IDs that it replaces. Agents
@@ -143,6 +144,7 @@ async fn has_pgctl_object(store: &Store) -> Result<bool, Error> {
 mod tests {
     use super::*;
 
+    /// Returns the error from opening the repository while expecting the ID `known`.
     async fn open_error(config: &RepositoryConfig, known: &str) -> String {
         let opened = crate::Repository::open_to_write(config, Some(known)).await;
         opened
@@ -153,31 +155,31 @@ mod tests {
     #[tokio::test]
     async fn emptied_repository_needs_explicit_reinitialization() {
         let (old, new) = (
-            tempfile::tempdir().expect("a folder"),
+            tempfile::tempdir().expect("create a temporary directory"),
             tempfile::tempdir().expect("a folder"),
         );
         let before = RepositoryConfig::directory("near", old.path());
         let now = RepositoryConfig::directory("near", new.path());
         let first = crate::Repository::open_to_write(&before, None)
             .await
-            .expect("begun");
+            .expect("initialize the repository");
         let known = first.id().to_owned();
         let why = open_error(&now, &known).await;
         assert!(why.contains("pgctl repo adopt --lost --repository near"), "{why}");
         let why = adopt(&now, Some(&known))
             .await
-            .expect_err("the repository is empty")
+            .expect_err("adopting an empty repository must fail")
             .to_string();
         assert!(why.contains("--lost"), "{why}");
 
         let (id, written) = reinitialize(&now, std::slice::from_ref(&known))
             .await
-            .expect("reinitializes");
+            .expect("reinitialize the repository");
         assert!(written && id != known);
         for expected_id in [known.as_str(), id.as_str()] {
             let opened = crate::Repository::open_to_write(&now, Some(expected_id))
                 .await
-                .expect("opens");
+                .expect("open the repository");
             assert_eq!(opened.id(), id);
         }
         open_error(&now, "abcdef").await;
@@ -185,25 +187,25 @@ mod tests {
         open_error(&before, &id).await;
         let again = reinitialize(&now, std::slice::from_ref(&known))
             .await
-            .expect("asked twice");
+            .expect("repeating the reinitialization should succeed");
         assert_eq!(again, (id.clone(), false));
         // A node that was offline throughout expects yet another ID.
         let new_ids = reinitialize(&now, &["abcdef".to_owned()])
             .await
-            .expect("one more");
+            .expect("add another replaced ID");
         assert_eq!(new_ids, (id, true));
         crate::Repository::open_to_write(&now, Some("abcdef"))
             .await
-            .expect("opens");
+            .expect("open the repository");
     }
 
     #[tokio::test]
     async fn refuses_to_reinitialize_nonempty_repository() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
         let config = RepositoryConfig::directory("near", dir.path());
         let repository = crate::Repository::open_to_write(&config, None)
             .await
-            .expect("begun");
+            .expect("initialize the repository");
         let incarnation = crate::IncarnationKey::from_parts("demo", "7");
         let owner = crate::Owner {
             cluster_id: "c".to_owned(),
@@ -211,14 +213,14 @@ mod tests {
         };
         crate::claim(&repository, &incarnation, &owner)
             .await
-            .expect("written");
-        std::fs::remove_file(dir.path().join(MARKER)).expect("lost");
+            .expect("claim the incarnation");
+        std::fs::remove_file(dir.path().join(MARKER)).expect("remove the marker");
         let why = reinitialize(&config, &[])
             .await
-            .expect_err("it is not empty")
+            .expect_err("reinitializing a nonempty repository must fail")
             .to_string();
         assert!(why.contains("pgctl repo adopt --repository near"), "{why}");
-        let adopted = adopt(&config, Some(repository.id())).await.expect("adopted");
+        let adopted = adopt(&config, Some(repository.id())).await.expect("adopt the repository");
         assert_eq!(adopted, (repository.id().to_owned(), true));
     }
 }

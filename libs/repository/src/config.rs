@@ -56,6 +56,7 @@ pub enum StoreLocation<'a> {
     Azure(&'a Azure),
 }
 
+/// The default Zstandard level.
 fn level() -> i32 {
     3
 }

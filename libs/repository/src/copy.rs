@@ -1,13 +1,13 @@
-//! Copies an incarnation between repositories. Each object that the destination lacks is read, verified, and written
-//! under the destination's own encryption keys.
+//! Copies an incarnation (the backups and WAL of one cluster name and system identifier) between repositories. Each
+//! object that the destination lacks is read, verified, and written under the destination's own encryption keys.
 //!
 //! Objects are copied in this order:
 //! * History files and the records of expired and discarded WAL, so that gaps can be distinguished from intentional
 //!   deletions.
 //! * For each full backup, newest first: the WAL since its start, the backup, then its incremental backups. The newest
 //!   backup thus becomes restorable first.
-//! * Within a backup: the content, the pins, then the metadata. A partial copy thus never counts as a backup, and
-//!   retention never sees a backup without its pins.
+//! * Within a backup: the content, the pins (which exempt it from retention), then the metadata. A partial copy thus
+//!   never counts as a backup, and retention never sees a backup without its pins.
 //!
 //! An interrupted copy can be repeated, and skips the objects already copied. Data keys, retention markers, quarantined
 //! objects and ownership records are specific to each repository and are not copied.
@@ -31,12 +31,15 @@ const CONCURRENCY: usize = 4;
 /// The result of a copy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct CopyReport {
-    /// The number of objects copied. Includes parts of unfinished copies that already existed.
+    /// The number of objects copied. Includes the parts that an interrupted copy had already written.
     pub objects: u64,
-    /// Their stored size in the source repository.
+    /// The stored size of those objects in the source repository.
     pub stored_bytes: u64,
+    /// The IDs of the copied backups.
     pub backups: Vec<String>,
+    /// The IDs of the copied dumps.
     pub dumps: Vec<String>,
+    /// The objects that could not be copied.
     pub left_out: Vec<SkippedObject>,
 }
 

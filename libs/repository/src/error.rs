@@ -63,7 +63,7 @@ pub enum Error {
     Conflict {
         repository: String,
         key: String,
-        /// The hashes of the stored content and of this node's.
+        /// The hashes of the stored content and of this node's content.
         hashes: String,
         quarantine: String,
     },

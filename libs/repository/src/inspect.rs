@@ -1,4 +1,5 @@
-//! What lies in a repository, for whoever finds one.
+//! Summarizes the contents of a repository for `pgctl repo inspect`, without requiring any knowledge of the clusters
+//! that wrote it.
 
 use crate::config::{RepositoryConfig, StoreLocation};
 use crate::error::Error;
@@ -30,7 +31,7 @@ impl ObjectTotals {
     }
 }
 
-/// A summary of the objects of one incarnation.
+/// A summary of the objects of one incarnation, that is, of one cluster name and system identifier.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct IncarnationSummary {
     pub cluster: String,
@@ -55,12 +56,13 @@ pub struct RepositorySummary {
     /// [`adopt`](crate::adopt).
     pub id: Option<String>,
     pub format: Option<u32>,
+    /// The incarnations in the repository.
     pub lines: Vec<IncarnationSummary>,
     /// The ID of the configured repository key.
     pub key: Option<String>,
     /// The temporary files that interrupted writes left in a directory repository.
     pub temporary: Vec<PathBuf>,
-    /// The first few keys that pgctl does not create.
+    /// The first few object keys that are not part of pgctl's layout.
     pub strange: Vec<String>,
 }
 

@@ -1,7 +1,8 @@
 //! Backups and archived WAL in a directory or a bucket. Both the agent and `pgctl` link this crate.
 //!
 //! A repository contains everything that a restore needs, in the layout of `docs/repository.md`, so it can be read
-//! without an agent.
+//! without an agent. An *incarnation* is the part of a repository that holds the backups and WAL of one cluster name
+//! and system identifier.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -18,7 +19,8 @@
 //!
 //! Invariants:
 //!
-//! * An object is overwritten only to repair it or to change its key. Only expiration deletes backups and WAL.
+//! * An object is overwritten only to repair it or to change its encryption key. Only expiration deletes backups and
+//!   WAL.
 //! * Content is returned only after its hash was verified.
 //! * An object is reported missing only if the store was reached and is known to be the right one.
 

@@ -1,5 +1,7 @@
-//! Records which cluster owns an incarnation. A restored copy has the same system identifier as its source, and may be
-//! bootstrapped under the same cluster name. It must not archive into the source's incarnation.
+//! Records which pgctl cluster owns an incarnation (the backups and WAL of one cluster name and system identifier).
+//!
+//! A restored copy has the same system identifier as its source, and may be bootstrapped under the same cluster name.
+//! It must not archive into the source's incarnation.
 
 use crate::error::Error;
 use crate::format::envelope::Kind;
@@ -59,10 +61,11 @@ pub async fn claim(
     }
 }
 
-/// The cluster that owns `incarnation`, unless it is one of `cluster_ids` or one of them replaced it in a major upgrade.
+/// Returns the ID of the cluster that owns `incarnation`. Returns `None` if there is no owner, if the owner is in
+/// `cluster_ids`, or if one of `cluster_ids` replaced the incarnation in a major upgrade.
 ///
 /// # Errors
-/// The store does not answer, or a record is damaged.
+/// Fails if the store does not respond, or a record is damaged.
 pub async fn foreign_owner(
     repository: &Repository,
     incarnation: &IncarnationKey,
@@ -82,10 +85,11 @@ pub async fn foreign_owner(
 }
 
 impl Repository {
-    /// Claims `incarnation`. The returned repository stops writing and deleting when another cluster takes it over.
+    /// Claims `incarnation`. The returned handle refuses to write and delete once another cluster takes the incarnation
+    /// over.
     ///
     /// # Errors
-    /// As [`claim`].
+    /// Fails like [`claim`].
     pub async fn owned_by(
         &self,
         incarnation: &IncarnationKey,
@@ -200,18 +204,18 @@ mod tests {
     async fn incarnation_has_one_owner_until_takeover() {
         let repository = Repository::from_store(Arc::new(InMemory::new()))
             .await
-            .expect("a repository");
+            .expect("open the repository");
         let incarnation = IncarnationKey::new("prod", SystemId(7));
         let other_line = IncarnationKey::new("copy", SystemId(7));
         claim(&repository, &incarnation, &owner_with_id("a"))
             .await
-            .expect("the incarnation is unowned");
+            .expect("claiming an unowned incarnation should succeed");
         claim(&repository, &incarnation, &owner_with_id("a"))
             .await
             .expect("the owner can claim again");
         let refused = claim(&repository, &incarnation, &owner_with_id("b"))
             .await
-            .expect_err("another cluster owns it");
+            .expect_err("a second cluster's claim must be rejected");
         let message = refused.to_string();
         assert!(
             message.contains("cluster.name") && message.contains("take-over"),
@@ -223,23 +227,23 @@ mod tests {
         assert!(
             take_over(&repository, &incarnation, &owner_with_id("b"))
                 .await
-                .expect("taken")
+                .expect("take over the incarnation")
         );
         assert!(
             !take_over(&repository, &incarnation, &owner_with_id("b"))
                 .await
-                .expect("already the owner")
+                .expect("repeating the takeover should succeed")
         );
         claim(&repository, &incarnation, &owner_with_id("b"))
             .await
             .expect("the new owner can claim");
         claim(&repository, &incarnation, &owner_with_id("a"))
             .await
-            .expect_err("the old owner is rejected");
+            .expect_err("the old owner's claim must be rejected");
         assert_eq!(
             owner(&repository, &incarnation)
                 .await
-                .expect("read")
+                .expect("read the owner")
                 .map(|(number, _)| number),
             Some(2)
         );

@@ -1,6 +1,7 @@
-//! An open repository: reads and writes verified objects, and manages their data keys.
+//! An open repository: reads and writes verified objects, and manages the data keys under which they are encrypted.
 //!
-//! Invariant: [`Error::Missing`] is returned only if the store still has this repository's marker.
+//! Invariant: [`Error::Missing`] is returned only if the store still has this repository's marker, the object that
+//! holds its ID.
 
 mod marker;
 
@@ -47,8 +48,10 @@ pub struct Repository {
     encoding: Encoding,
     repository_key: Option<Secret>,
     id: Arc<str>,
+    /// The cache of decrypted data keys, by name.
     data_keys: Arc<Mutex<BTreeMap<String, Secret>>>,
-    /// The incarnation that this writer has claimed, and the number of its owner record.
+    /// The incarnation (cluster name and system identifier) that this writer has claimed, and the number of its owner
+    /// record.
     pub(crate) claimed: Option<(IncarnationKey, u64)>,
     /// See [`Repository::was_rejected`].
     pub(crate) rejected: Arc<AtomicBool>,
@@ -123,7 +126,7 @@ impl Repository {
         Repository::from_store_with_config(&RepositoryConfig::directory("memory", "/"), inner).await
     }
 
-    /// Like `over`, with the name and key from `config`. Its location is ignored.
+    /// Like `from_store`, with the name and key from `config`. The location in `config` is ignored.
     #[cfg(test)]
     pub(crate) async fn from_store_with_config(
         config: &RepositoryConfig,
@@ -189,10 +192,10 @@ impl Repository {
             .collect())
     }
 
-    /// The incarnations of all clusters.
+    /// Lists the incarnations of all clusters.
     ///
     /// # Errors
-    /// The store does not list.
+    /// Fails if the store cannot be listed.
     pub async fn all_lines(&self) -> Result<Vec<IncarnationKey>, Error> {
         crate::format::rekey::all_lines(&self.store).await
     }
@@ -205,8 +208,8 @@ impl Repository {
         self.store.list(prefix).await
     }
 
-    /// A data key of that name, made now, with which [`Repository::create`] encrypts from here on. Fails without
-    /// the current key, and does nothing in an unencrypted repository.
+    /// Creates a data key whose name starts with `name`, and returns a handle whose [`Repository::create`] encrypts
+    /// with it. Fails without the current repository key. In an unencrypted repository, no key is created.
     pub(crate) async fn with_new_data_key(
         &self,
         incarnation: &IncarnationKey,
@@ -233,11 +236,13 @@ impl Repository {
         Ok(writer)
     }
 
-    /// Makes sure that this still is the repository that was opened, and that the data key is there with which it encrypts: without
-    /// it nobody can read what was written. Gives whether it was gone; then it is there again, and nothing is lost.
+    /// Checks that the store still holds the repository that was opened, and that this handle's data key exists,
+    /// without which its objects are unreadable. Rewrites a missing or damaged data key, so that nothing is lost, and
+    /// returns whether it did.
     ///
     /// # Errors
-    /// [`Error::WrongRepository`] if it is empty, another one or taken over; [`Error::KeyRejected`]; or the store does not answer.
+    /// Fails with [`Error::WrongRepository`] if the repository was emptied, replaced or taken over, with
+    /// [`Error::KeyRejected`], or if the store does not respond.
     pub async fn ensure_data_key(&self, incarnation: &IncarnationKey) -> Result<bool, Error> {
         match read_marker(&self.store).await? {
             Some(marker) if marker.id == *self.id => {}
@@ -371,9 +376,9 @@ impl Repository {
         opened.map_err(|why| self.damaged(key, why))
     }
 
-    /// Like [`Repository::create`], for a key with a unique ID that only this writer uses. An existing object with the
-    /// same content is the result of an earlier request whose reply was lost. Confirms that the store has the object,
-    /// and returns its stored size.
+    /// Like [`Repository::create`], for an object key that contains a unique ID and that only this writer uses. An
+    /// existing object with the same content is the result of an earlier request whose reply was lost. Confirms that
+    /// the store has the object, and returns its stored size.
     pub(crate) async fn create_unique(
         &self,
         key: String,
@@ -466,6 +471,7 @@ impl Repository {
         self.store.delete(key).await
     }
 
+    /// Returns the decrypted data key `name`, which the object `object_key` is encrypted with.
     pub(crate) async fn data_key(&self, object_key: &str, name: &str) -> Result<Secret, Error> {
         let cached = self
             .data_keys

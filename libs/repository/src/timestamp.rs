@@ -79,7 +79,7 @@ pub(crate) fn show_briefly(us: i64) -> String {
     }
 }
 
-/// The JSON output has times in milliseconds.
+/// Serializes a time in microseconds as milliseconds, the unit of the JSON output.
 pub(crate) fn serialize_as_ms<S: serde::Serializer>(us: &i64, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_i64(us.div_euclid(1_000))
 }
@@ -152,7 +152,7 @@ mod tests {
     #[test]
     fn microseconds_are_kept() {
         let text = "2026-11-21 07:23:19.123456+00";
-        let us = parse_micros(text).expect("a time");
+        let us = parse_micros(text).expect("the timestamp should parse");
         assert_eq!(us, 1_795_245_799_123_456);
         assert_eq!(format_micros(us), text);
     }

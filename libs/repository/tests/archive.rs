@@ -21,14 +21,14 @@ struct Fixture {
 
 impl Fixture {
     async fn new(change: impl FnOnce(&Path, &mut RepositoryConfig)) -> Fixture {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("create a directory");
         let location = dir.path().join("repository");
         fs::create_dir(&location).expect("a folder");
         let mut config = RepositoryConfig::directory("main", location);
         change(dir.path(), &mut config);
         let incarnation = IncarnationKey::new("demo", SYSTEM);
-        let opened = Repository::open_to_write(&config, None).await.expect("opens");
-        let repository = opened.with_wal_data_key(&incarnation).await.expect("has a key");
+        let opened = Repository::open_to_write(&config, None).await.expect("open the repository");
+        let repository = opened.with_wal_data_key(&incarnation).await.expect("create the WAL data key");
         Fixture {
             folder: dir,
             config,
@@ -69,7 +69,7 @@ impl Fixture {
         let mut names: Vec<String> = entries
             .map(|entry| {
                 entry
-                    .expect("an entry")
+                    .expect("read a directory entry")
                     .file_name()
                     .to_string_lossy()
                     .into_owned()
@@ -80,6 +80,7 @@ impl Fixture {
     }
 }
 
+/// Returns the 1 MiB segment `number` of timeline 1, filled with the byte `fill`.
 fn segment(number: u64, fill: u8) -> WalFileContent {
     const MIB: u64 = 1 << 20;
     let segment = Segment::numbered(TimelineId(1), number, MIB);
@@ -91,11 +92,11 @@ fn segment(number: u64, fill: u8) -> WalFileContent {
     content[24..32].copy_from_slice(&SYSTEM.0.to_le_bytes());
     content[32..36].copy_from_slice(&(1_u32 << 20).to_le_bytes());
     test_support::end_wal_segment(&mut content);
-    WalFileContent::check(WalName::Segment(segment), SYSTEM, content).expect("a segment")
+    WalFileContent::check(WalName::Segment(segment), SYSTEM, content).expect("the segment should be valid")
 }
 
 fn history(timeline: u32, text: &str) -> WalFileContent {
-    WalFileContent::check(WalName::History(TimelineId(timeline)), SYSTEM, text.into()).expect("a history")
+    WalFileContent::check(WalName::History(TimelineId(timeline)), SYSTEM, text.into()).expect("the history file should be valid")
 }
 
 #[tokio::test]
@@ -106,7 +107,7 @@ async fn put_round_trips_and_is_idempotent() {
         .repository
         .put_wal(&file, &fixture.source("n1"))
         .await
-        .expect("put");
+        .expect("archive the segment");
     assert!(matches!(first, PutOutcome::Written(_)));
     for node in ["n1", "n2"] {
         let again = fixture
@@ -120,14 +121,14 @@ async fn put_round_trips_and_is_idempotent() {
                 .repository
                 .has_wal(&file, &fixture.source(node))
                 .await
-                .expect("checks")
+                .expect("check for the segment")
         );
     }
-    let reader = Repository::open(&fixture.config).await.expect("opens");
+    let reader = Repository::open(&fixture.config).await.expect("open the repository");
     let fetched = reader
         .get_wal(&fixture.incarnation, file.name)
         .await
-        .expect("comes out");
+        .expect("fetch the segment");
     assert_eq!(fetched.header.hash, file.hash());
     assert_eq!(fetched.header.about["node"], "n1");
     let missing = reader.get_wal(&fixture.incarnation, segment(6, 1).name).await;
@@ -142,12 +143,12 @@ async fn same_content_with_another_codec_is_not_a_conflict() {
         .repository
         .put_wal(&file, &fixture.source("n1"))
         .await
-        .expect("put");
+        .expect("archive the segment");
     let mut other = fixture.config.clone();
     other.compression = repository::Codec::Lz4;
     let other = Repository::open_to_write(&other, Some(fixture.repository.id()))
         .await
-        .expect("opens");
+        .expect("open the repository");
     let again = other.put_wal(&file, &fixture.source("n2")).await.expect("put");
     assert_eq!(again, PutOutcome::AlreadyStored);
 }
@@ -160,7 +161,7 @@ async fn conflicting_content_is_rejected_and_quarantined() {
         .repository
         .put_wal(&theirs, &fixture.source("n1"))
         .await
-        .expect("put");
+        .expect("archive the segment");
     for _ in 0..2 {
         let refused = fixture.repository.put_wal(&ours, &fixture.source("n2")).await;
         assert!(matches!(refused, Err(Error::Conflict { .. })), "{refused:?}");
@@ -169,12 +170,12 @@ async fn conflicting_content_is_rejected_and_quarantined() {
         .repository
         .get_wal(&fixture.incarnation, theirs.name)
         .await
-        .expect("comes out");
+        .expect("fetch the segment");
     assert_eq!(kept.header.hash, theirs.hash());
     assert_eq!(
         fixture.names("quarantine/n2").len(),
         1,
-        "once, however often it was tried"
+        "retries must not create more quarantined copies"
     );
 
     let (first, second) = (history(2, "1\t0/500000\tx\n"), history(2, "1\t0/600000\tx\n"));
@@ -182,16 +183,16 @@ async fn conflicting_content_is_rejected_and_quarantined() {
         .repository
         .put_wal(&first, &fixture.source("n1"))
         .await
-        .expect("put");
+        .expect("archive the history file");
     fixture
         .repository
         .put_wal(&first, &fixture.source("n2"))
         .await
-        .expect("the same again");
+        .expect("archiving the same history file again should succeed");
     let refused = fixture.repository.put_wal(&second, &fixture.source("n2")).await;
     assert!(
         matches!(refused, Err(Error::Conflict { .. })),
-        "two owners of one timeline"
+        "a different history file for the same timeline must be a conflict"
     );
 }
 
@@ -201,11 +202,11 @@ async fn partial_segments_of_two_nodes_do_not_conflict() {
     let partial = |fill| {
         let complete = segment(5, fill);
         let WalName::Segment(name) = complete.name else {
-            unreachable!("it was made as one")
+            unreachable!("the file was created as a segment")
         };
         let mut content = vec![fill; 1 << 20];
         content[..40].copy_from_slice(&page_header(&complete));
-        WalFileContent::check(WalName::Partial(name), SYSTEM, content).expect("a partial segment")
+        WalFileContent::check(WalName::Partial(name), SYSTEM, content).expect("the partial segment should be valid")
     };
     for node in ["n1", "n2"] {
         for fill in [1, 2] {
@@ -219,7 +220,7 @@ async fn partial_segments_of_two_nodes_do_not_conflict() {
     assert_eq!(fixture.names("partial/000000010000000000000005.partial").len(), 4);
     assert!(
         !fixture.path_of(&segment(5, 1)).exists(),
-        "none became a whole one"
+        "a partial segment must not be stored as a complete one"
     );
 }
 
@@ -243,7 +244,7 @@ async fn diverged_wal_is_stored_separately() {
         diverged: true,
         ..fixture.source("n1")
     };
-    fixture.repository.put_wal(&file, &source).await.expect("put");
+    fixture.repository.put_wal(&file, &source).await.expect("archive the segment");
     assert_eq!(fixture.names("diverged/n1").len(), 1);
     let get = fixture.repository.get_wal(&fixture.incarnation, file.name).await;
     assert!(
@@ -274,7 +275,7 @@ async fn one_of_two_concurrent_writers_wins() {
             .repository
             .get_wal(&fixture.incarnation, a.name)
             .await
-            .expect("comes out");
+            .expect("fetch the segment");
         let winner = if first.is_ok() { a.hash() } else { b.hash() };
         assert_eq!(kept.header.hash, winner);
 
@@ -285,7 +286,7 @@ async fn one_of_two_concurrent_writers_wins() {
         );
         assert!(
             first.is_ok() && second.is_ok(),
-            "the same content: {first:?} {second:?}"
+            "concurrent writes of the same content must both succeed: {first:?} {second:?}"
         );
     }
 }
@@ -310,11 +311,11 @@ async fn damaged_object_is_not_served_or_counted_as_archived() {
             .repository
             .put_wal(&file, &fixture.source("n1"))
             .await
-            .expect("put");
+            .expect("archive the segment");
         let path = fixture.path_of(&file);
-        let mut object = fs::read(&path).expect("is there");
+        let mut object = fs::read(&path).expect("read the object");
         corrupt(&mut object);
-        fs::write(&path, object).expect("can be written");
+        fs::write(&path, object).expect("corrupt the object");
         let get = fixture.repository.get_wal(&fixture.incarnation, file.name).await;
         assert!(
             matches!(get, Err(Error::Damaged { .. } | Error::Store { .. })),
@@ -337,14 +338,14 @@ async fn misnamed_object_is_not_served() {
         .repository
         .put_wal(&five, &fixture.source("n1"))
         .await
-        .expect("put");
-    fs::copy(fixture.path_of(&five), fixture.path_of(&six)).expect("copies");
+        .expect("archive the segment");
+    fs::copy(fixture.path_of(&five), fixture.path_of(&six)).expect("copy the segment to another name");
     let get = fixture.repository.get_wal(&fixture.incarnation, six.name).await;
     assert!(matches!(get, Err(Error::Damaged { .. })), "{get:?}");
     let put = fixture.repository.put_wal(&six, &fixture.source("n1")).await;
     assert!(matches!(put, Ok(PutOutcome::Repaired(_))), "{put:?}");
     let repaired = fixture.repository.get_wal(&fixture.incarnation, six.name).await;
-    assert_eq!(repaired.expect("it is intact").header.hash, six.hash());
+    assert_eq!(repaired.expect("the repaired segment should be intact").header.hash, six.hash());
 }
 
 #[tokio::test]
@@ -355,12 +356,12 @@ async fn lost_mount_is_not_reported_as_missing_object() {
         .repository
         .put_wal(&file, &fixture.source("n1"))
         .await
-        .expect("put");
+        .expect("archive the segment");
     let location = fixture.folder.path().join("repository");
-    fs::rename(&location, fixture.folder.path().join("elsewhere")).expect("moves");
+    fs::rename(&location, fixture.folder.path().join("elsewhere")).expect("move the repository away");
     for has_mount_point in [false, true] {
         if has_mount_point {
-            fs::create_dir(&location).expect("an empty mount point");
+            fs::create_dir(&location).expect("create an empty mount point");
         }
         for number in [5, 6] {
             let get = fixture
@@ -371,34 +372,34 @@ async fn lost_mount_is_not_reported_as_missing_object() {
         }
         assert!(Repository::open(&fixture.config).await.is_err());
         let writer = Repository::open_to_write(&fixture.config, Some(fixture.repository.id())).await;
-        assert!(writer.is_err(), "it must not begin a new one on the wrong disk");
+        assert!(writer.is_err(), "a writer must not initialize a new repository on the wrong disk");
     }
     let other = Repository::open_to_write(&fixture.config, None)
         .await
-        .expect("begins");
+        .expect("initialize a new repository");
     assert_ne!(other.id(), fixture.repository.id());
     let known = Repository::open_to_write(&fixture.config, Some(fixture.repository.id())).await;
-    assert!(known.is_err(), "another repository is not taken for the old one");
+    assert!(known.is_err(), "a different repository must not be mistaken for the old one");
 }
 
 #[tokio::test]
 async fn concurrent_initialization_yields_one_id() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let config = RepositoryConfig::directory("main", dir.path());
     let (a, b) = tokio::join!(
         Repository::open_to_write(&config, None),
         Repository::open_to_write(&config, None)
     );
-    assert_eq!(a.expect("opens").id(), b.expect("opens").id());
+    assert_eq!(a.expect("open the repository").id(), b.expect("opens").id());
     let leftovers = fs::read_dir(dir.path().join("probe")).map_or(0, Iterator::count);
-    assert_eq!(leftovers, 0, "the probe cleans up");
+    assert_eq!(leftovers, 0, "the conditional write probe must leave no files");
 }
 
 #[tokio::test]
 async fn encrypted_wal_needs_the_key_it_was_written_with() {
     let fixture = Fixture::new(|dir, config| {
         let file = dir.join("key");
-        fs::write(&file, "0f".repeat(32)).expect("a key");
+        fs::write(&file, "0f".repeat(32)).expect("write the key file");
         config.key_file = Some(file);
     })
     .await;
@@ -407,27 +408,27 @@ async fn encrypted_wal_needs_the_key_it_was_written_with() {
         .repository
         .put_wal(&file, &fixture.source("n1"))
         .await
-        .expect("put");
-    let reader = Repository::open(&fixture.config).await.expect("opens");
+        .expect("archive the segment");
+    let reader = Repository::open(&fixture.config).await.expect("open the repository");
     let fetched = reader
         .get_wal(&fixture.incarnation, file.name)
         .await
-        .expect("comes out");
+        .expect("fetch the segment");
     assert_eq!(fetched.header.hash, file.hash());
     // A restarted agent has a new data key, but still recognizes the same content.
     let other = Repository::open_to_write(&fixture.config, None)
         .await
-        .expect("opens");
+        .expect("open the repository");
     let other = other
         .with_wal_data_key(&fixture.incarnation)
         .await
-        .expect("has a key");
+        .expect("create the WAL data key");
     assert_eq!(
-        other.put_wal(&file, &fixture.source("n2")).await.expect("put"),
+        other.put_wal(&file, &fixture.source("n2")).await.expect("archive the segment"),
         PutOutcome::AlreadyStored
     );
 
-    fs::write(fixture.folder.path().join("key"), "1f".repeat(32)).expect("another key");
+    fs::write(fixture.folder.path().join("key"), "1f".repeat(32)).expect("replace the key file");
     let wrong_key_reader = Repository::open(&fixture.config).await.expect("opens");
     let get = wrong_key_reader.get_wal(&fixture.incarnation, file.name).await;
     assert!(matches!(get, Err(Error::Key { .. })), "{get:?}");
@@ -435,11 +436,11 @@ async fn encrypted_wal_needs_the_key_it_was_written_with() {
     keyless.key_file = None;
     let get = Repository::open(&keyless)
         .await
-        .expect("opens")
+        .expect("open the repository")
         .get_wal(&fixture.incarnation, file.name)
         .await;
     assert!(matches!(get, Err(Error::Key { .. })), "{get:?}");
-    let object = fs::read(fixture.path_of(&file)).expect("is there");
+    let object = fs::read(fixture.path_of(&file)).expect("read the object");
     assert!(!object.windows(8).any(|window| window == b"xxxxxxxx"));
 }
 
@@ -448,7 +449,7 @@ struct SmallDisk(PathBuf);
 
 impl SmallDisk {
     fn of_four_mib(location: &Path) -> Option<SmallDisk> {
-        fs::create_dir(location).expect("a folder");
+        fs::create_dir(location).expect("create the mount point");
         let mounted = std::process::Command::new("mount")
             .args(["-t", "tmpfs", "-o", "size=4m", "tmpfs"])
             .arg(location)
@@ -471,7 +472,7 @@ impl Drop for SmallDisk {
 
 #[tokio::test]
 async fn full_disk_leaves_no_partial_object_and_recovers() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let Some(disk) = SmallDisk::of_four_mib(&dir.path().join("disk")) else {
         test_support::skip("mount", "could not mount a tmpfs");
         return;
@@ -479,7 +480,7 @@ async fn full_disk_leaves_no_partial_object_and_recovers() {
     let mut config = RepositoryConfig::directory("main", &disk.0);
     config.compression = repository::Codec::None;
     let incarnation = IncarnationKey::new("demo", SYSTEM);
-    let repository = Repository::open_to_write(&config, None).await.expect("opens");
+    let repository = Repository::open_to_write(&config, None).await.expect("open the repository");
     let source = WalSource {
         incarnation: incarnation.clone(),
         node: "n1".to_owned(),
@@ -501,20 +502,20 @@ async fn full_disk_leaves_no_partial_object_and_recovers() {
             }
         }
     }
-    assert_eq!(stored, 2, "4 MiB hold the ballast and two segments of 1 MiB");
+    assert_eq!(stored, 2, "4 MiB must hold the ballast files and exactly two 1 MiB segments");
     let archived = repository::inventory(&repository, &incarnation)
         .await
-        .expect("lists");
+        .expect("list the archived WAL");
     assert_eq!(archived.segments[&TimelineId(1)].len(), 2, "{archived:?}");
     let verified = repository::verify(&repository, &incarnation, None, None, |_, _| {}).await;
-    assert_eq!(verified.expect("reads").findings, []);
+    assert_eq!(verified.expect("verify the repository").findings, []);
     let name = files[0].name.to_string();
     let segment_path = disk
         .0
         .join(format!("demo/77/wal/{}/{}/{name}", &name[..8], &name[8..16]));
-    fs::remove_file(segment_path).expect("makes room");
+    fs::remove_file(segment_path).expect("delete a segment to free space");
     repository
         .put_wal(&files[2], &source)
         .await
-        .expect("there is room");
+        .expect("archiving should succeed once there is free space");
 }

@@ -6,6 +6,7 @@ use repository::{IncarnationKey, Repository, RepositoryConfig, Segment, WalFileC
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+/// The environment variable that passes the working directory to the traced process.
 const DIR_VARIABLE: &str = "PGCTL_FLUSHES_IN";
 const SYSTEM: SystemId = SystemId(77);
 const MIB: u64 = 1 << 20;
@@ -19,15 +20,15 @@ fn segment() -> WalFileContent {
     content[8..16].copy_from_slice(&(5 * MIB).to_le_bytes());
     content[24..32].copy_from_slice(&SYSTEM.0.to_le_bytes());
     content[32..36].copy_from_slice(&(1_u32 << 20).to_le_bytes());
-    WalFileContent::check(WalName::Segment(name), SYSTEM, content).expect("a segment")
+    WalFileContent::check(WalName::Segment(name), SYSTEM, content).expect("the segment should be valid")
 }
 
 #[tokio::test]
 #[ignore = "a process that another test starts"]
 async fn process_that_archives() {
-    let dir = PathBuf::from(std::env::var(DIR_VARIABLE).expect("it is started by the other test"));
+    let dir = PathBuf::from(std::env::var(DIR_VARIABLE).expect("the parent test should set the directory variable"));
     let config = RepositoryConfig::directory("main", dir.join("repository"));
-    let repository = Repository::open_to_write(&config, None).await.expect("opens");
+    let repository = Repository::open_to_write(&config, None).await.expect("open the repository");
     let source = WalSource {
         incarnation: IncarnationKey::new("demo", SYSTEM),
         node: "n1".to_owned(),
@@ -35,8 +36,8 @@ async fn process_that_archives() {
         now: String::new(),
         diverged: false,
     };
-    repository.put_wal(&segment(), &source).await.expect("is put");
-    std::fs::write(dir.join("answered"), "").expect("is written");
+    repository.put_wal(&segment(), &source).await.expect("archive the segment");
+    std::fs::write(dir.join("answered"), "").expect("write the success marker");
 }
 
 /// Returns the system calls that `test` makes, one per line, or `None` if strace cannot run.
@@ -51,7 +52,7 @@ fn traced_calls(test: &str, dir: &Path) -> Option<Vec<String>> {
             "-o",
         ])
         .arg(&out)
-        .arg(std::env::current_exe().expect("this test's program"))
+        .arg(std::env::current_exe().expect("locate the test executable"))
         .args(["--exact", test, "--ignored"])
         .env(DIR_VARIABLE, dir)
         .output();
@@ -64,7 +65,7 @@ fn traced_calls(test: &str, dir: &Path) -> Option<Vec<String>> {
 
 #[test]
 fn segment_and_directory_are_flushed_before_success() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("create a directory");
     std::fs::create_dir(dir.path().join("repository")).expect("a folder");
     let Some(calls) = traced_calls("process_that_archives", dir.path()) else {
         test_support::skip("strace", "could not run strace");
@@ -76,16 +77,16 @@ fn segment_and_directory_are_flushed_before_success() {
     let flush = |call: &str| call.contains(" fsync(") || call.contains(" fdatasync(");
     let named_at =
         find(&|call: &str| (call.contains(" link") || call.contains(" rename")) && call.contains(name));
-    let named_at = named_at.unwrap_or_else(|| panic!("it never got its name: {calls:#?}"));
+    let named_at = named_at.unwrap_or_else(|| panic!("the segment was never given its final name: {calls:#?}"));
     let content = find(&|call: &str| flush(call) && call.contains(name));
     assert!(
         content.is_some_and(|at| at < named_at),
-        "the content is not flushed first: {calls:#?}"
+        "the content was not flushed before the file got its final name: {calls:#?}"
     );
     // Find the flush of the directory itself.
     let dir = calls
         .iter()
         .skip(named_at)
         .position(|call| flush(call) && call.contains("/wal/00000001/00000000>"));
-    assert!(dir.is_some(), "its name is not flushed: {calls:#?}");
+    assert!(dir.is_some(), "the directory was not flushed after the file got its final name: {calls:#?}");
 }

@@ -12,13 +12,13 @@ use std::path::Path;
 type Hashes = BTreeMap<String, String>;
 
 fn hash_files(root: &Path, directory: &Path, hashes: &mut Hashes) {
-    for entry in fs::read_dir(directory).expect("a directory") {
-        let path = entry.expect("an entry").path();
+    for entry in fs::read_dir(directory).expect("read the directory") {
+        let path = entry.expect("read a directory entry").path();
         if path.is_dir() {
             hash_files(root, &path, hashes);
         } else if !path.ends_with("backup_manifest") {
-            let name = path.strip_prefix(root).expect("inside").display().to_string();
-            hashes.insert(name, blake3::hash(&fs::read(&path).expect("a file")).to_string());
+            let name = path.strip_prefix(root).expect("the path should be under the root").display().to_string();
+            hashes.insert(name, blake3::hash(&fs::read(&path).expect("read the file")).to_string());
         }
     }
 }
@@ -26,33 +26,33 @@ fn hash_files(root: &Path, directory: &Path, hashes: &mut Hashes) {
 #[tokio::test]
 async fn block_level_backups_of_48344fd7_restore_exactly() {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/48344fd7-blocks");
-    let expected = fs::read(fixture.join("expected.json")).expect("readable");
-    let expected: BTreeMap<String, Hashes> = serde_json::from_slice(&expected).expect("JSON");
+    let expected = fs::read(fixture.join("expected.json")).expect("read expected.json");
+    let expected: BTreeMap<String, Hashes> = serde_json::from_slice(&expected).expect("parse expected.json");
     let incarnation = IncarnationKey::new("demo", SystemId(77));
     for (name, key_file) in [("plain", None), ("encrypted", Some(fixture.join("key")))] {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = tempfile::tempdir().expect("create a temporary directory");
         let copied = std::process::Command::new("cp")
             .arg("-r")
             .args([&fixture.join(name), scratch.path()])
             .status();
-        assert!(copied.expect("cp runs").success());
+        assert!(copied.expect("run cp").success());
         let config = RepositoryConfig {
             key_file,
             ..RepositoryConfig::directory(name, scratch.path().join(name))
         };
-        let repository = Repository::open(&config).await.expect("opens");
-        let claim = owner(&repository, &incarnation).await.expect("readable");
-        assert_eq!(claim.expect("an owner").1.cluster_id, "released");
+        let repository = Repository::open(&config).await.expect("open the repository");
+        let claim = owner(&repository, &incarnation).await.expect("read the owner");
+        assert_eq!(claim.expect("the fixture should have an owner").1.cluster_id, "released");
         let verified = verify(&repository, &incarnation, None, None, |_, _| ()).await;
-        assert_eq!(verified.expect("verifies").findings, [], "{name}");
+        assert_eq!(verified.expect("verify the repository").findings, [], "{name}");
 
-        let all = backups(&repository, &incarnation).await.expect("lists");
+        let all = backups(&repository, &incarnation).await.expect("list the backups");
         assert!(all.iter().map(|backup| &backup.id).eq(expected.keys()), "{name}");
         let delta = scratch.path().join("delta");
-        fs::create_dir(&delta).expect("created");
+        fs::create_dir(&delta).expect("create the destination");
         for backup in &all {
             let fresh = scratch.path().join(&backup.id);
-            fs::create_dir(&fresh).expect("created");
+            fs::create_dir(&fresh).expect("create the destination");
             let restored = restore_into(&repository, backup, &fresh, &[], |_| (), |_| Ok(())).await;
             restored.expect(&backup.id);
             let restored = restore_delta(&repository, backup, &delta, &[], |_| (), |_| Ok(())).await;

@@ -28,6 +28,7 @@ fn config(store: &ScriptedStore, name: &str) -> RepositoryConfig {
     config
 }
 
+/// Returns the 1 MiB segment `number` of timeline 1. Different values of `fill` give different content.
 fn segment(number: u64, fill: u8) -> WalFileContent {
     const MIB: u64 = 1 << 20;
     let segment = Segment::numbered(TimelineId(1), number, MIB);
@@ -39,7 +40,7 @@ fn segment(number: u64, fill: u8) -> WalFileContent {
     content[24..32].copy_from_slice(&SYSTEM.0.to_le_bytes());
     content[32..36].copy_from_slice(&(1_u32 << 20).to_le_bytes());
     test_support::end_wal_segment(&mut content);
-    WalFileContent::check(WalName::Segment(segment), SYSTEM, content).expect("a segment")
+    WalFileContent::check(WalName::Segment(segment), SYSTEM, content).expect("the segment should be valid")
 }
 
 fn source(incarnation: &IncarnationKey) -> WalSource {
@@ -60,10 +61,10 @@ struct Fixture {
 
 impl Fixture {
     async fn new() -> Fixture {
-        let store = ScriptedStore::start(Ipv4Addr::LOCALHOST).await.expect("a server");
+        let store = ScriptedStore::start(Ipv4Addr::LOCALHOST).await.expect("start the mock store");
         let repository = Repository::open_to_write(&config(&store, "b"), None).await;
         Fixture {
-            repository: repository.expect("opens"),
+            repository: repository.expect("open the repository"),
             incarnation: IncarnationKey::new("demo", SYSTEM),
             store,
         }
@@ -100,12 +101,12 @@ async fn false_acknowledgment_does_not_count_as_archived() {
         assert!(result.is_err(), "{fault:?} counts as archived: {result:?}");
         assert!(result.is_err_and(|error| !error.is_missing()), "{fault:?}");
         fixture.store.reset_script();
-        let again = fixture.put(&file).await.expect("the server asks again");
+        let again = fixture.put(&file).await.expect("the retry should succeed");
         // A truncated object is repaired, and does not block archiving.
         let is_repaired = matches!(again, PutOutcome::Repaired(_));
         assert_eq!(is_repaired, fault == Behavior::KeepHalf, "{fault:?}: {again:?}");
         assert!(
-            fixture.fetches_intact(&file).await.expect("is there"),
+            fixture.fetches_intact(&file).await.expect("fetch the segment"),
             "{fault:?}"
         );
     }
@@ -124,8 +125,8 @@ async fn lost_reply_is_not_a_conflict() {
             Behavior::Serve
         }
     });
-    fixture.put(&file).await.expect("it is there, and it is ours");
-    assert!(fixture.fetches_intact(&file).await.expect("is there"));
+    fixture.put(&file).await.expect("a retry should recognize its own earlier write");
+    assert!(fixture.fetches_intact(&file).await.expect("fetch the segment"));
     let other = fixture.put(&segment(1, 2)).await;
     assert!(matches!(other, Err(Error::Conflict { .. })), "{other:?}");
 }
@@ -140,7 +141,7 @@ async fn tolerates_throttling_and_delays() {
     });
     for number in 1..4 {
         let file = segment(number, 1);
-        fixture.put(&file).await.expect("in the end");
+        fixture.put(&file).await.expect("the call should eventually succeed");
         assert!(fixture.fetches_intact(&file).await.expect("in the end"));
     }
 }
@@ -168,13 +169,13 @@ async fn full_store_fails_without_partial_objects() {
 async fn damaged_segment_is_rejected_and_repaired_from_other_repository() {
     let fixture = Fixture::new().await;
     let far = Repository::open_to_write(&config(&fixture.store, "far"), None).await;
-    let far = far.expect("opens");
+    let far = far.expect("open the repository");
     let files: Vec<WalFileContent> = (1..5).map(|number| segment(number, 1)).collect();
     for file in &files {
-        fixture.put(file).await.expect("put");
+        fixture.put(file).await.expect("archive the segment");
         far.put_wal(file, &source(&fixture.incarnation))
             .await
-            .expect("put");
+            .expect("archive the segment");
     }
     fixture.store.script(|call| {
         let get = call.operation == Operation::Get && call.key.starts_with("b/demo");
@@ -190,7 +191,7 @@ async fn damaged_segment_is_rejected_and_repaired_from_other_repository() {
             let mut keys = objects
                 .keys()
                 .filter(|key| key.starts_with("b/") && key.ends_with(&name));
-            keys.next().expect("it is there").clone()
+            keys.next().expect("the segment should be in the store").clone()
         };
         let (second, third, last) = (key(&files[1]), key(&files[2]), key(&files[3]));
         let mut bytes = objects[&second].to_vec();
@@ -202,7 +203,7 @@ async fn damaged_segment_is_rejected_and_repaired_from_other_repository() {
     });
     let name = |file: &WalFileContent| match file.name {
         WalName::Segment(segment) => segment,
-        _ => unreachable!("they are segments"),
+        _ => unreachable!("all files are segments"),
     };
     for (file, needs_repair) in [(&files[0], false), (&files[1], true), (&files[2], true)] {
         let is_repaired = repair_segment(
@@ -212,8 +213,8 @@ async fn damaged_segment_is_rejected_and_repaired_from_other_repository() {
             name(file),
         )
         .await;
-        assert_eq!(is_repaired.expect("answers"), needs_repair, "{}", file.name);
-        assert!(fixture.fetches_intact(file).await.expect("is whole"));
+        assert_eq!(is_repaired.expect("try to repair the segment"), needs_repair, "{}", file.name);
+        assert!(fixture.fetches_intact(file).await.expect("the segment should be intact"));
     }
     let beyond = repair_segment(
         &fixture.repository,
@@ -222,9 +223,9 @@ async fn damaged_segment_is_rejected_and_repaired_from_other_repository() {
         name(&segment(9, 1)),
     )
     .await;
-    assert!(!beyond.expect("answers"), "no repository has the segment");
+    assert!(!beyond.expect("try to repair the segment"), "no repository has the segment");
     let verified = verify(&fixture.repository, &fixture.incarnation, None, None, |_, _| {}).await;
-    assert_eq!(verified.expect("reads").findings, []);
+    assert_eq!(verified.expect("verify the repository").findings, []);
     assert!(
         fixture
             .store
@@ -298,6 +299,6 @@ async fn run_seed(seed: u64) {
         );
     }
     let verified = verify(&fixture.repository, &fixture.incarnation, None, None, |_, _| {}).await;
-    let verified = verified.expect("reads all of it");
+    let verified = verified.expect("verify the repository");
     assert_eq!(verified.findings, [], "seed {seed}");
 }

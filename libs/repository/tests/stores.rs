@@ -19,7 +19,7 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Python and Node start slowly on a busy machine.
+/// How long an emulator may take to start. Python and Node start slowly on a busy machine.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An emulator process, which is killed on drop.
@@ -44,9 +44,9 @@ impl Emulator {
             test_support::skip(variable, "the variable is not set");
             return None;
         };
-        let dir = tempfile::tempdir().expect("a folder");
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
-        let port = free.local_addr().expect("its number").port();
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("find a free port");
+        let port = free.local_addr().expect("read the port number").port();
         drop(free);
         let child = Command::new(&program)
             .args(arguments(port, &dir.path().display().to_string()))
@@ -62,9 +62,9 @@ impl Emulator {
         };
         let begun = Instant::now();
         while TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err() {
-            let ended = emulator.child.try_wait().expect("its state");
-            assert!(ended.is_none(), "{program} has ended: {ended:?}");
-            assert!(begun.elapsed() < START_TIMEOUT, "{program} does not listen");
+            let ended = emulator.child.try_wait().expect("poll the emulator");
+            assert!(ended.is_none(), "{program} exited: {ended:?}");
+            assert!(begun.elapsed() < START_TIMEOUT, "{program} did not start listening");
             std::thread::sleep(Duration::from_millis(50));
         }
         Some(emulator)
@@ -99,7 +99,7 @@ fn python(script: &str, arguments: &[&str]) {
         .args(["-c", script])
         .args(arguments)
         .output()
-        .expect("python3 runs");
+        .expect("run python3");
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
 }
 
@@ -162,9 +162,9 @@ async fn azure_satisfies_store_contract() {
         CREATE_CONTAINER_SCRIPT,
         &[&azurite.url(), AZURITE.0, AZURITE.1, "pgctl"],
     );
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let key_file = dir.path().join("key");
-    std::fs::write(&key_file, AZURITE.1).expect("writable");
+    std::fs::write(&key_file, AZURITE.1).expect("write the key file");
     let config = |container: &str| {
         let mut config = config_without_location();
         config.azure = Some(Azure {
@@ -181,7 +181,7 @@ async fn azure_satisfies_store_contract() {
 
 #[tokio::test]
 async fn gcs_satisfies_store_contract() {
-    let store = ScriptedStore::start(Ipv4Addr::LOCALHOST).await.expect("a server");
+    let store = ScriptedStore::start(Ipv4Addr::LOCALHOST).await.expect("start the mock store");
     let config = |prefix: &str| {
         let mut config = config_without_location();
         config.gcs = Some(Gcs {
@@ -207,10 +207,10 @@ async fn check_store_contract(config: RepositoryConfig, empty_location: Reposito
     let incarnation = IncarnationKey::new("demo", SystemId(77));
     let repository = Repository::open_to_write(&config, None)
         .await
-        .expect("opens, and its probe passes");
+        .expect("open the repository and pass the conditional write check");
     let history = |timeline: u32, text: &str| {
         let name = WalName::History(TimelineId(timeline));
-        WalFileContent::check(name, SystemId(77), text.into()).expect("a history")
+        WalFileContent::check(name, SystemId(77), text.into()).expect("the history file should be valid")
     };
     let source = WalSource {
         incarnation: incarnation.clone(),
@@ -220,10 +220,10 @@ async fn check_store_contract(config: RepositoryConfig, empty_location: Reposito
         diverged: false,
     };
     let (first, second) = (history(2, "1\t0/500000\tx\n"), history(2, "1\t0/600000\tx\n"));
-    let put = repository.put_wal(&first, &source).await.expect("put");
+    let put = repository.put_wal(&first, &source).await.expect("archive the history file");
     assert!(matches!(put, PutOutcome::Written(_)));
     assert_eq!(
-        repository.put_wal(&first, &source).await.expect("again"),
+        repository.put_wal(&first, &source).await.expect("archive the same file again"),
         PutOutcome::AlreadyStored
     );
     let refused = repository.put_wal(&second, &source).await;
@@ -231,28 +231,28 @@ async fn check_store_contract(config: RepositoryConfig, empty_location: Reposito
     let fetched = repository
         .get_wal(&incarnation, first.name)
         .await
-        .expect("comes out");
+        .expect("fetch the history file");
     assert_eq!(fetched.header.hash, first.hash());
     let missing = repository
         .get_wal(&incarnation, WalName::History(TimelineId(3)))
         .await;
     assert!(missing.is_err_and(|error| error.is_missing()));
-    let incarnations = repository.incarnations("demo").await.expect("lists");
+    let incarnations = repository.incarnations("demo").await.expect("list the incarnations");
     assert_eq!(incarnations, std::slice::from_ref(&incarnation));
     let archived = repository::inventory(&repository, &incarnation)
         .await
-        .expect("lists");
+        .expect("list the archived WAL");
     assert_eq!(archived.histories.len(), 1);
     let verified = repository::verify(&repository, &incarnation, None, None, |_, _| {})
         .await
-        .expect("reads all of it");
+        .expect("verify the repository");
     assert!(
         verified.findings.is_empty() && verified.objects >= 2,
         "{verified:?}"
     );
     // Open the repository again, as another process would.
     let again = Repository::open_to_write(&config, Some(repository.id())).await;
-    assert_eq!(again.expect("opens").id(), repository.id());
+    assert_eq!(again.expect("reopen the repository").id(), repository.id());
 
     let opened = Repository::open(&empty_location).await;
     assert!(

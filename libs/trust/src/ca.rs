@@ -14,7 +14,8 @@ const PKCS8_PREFIX: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
 
-/// Keys that rcgen generates use version 2 of PKCS #8, which OpenSSL 3.0 cannot read.
+/// Builds an Ed25519 key from `seed`. It is encoded here because the keys that rcgen generates use version 2 of PKCS
+/// #8, which OpenSSL 3.0 cannot read.
 fn key_pair(seed: [u8; 32]) -> Result<KeyPair, TrustError> {
     let der = PrivatePkcs8KeyDer::from([&PKCS8_PREFIX[..], &seed].concat());
     Ok(KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ED25519)?)
@@ -38,7 +39,8 @@ impl IssuedCertificate {
     }
 }
 
-/// The latest expiration time, since 1970. It exceeds any real credential's, but still fits into a certificate.
+/// The latest expiration time, as a duration since 1970. It exceeds any real credential's, but still fits into a
+/// certificate.
 const MAX_EXPIRATION: Duration = Duration::from_secs(60_000_000_000);
 
 impl ClusterCa {
@@ -53,6 +55,8 @@ impl ClusterCa {
         ClusterCa::for_purpose(secret, "servers: ed25519", "pgctl cluster's servers", 1)
     }
 
+    /// Derives a CA with the common name `name`. `purpose` selects its key, and `path_length` is the number of
+    /// intermediate CAs allowed below it.
     fn for_purpose(
         secret: &Secret,
         purpose: &str,

@@ -51,7 +51,7 @@ impl fmt::Display for Role {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
     pub role: Role,
-    /// `None` for an authenticated agent.
+    /// The user's name. `None` for an authenticated agent.
     pub name: Option<String>,
     /// When a user's credential was issued, in milliseconds since 1970; 0 if the certificate does not record it.
     pub granted_ms: u64,
@@ -64,7 +64,8 @@ pub struct Caller {
 /// The domain under which certificates name their owners. It is not in the public DNS, so no real host name can pass
 /// for an identity.
 const DOMAIN: &str = ".pgctl.internal";
-/// Marks the name that holds the issue time. It is not a role, so that name cannot be mistaken for a user's identity.
+/// Marks the subject alternative name that holds the issue time. The label is not a role, so that name cannot be
+/// mistaken for a user's identity.
 const GRANTED_AT_LABEL: &str = ".granted-ms";
 
 impl Caller {
@@ -156,7 +157,7 @@ mod tests {
     fn similar_names_grant_no_role() {
         let names = Caller::certificate_names("ann", Role::Operator);
         assert_eq!(Caller::from_name(&names[1]), None);
-        let read = Caller::from_name(&names[0]).expect("ours");
+        let read = Caller::from_name(&names[0]).expect("the generated name should parse");
         assert_eq!((read.role, read.name.as_deref()), (Role::Operator, Some("ann")));
         for name in [
             "ann.agent.pgctl.internal",

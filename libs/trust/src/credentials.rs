@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-/// Agents speak only HTTP/2 on this port, and some clients require it to be negotiated with ALPN.
+/// Agents speak only HTTP/2 on their gRPC port, and some clients require it to be negotiated with ALPN.
 const ALPN_PROTOCOL: &[u8] = b"h2";
 
 /// The identity of a process that has the cluster secret.
@@ -198,7 +198,8 @@ impl Credentials {
 
 impl LoadedCredentials {
     fn read(source: &Source, principal: &Principal) -> Result<LoadedCredentials, TrustError> {
-        // Take the stamps before reading, so that a concurrent change causes another reload.
+        // Record the files' modification times and sizes before reading, so that a concurrent change causes another
+        // reload.
         let file_stamps = source.file_stamps();
         let file = match source {
             Source::File(file) => file,
@@ -286,7 +287,7 @@ pub(crate) fn read_secrets(file: &Path) -> Result<Vec<Secret>, TrustError> {
     })
 }
 
-/// Returns the active (first) secret of a file in its text form, to send to an invited node.
+/// Returns the active (first) secret of a file in its text form, to send to a node that joins the cluster.
 ///
 /// # Errors
 /// The file is unreadable or contains no secret.

@@ -1,8 +1,9 @@
 //! Authentication of a cluster's nodes and users.
 //!
 //! All nodes share one secret, from which the cluster's certificate authority (CA) is derived. Each process issues
-//! itself a certificate at startup, so nothing expires or needs renewal. Users without the secret get a certificate
-//! from the same CA, with a role and an expiration time ([`issue_credential`]). Connections use mutual TLS 1.3.
+//! itself a certificate at startup, so nothing expires or needs renewal. Users without the secret get a credential: a
+//! certificate from the same CA, with a role and an expiration time ([`issue_credential`]). Connections use mutual TLS
+//! 1.3.
 
 mod ca;
 mod caller;
@@ -27,7 +28,8 @@ pub use stream::Stream;
 pub use tls_acceptor::{AcceptedStream, OptionalTlsAcceptor};
 pub use trust::{Trust, authentication_error};
 
-/// An invitation for this name can be used by any number of nodes until it expires.
+/// The wildcard node name for invitations, which are credentials that let a new node join the cluster. Any number of
+/// nodes can use an invitation for this name until it expires.
 pub const ANY_NODE: &str = "any-node";
 
 /// An error in loading, issuing or verifying secrets and credentials.

@@ -43,12 +43,12 @@ mod tests {
 
     #[test]
     fn both_time_formats_are_read() {
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate().expect("the key should be generated");
         for year in [1975, 2026, 2051] {
             let mut params = CertificateParams::default();
             params.not_before = date_time_ymd(year, 11, 23) + Duration::from_secs(45_296);
             let expected = u64::try_from(params.not_before.unix_timestamp() * 1_000).ok();
-            let certificate = params.self_signed(&key).expect("a certificate");
+            let certificate = params.self_signed(&key).expect("the certificate should be created");
             assert_eq!(unix_ms(certificate.der()), expected);
         }
         assert_eq!(unix_ms(&[0x30, 0x82, 1]), None);

@@ -8,8 +8,9 @@ use std::fmt;
 
 /// Makes a secret recognizable to users and to secret scanners.
 const PREFIX: &str = "pgctl_secret_1_";
+/// The length of a secret in bytes.
 const LENGTH: usize = 32;
-/// The length of the trailing checksum, which distinguishes a damaged copy from another cluster's secret.
+/// The length in bytes of the trailing checksum, which distinguishes a damaged copy from another cluster's secret.
 const CHECKSUM_LENGTH: usize = 4;
 
 /// The cluster secret, which all nodes of a cluster share.
@@ -110,7 +111,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn secret() -> Secret {
-        Secret::generate().expect("random numbers")
+        Secret::generate().expect("the secret should be generated")
     }
 
     #[test]
@@ -130,7 +131,7 @@ mod tests {
             ("\nhunter2", "line 2"),
             (short, "incomplete"),
         ] {
-            let why = Secret::parse_file(text).expect_err("refused");
+            let why = Secret::parse_file(text).expect_err("the invalid secret file should be rejected");
             assert!(why.contains(expected), "{text:?}: {why}");
             assert!(!why.contains("hunter2") && !why.contains(&line[20..40]), "{why}");
         }

@@ -36,9 +36,9 @@ impl ServerCertificate {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         params.use_authority_key_identifier_extension = true;
         let intermediate = params.signed_by(&intermediate_key, first.issuer())?;
-        // During a rotation, a client may know only one of the CAs. OpenSSL follows a single path, so each CA is
-        // cross-signed by the next. Go and rustls count those certificates against the CA's path length, but they try
-        // every path, so each CA also signs the intermediate directly.
+        // While the cluster secret is rotated, there is one CA per secret, and a client may know only one of them.
+        // OpenSSL follows a single path, so each CA is cross-signed by the next. Go and rustls count those certificates
+        // against the CA's path length, but they try every path, so each CA also signs the intermediate directly.
         let (mut cross_signed, mut alternatives) = (String::new(), String::new());
         for (previous, next) in authorities.iter().zip(&authorities[1..]) {
             cross_signed.push_str(&previous.cross_signed_by(next)?.pem());

@@ -17,6 +17,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Accepts TLS and plaintext connections on the same port.
 pub struct OptionalTlsAcceptor {
+    /// The paths of the certificate and its key.
     files: [PathBuf; 2],
     loaded: RwLock<(Vec<crate::pem::FileStamp>, Arc<ServerConfig>)>,
 }
@@ -79,7 +80,7 @@ impl OptionalTlsAcceptor {
 fn read(
     [certificate, key]: &[PathBuf; 2],
 ) -> Result<(Vec<crate::pem::FileStamp>, Arc<ServerConfig>), TrustError> {
-    // Take the stamps before reading, so that a concurrent change causes another reload.
+    // Record the files' modification times and sizes before reading, so that a concurrent change causes another reload.
     let stamps = vec![stamp(certificate), stamp(key)];
     let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()?

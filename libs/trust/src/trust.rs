@@ -119,6 +119,7 @@ pub fn authentication_error(error: &(dyn Error + 'static)) -> Option<&'static st
 
 /// Rejects a plaintext client with an HTTP/2 GOAWAY frame that has the code INADEQUATE_SECURITY (RFC 9113, 6.8).
 async fn refuse(mut stream: TcpStream) -> io::Result<()> {
+    /// An empty `SETTINGS` frame, which an HTTP/2 server must send first.
     const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     let length = u32::try_from(8 + REFUSAL.len()).unwrap_or(8).to_be_bytes();
     let mut frames = SETTINGS.to_vec();
@@ -139,9 +140,10 @@ mod tests {
     use crate::{Principal, Secret};
     use tokio::net::TcpListener;
 
+    /// Returns an agent's policy with a fixed secret. `plaintext` is whether it also allows plaintext connections.
     fn with_secret(plaintext: bool) -> Trust {
         let file = tempfile::NamedTempFile::new().expect("a temporary file");
-        std::fs::write(&file, Secret::parse_file(SECRET).expect("a secret")[0].to_line()).expect("writable");
+        std::fs::write(&file, Secret::parse_file(SECRET).expect("the secret should be valid")[0].to_line()).expect("the secret file should be written");
         let credentials = Credentials::open(file.path(), Principal::Agent).expect("a secret");
         Trust {
             credentials: Some(Arc::new(credentials)),
@@ -155,15 +157,15 @@ mod tests {
     /// Exchanges one byte between `client` and `server`, and returns whether the connection was encrypted.
     async fn exchange_byte(client: &Trust, server: &Trust) -> Result<bool, String> {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let address = listener.local_addr().expect("bound");
+        let address = listener.local_addr().expect("the listener should have an address");
         let serve = async {
             loop {
-                let (stream, _) = listener.accept().await.expect("a connection");
+                let (stream, _) = listener.accept().await.expect("a client should connect");
                 if let Ok((mut stream, _)) = server.accept(stream).await {
                     let mut byte = [0];
                     // A server without a secret must not mistake a TLS hello for the expected byte.
                     if stream.read_exact(&mut byte).await.is_ok() && byte == *b"P" {
-                        stream.write_all(b"!").await.expect("written");
+                        stream.write_all(b"!").await.expect("the write should succeed");
                         let _ = stream.read(&mut byte).await;
                     }
                 }
@@ -209,20 +211,20 @@ mod tests {
     #[tokio::test]
     async fn plaintext_client_gets_a_hint() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let address = listener.local_addr().expect("bound");
+        let address = listener.local_addr().expect("the listener should have an address");
         let ask = async {
-            let mut stream = TcpStream::connect(address).await.expect("it listens");
+            let mut stream = TcpStream::connect(address).await.expect("the listener should accept the connection");
             stream
                 .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
                 .await
-                .expect("written");
+                .expect("the write should succeed");
             let mut answer = Vec::new();
-            stream.read_to_end(&mut answer).await.expect("an answer");
+            stream.read_to_end(&mut answer).await.expect("the response should be read");
             answer
         };
         let closed = with_secret(false);
         let refuse = async {
-            let (stream, _) = listener.accept().await.expect("a connection");
+            let (stream, _) = listener.accept().await.expect("a client should connect");
             closed.accept(stream).await.map(|_| ())
         };
         let (answer, refused) = tokio::join!(ask, refuse);

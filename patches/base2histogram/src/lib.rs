@@ -1,9 +1,9 @@
 //! A stand-in for the `base2histogram` crate that records nothing.
 //!
-//! openraft records batch sizes and stage latencies for its runtime statistics, which pgctl never reads.
-//! `base2histogram` 0.2.3 builds tables for every bucket width on first use and never frees them. They take 26 MiB,
-//! which would be two thirds of an agent's memory. This crate provides the same API without that cost. The agent's own
-//! metrics do not depend on it.
+//! The Raft library openraft records batch sizes and stage latencies for its runtime statistics, which pgctl never
+//! reads. `base2histogram` 0.2.3 builds tables for every bucket width on first use and never frees them. They take 26
+//! MiB, which would be two thirds of an agent's memory. This crate provides the same API without that cost. The agent's
+//! own metrics do not depend on it.
 
 use std::fmt;
 use std::marker::PhantomData;

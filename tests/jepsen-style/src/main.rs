@@ -32,7 +32,7 @@ fn enter_private_mount_namespace() -> Result<()> {
     if std::env::var_os(jepsen::PRIVATE_MOUNTS_ENV).is_some() || !nix::unistd::Uid::effective().is_root() {
         return Ok(());
     }
-    let current_exe = std::env::current_exe().context("cannot tell where this program is")?;
+    let current_exe = std::env::current_exe().context("could not determine the path of this program")?;
     let exec_error = Command::new("unshare")
         .args(["--mount", "--propagation", "private", "--"])
         .arg(current_exe)

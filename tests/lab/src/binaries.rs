@@ -14,7 +14,7 @@ pub fn pgctl_binary(name: &str) -> Result<PathBuf> {
     let dir = match std::env::var_os("PGCTL_BIN_DIR") {
         Some(dir) => PathBuf::from(dir),
         None => {
-            let current_exe = std::env::current_exe().context("cannot tell where this program is")?;
+            let current_exe = std::env::current_exe().context("could not locate the current executable")?;
             let dir = current_exe.parent().unwrap_or(Path::new("/"));
             if dir.ends_with("deps") {
                 dir.parent().unwrap_or(dir).to_owned()
@@ -54,14 +54,14 @@ pub fn postgres_bin_dirs() -> Result<Vec<PathBuf>> {
     found.retain(|dir| dir.join("postgres").is_file());
     found.sort_by_key(|dir| major_version(dir));
     if found.is_empty() {
-        bail!("no PostgreSQL server programs found; run scripts/install-deps, or set PGCTL_TEST_PG_BINDIRS");
+        bail!("no PostgreSQL binaries found; run scripts/install-deps, or set PGCTL_TEST_PG_BINDIRS");
     }
     Ok(found)
 }
 
 /// Returns the newest of [`postgres_bin_dirs`].
 pub fn newest_postgres() -> Result<PathBuf> {
-    postgres_bin_dirs()?.pop().context("there is at least one")
+    postgres_bin_dirs()?.pop().context("no PostgreSQL binaries found")
 }
 
 /// Returns the major version in a path such as `/usr/lib/postgresql/15/bin`, or 0 if there is none.

@@ -24,6 +24,7 @@ pub struct Cluster {
     lab: Lab,
     /// The secret file that is passed to `pgctl`.
     pub secret: Option<PathBuf>,
+    /// If false, dropping the cluster panics if an automatic failover has occurred.
     expects_failovers: bool,
 }
 
@@ -86,7 +87,7 @@ impl Cluster {
     }
 
     /// Creates another data node on a new host, without starting it. It is in no member list, so it asks to join when
-    /// started. Call [`Cluster::add_node`] to add it to this value.
+    /// started. Call [`Cluster::add_node`] to have this `Cluster` track it.
     ///
     /// # Panics
     ///
@@ -113,12 +114,12 @@ impl Cluster {
         Ok(Node::new(host, config))
     }
 
-    /// Adds a node to this value, so that waits, queries and network faults include it.
+    /// Tracks `node`, so that waits, queries and network faults include it. Does not change the cluster's membership.
     pub fn add_node(&mut self, node: Node) {
         self.nodes.push(node);
     }
 
-    /// Removes a node from this value and returns it. Dropping the node powers it off.
+    /// Stops tracking a node and returns it. Dropping the node powers it off.
     ///
     /// # Panics
     ///
@@ -159,7 +160,7 @@ impl Cluster {
             }
         }
         match found.len() {
-            0 => bail!("no node says that it is primary"),
+            0 => bail!("no node reports that it is primary"),
             1 => Ok(found.remove(0)),
             _ => {
                 let message = format!("several nodes report that they are primary: {}", found.join(", "));

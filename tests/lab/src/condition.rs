@@ -56,7 +56,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn returns_as_soon_as_the_check_succeeds() {
         let checks = Cell::new(0);
-        let found = wait_until("three looks", Duration::from_secs(60), || {
+        let found = wait_until("the third check", Duration::from_secs(60), || {
             checks.set(checks.get() + 1);
             let n = checks.get();
             async move { if n == 3 { Ok(n) } else { Err(anyhow!("only {n}")) } }
@@ -87,11 +87,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn cancels_hung_check_at_deadline() {
-        let failed = wait_until("the look returns", Duration::from_secs(1), || async {
+        let failed = wait_until("the check returns", Duration::from_secs(1), || async {
             std::future::pending::<Result<()>>().await
         })
         .await
-        .expect_err("it never returns");
+        .expect_err("the check never returns");
         assert!(format!("{failed:#}").contains("hung"));
     }
 }

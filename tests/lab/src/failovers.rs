@@ -3,7 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-/// Commands and snapshots are JSON inside binary frames. The field and its value are part of the released format.
+/// The text that marks a failover. Raft commands and snapshots are JSON inside binary frames, and this field and its
+/// value are part of the released format.
 const FAILOVER: &str = r#""cause":"failover""#;
 
 /// Returns an excerpt of the first failover record in the state directory, including its reason.
@@ -14,7 +15,8 @@ pub(crate) fn first_in(state_dir: &Path) -> Option<String> {
         let mut records = text
             .match_indices(FAILOVER)
             .map(|(at, _)| text[at..].chars().take(200).collect::<String>());
-        // An aborted restore resumes service this way, after a shutdown that the test requested.
+        // Ignore the failover with which an aborted restore resumes service. It follows a shutdown that the test
+        // requested.
         records.find(|record| !record.contains("was shut down cleanly"))
     })
 }

@@ -55,7 +55,8 @@ impl Haproxy {
             read_only,
             &socket.to_string_lossy(),
         )?;
-        // The closed port that holds connections must be reserved by the lab too.
+        // The shipped configuration holds connections by routing them to a closed port. Replace that port with one that
+        // the lab has reserved.
         let text = text.replace(
             "127.0.0.1:1 backup",
             &format!("127.0.0.1:{} backup", crate::ports::free_port()?),
@@ -80,7 +81,7 @@ impl Haproxy {
             async move {
                 if let Some(status) = exit_status? {
                     bail!(
-                        "it ended ({status}): {}",
+                        "HAProxy exited ({status}): {}",
                         fs::read_to_string(log).unwrap_or_default()
                     );
                 }
@@ -111,7 +112,7 @@ impl Drop for Haproxy {
 async fn statistics(socket: &Path) -> Result<String> {
     let mut stream = UnixStream::connect(socket)
         .await
-        .context("nobody listens at the admin socket")?;
+        .context("could not connect to HAProxy's admin socket")?;
     stream.write_all(b"show stat\n").await?;
     let mut text = String::new();
     stream.read_to_string(&mut text).await?;
@@ -153,7 +154,7 @@ fn ensure_all_checked(csv: &str) -> Result<()> {
         }
     }
     if seen == 0 {
-        bail!("it knows no servers yet")
+        bail!("HAProxy lists no servers yet")
     } else {
         Ok(())
     }

@@ -40,6 +40,7 @@ pub struct Host {
 struct Running {
     /// The `unshare` process, which is init's parent outside the namespaces. Init dies with it.
     unshare: Child,
+    /// The PID of init, as seen from outside the host.
     init: i32,
     /// The `nsenter` process of each program started on this host.
     parents: Mutex<Vec<Arc<Mutex<Child>>>>,
@@ -107,7 +108,7 @@ impl Host {
         let mut line = String::new();
         BufReader::new(stdout)
             .read_line(&mut line)
-            .context("cannot hear from the new host")?;
+            .context("could not read the new host's output")?;
         if line.trim() != "up" {
             let output = unshare
                 .wait_with_output()
@@ -224,6 +225,7 @@ impl Host {
         Ok(String::from_utf8_lossy(&result.stdout).into_owned())
     }
 
+    /// Returns a command that runs a program as `user` in the host's namespaces. The caller appends the program.
     fn enter(&self, user: &OsUser, lifetime: Lifetime) -> Result<Command> {
         let Some(running) = &self.running else {
             bail!("host {} is off; switch it on first", self.name)
@@ -321,7 +323,7 @@ impl Host {
         match &self.link {
             Some((_, port)) => Ok(NetworkEndpoint::Host(port.clone())),
             None => bail!(
-                "{} has no network of its own; make the lab with Lab::with_hosts()",
+                "{} has no network namespace; create the lab with Lab::with_hosts()",
                 self.name
             ),
         }

@@ -31,6 +31,7 @@ struct Inner {
     run_id: String,
     lifetime: Lifetime,
     servers_run_as: OsUser,
+    /// The number of hosts that have been assigned a switch port.
     hosts: AtomicU8,
 }
 
@@ -57,7 +58,7 @@ impl Drop for Inner {
         // Do not mask the failure of a test that is already panicking.
         assert!(
             leaks.is_empty() || std::thread::panicking(),
-            "secrets of the cluster stand in {leaks:?}"
+            "cluster secrets were found in {leaks:?}"
         );
     }
 }
@@ -172,7 +173,7 @@ impl Lab {
     /// Fails if the lab was created with [`Lab::new`].
     pub fn network(&self) -> Result<&Network> {
         let network = self.inner.network.as_deref();
-        network.context("this lab has no network to cut; make it with Lab::with_hosts()")
+        network.context("this lab has no virtual network; create it with Lab::with_hosts()")
     }
 
     /// Returns this process's address as seen from the hosts, or loopback if there is no network.

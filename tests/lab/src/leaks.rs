@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn finds_secrets_in_logs_except_raft_log() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
         let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).expect("written");
         write("cluster.key", "pgctl_secret_1_abcdef\n");
         write("pgctl.pass", "*:*:*:pgctl_replication:0123456789abcdef\n");

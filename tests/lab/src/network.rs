@@ -87,7 +87,7 @@ impl Network {
     /// Fails without root, iproute2 or kernel support for bridges.
     pub(crate) fn new(lifetime: Lifetime) -> Result<Network> {
         if !Uid::effective().is_root() {
-            bail!("hosts with networks of their own need root; run as root, or use Lab::new() (loopback)");
+            bail!("network namespaces for hosts require root; run as root, or use Lab::new() (loopback)");
         }
         let mut command = children::command("unshare", lifetime);
         command.args(["--net", "sh", "-c", SWITCH_SCRIPT]);
@@ -100,11 +100,11 @@ impl Network {
         let mut line = String::new();
         BufReader::new(stdout)
             .read_line(&mut line)
-            .context("cannot hear from the switch")?;
+            .context("could not read the switch's output")?;
         if line.trim() != "up" {
             let output = switch_process.wait_with_output().context("the switch vanished")?;
             bail!(
-                "cannot make a switch: {}",
+                "could not create the switch: {}",
                 String::from_utf8_lossy(&output.stderr).trim()
             );
         }
@@ -185,7 +185,7 @@ impl Network {
     /// Fails if the kernel lacks the queueing discipline (see [`Network::can_delay`]), or if `host` is not a host.
     pub fn shape(&self, host: &NetworkEndpoint, shape: Shape) -> Result<()> {
         let NetworkEndpoint::Host(SwitchPort { interface, .. }) = host else {
-            bail!("only what is sent to a host can be shaped, not {host:?}")
+            bail!("only traffic to a host can be shaped, not to {host:?}")
         };
         let root = format!("tc qdisc replace dev {interface} root");
         let commands = match shape {

@@ -128,7 +128,7 @@ impl Node {
         wait_until("the previous agent has exited", EXIT_TIMEOUT, || async {
             ensure!(
                 self.agent_pid().is_none(),
-                "the agent of {} runs already",
+                "the agent of {} is already running",
                 self.name()
             );
             Ok(())
@@ -217,7 +217,7 @@ impl Node {
         .await
     }
 
-    /// Returns the guard's PID, or `None` if it is not running.
+    /// Returns the PID of `pgctl-guard`, which kills the server when the lease expires, or `None` if it is not running.
     pub fn guard_pid(&self) -> Option<i32> {
         self.host
             .processes()

@@ -158,7 +158,7 @@ mod tests {
                 sync_mode: "quorum".to_owned(),
             },
         };
-        let text = config.to_toml().expect("has a form in TOML");
+        let text = config.to_toml().expect("serialize the configuration");
         let read: toml::Table = text.parse().expect("is TOML");
         assert!(!read.contains_key("postgres"), "{text}");
         let members = read["cluster"]["members"].as_array().expect("a list");

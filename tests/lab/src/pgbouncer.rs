@@ -57,7 +57,7 @@ impl Pgbouncer {
             async move {
                 if let Some(status) = exit_status? {
                     bail!(
-                        "it ended ({status}): {}",
+                        "PgBouncer exited ({status}): {}",
                         std::fs::read_to_string(log).unwrap_or_default()
                     );
                 }

@@ -6,8 +6,8 @@ use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result, bail};
 
-/// The ports lie below Linux's ephemeral range (32768 and up), so that an outgoing connection cannot take the port of a
-/// node that is powered off.
+/// The first port to allocate. All ports are below Linux's ephemeral range (32768 and up), so that an outgoing
+/// connection cannot take the port of a node that is powered off.
 const FIRST_PORT: u16 = 12_000;
 const PORTS_PER_BLOCK: u16 = 50;
 const BLOCK_COUNT: u16 = 400;

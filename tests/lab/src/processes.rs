@@ -138,7 +138,7 @@ mod tests {
     #[test]
     fn reads_this_process() {
         let own_pid = std::process::id() as i32;
-        let info = ProcessInfo::read(own_pid).expect("we exist");
+        let info = ProcessInfo::read(own_pid).expect("this process exists");
         assert!(info.alive() && info.parent > 0);
         assert!(
             in_namespace_of(own_pid)

@@ -65,7 +65,7 @@ impl Program {
         let this = std::cell::RefCell::new(self);
         wait_until(&format!("{name} ends"), DEADLINE, || {
             let exit_status = this.borrow_mut().exit_status();
-            async move { exit_status?.context("it still runs") }
+            async move { exit_status?.context("the program is still running") }
         })
         .await
     }

@@ -26,7 +26,7 @@ async fn power_cut_kills_processes_and_keeps_acknowledged_rows() -> Result<()> {
     let processes = node.host.processes();
     assert!(
         processes.len() > 5,
-        "init, postmaster and its helpers: {processes:?}"
+        "expected init, the postmaster and its children: {processes:?}"
     );
     let postmaster = node
         .host
@@ -145,10 +145,10 @@ async fn success_with_warning_is_not_an_acknowledgment() -> Result<()> {
         ..Default::default()
     };
     let writer = Writer::start(Target::One(node.address), long_timeout);
-    wait_until("a commit was waiting and was cancelled", DEADLINE, || async {
+    wait_until("a waiting commit is canceled", DEADLINE, || async {
         let cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
         if sql::query(node.address, cancel).await?.is_empty() {
-            bail!("none")
+            bail!("no commit is waiting")
         } else {
             Ok(())
         }
@@ -175,16 +175,16 @@ async fn signals_reach_the_program_itself() -> Result<()> {
         Path::new("/bin/sleep"),
         &["infinity"],
     )?;
-    let pid = wait_until("it runs", DEADLINE, || async { program.pid().context("no pid") }).await?;
+    let pid = wait_until("the program is running", DEADLINE, || async { program.pid().context("no pid") }).await?;
     program.signal(Signal::SIGSTOP)?;
     let state = || lab::processes::ProcessInfo::read(pid).map(|process| process.state);
-    wait_until("it is stopped", DEADLINE, || async {
-        (state() == Some('T')).then_some(()).context("awake")
+    wait_until("the program is stopped", DEADLINE, || async {
+        (state() == Some('T')).then_some(()).context("the program is not stopped")
     })
     .await?;
     program.signal(Signal::SIGCONT)?;
     wait_until("the program resumes", DEADLINE, || async {
-        (state() == Some('S')).then_some(()).context("asleep")
+        (state() == Some('S')).then_some(()).context("the program has not resumed")
     })
     .await?;
     program.signal(Signal::SIGSTOP)?;
@@ -245,7 +245,7 @@ async fn network_cuts_drop_traffic_until_healed() -> Result<()> {
     a.host
         .output(&lab::OsUser::current()?, Path::new("/bin/bash"), &["-c", &to])?;
     let mut buffer = [0; 16];
-    let received = wait_until("a is heard", DEADLINE, || {
+    let received = wait_until("a datagram from host a arrives", DEADLINE, || {
         let received = listener.recv(&mut buffer).context("nothing yet");
         async move { received }
     })
@@ -253,7 +253,7 @@ async fn network_cuts_drop_traffic_until_healed() -> Result<()> {
     assert_eq!(received, "heard".len());
     assert!(
         sql::value(a.address, "SELECT 1").await.is_err(),
-        "a cannot hear us"
+        "host a must not receive the clients' packets"
     );
     network.heal()?;
     assert_eq!(sql::value(a.address, "SELECT 1").await?, "1");

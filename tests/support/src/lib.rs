@@ -7,11 +7,11 @@ use std::{env, fs, thread};
 
 const EXCUSES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../.config/excused-skips.txt");
 
-/// Reports that the current test omits checks because `prerequisite` is missing. `scripts/run-tests` lists every
-/// report in its summary.
+/// Reports that the current test omits checks because `prerequisite` is missing. `scripts/run-tests` lists every report
+/// in its summary.
 ///
 /// # Panics
-/// `CI` is set and `.config/excused-skips.txt` does not list the prerequisite.
+/// Panics if `CI` is set and `.config/excused-skips.txt` does not list the prerequisite.
 pub fn skip(prerequisite: &str, reason: impl Display) {
     let line = format!("{}: missing \"{prerequisite}\": {reason}", test_name());
     eprintln!("skipped {line}");
@@ -44,10 +44,11 @@ pub fn forbid_retry(evidence: impl Display) {
     }
 }
 
-/// Fails a retry that [`forbid_retry`] has ruled out. Every lab calls this when it is created.
+/// Fails a retry that `forbid_retry` has ruled out. Every `Lab` (the integration tests' environment) calls this when it
+/// is created.
 ///
 /// # Panics
-/// The previous attempt of this test called [`forbid_retry`].
+/// Panics if the previous attempt of this test called `forbid_retry`.
 pub fn reject_forbidden_retry() {
     if let Some(evidence) = marker(1).and_then(|marker| fs::read_to_string(marker).ok()) {
         forbid_retry(&evidence);
@@ -72,7 +73,7 @@ fn is_excused(excuses: &str, prerequisite: &str) -> bool {
     entries.any(|(name, reason)| name == prerequisite && !reason.trim().is_empty())
 }
 
-/// Uses a single write, so that lines of concurrent tests do not interleave.
+/// Appends a line with a single write, so that lines of concurrent tests do not interleave.
 fn append(path: &Path, line: &str) {
     let line = line.replace('\n', " ") + "\n";
     let file = fs::OpenOptions::new().create(true).append(true).open(path);
@@ -84,7 +85,8 @@ fn append(path: &Path, line: &str) {
 pub fn end_wal_segment(segment: &mut [u8]) {
     segment[16..24].fill(0);
     segment[36..40].copy_from_slice(&8192_u32.to_le_bytes());
-    // The transaction ID makes segments with different contents differ in a part that is read.
+    // Derive the record's transaction ID from the rest of the segment, so that segments with different contents also
+    // differ in the part that readers look at.
     let xid = crc32c::crc32c(&segment[64..]);
     let record = &mut segment[40..64];
     record.fill(0);

@@ -21,7 +21,7 @@ use trust::{Caller, Role};
 type Client = ControlClient<Authorized<ControlServer<ControlService>>>;
 
 fn connect() -> (Client, Arc<RequestState>, TempDir) {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create a temporary directory");
     let request_state = Arc::new(RequestState::new(directory.path(), None));
     let service = Authorized::new(control_fixture().service.into_server(), &request_state);
     (ControlClient::new(service), request_state, directory)
@@ -195,7 +195,7 @@ async fn a_check_of_a_long_commented_file_is_accepted_and_recorded() {
     let visitor = check
         .extensions_mut()
         .get_mut::<ClientIdentity>()
-        .expect("a visitor");
+        .expect("the request has a client identity");
     visitor.caller.role = Role::Admin;
     let record = tokio::select! {
         result = client.check_settings(check) => panic!("{result:?}"),

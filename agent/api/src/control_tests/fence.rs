@@ -41,7 +41,7 @@ async fn fences_and_unfences_a_standby() {
     };
     let first = rig.service.unfence_node(unfence("u1")).await.expect("unfenced");
     assert!(first.into_inner().changed);
-    let again = rig.service.unfence_node(unfence("u2")).await.expect("it is so");
+    let again = rig.service.unfence_node(unfence("u2")).await.expect("unfencing twice succeeds");
     assert!(!again.into_inner().changed);
 }
 
@@ -50,7 +50,7 @@ async fn fencing_primary_requires_confirmation() {
     let rig = control_fixture();
     let unconfirmed = rig.service.fence_node(fence("n1", false)).await;
     assert_rejected(unconfirmed, Code::FailedPrecondition, "is-the-primary");
-    rig.service.fence_node(fence("n1", true)).await.expect("said");
+    rig.service.fence_node(fence("n1", true)).await.expect("the confirmed request succeeds");
     assert!(rig.consensus.state().fenced.contains_key(&N1));
 }
 
@@ -72,7 +72,7 @@ async fn confirm_off_requires_unreachable_primary() {
     rig.service
         .confirm_off(confirm("n1"))
         .await
-        .expect("its word is taken");
+        .expect("the operator's confirmation is accepted");
     let state = rig.consensus.state();
     assert_eq!(
         state.holder_power_off_proof().expect("recorded").by,
@@ -95,7 +95,7 @@ async fn fence_test_queries_peers_and_powers_off() {
         .service
         .test_fence(test_fence_request("n1", false, false))
         .await;
-    let status_test = status_test.expect("to ask does no harm").into_inner();
+    let status_test = status_test.expect("a status query needs no confirmation").into_inner();
     let agents: Vec<&str> = status_test
         .results
         .iter()
@@ -111,13 +111,13 @@ async fn fence_test_queries_peers_and_powers_off() {
         .await;
     assert_rejected(unconfirmed, Code::FailedPrecondition, "is-the-primary");
     let power_off = rig.service.test_fence(test_fence_request("n1", true, true)).await;
-    let power_off = power_off.expect("said").into_inner().turned_off.expect("done");
+    let power_off = power_off.expect("the confirmed request succeeds").into_inner().turned_off.expect("done");
     assert_eq!((power_off.by.as_str(), power_off.power.as_str()), ("n2", "off"));
     let no_peer = rig
         .service
         .test_fence(test_fence_request("n2", true, false))
         .await;
-    let no_peer = no_peer.expect("asked").into_inner();
+    let no_peer = no_peer.expect("the fence test runs").into_inner();
     assert_eq!(
         no_peer.turned_off, None,
         "n2 is the only one that reaches devices"
@@ -149,20 +149,20 @@ async fn rejects_timing_incompatible_with_required_watchdog() {
     };
     assert!(
         check().await.expect("checked").into_inner().watchdog.is_empty(),
-        "none is configured"
+        "no watchdog is configured"
     );
     with_watchdog(false);
     let checked = check().await.expect("checked").into_inner();
     assert!(
         checked.problems.is_empty(),
-        "it is not required: {:?}",
+        "an optional watchdog must not cause a problem: {:?}",
         checked.problems
     );
     let broken = checked
         .watchdog
         .iter()
         .find(|check| !check.holds)
-        .expect("the arithmetic");
+        .expect("a violated timing constraint");
     assert!(broken.rule.contains("watchdog of n2"), "{broken:?}");
     with_watchdog(true);
     let checked = check().await.expect("checked").into_inner();

@@ -1,4 +1,4 @@
-//! Test fixture: a control service with fake ports.
+//! Test fixture: a control service with fake consensus, node reports, fence devices and server.
 
 use crate::RequestState;
 use crate::control::ControlService;
@@ -149,7 +149,7 @@ impl LocalServerControl for FakeServer {
         Box::pin(async { Ok(()) })
     }
     fn reinit_unrecorded(&self, _: Epoch, _: bool) {
-        panic!("the check has failed");
+        panic!("a reinitialization started although its check failed");
     }
     fn check_reinit(&self, _delete_old_data: bool) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async { Err("it is the primary".to_owned()) })
@@ -262,6 +262,7 @@ pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
     }
 }
 
+/// Returns the position `lsn` on timeline 3.
 pub(super) fn at(lsn: u64) -> Position {
     Position {
         timeline: TimelineId(3),
@@ -367,6 +368,7 @@ impl ControlFixture {
         reports.get_mut(&node).expect("a report").0 = Duration::from_secs(60);
     }
 
+    /// Starts a new epoch with `to` as its primary.
     pub(super) fn grant(&self, to: NodeId, cause: Cause) {
         self.consensus.change(|state| {
             state.epoch = state.epoch.next();
@@ -399,6 +401,7 @@ impl ControlFixture {
         });
     }
 
+    /// Records that the new primary accepts writes.
     pub(super) fn open_gate(&self) {
         self.consensus.change(|state| {
             state.promotion = Some(Promotion {

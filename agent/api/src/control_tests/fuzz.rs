@@ -31,7 +31,7 @@ async fn serve(service: ControlService) -> SocketAddr {
 async fn client(address: SocketAddr) -> ControlClient<Channel> {
     let connector = agent_ports::connections::Connector::default();
     let connected = tokio::time::timeout(TIMEOUT, connector.connect_to(address)).await;
-    ControlClient::new(connected.expect("in time").expect("it listens"))
+    ControlClient::new(connected.expect("in time").expect("connect to the server"))
 }
 
 /// Starts a proxy to `server` that records the bytes that clients send.
@@ -42,7 +42,7 @@ async fn recording_proxy(server: SocketAddr) -> (SocketAddr, Arc<Mutex<Vec<u8>>>
     let record = Arc::clone(&captured);
     tokio::spawn(async move {
         while let Ok((from, _)) = listener.accept().await {
-            let to = TcpStream::connect(server).await.expect("it listens");
+            let to = TcpStream::connect(server).await.expect("connect to the server");
             let (mut client_read, mut client_write) = from.into_split();
             let (mut server_read, mut server_write) = to.into_split();
             tokio::spawn(async move { tokio::io::copy(&mut server_read, &mut client_write).await });
@@ -168,7 +168,7 @@ async fn corrupt_traffic_affects_neither_clients_nor_state() {
             assert_eq!(query_cluster_name(address).await, "demo");
         }
     }
-    assert!(answered > 0, "no noise was taken for anything");
+    assert!(answered > 0, "the server answered none of the corrupted requests");
     assert_eq!(query_cluster_name(address).await, "demo");
     assert_state_unchanged(&rig.consensus);
 }
@@ -209,7 +209,7 @@ async fn arbitrary_arguments_succeed_or_return_error_id() {
     for _ in 0..runner.config().cases {
         let drawn = words.new_tree(&mut runner).expect("a case").current();
         let [request, to, key, value] = drawn.as_slice() else {
-            unreachable!("four words")
+            unreachable!("the strategy generates four strings")
         };
         let refusals = [
             rig.service

@@ -26,7 +26,7 @@ async fn get_cluster_reports_member_states() {
         .service
         .get_cluster(Request::new(wire::GetClusterRequest {}))
         .await
-        .expect("shown")
+        .expect("get the cluster status")
         .into_inner();
     assert_eq!(
         (cluster.name.as_str(), cluster.epoch, cluster.holder.as_str()),
@@ -61,7 +61,7 @@ async fn cluster_is_not_writable_with_stale_primary_report() {
         .service
         .get_cluster(Request::new(wire::GetClusterRequest {}))
         .await
-        .expect("shown")
+        .expect("get the cluster status")
         .into_inner();
     assert!(!cluster.writable);
 }
@@ -204,7 +204,7 @@ async fn settings_changes_are_versioned_and_atomic() {
         .service
         .change_settings(change("c1", 0, wan()))
         .await
-        .expect("the same again")
+        .expect("the retry succeeds")
         .into_inner();
     assert_eq!(again.version, 1);
     assert_rejected(
@@ -284,7 +284,7 @@ async fn validates_member_addition_and_removal() {
             .service
             .add_member(add("n5", "n5:7432"))
             .await
-            .expect("the same again")
+            .expect("the retry succeeds")
             .into_inner()
             .id,
         5
@@ -334,7 +334,7 @@ async fn validates_member_addition_and_removal() {
         .service
         .remove_member(remove("n5"))
         .await
-        .expect("the same again");
+        .expect("the retry succeeds");
     assert_rejected(
         fixture.service.remove_member(remove("n7")).await,
         Code::FailedPrecondition,
@@ -360,9 +360,9 @@ async fn events_stream_from_offset_and_follow() {
             .service
             .events(Request::new(wire::EventsRequest { from, follow }))
     };
-    let reply: Vec<_> = events(1, false).await.expect("told").into_inner().collect().await;
+    let reply: Vec<_> = events(1, false).await.expect("open the event stream").into_inner().collect().await;
     assert_eq!(reply.len(), 1);
-    let mut stream = events(2, true).await.expect("told").into_inner();
+    let mut stream = events(2, true).await.expect("open the event stream").into_inner();
     note("two");
     let reply = tokio::time::timeout(Duration::from_secs(20), stream.next()).await;
     let reply = reply.expect("in time").expect("an event").expect("no error");
@@ -376,9 +376,9 @@ async fn explain_includes_cluster_and_node_checks() {
         .service
         .explain(Request::new(wire::ExplainRequest {}))
         .await
-        .expect("told")
+        .expect("explain succeeds")
         .into_inner();
     assert_eq!(reply.cluster[0].id, "lease-is-over");
-    let local_node = reply.nodes.iter().find(|node| node.node == "n3").expect("itself");
+    let local_node = reply.nodes.iter().find(|node| node.node == "n3").expect("the reply includes the local node");
     assert_eq!(local_node.gates[0].id, "follows-holder");
 }

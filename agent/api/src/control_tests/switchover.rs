@@ -32,7 +32,7 @@ async fn switchover_picks_most_advanced_standby_and_streams_progress() {
     assert_eq!(next(&mut stream).await.phase, "granted");
     rig.open_gate();
     let progress = next(&mut stream).await;
-    let outcome = progress.outcome.expect("the end");
+    let outcome = progress.outcome.expect("the last message has an outcome");
     assert!(outcome.succeeded);
     assert_eq!(
         (outcome.from.as_str(), outcome.to.as_str(), outcome.epoch),
@@ -59,7 +59,7 @@ async fn aborted_switchover_reports_reason() {
         (progress.phase.as_str(), progress.message.as_str()),
         ("failed", "n2 lags")
     );
-    assert!(!progress.outcome.expect("the end").succeeded);
+    assert!(!progress.outcome.expect("the last message has an outcome").succeeded);
 }
 
 #[tokio::test]
@@ -73,8 +73,8 @@ async fn repeated_switchover_request_is_deduplicated() {
     assert_eq!(rig.consensus.proposals(), 1);
     rig.grant(N2, Cause::Switchover);
     rig.open_gate();
-    let mut third = rig.switchover("s1", "n2").await.expect("joined after its end");
-    assert!(next(&mut third).await.outcome.expect("the end").succeeded);
+    let mut third = rig.switchover("s1", "n2").await.expect("the retry succeeds after the switchover");
+    assert!(next(&mut third).await.outcome.expect("the last message has an outcome").succeeded);
 }
 
 fn set_report(rig: &ControlFixture, report: NodeReport) {
@@ -158,12 +158,12 @@ async fn lossy_failover_requires_accepting_data_loss() {
         Code::FailedPrecondition,
         "data-loss-not-accepted",
     );
-    let mut stream = rig.failover("n2", true).await.expect("ordered");
+    let mut stream = rig.failover("n2", true).await.expect("request the failover");
     assert_eq!(next(&mut stream).await.phase, "ordered");
     rig.grant(N2, Cause::ManualFailover);
     assert_eq!(next(&mut stream).await.phase, "granted");
     rig.open_gate();
-    assert!(next(&mut stream).await.outcome.expect("the end").succeeded);
+    assert!(next(&mut stream).await.outcome.expect("the last message has an outcome").succeeded);
 }
 
 #[tokio::test]
@@ -175,14 +175,14 @@ async fn lossless_failover_needs_no_confirmation() {
         Code::FailedPrecondition,
         "already-primary",
     );
-    let mut stream = rig.failover("n3", false).await.expect("ordered");
+    let mut stream = rig.failover("n3", false).await.expect("request the failover");
     assert_eq!(next(&mut stream).await.phase, "ordered");
 }
 
 #[tokio::test]
 async fn dropped_failover_request_reports_failure() {
     let rig = control_fixture();
-    let mut stream = rig.failover("n3", true).await.expect("ordered");
+    let mut stream = rig.failover("n3", true).await.expect("request the failover");
     assert_eq!(next(&mut stream).await.phase, "ordered");
     let request = RequestId("f1".to_owned());
     rig.consensus

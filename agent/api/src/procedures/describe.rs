@@ -1,4 +1,5 @@
-//! A procedure as clients see it: its record, its status, and the progress that its node reports.
+//! Describes a procedure (a long operation) for clients, from its record, its status, and the progress that its node
+//! reports.
 
 use crate::milliseconds;
 use agent_core::cluster::{ClusterState, ErrorClass, ProcedureKind, ProcedureRecord, WorkUnit};

@@ -1,4 +1,5 @@
-//! The gRPC service for procedures of every kind.
+//! The gRPC service that lists, watches, pauses and cancels procedures: long operations such as switchovers, restores
+//! and upgrades.
 
 mod describe;
 mod restart_plan;
@@ -45,7 +46,7 @@ impl ProcedureService {
         ProceduresServer::new(ProcedureService { consensus, overview })
     }
 
-    /// The selected record, with the state that contains it.
+    /// Returns the selected record, with the state that contains it.
     async fn find(
         &self,
         selector: &wire::GetRequest,

@@ -1,4 +1,4 @@
-//! Selects the servers of a restart, from reports that reflect the current settings.
+//! Plans a rolling restart: selects and orders the servers, from reports that reflect the current settings.
 
 use crate::{cluster_status, errors};
 use agent_core::cluster::{RestartCandidate, RestartPlan, RestartSelection};
@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 const POLL: Duration = Duration::from_millis(100);
+/// How long to wait for every node to report that it has applied the current settings.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The age of a report excludes its time in transit, so the report can be this much older.
 const REPORT_TRANSIT: Duration = Duration::from_millis(500);

@@ -1,4 +1,5 @@
-//! Starts a base backup: decides which stored blocks it builds on, and asks the server for its archive.
+//! Starts a base backup: decides which already stored blocks it can reuse, and asks the server to stream its data
+//! directory.
 
 use crate::backup::backups::{BackupJob, now_ms};
 use crate::backup::incremental::{self, BackupScope};
@@ -9,13 +10,14 @@ use repository::{
 };
 use std::sync::PoisonError;
 
+/// A backup that is ready to copy: `stream` yields the server's data, and `writer` stores it.
 pub(crate) struct StartedBackup {
     pub writer: BackupWriter,
     pub stream: Box<dyn ArchiveStream>,
 }
 
 impl BackupJob {
-    /// `previous` has the parts of an earlier attempt of this job.
+    /// Starts the copy. `previous` holds the parts that an earlier attempt of this job has already stored.
     pub(crate) async fn start(
         &self,
         repositories: &[Repository],
@@ -111,6 +113,7 @@ impl BackupJob {
         }))
     }
 
+    /// Returns an interrupted backup that this job can resume, unless another node is still writing it.
     async fn find_resumable(
         &self,
         repositories: &[Repository],
@@ -123,7 +126,8 @@ impl BackupJob {
         let found =
             found.inspect_err(|error| tracing::warn!(%error, "could not search for an interrupted backup"));
         let found = found.ok()??;
-        // Announce the ID before asking the peers, so that of two nodes at least one sees the other.
+        // Announce the ID before asking the peers. If two nodes try to resume the same backup, at least one then sees
+        // the other.
         self.set_resumed_id(Some(found.id.clone()));
         if self
             .archive

@@ -7,7 +7,7 @@ use repository::{
     BackupMetadata, Error, IncarnationKey, Inventory, Repository, Segment, WalGap, inventory, inventory_for,
 };
 
-/// Nodes archive their oldest WAL first. So if later WAL has been archived for this long, no node has the missing
+/// Nodes archive their oldest WAL first. So if later WAL was archived at least this long ago, no node has the missing
 /// segments.
 const MISSING_WAL_TIMEOUT_MS: i64 = 1_800_000;
 
@@ -27,7 +27,8 @@ pub(crate) enum BackupWalStatus {
     Lost(String),
 }
 
-/// Checks every repository. All WAL is listed, to search for later segments, only if a gap persists.
+/// Checks whether every repository has the WAL that the backup `entry` needs. Only a persistent gap triggers a listing
+/// of all WAL, which searches for later segments.
 pub(crate) async fn check_wal(
     repositories: &[Repository],
     incarnation: &IncarnationKey,
@@ -124,7 +125,7 @@ mod tests {
 
     const MINUTE: i64 = 60_000;
 
-    /// Returns an inventory with these segments of timeline 1 and their archive times.
+    /// Returns an inventory of timeline 1 from pairs of a segment number and its archive time in milliseconds.
     fn archived(segments: &[(u64, i64)]) -> Inventory {
         let keyed = segments
             .iter()
@@ -140,6 +141,7 @@ mod tests {
         }
     }
 
+    /// Adds a record that segment `number` was discarded.
     fn with_discarded(number: u64, mut wal: Inventory) -> Inventory {
         let name = wal.segment_name(TimelineId(1), number);
         wal.discarded.push(DiscardedWal {
@@ -151,6 +153,7 @@ mod tests {
         wal
     }
 
+    /// Adds timeline 2, which forks from timeline 1 at `lsn`.
     fn with_fork_at(lsn: u64, mut wal: Inventory) -> Inventory {
         let history = TimelineHistory {
             timeline: TimelineId(2),

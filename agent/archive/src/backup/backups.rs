@@ -32,12 +32,13 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a backup waits for an unavailable object store.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// How often the server is copied before an invalid control file fails the backup.
+/// The number of copy attempts before an invalid control file fails the backup.
 const CONTROL_FILE_ATTEMPTS: u32 = 3;
 
 /// Tracks the running or most recent backup of this node.
 #[derive(Default)]
 pub(crate) struct BackupTracker {
+    /// The backup's ID and progress.
     current: Mutex<Option<(String, watch::Receiver<BackupProgress>)>>,
     /// The ID that the running backup has taken over from an interrupted one.
     pub resumed: Mutex<Option<String>>,
@@ -93,6 +94,7 @@ pub(crate) type ClaimCheck = Box<dyn Fn() -> BoxFuture<'static, Result<(), Strin
 pub(crate) struct ScheduledBackup {
     /// The IDs of earlier attempts for the same due time. If one of them did finish, it is used instead.
     pub earlier_attempts: Vec<String>,
+    /// Whether the backup is full or incremental.
     pub extent: BackupScope,
     pub check_claim: ClaimCheck,
     pub meters: agent_runner::Meters,
@@ -183,14 +185,17 @@ pub(crate) fn begin(
     receiver
 }
 
+/// One run of a base backup, from copying the data to waiting for its WAL.
 pub(crate) struct BackupJob {
     pub archive: Arc<Archive>,
     pub id: String,
     progress_sender: watch::Sender<BackupProgress>,
     begun: Instant,
+    /// Whether the backup should be full or incremental.
     pub extent: BackupScope,
     /// The reason for taking a full backup when an incremental one was expected.
     full_reason: OnceLock<String>,
+    /// The server's warnings about damaged pages.
     warnings: OnceLock<Vec<String>>,
     /// `None` for a manual backup.
     scheduled: Option<ScheduledBackup>,

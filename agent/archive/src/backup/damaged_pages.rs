@@ -2,10 +2,10 @@
 
 use agent_ports::BackupSource;
 
-/// The server itself reports at most five for each file.
+/// The maximum number of warnings to describe. The server itself reports at most five for each file.
 const MAX_WARNINGS: usize = 20;
 
-/// Extracts the data file from a server warning, such as `base/5/16384.1`.
+/// Extracts the path of the data file, such as `base/5/16384.1`, from a server warning.
 fn file_of(warning: &str) -> Option<&str> {
     let (_, rest) = warning.split_once("./")?;
     rest.split(['"', '»', '«', ' ']).next()

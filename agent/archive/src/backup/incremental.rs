@@ -10,7 +10,8 @@ use std::time::Duration;
 
 /// The typical time for a standby to replay the primary's checkpoint.
 pub(crate) const CHECKPOINT_REPLAY_DELAY: Duration = Duration::from_secs(1);
-/// A last resort. The primary reports a stalled checkpoint, and keepalives detect a lost primary.
+/// The timeout for a checkpoint on the primary. It is only a last resort: the primary reports a stalled checkpoint, and
+/// keepalives detect a lost primary.
 pub(crate) const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(86_400);
 
 /// Whether a backup is full or incremental.
@@ -22,8 +23,9 @@ pub(crate) enum BackupScope {
     Incremental { chain_max: usize },
 }
 
-/// Returns the scope of a scheduled backup. `requested` means that it was requested, by an operator or to cover a gap.
-/// `is_retry` means that an earlier attempt for the same due time failed.
+/// Returns the scope of a scheduled backup, given that every `full_every`th backup is full. `requested` means that an
+/// operator or a gap in the WAL archive triggered the backup. `is_retry` means that an earlier attempt for the same due
+/// time failed.
 pub(crate) fn scheduled_scope(full_every: u32, requested: bool, is_retry: bool) -> BackupScope {
     match usize::try_from(full_every) {
         Ok(0 | 1) | Err(_) => BackupScope::Full(None),
@@ -34,8 +36,9 @@ pub(crate) fn scheduled_scope(full_every: u32, requested: bool, is_retry: bool) 
     }
 }
 
-/// Returns the chain of the newest backup that can be a parent in every repository, oldest first, or the reason why
-/// there is none. `history` is that of `timeline`, which the repositories may not have yet.
+/// Finds the newest backup that can be a parent in every repository. Returns that backup with its ancestors, oldest
+/// first, or the reason why there is none. `history` is the history of `timeline`, which the repositories may not have
+/// yet.
 pub(crate) async fn find_parent_chain(
     repositories: &[Repository],
     incarnation: &IncarnationKey,
@@ -109,6 +112,7 @@ pub(crate) mod tests {
 
     pub(crate) const MIB: u64 = 1 << 20;
 
+    /// Returns a full backup that starts at byte 40 and stops at byte 400 of WAL segment number `segment`.
     pub(crate) fn entry(id: &str, timeline: u32, segment: u64) -> BackupMetadata {
         BackupMetadata {
             id: id.to_owned(),

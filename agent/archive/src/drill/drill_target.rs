@@ -79,6 +79,7 @@ mod tests {
         assert_eq!(order(Some("one that was taken out")), "abc");
     }
 
+    /// Returns an inventory with these ranges of segment numbers on timeline 1.
     fn inventory_with(segments: &[RangeInclusive<u64>]) -> Inventory {
         Inventory {
             segment_bytes: MIB,
@@ -94,7 +95,7 @@ mod tests {
         let highest = |range: RangeInclusive<u64>| *range.end();
         let chosen =
             |entries: &[BackupMetadata], archived: &Inventory, random: fn(RangeInclusive<u64>) -> u64| {
-                let (plan, expected) = choose(entries, archived, DrillTarget::Older, random).expect("a plan");
+                let (plan, expected) = choose(entries, archived, DrillTarget::Older, random).expect("a restore plan should exist");
                 (plan.backup, expected)
             };
         let no_gap = inventory_with(&[2..=12]);
@@ -103,24 +104,24 @@ mod tests {
         assert_eq!(
             chosen(&entries, &no_gap, highest),
             at("second", 9),
-            "and not to the end"
+            "the target must not be later than the next backup"
         );
         let only_newest = &entries[2..];
         assert_eq!(
             chosen(only_newest, &no_gap, highest),
             at("newest", 12),
-            "there is no other"
+            "the newest backup must be used if it is the only one"
         );
         let with_gap = inventory_with(&[2..=4, 6..=12]);
         let first = &entries[..2];
-        assert_eq!(chosen(first, &with_gap, highest), at("first", 4), "up to the gap");
+        assert_eq!(chosen(first, &with_gap, highest), at("first", 4), "the target must be before the WAL gap");
         let end = ("newest".to_owned(), entries[2].stop);
         assert_eq!(
             chosen(only_newest, &inventory_with(&[9..=9]), lowest),
             end,
-            "nothing came after it"
+            "without later WAL, the target must be the end of the backup"
         );
-        let (plan, expected) = choose(&entries, &no_gap, DrillTarget::Newest, lowest).expect("a plan");
+        let (plan, expected) = choose(&entries, &no_gap, DrillTarget::Newest, lowest).expect("a restore plan should exist");
         assert_eq!((plan.backup, expected), at("newest", 12));
         assert!(choose(&[], &no_gap, DrillTarget::Older, lowest).is_err());
     }

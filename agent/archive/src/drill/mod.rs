@@ -25,10 +25,11 @@ use temp_server::{PORT, TempServer};
 use temp_server_client::{TempServerClient, wait_for_recovery};
 use tokio::sync::OwnedMutexGuard;
 
-/// The space that must remain free on the volume.
+/// The space that must remain free on the volume of the drill's temporary directory.
 const RESERVED_BYTES: u64 = 1 << 30;
 /// How long a drill waits for the previous one to finish and remove its files.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+/// The name of the `pg_hba.conf` replacement for the temporary server.
 const HBA_FILE: &str = "pgctl-drill-hba.conf";
 
 /// The result of a drill, which is the operator's proof that a backup can be restored.
@@ -40,11 +41,11 @@ pub(super) struct DrillResult {
     /// Empty if the drill succeeded.
     pub error: String,
     pub repository: String,
-    /// `newest` or `older`.
+    /// Which backup was restored: `newest` or `older`.
     pub which: String,
     pub backup: String,
     pub timeline: u32,
-    /// Empty if the target was the end of the archive.
+    /// The recovery target. Empty if the target was the end of the archive.
     pub target_lsn: String,
     pub reached_lsn: String,
     /// The LSN that recovery had to reach.
@@ -59,12 +60,14 @@ pub(super) struct DrillResult {
     /// The outcome of `pg_verifybackup`: `ok`, or why it did not run. `amcheck` is the same for `pg_amcheck`.
     pub verified: String,
     pub amcheck: String,
-    /// The newest epoch recorded in the restored database. `newest_epoch_at` is when the primary wrote it.
+    /// The newest epoch (the numbered tenure of a primary) recorded in the restored database. `newest_epoch_at` is when
+    /// the primary wrote it.
     pub newest_epoch: String,
     pub newest_epoch_at: String,
-    /// The time of the newest commit probe, which the primary writes every second, in Unix milliseconds.
+    /// The newest timestamp of the commit probe in the restored database, in Unix milliseconds. The probe writes one on
+    /// the primary every second.
     pub canary_unix_ms: Option<u64>,
-    /// The time of the last replayed commit or of that probe, whichever is later.
+    /// The time of the last replayed commit or `canary_unix_ms`, whichever is later.
     pub reached_unix_ms: Option<u64>,
     /// The rows that the operator's `drill_sql` returned.
     pub query_rows: Vec<String>,
@@ -93,8 +96,8 @@ pub(super) async fn run_scheduled(
     Ok((description, vec![newest.to_record(), older.to_record()]))
 }
 
-/// Returns the repositories, starting after that of the last successful drill. A failing repository stays first, so
-/// that successes of the others do not hide it.
+/// Returns the repository names, starting after the repository of the last successful drill. A failing repository stays
+/// first, so that successes of the others do not hide it.
 pub(super) fn repository_rotation(archive: &Archive, state: &ClusterState) -> Vec<String> {
     let last = state.duties.last_done.get(&JobKind::Drill);
     let last = last.and_then(|record| record.drilled.last());
@@ -207,6 +210,8 @@ impl DrillResult {
     }
 }
 
+/// Performs the drill and fills in `result`. Sets `result_target` to where the result must be stored, as soon as a
+/// repository is chosen.
 async fn execute(
     archive: &Arc<Archive>,
     which: DrillTarget,
@@ -394,8 +399,8 @@ async fn amcheck(archive: &Archive, temp_server: &TempServer) -> Result<String, 
     }
 }
 
-/// Checks that the current epoch, which each new primary records in the database, is present if recovery has passed its
-/// position.
+/// Each new primary records its epoch in the database. Checks that the newest such record was restored, if recovery has
+/// passed its LSN.
 async fn check_epoch(
     archive: &Archive,
     server: &TempServerClient,

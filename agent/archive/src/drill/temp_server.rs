@@ -241,29 +241,29 @@ mod tests {
 
     #[test]
     fn removes_leftovers_and_stops_their_process() {
-        let temp_dir = tempfile::tempdir().expect("a folder");
+        let temp_dir = tempfile::tempdir().expect("create a temporary directory");
         let dir = temp_dir.path().join("x.pgctl-drill");
-        std::fs::create_dir_all(dir.join("data")).expect("folders");
+        std::fs::create_dir_all(dir.join("data")).expect("create the data directory");
         let mut sleeper = Command::new("sleep")
             .arg("600")
             .current_dir(dir.join("data"))
             .spawn()
-            .expect("a process");
+            .expect("spawn sleep");
         // Reap the process, or it would remain as a zombie.
         let waiting = std::thread::spawn(move || sleeper.wait());
         let begun = Instant::now();
         while processes_in(&dir.join("data")).is_empty() {
-            assert!(begun.elapsed() < Duration::from_secs(20), "it does not start");
+            assert!(begun.elapsed() < Duration::from_secs(20), "the process did not start");
             std::thread::sleep(POLL_INTERVAL);
         }
-        stop_and_remove(&dir).expect("cleared");
+        stop_and_remove(&dir).expect("remove the leftovers");
         assert!(!dir.exists());
         assert!(
             waiting
                 .join()
-                .expect("no panic")
+                .expect("the waiting thread should not panic")
                 .is_ok_and(|status| !status.success())
         );
-        stop_and_remove(&dir).expect("nothing to do");
+        stop_and_remove(&dir).expect("removing a missing directory should succeed");
     }
 }

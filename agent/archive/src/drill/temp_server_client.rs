@@ -35,6 +35,7 @@ impl TempServerClient {
         format_rows(self.0.rows_with_user_path(query).await)
     }
 
+    /// Returns the first row of the result as text.
     pub(crate) async fn value(&self, query: &str) -> Result<String, String> {
         let rows = tokio::time::timeout(QUERY_TIMEOUT, self.rows(query));
         let rows = rows.await.map_err(|_| format!("query timed out: {query}"))??;

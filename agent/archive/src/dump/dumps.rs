@@ -20,8 +20,9 @@ const ABANDONED_MS: i64 = 2 * 86_400_000;
 
 pub(crate) struct DumpOptions {
     pub id: String,
-    /// If empty, all databases that allow connections.
+    /// The databases to dump. If empty, all databases that allow connections, unless only `globals` is set.
     pub databases: Vec<String>,
+    /// Dump the global objects, such as roles. They are always dumped if no database is named.
     pub globals: bool,
     /// If no database is named, dump all of them even though `globals` is set.
     pub all: bool,
@@ -50,7 +51,8 @@ pub(crate) async fn run(
     let _ = sender.send(Ok(last)).await;
 }
 
-/// Takes scheduled dumps, and deletes those of all but the last `keep` runs.
+/// Takes scheduled dumps, and deletes the dumps of all but the last `keep` scheduled runs. A `keep` of 0 deletes
+/// nothing.
 pub(crate) async fn run_scheduled(
     archive: Arc<Archive>,
     id: String,
@@ -167,6 +169,7 @@ async fn dump_all(
     Ok(())
 }
 
+/// Streams one dump into the repositories. An empty `metadata.database` selects the global objects.
 async fn dump_one(
     archive: &Archive,
     repositories: &[Repository],
@@ -244,7 +247,8 @@ async fn all_databases(archive: &Archive) -> Result<Vec<String>, String> {
     }
 }
 
-/// Builds a command for a PostgreSQL client program that connects to the local server.
+/// Builds a command for a PostgreSQL client program that connects to the local server. The server's socket directory
+/// and port are taken from the directory and the extension of the archive's socket path.
 pub(crate) fn client_command(archive: &Archive, program: &str) -> Command {
     let socket: &PathBuf = &archive.config.socket;
     let mut command = archive.source.low_priority_command(program);

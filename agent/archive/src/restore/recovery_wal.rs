@@ -1,5 +1,5 @@
-//! Serves WAL to this node's server during an in-place restore, according to the recovery plan, and prefetches the
-//! following segments.
+//! Serves WAL to this node's server during an in-place restore (point-in-time recovery of the running cluster),
+//! according to the recovery plan, and prefetches the following segments.
 //!
 //! The restored server archives nothing meanwhile, because its WAL is not yet part of the cluster's history.
 
@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-/// Limits on the following segments that are prefetched.
+/// This constant and the next limit how much WAL is prefetched.
 const MAX_PREFETCH_BYTES: u64 = 64 << 20;
 const MAX_PREFETCH_SEGMENTS: u64 = 4;
 /// How long a prefetched segment is kept if it is not requested.
@@ -38,10 +38,14 @@ pub(crate) struct RecoveryWalSource {
     active: Mutex<Option<Arc<ActiveRecovery>>>,
 }
 
+/// The state of the recovery that is running on this node.
 struct ActiveRecovery {
     plan: RecoveryPlan,
+    /// The WAL directory of the old data directory, which the restore has set aside.
     aside_wal: Option<PathBuf>,
+    /// The round of the restore. Each new recovery target starts a new round.
     round: u32,
+    /// The running and finished prefetches, by file name.
     ahead: Mutex<BTreeMap<String, PendingFetch>>,
     progress: Mutex<ReplayProgress>,
 }
@@ -88,6 +92,7 @@ impl RecoveryWalSource {
         }
     }
 
+    /// Starts serving WAL according to `plan`, or stops if `plan` is `None`.
     pub(crate) fn set(&self, plan: Option<ActiveRecoveryPlan>) -> Result<(), String> {
         let active = match plan {
             None => None,
@@ -112,7 +117,8 @@ impl RecoveryWalSource {
         self.active().is_some()
     }
 
-    /// Returns the last segment of the restored server's WAL, if it has reached the end in that round of the restore.
+    /// Returns the last segment of the restored server's WAL, if the server has replayed all WAL in restore round
+    /// `round`.
     fn last_segment(&self, round: u32) -> Option<Segment> {
         let active = self.active().filter(|active| active.round == round)?;
         active.lock_progress().last_segment()
@@ -273,14 +279,16 @@ async fn plan_repository(
     }
 }
 
-/// Reads a segment from the data directory that was set aside. The last WAL before the cluster stopped may not have
-/// been archived.
+/// Reads a WAL file from the old data directory, which the restore has set aside. The last WAL before the cluster
+/// stopped may not have been archived.
 async fn read_set_aside_wal(active: &ActiveRecovery, name: WalName) -> Option<Vec<u8>> {
     let plan = &active.plan;
     let continues = match name {
-        // Up to there the repository must have it, and beyond the line it must not come from anywhere.
+        // Only continue the plan's last timeline past the end of the archive. Earlier segments must come from the
+        // repository, and nothing may be served beyond a gap.
         WalName::Segment(segment) => plan.reach.0 == segment.timeline && !plan.hole_beyond,
-        // The timeline may predate the archive. Standbys need its ancestors in the next history file to be rewound.
+        // The timeline may predate the archive. The next history file must list its ancestors, or standbys cannot be
+        // rewound.
         WalName::History(timeline) => plan.spans.iter().any(|span| span.timeline == timeline),
         WalName::Partial(_) | WalName::Label(..) => false,
     };
@@ -306,7 +314,7 @@ mod tests {
             ended: true,
             ..ReplayProgress::default()
         };
-        assert_eq!(progress.last_segment(), None, "it has not got anything yet");
+        assert_eq!(progress.last_segment(), None, "the end cannot be reached before a segment is served");
         for number in [4, 4, 5, 6, 6, 6, 6] {
             progress.record_served(segment(number));
             assert_eq!(progress.last_segment(), None, "{number}");
@@ -314,7 +322,7 @@ mod tests {
         progress.record_served(segment(6));
         assert_eq!(progress.last_segment(), Some(segment(6)));
         progress.record_served(segment(7));
-        assert_eq!(progress.last_segment(), None, "it goes on");
+        assert_eq!(progress.last_segment(), None, "a new segment must reset the end detection");
         progress.ended = true;
         assert_eq!(progress.last_segment(), Some(segment(7)));
     }

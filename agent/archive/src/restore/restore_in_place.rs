@@ -1,4 +1,5 @@
-//! Plans an in-place restore of the whole cluster, and handles the requests of `pgctl restore --in-place`.
+//! Plans an in-place restore (point-in-time recovery of the running cluster), and handles the requests of `pgctl
+//! restore --in-place`.
 
 use crate::Archive;
 use agent_core::cluster::{ClusterState, Command, RestoreCommand, RestorePoint, RestoreTarget};
@@ -59,6 +60,7 @@ impl Archive {
         Err(why)
     }
 
+    /// Sets the plan by which WAL is served to the restored server, or clears it with `None`.
     pub(crate) fn recover_in_place(&self, order: Option<ActiveRecoveryPlan>) -> Result<(), String> {
         self.recovering.set(order)
     }
@@ -103,7 +105,8 @@ impl Archive {
     }
 }
 
-/// A target as the operator gave it. The replicated state holds times in milliseconds only.
+/// A recovery target as the operator gave it. The replicated state holds times in milliseconds only, so the
+/// microseconds are kept separately.
 pub(crate) struct Requested {
     pub target: RestoreTarget,
     /// The microseconds to add to a target time.
@@ -159,6 +162,7 @@ impl InPlacePlan {
     }
 }
 
+/// Adds a margin of 20%.
 fn with_headroom(bytes: u64) -> u64 {
     bytes.saturating_add(bytes / 5)
 }
@@ -236,7 +240,8 @@ async fn plan_with(
             resolved.timeline = Some(planned.timeline);
         }
     }
-    // A step to or from another history must restore the backup again.
+    // Record the timeline, because changing the target to or from another timeline history must restore the backup
+    // again.
     if let Some(TimelineNote::Abandoned { timeline }) = planned.timeline_note {
         resolved.timeline = Some(timeline);
     }
@@ -270,7 +275,7 @@ async fn plan_with(
     })
 }
 
-/// Returns the recovery settings. The server pauses at the target, and only the cluster's promotion takes it further.
+/// Returns the recovery settings. The server pauses at the target, and stays there until the cluster promotes it.
 fn settings(target: &RestoreTarget, planned: &RestorePlan, archived: &Inventory) -> Vec<(String, String)> {
     let inclusive = if target.exclusive { "off" } else { "on" };
     let all = [
@@ -590,7 +595,7 @@ mod tests {
             assert!(parse_target(wire(kind, value)).is_err(), "{kind} {value:?}");
         }
         assert!(parse_target(None).is_err());
-        let latest = parse_target(wire("immediate", "")).expect("a target").target;
+        let latest = parse_target(wire("immediate", "")).expect("the target should parse").target;
         assert_eq!(
             (latest.backup, latest.timeline),
             (None, None),

@@ -81,7 +81,8 @@ impl Archive {
                 Err(error) => {
                     tracing::warn!(backup = id, %error, "could not restore backup; trying the next repository");
                     last_error = error.to_string();
-                    // The leftovers may be the cause, so the next attempt starts over.
+                    // The partially restored files may be the cause, so the next attempt starts with an empty
+                    // directory.
                     if matches!(error, Error::Refused { .. } | Error::File { .. }) {
                         clear_directory(&into).map_err(|error| format!("{}: {error}", into.display()))?;
                     }

@@ -13,7 +13,7 @@ pub fn socket_path(socket_dir: &Path, port: u16) -> PathBuf {
 /// Builds the server's WAL commands. `pgctl-wal` must be in the same directory as the agent's executable.
 ///
 /// # Errors
-/// Fails if it is missing, because no WAL could be archived.
+/// Fails if `pgctl-wal` is missing, because no WAL could be archived.
 pub fn wal_commands(socket: &Path) -> Result<WalCommands, String> {
     let helper = installed_program("pgctl-wal", "WAL archiving")?;
     let command = |arguments: &str| format!("{} {} {arguments}", quoted(&helper), quoted(socket));

@@ -1,4 +1,5 @@
-//! Archiving statistics since the agent started, the events that result from them, and the error type of archiving.
+//! Archiving statistics since the agent started, the cluster events that archiving raises, and the archiving error
+//! type.
 
 use crate::Archive;
 use crate::wal::discarded_wal::propose;
@@ -17,16 +18,20 @@ const EVENT_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Debug, Default, Clone)]
 pub(crate) struct ArchiveCounters {
     pub archived: u64,
+    /// The part of `archived` that the repositories already had, or that did not need to be stored.
     pub already_archived: u64,
     pub failed: u64,
+    /// The failures caused by a conflict with an archived file of the same name. The new file is put into quarantine.
     pub quarantined: u64,
     /// Damaged WAL segments, and backups with damaged pages.
     pub damaged: u64,
+    /// Segments that were dropped unarchived because `wal_queue_max_bytes` was exceeded.
     pub discarded: u64,
-    /// The kinds and texts of events that are not recorded yet.
+    /// The kinds and texts of events that are not yet recorded in the cluster state.
     pub events: Vec<(&'static str, String)>,
     /// The file name, and the Unix time in milliseconds.
     pub last_archived: Option<(String, u64)>,
+    /// The error message, and the Unix time in milliseconds.
     pub last_error: Option<(String, u64)>,
     /// The last file that was reported as blocking the archiver.
     pub blocked_by: Option<String>,

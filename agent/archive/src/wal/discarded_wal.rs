@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 /// The state file that lists discarded segments until all repositories have recorded them.
 const LIST_FILE: &str = "given-up.json";
-/// The names of a damaged list before and after the damage is reported.
+/// The name that a damaged list is renamed to. After the damage is reported, the file becomes `REPORTED_FILE`.
 const DAMAGED_FILE: &str = "given-up.damaged";
 const REPORTED_FILE: &str = "given-up.damaged.told";
 /// The interval between attempts to record the discards in the repositories.
@@ -274,6 +274,7 @@ pub(crate) async fn request_full_backup(consensus: &Arc<dyn Consensus>, why: Str
     .await
 }
 
+/// Proposes a command to the cluster, and returns whether it was committed. A failure is logged.
 pub(crate) async fn propose(
     consensus: &Arc<dyn Consensus>,
     command: impl FnOnce(WallTime) -> Command,
@@ -293,12 +294,12 @@ mod tests {
 
     #[test]
     fn list_survives_restart_until_recorded() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
         let list = DiscardList::open(dir.path());
         for name in ["a", "b", "a"] {
-            list.add(name).expect("writable");
+            list.add(name).expect("update the list");
         }
-        let names = |list: &DiscardList| list.names().expect("it is whole");
+        let names = |list: &DiscardList| list.names().expect("the list should be intact");
         let again = DiscardList::open(dir.path());
         assert_eq!(names(&again), ["a", "b"]);
         again.remove(&["a".to_owned()]).expect("writable");
@@ -315,37 +316,37 @@ mod tests {
         let intact = checksummed::encode(r#"["000000010000000000000007"]"#);
         let flipped = intact.replace("07", "06");
         for damage in ["", "[\"0000", "sealed\n", flipped.as_str(), "\0\0\0\0"] {
-            let dir = tempfile::tempdir().expect("a folder");
-            std::fs::write(dir.path().join(LIST_FILE), damage).expect("written");
+            let dir = tempfile::tempdir().expect("create a temporary directory");
+            std::fs::write(dir.path().join(LIST_FILE), damage).expect("write the damaged list");
             let list = DiscardList::open(dir.path());
-            let kept = list.damaged().expect("it is known to be damaged");
-            list.add("b").expect("goes on");
+            let kept = list.damaged().expect("the damage should be detected");
+            list.add("b").expect("adding should work after the damaged list is set aside");
             let again = DiscardList::open(dir.path());
             assert_eq!(again.names(), Ok(vec!["b".to_owned()]), "{damage:?}");
             assert_eq!(
                 again.damaged(),
                 Some(kept.clone()),
-                "{damage:?}: also after a restart"
+                "{damage:?}: the damage must still be known after a restart"
             );
-            assert_eq!(std::fs::read(&kept).expect("kept"), damage.as_bytes());
-            again.mark_damage_reported().expect("renamed");
+            assert_eq!(std::fs::read(&kept).expect("the damaged file should be kept"), damage.as_bytes());
+            again.mark_damage_reported().expect("mark the damage as reported");
             assert_eq!(DiscardList::open(dir.path()).damaged(), None, "{damage:?}");
         }
     }
 
     #[test]
     fn reads_old_format_and_rejects_adds_while_unreadable() {
-        let dir = tempfile::tempdir().expect("a folder");
-        std::fs::write(dir.path().join(LIST_FILE), r#"["a"]"#).expect("written");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        std::fs::write(dir.path().join(LIST_FILE), r#"["a"]"#).expect("write the list");
         let list = DiscardList::open(dir.path());
-        list.add("b").expect("writable");
+        list.add("b").expect("update the list");
         let names = DiscardList::open(dir.path()).names();
         assert_eq!(names, Ok(vec!["a".to_owned(), "b".to_owned()]));
         let other = tempfile::tempdir().expect("a folder");
-        std::fs::create_dir(other.path().join(LIST_FILE)).expect("a directory in place of the file");
+        std::fs::create_dir(other.path().join(LIST_FILE)).expect("create a directory in place of the file");
         let list = DiscardList::open(other.path());
         assert!(list.names().is_err() && list.add("c").is_err());
-        std::fs::remove_dir(other.path().join(LIST_FILE)).expect("mended");
-        list.add("c").expect("goes on");
+        std::fs::remove_dir(other.path().join(LIST_FILE)).expect("remove the directory");
+        list.add("c").expect("adding should work once the list is readable");
     }
 }

@@ -3,7 +3,7 @@
 //! Fetched files and the prefetched following segments are cached in memory briefly. A miss is remembered for only a
 //! second.
 //!
-//! Invariant: WAL past the point where the cluster left a timeline is never served.
+//! Invariant: WAL past a fork, the point where the cluster left a timeline, is never served.
 
 use crate::ArchiveConfig;
 use crate::cluster_view::ArchiveView;
@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Limits on the following segments that are prefetched.
+/// This constant and the next limit how much WAL is prefetched.
 const MAX_PREFETCH_BYTES: u64 = 64 << 20;
 const MAX_PREFETCH_SEGMENTS: u64 = 4;
 /// How long a fetched file stays in the cache.
@@ -76,6 +76,7 @@ pub(crate) struct FetchCounters {
     pub error: String,
 }
 
+/// Serves the server's `restore_command`, except during an in-place restore.
 pub(crate) struct Fetcher {
     config: ArchiveConfig,
     source: Arc<dyn BackupSource>,
@@ -89,9 +90,10 @@ pub(crate) struct Fetcher {
 /// The fetched and pending files, and the history of the server's requests.
 #[derive(Default)]
 struct FetchCache {
-    /// The epoch in which all entries were fetched.
+    /// The epoch (the numbered tenure of a primary) in which all entries were fetched.
     epoch: u64,
     files: BTreeMap<String, PendingFetch>,
+    /// When each file was last searched for without success.
     missed: BTreeMap<String, Instant>,
     policy: FetchPolicy,
     /// The segment requested last, and how many times the request was repeated.
@@ -128,6 +130,7 @@ impl Fetcher {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the cluster view, or an error if this node follows no primary.
     fn follower_view(&self) -> Result<ArchiveView, Arc<FetchError>> {
         let view = (self.view)();
         if view.follows {
@@ -150,20 +153,21 @@ impl Fetcher {
             },
             WalName::Partial(_) | WalName::Label(..) => Ok(None),
         };
-        // The node may have pledged to another epoch meanwhile.
+        // Meanwhile, the node may have pledged to a later epoch, that is, committed to stop following the current
+        // primary.
         self.follower_view()?;
         outcome
     }
 
-    /// Serves a history file only once all that lead to the cluster's timeline are available. The server probes
-    /// consecutive numbers, stops at the first missing file, and follows the last one that it found.
+    /// Serves a history file only once all history files that lead to the cluster's timeline are available. The server
+    /// probes consecutive timeline numbers, stops at the first missing file, and follows the last one that it found.
     fn history_for_standby(self: &Arc<Self>, timeline: TimelineId, view: &ArchiveView) -> Outcome {
         let Some(history) = self.complete_history_after(timeline, view) else {
             return Err(Arc::new(FetchError::BeingFetched));
         };
         if history.end_of(timeline).is_none() {
-            // The number is unused, or was reserved by a grant without a promotion, so no file may exist. Serve a
-            // placeholder.
+            // The timeline number is unused, or was reserved for a promotion that never happened, so its file may not
+            // exist. Serve a placeholder.
             return Ok(Some(Arc::new(TimelineHistory::PLACEHOLDER.as_bytes().to_vec())));
         }
         let name = WalName::History(timeline);
@@ -519,7 +523,8 @@ async fn get_checked<'a>(
 }
 
 impl FetchCache {
-    /// Clears the cache in a new epoch, because earlier files may be past that epoch's fork.
+    /// Clears the cache in a new epoch, because files fetched earlier may be past the point where the new timeline
+    /// forked.
     fn enter_epoch(&mut self, epoch: u64) {
         if self.epoch != epoch {
             *self = FetchCache {

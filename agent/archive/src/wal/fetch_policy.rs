@@ -1,14 +1,14 @@
-//! Decides whether a standby that requests WAL is served from the archive or sent back to streaming. This module is
-//! pure; the time is an argument.
+//! Decides whether a standby that requests WAL is served from the archive or sent back to streaming. This module does
+//! no I/O and takes the time as an argument.
 //!
 //! While a server runs its `restore_command`, it can neither connect to its primary nor be promoted. After a failover,
-//! every standby requests its next segment several times before its stream resumes, so the reply must not depend on a
-//! store. Only a standby that keeps asking, because its primary has removed that WAL, is served from the archive.
+//! every standby requests its next segment several times before its stream resumes, so the reply must not wait for a
+//! repository. Only a standby that keeps asking, because its primary has removed that WAL, is served from the archive.
 
 use repository::Segment;
 use std::time::{Duration, Instant};
 
-/// How long a standby that has lost its stream is only sent back to streaming.
+/// For this long after a standby has lost its stream, it is sent back to streaming and nothing is fetched.
 const STREAM_FIRST: Duration = Duration::from_secs(1);
 /// A pause of this length between requests means that the standby was streaming.
 const STREAMING_GAP: Duration = Duration::from_secs(2);
@@ -31,10 +31,13 @@ pub(crate) enum FetchAction {
 /// The history of a standby's requests.
 #[derive(Debug, Default)]
 pub(crate) struct FetchPolicy {
+    /// The cluster's epoch at the last request. It changes with the primary, which resets this state.
     epoch: u64,
     /// When the current series of requests began.
     since: Option<Instant>,
+    /// When the last request arrived.
     last: Option<Instant>,
+    /// The segment that was served last, and when.
     served: Option<(Segment, Instant)>,
 }
 
@@ -123,12 +126,12 @@ mod tests {
         assert_eq!(
             policy.on_request(segment(9), 3, at(9_200)),
             FetchAction::Prefetch,
-            "it goes on asking"
+            "a standby that keeps asking must trigger a prefetch"
         );
         assert_eq!(
             policy.on_request(segment(9), 4, at(9_300)),
             FetchAction::Stream,
-            "a failover"
+            "a failover must send the standby back to streaming"
         );
     }
 

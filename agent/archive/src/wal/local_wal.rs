@@ -49,33 +49,33 @@ mod tests {
 
     #[test]
     fn segment_is_complete_only_with_status_file() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
         let status = dir.path().join("pg_wal/archive_status");
-        fs::create_dir_all(&status).expect("folders");
-        let name = WalName::parse("000000010000000000000004").expect("a name");
-        assert!(!is_complete(dir.path(), name), "it is not there");
-        fs::write(wal_path(dir.path(), name), "recycled").expect("a file");
-        assert!(!is_complete(dir.path(), name), "there is no status file");
-        fs::write(status.join(format!("{name}.done")), "").expect("a mark");
+        fs::create_dir_all(&status).expect("create the status directory");
+        let name = WalName::parse("000000010000000000000004").expect("the WAL file name should parse");
+        assert!(!is_complete(dir.path(), name), "a missing segment must not be complete");
+        fs::write(wal_path(dir.path(), name), "recycled").expect("write the segment");
+        assert!(!is_complete(dir.path(), name), "a segment without a status file must not be complete");
+        fs::write(status.join(format!("{name}.done")), "").expect("write the status file");
         assert!(is_complete(dir.path(), name));
         assert_eq!(
             read_for_peer(dir.path(), name, SystemId(1)),
             None,
-            "its content is not what its name says"
+            "a segment whose content does not match its name must not be served"
         );
     }
 
     #[test]
     fn serves_valid_history_file_unchanged() {
-        let dir = tempfile::tempdir().expect("a folder");
-        fs::create_dir_all(dir.path().join("pg_wal")).expect("folders");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        fs::create_dir_all(dir.path().join("pg_wal")).expect("create pg_wal");
         let name = WalName::History(TimelineId(2));
         assert_eq!(read_for_peer(dir.path(), name, SystemId(1)), None);
         let text = "1\t0/3000028\tno recovery target specified\n";
-        fs::write(wal_path(dir.path(), name), text).expect("a file");
+        fs::write(wal_path(dir.path(), name), text).expect("write the history file");
         let served = read_for_peer(dir.path(), name, SystemId(1)).map(|(content, _)| content);
         assert_eq!(served.as_deref(), Some(text.as_bytes()));
-        fs::write(wal_path(dir.path(), name), "rubbish").expect("a file");
+        fs::write(wal_path(dir.path(), name), "rubbish").expect("write the history file");
         assert_eq!(read_for_peer(dir.path(), name, SystemId(1)), None);
     }
 }

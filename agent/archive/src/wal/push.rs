@@ -41,6 +41,7 @@ pub(crate) struct Pusher {
     pub source: Arc<dyn BackupSource>,
     pub repository_set: Arc<RepositorySet>,
     pub view: Arc<dyn Fn() -> ArchiveView + Send + Sync>,
+    /// The pushes that were started before the server requested them, by file name.
     ahead: Mutex<BTreeMap<String, EarlyPush>>,
     counters: Mutex<ArchiveCounters>,
     /// Whether the primary has archived recently, which makes it worthwhile to let it go first.
@@ -52,6 +53,7 @@ pub(crate) struct Pusher {
     spare: Mutex<Vec<Vec<u8>>>,
     /// The waiting files that are archived in all repositories except the failing ones.
     partly_archived: Mutex<BTreeSet<String>>,
+    /// Whether `drain_to_other_repositories` is running.
     is_draining: AtomicBool,
     /// The number of files archived.
     archived: watch::Sender<u64>,
@@ -142,7 +144,7 @@ impl Pusher {
             return Err(Arc::new(error));
         };
         let pending = self.take_or_begin(name);
-        // Only now is the file known to be final: the server has asked for it.
+        // Resolve a rejection only here. The file is known to be final only once the server has requested it.
         let pending = async move {
             let outcome = pending.await;
             match outcome.as_ref().map_err(Arc::as_ref) {
@@ -206,7 +208,8 @@ impl Pusher {
         }
     }
 
-    /// Counts a failure. If the file itself is the cause, retries do not help, so that is reported once for each file.
+    /// Counts a failure. If the file itself is the cause, retries do not help, so the blockage is reported as an event,
+    /// once for each file.
     fn note_failure(&self, file: &str, error: &PushError) {
         let mut counters = self.lock_counters();
         counters.record_failure(error, stamp().0);
@@ -296,6 +299,8 @@ impl Pusher {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the push that was started early for this file, if the file has not changed since. Otherwise starts a
+    /// push.
     fn take_or_begin(self: &Arc<Self>, name: WalName) -> PendingPush {
         let fingerprint = self.file_fingerprint(name);
         let known = self.lock_ahead().remove(&name.to_string());
@@ -379,6 +384,8 @@ impl Pusher {
         stored
     }
 
+    /// Stores a validated file in every repository except those in `excluded`. `damage` is the defect found in its WAL
+    /// records, if any.
     async fn put(
         self: &Arc<Self>,
         name: WalName,
@@ -392,7 +399,7 @@ impl Pusher {
             // The agent wrote this placeholder for a skipped timeline number. Only running servers need it.
             return Ok(PutOutcome::AlreadyStored);
         }
-        // A repository error here would allow the segment to be discarded.
+        // Fail with a distinct error, because a repository error would allow the segment to be discarded.
         if (self.view)().cluster_id.is_empty() {
             return Err(PushError::NoClusterId);
         }
@@ -454,7 +461,8 @@ impl Pusher {
                 Err(error) => last_error = last_error.or(Some(error)),
             }
         }
-        // A standby also archives the incomplete last segment of a timeline.
+        // A standby also archives the incomplete last segment of a timeline, so on a standby only a checksum failure
+        // counts as damage.
         let is_damage =
             |damage: &WalDamage| !source.diverged && (view.is_holder || damage.fault == WalFault::Checksum);
         if let (PutOutcome::Written(_), Some(damage)) = (outcome, damage.filter(is_damage)) {
@@ -471,7 +479,8 @@ impl Pusher {
         }
     }
 
-    /// Returns whether the segment is past a fork, or `None` if that is not known yet.
+    /// Returns whether the segment that ends at `end` is past the point where the cluster left `timeline`, or `None` if
+    /// that is not known yet.
     pub(crate) async fn is_diverged(
         &self,
         timeline: TimelineId,

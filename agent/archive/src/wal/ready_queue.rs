@@ -36,6 +36,7 @@ pub(crate) fn ready_files(data_dir: &Path) -> Vec<ReadyFile> {
 #[derive(Default)]
 pub(crate) struct Backlog {
     waiting: VecDeque<WalName>,
+    /// The number of segments in `waiting`.
     segments: usize,
     /// How many more requests are answered from this list.
     reuses_left: usize,
@@ -84,26 +85,26 @@ mod tests {
 
     #[test]
     fn a_long_backlog_is_not_listed_for_every_file() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("create a directory");
         let status = dir.path().join("pg_wal/archive_status");
         std::fs::create_dir_all(&status).expect("a folder");
         let name =
-            |number: usize| WalName::parse(&format!("0000000100000000{number:08X}")).expect("a segment");
+            |number: usize| WalName::parse(&format!("0000000100000000{number:08X}")).expect("the segment name should parse");
         let marker = |number| status.join(format!("{}.ready", name(number)));
-        (0..200).for_each(|number| std::fs::write(marker(number), "").expect("a file"));
+        (0..200).for_each(|number| std::fs::write(marker(number), "").expect("write the status file"));
         let (mut backlog, mut reused) = (Backlog::default(), 0);
         for number in 0..199 {
             reused += usize::from(backlog.reuses_left > 0);
             let found = backlog.after(dir.path(), name(number), 1);
             assert_eq!(found, (vec![name(number + 1)], 200 - number));
-            std::fs::remove_file(marker(number)).expect("it exists");
+            std::fs::remove_file(marker(number)).expect("remove the status file");
         }
         assert!(reused > 60, "{reused}");
     }
 
     #[test]
     fn lists_ready_files_in_archiving_order() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("create a directory");
         let status = dir.path().join("pg_wal/archive_status");
         std::fs::create_dir_all(&status).expect("a folder");
         for name in [
@@ -114,7 +115,7 @@ mod tests {
             "000000010000000000000005.partial.ready",
             "xyz.ready",
         ] {
-            std::fs::write(status.join(name), "").expect("a file");
+            std::fs::write(status.join(name), "").expect("write the status file");
         }
         let names: Vec<String> = ready_files(dir.path())
             .iter()

@@ -1,6 +1,7 @@
 //! Handles a file that the server wants archived, but whose content does not match its name.
 //!
-//! PostgreSQL archives in order, so such a file blocks all later ones. It is acknowledged only if no recovery needs it.
+//! PostgreSQL archives in order, so such a file blocks all later ones. It is reported as archived only if no recovery
+//! needs this copy.
 
 use crate::wal::counters::PushError;
 use crate::wal::push::{Pusher, wall_clock};
@@ -48,7 +49,8 @@ impl Pusher {
                 let diverged = self
                     .is_diverged(segment.timeline, end, &view, &incarnation, &repositories)
                     .await?;
-                // The replicated state lacks old timelines, and those of a standby cluster's source.
+                // Also consult the local history. The replicated state lacks old timelines and, in a standby cluster,
+                // those of the source cluster.
                 let fork = local_history.and_then(|history| history.end_of(segment.timeline));
                 let is_past_fork = diverged == Some(true) || fork.is_some_and(|fork| end > fork);
                 if is_past_fork && !has_pages_of(segment, segment_bytes, &content) {

@@ -1,8 +1,8 @@
-//! Determines whether a segment is in the cluster's timeline history, or past the point where the cluster left its
-//! timeline.
+//! Determines whether a segment is in the cluster's timeline history, or past a fork, the point where the cluster left
+//! the segment's timeline.
 //!
-//! An old primary may have written WAL that no other node received. It must not be archived under the regular names,
-//! because a node that has not seen the new timeline's history yet could replay it.
+//! An old primary may have written WAL that no other node received. That WAL must not be archived under the regular
+//! names, because a node that has not seen the new timeline's history yet could replay it.
 
 use crate::cluster_view::ArchiveView;
 use agent_core::pg::{Lsn, TimelineHistory, TimelineId};
@@ -31,7 +31,7 @@ pub(crate) fn classify_segment(
         .filter(|(granted, _)| *granted > timeline);
     let mut unknown_from = None;
     for (granted, granted_lsn) in later {
-        // A skipped timeline number has an empty history file. One that was never used has none.
+        // A skipped timeline number has an empty history file. A timeline that was reserved but never used has no file.
         let known = history(*granted).filter(|history| !history.switches.is_empty());
         let Some(history) = known else {
             unknown_from = Some(unknown_from.map_or(*granted_lsn, |earlier: Lsn| earlier.min(*granted_lsn)));
@@ -55,6 +55,7 @@ mod tests {
     use super::*;
     use agent_core::pg::TimelineSwitch;
 
+    /// Builds the history of `timeline` from pairs of an ancestor timeline and the LSN at which it ends.
     fn history(timeline: u32, switches: &[(u32, u64)]) -> TimelineHistory {
         TimelineHistory {
             timeline: TimelineId(timeline),

@@ -1,4 +1,6 @@
-//! Decides from the other agents' replies whether this agent may use its node ID. Performs no I/O.
+//! Decides whether this agent's state directory is a clone, based on the other agents' replies. Performs no I/O.
+//!
+//! Each reply contains *sightings*: the last status report that the replying agent has seen from each member.
 
 use super::location::Start;
 use proto::peer::{HelloReply, Sighting};
@@ -15,6 +17,7 @@ const STILL_REPORTING: Duration = Duration::from_secs(9);
 pub(super) enum Conflict {
     #[error("another agent with the same node ID is running at {address}")]
     Duplicate { address: String },
+    /// The member named `witness`, which can be any kind of node, has seen a later report from this node ID.
     #[error("node \"{witness}\" has seen a newer state of this node than this state directory contains")]
     Outdated { witness: String },
 }
@@ -24,8 +27,9 @@ pub(super) enum Conflict {
 pub(super) struct IdentityClaim {
     pub cluster_id: String,
     pub node_id: u64,
+    /// The random number that identifies this agent process.
     pub start_id: u64,
-    /// The highest incarnation that this state directory can have reported.
+    /// The highest incarnation (sequence number of an agent start) that this state directory can have reported.
     pub incarnation: u64,
     /// The index of the last entry in the local log.
     pub last_index: u64,
@@ -38,6 +42,7 @@ pub(super) struct IdentityClaim {
 /// The replies, by queried address.
 pub(super) type Replies = BTreeMap<String, HelloReply>;
 
+/// The result of one round of the clone check.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Proceed,
@@ -91,7 +96,8 @@ impl IdentityClaim {
         if let Some(conflict) = self.conflict(replies) {
             return Verdict::Refuse(conflict);
         }
-        // An upgraded agent must adopt its primary before the lease expires, so it cannot wait for silence.
+        // An upgraded agent must take over its running primary before the lease expires, so it cannot wait for the old
+        // agent's reports to age.
         if matches!(start, Start::Restart | Start::Unrecorded) {
             return Verdict::Proceed;
         }
@@ -128,6 +134,8 @@ mod tests {
         applied: 100,
     };
 
+    /// Assesses the claim of node 1 in a cluster of five. `replies` are keyed by address, and `reporting_for_s` is in
+    /// seconds.
     fn assess(start: Start, replies: &[(&str, HelloReply)], reporting_for_s: u64) -> Verdict {
         let claim = IdentityClaim {
             cluster_id: "c".into(),
@@ -154,6 +162,7 @@ mod tests {
         }
     }
 
+    /// Returns a reply from node 2, which has seen `report` from node 1 at the address `old`.
     fn member_with(report: LastReport, holds_lease: bool) -> [(&'static str, HelloReply); 1] {
         let sighting = Sighting {
             node_id: 1,

@@ -1,4 +1,5 @@
-//! The record of where a state directory was last used.
+//! Records on which machine, file system and address a state directory was last used, so that the clone check can
+//! detect a move or a copy.
 
 use crate::store::{self, OpenError};
 use agent_ports::checksummed::{self, Checksummed};
@@ -14,10 +15,13 @@ const FILE: &str = "location.json";
 /// The machine, directory and address of one start of an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Location {
+    /// The kernel's random ID of the current boot.
     boot_id: String,
     /// A digest of the identifiers that usually change when a virtual machine is cloned.
     machine: String,
+    /// The device number of the state directory.
     device: u64,
+    /// The inode number of the state directory.
     inode: u64,
     /// The advertised peer address.
     pub peer: String,

@@ -1,8 +1,10 @@
 //! Keeps a copy of a state directory, such as that of a cloned virtual machine, out of the cluster.
 //!
-//! A copy has the original's node ID, pledge and data directory ID. It could therefore vote twice, displace the
-//! original's lease renewals, or issue a fence receipt for a server that runs elsewhere. A copy is indistinguishable
-//! from a node that has moved, so the agent asks the cluster before it starts Raft.
+//! A copy has the original's node ID, data directory ID and pledge (its stored commitment not to support an earlier
+//! primary). The copy could therefore vote twice, displace the original's lease renewals, or issue a fence receipt (a
+//! confirmation that PostgreSQL has stopped) while the original's server still runs. Locally, a copy is
+//! indistinguishable from a node that has moved, so the agent queries the other agents before it starts Raft. See
+//! "Clone check" in `docs/safety.md`.
 //!
 //! A refusal is permanent. Otherwise the copy would take over, with outdated state, at the original's next reboot.
 
@@ -24,7 +26,7 @@ use std::io;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Marks a refused state directory, and contains the reason.
+/// The file that marks a state directory as refused. It contains the reason.
 const MARKER_FILE: &str = "refused";
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
@@ -59,7 +61,8 @@ impl CloneError {
 
 /// Waits until no other agent can be using this node's identity, then records the directory's location.
 ///
-/// `state` includes the whole local log, which ends at `last_index`. `incarnation` is that of this start.
+/// `state` includes the whole local log, which ends at `last_index`. `incarnation` is the sequence number of this start
+/// of the agent.
 pub(crate) async fn verify(
     context: &RpcContext,
     state: &ClusterState,
@@ -90,7 +93,8 @@ pub(crate) async fn verify(
             Some(previous) => Some(previous.peer.clone()),
             None => state.members.get(&identity.node_id).map(|it| it.peer.clone()),
         });
-        // An upgraded primary has no time to wait for members that are down.
+        // After an upgrade from an agent that recorded no location, a primary must renew its lease and cannot wait for
+        // members that are down.
         let members = match start {
             Start::Unrecorded => BTreeSet::new(),
             _ => member_addresses(context, &identity, state),
@@ -143,7 +147,7 @@ pub(crate) async fn watch(context: &RpcContext, node: &Node, incarnation: u64) -
             continue;
         }
         let state = node.view.state();
-        // The log can grow during the survey, so its length proves nothing here.
+        // The log can grow while the other agents are queried, so its length proves nothing here.
         let claim = claim(context, &node.identity, &state, u64::MAX, incarnation);
         let replies = query_agents(
             context,
@@ -157,6 +161,7 @@ pub(crate) async fn watch(context: &RpcContext, node: &Node, incarnation: u64) -
     }
 }
 
+/// Builds the description of this agent that is compared with the other agents' replies.
 fn claim(
     context: &RpcContext,
     identity: &Identity,
@@ -178,7 +183,8 @@ fn claim(
     }
 }
 
-/// Includes the configured addresses, because the other members may have moved as well.
+/// Returns the other members' addresses. It includes the configured addresses, because those members may have moved as
+/// well.
 fn member_addresses(context: &RpcContext, identity: &Identity, state: &ClusterState) -> BTreeSet<String> {
     let known = state.members.values().map(|it| (&it.name, &it.peer));
     let configured = context.members.iter().map(|it| (&it.name, &it.peer));

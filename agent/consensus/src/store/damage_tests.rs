@@ -37,10 +37,15 @@ fn membership() -> Membership {
 /// One write in a generated history. Entries get consecutive indexes.
 #[derive(Debug, Clone)]
 enum Step {
+    /// Saves a vote in this term.
     Vote(u64),
+    /// Appends an event entry with this text.
     Note(String),
+    /// Appends a membership entry.
     Members,
+    /// Removes this many entries from the end of the log.
     Truncate(u64),
+    /// Saves this commit index.
     Committed(u64),
 }
 
@@ -59,7 +64,7 @@ fn write_log(steps: &[Step]) -> (Vec<u8>, Vec<LogContent>) {
     let mut bytes = frame::header(MAGIC).to_vec();
     let mut stages = vec![LogContent::default()];
     for step in steps {
-        let mut after = stages.last().expect("the first").clone();
+        let mut after = stages.last().expect("the list starts with the empty log").clone();
         let next = after.last().map_or(0, |last| last.index + 1);
         let record = match step {
             Step::Vote(term) => {
@@ -107,7 +112,7 @@ fn put(content: &mut LogContent, index: u64, payload: Payload) -> peer::Record {
         payload,
     };
     let record = content::entry_record(&entry);
-    content.put(entry).expect("the next one");
+    content.put(entry).expect("the entry has the next index");
     record
 }
 
@@ -184,8 +189,8 @@ proptest! {
             (Just(bytes.clone()), Just(stages), mangled::bytes(&bytes))
         }),
     ) {
-        let (content, length) = LogContent::read(&intact, PATH).expect("sound");
-        prop_assert_eq!((&content, length), (stages.last().expect("the first"), intact.len()));
+        let (content, length) = LogContent::read(&intact, PATH).expect("the intact log is readable");
+        prop_assert_eq!((&content, length), (stages.last().expect("the list starts with the empty log"), intact.len()));
         // Skip cases that remove or duplicate exactly one frame. No disk does that, and all checksums would stay valid.
         let (written_frames, remaining_frames) = (frames(&intact), frames(&found));
         prop_assume!(written_frames.starts_with(&remaining_frames) || remaining_frames.iter().any(|frame| !written_frames.contains(frame)));

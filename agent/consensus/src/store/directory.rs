@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn second_agent_is_rejected_with_holder_pid() {
         let dir = tempfile::tempdir().expect("temp dir");
-        let first = StateDir::open(dir.path()).expect("first");
+        let first = StateDir::open(dir.path()).expect("the first agent gets the lock");
         let error = StateDir::open(dir.path()).expect_err("locked");
         assert!(
             error
@@ -166,7 +166,7 @@ mod tests {
             "{error}"
         );
         drop(first);
-        StateDir::open(dir.path()).expect("free again");
+        StateDir::open(dir.path()).expect("the lock was released");
     }
 
     #[test]

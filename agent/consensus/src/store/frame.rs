@@ -139,6 +139,7 @@ mod tests {
 
     const MAGIC: [u8; 8] = *b"pgctltst";
 
+    /// Returns a file with one frame per element of `contents`, and the offset of each frame.
     fn file(contents: &[&[u8]]) -> (Vec<u8>, Vec<usize>) {
         let mut bytes = header(MAGIC).to_vec();
         let mut starts = Vec::new();

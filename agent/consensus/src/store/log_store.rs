@@ -190,8 +190,8 @@ impl<C: PgctlRaftTypes> RaftLogStorage<C> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         lock(&self.content).committed = committed;
-        // The record is queued behind the entries that it covers. The state machine waits for it instead of Raft's
-        // core, which must keep responding while the disk stalls.
+        // The record is queued behind the entries that it covers. Raft's core does not wait for the write, because it
+        // must keep responding while the disk stalls. The state machine waits instead.
         self.jobs.send(Task::Write {
             records: committed.iter().map(content::committed_record).collect(),
             done: Box::new(drop),

@@ -55,11 +55,13 @@ pub enum OpenError {
     },
     #[error("file \"{path}\" is damaged at byte {offset}: {why}; {RECOVERY}")]
     Damaged { path: String, offset: u64, why: String },
+    /// The file contains a command or state that this agent is too old to understand.
     #[error("file \"{path}\" contains {what}")]
     TooOld { path: String, what: TooOld },
     #[error(
         "file \"{path}\" has format {found}, but this agent supports format {known}; install a newer pgctl"
     )]
+    /// The file's format version is newer than this agent supports.
     Newer { path: String, found: u8, known: u8 },
     #[error(
         "file \"{path}\" belongs to node \"{found}\", but this agent is configured as \"{configured}\"; \
@@ -70,6 +72,7 @@ pub enum OpenError {
         found: String,
         configured: String,
     },
+    /// A file is missing or inconsistent with the other files.
     #[error("{path}: {why}; {RECOVERY}")]
     Incomplete { path: String, why: String },
 }

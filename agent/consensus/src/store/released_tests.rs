@@ -1,4 +1,5 @@
-//! Raft files written by released agents (`agent/tests/released`) are read completely and written back unchanged.
+//! Tests that the Raft files written by released agents (`agent/tests/released`) can be read completely and are written
+//! back unchanged.
 
 use super::content::LogContent;
 use super::frame::{self, FrameRead, HEADER_LEN};
@@ -11,7 +12,7 @@ use proto::peer::{Batch, entry, record};
 use serde_json::Value;
 use std::path::Path;
 
-/// The fixture directories of 0b0d566, 869b924 and 48344fd7.
+/// The fixture directories of the releases built from commits 0b0d566, 869b924 and 48344fd7.
 const RELEASES: [&str; 3] = [
     "../tests/released",
     "../tests/released/869b924",
@@ -53,10 +54,10 @@ fn check_log(release: &str) {
     let commands = commands(&log);
     assert!(commands.len() > 10, "only {}", commands.len());
     for command in &commands {
-        let read = wire::decode_command(command).expect("it is understood");
+        let read = wire::decode_command(command).expect("the released command can be decoded");
         assert_eq!(json(&wire::to_json(&read)), json(command));
     }
-    let (content, valid_len) = LogContent::read(&log, LOG_FILE).expect("it is whole");
+    let (content, valid_len) = LogContent::read(&log, LOG_FILE).expect("the released log is intact");
     assert_eq!((valid_len, content.purged), (log.len(), None));
 
     let mut state = ClusterState::default();
@@ -78,7 +79,7 @@ fn check_log(release: &str) {
     assert_eq!(expected["timeline"], state.timeline.0);
     assert_eq!(
         expected["holder"],
-        state.holder.map(|node| state.name_of(node)).expect("a holder")
+        state.holder.map(|node| state.name_of(node)).expect("the cluster has a lease holder")
     );
     assert_eq!(expected["cluster_id"], state.cluster_id);
     assert_eq!(
@@ -91,7 +92,8 @@ fn check_log(release: &str) {
         .flatten()
         .zip(&state.history)
     {
-        // The same checks pass. Their wording is that of the agent that applies the log.
+        // `proof` lists the checks that allowed a promotion, as `id: text`. Only the IDs are compared, because the text
+        // comes from the agent that applies the log.
         let ids = |proof: &[String]| -> Vec<String> {
             proof
                 .iter()
@@ -110,8 +112,8 @@ fn released_snapshots_round_trip() {
 }
 
 fn check_snapshot(release: &str) {
-    let snapshot = snapshot_file::read(&fixture(release, SNAPSHOT_FILE), SNAPSHOT_FILE).expect("it is whole");
-    let state = wire::decode_state(&snapshot.snapshot).expect("it is understood");
+    let snapshot = snapshot_file::read(&fixture(release, SNAPSHOT_FILE), SNAPSHOT_FILE).expect("the released snapshot is intact");
+    let state = wire::decode_state(&snapshot.snapshot).expect("the released state can be decoded");
     assert!(state.epoch.0 > 1 && state.members.len() == 3);
     assert_eq!(json(&wire::to_json(&state)), json(&snapshot.snapshot));
 }

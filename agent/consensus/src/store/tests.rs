@@ -20,6 +20,7 @@ fn log_id(term: u64, index: u64) -> LogId {
     }
 }
 
+/// Returns a log entry that records an event, with the given Raft term and index.
 fn note(term: u64, index: u64) -> Entry {
     let command = Command::Note {
         kind: "test".into(),
@@ -45,7 +46,7 @@ fn open_at(path: &Path) -> Result<(LogStore, Option<Snapshot>), OpenError> {
     Ok((store, snapshot))
 }
 
-/// This and the following helpers call [`RaftLogStorage`] with its type parameter filled in.
+/// Appends `entries`. This helper and the following ones only fill in the type parameter of `RaftLogStorage`.
 async fn append(store: &mut LogStore, entries: Vec<Entry>) -> Result<(), String> {
     RaftLogStorageExt::<RaftTypes>::blocking_append(store, entries)
         .await
@@ -151,7 +152,7 @@ async fn an_older_snapshot_never_replaces_a_newer_one() {
         .jobs()
         .store_snapshot(snapshot_upto(log_id(1, 5)))
         .await
-        .expect("nothing to do");
+        .expect("the older snapshot is ignored without an error");
     store.jobs().close().await;
     let (_, snapshot) = open_at(dir.path()).expect("opens again");
     assert_eq!(
@@ -205,7 +206,7 @@ struct MemoryFiles {
     durable: usize,
     /// The number of modifying calls so far.
     calls: usize,
-    /// The number of the one call that fails, and its error.
+    /// The sequence number of the call that must fail, and the error that it returns.
     fail_at: Option<(usize, io::ErrorKind)>,
 }
 
@@ -456,7 +457,7 @@ async fn run_until_failure(memory: &MemoryDirectory) -> (LogContent, bool) {
             assert!(store.health().failure().is_some());
             assert!(
                 save_vote(&mut store, vote(99)).await.is_err(),
-                "a store that failed once stays dead"
+                "the store must reject all writes after a failure"
             );
             assert!(append_next(&mut store).await.is_err());
             return (acknowledged, true);
@@ -538,7 +539,7 @@ async fn closed_store_unlocks_directory_and_rejects_writes() {
     assert!(matches!(open_at(dir.path()), Err(OpenError::InUse { .. })));
     store.jobs().close().await;
     assert!(save_vote(&mut store, vote(1)).await.is_err());
-    open_at(dir.path()).expect("free");
+    open_at(dir.path()).expect("the directory lock was released");
 }
 
 #[tokio::test]

@@ -72,7 +72,7 @@ impl DiskJobs {
     /// Waits until everything that was queued earlier is durable.
     ///
     /// # Errors
-    /// A write has failed, or the store is closed.
+    /// Fails if a write has failed, or if the store is closed.
     pub async fn flush(&self) -> io::Result<()> {
         let records = Vec::new();
         self.perform(|done| Task::Write { records, done }).await

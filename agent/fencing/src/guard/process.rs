@@ -1,4 +1,7 @@
-//! The guard process: one thread that waits for the deadline and for agents, and one that writes the log.
+//! The main loop of the guard, a separate process that kills the PostgreSQL server when the primary's lease expires.
+//!
+//! One thread waits for the deadline and for messages from the agent, and another writes the log. The guard is "armed"
+//! while it has a deadline. See "The guard" in `docs/safety.md`.
 
 use super::wire::{FRAME_LEN, Frame};
 use super::{SocketPath, listen};
@@ -323,8 +326,11 @@ impl Guard<'_> {
 }
 
 enum ReadOutcome {
+    /// All pending frames were handled, and the connection stays open.
     Drained,
+    /// The agent asked the guard to exit.
     Retire,
+    /// The connection was closed or failed, or a frame could not be decoded.
     Closed,
 }
 

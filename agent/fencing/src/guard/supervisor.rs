@@ -1,4 +1,5 @@
-//! The agent's side of the guard: a thread that keeps a responsive guard process running.
+//! The agent's side of the guard, the separate process that kills the server when the lease expires. A supervisor
+//! thread keeps a responsive guard running.
 
 use super::wire::{FRAME_LEN, Frame};
 use super::{SocketPath, connect};

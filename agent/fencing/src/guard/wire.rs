@@ -1,4 +1,5 @@
-//! The protocol between the agent and its guard: fixed-length frames on a local `SOCK_SEQPACKET` socket.
+//! The protocol between the agent and its guard, the separate process that kills the server when the lease expires.
+//! Messages are fixed-length frames on a local `SOCK_SEQPACKET` socket.
 
 use agent_core::ids::Epoch;
 use agent_core::time::ClockReading;

@@ -7,8 +7,8 @@
 use agent_core::time::ClockReading;
 use std::time::Duration;
 
-/// The fraction of the remaining time that is used as the timeout. The rest allows for [`MAX_SLOWDOWN`], and for the time
-/// between the two clock readings (a sixteenth of the remaining time).
+/// The fraction of the remaining time that is used as the timeout, as (numerator, denominator). The rest allows for
+/// [`MAX_SLOWDOWN`], and for the time between the two clock readings (a sixteenth of the remaining time).
 const TIMEOUT_FRACTION: (u32, u32) = (5, 6);
 /// The kernel's timer follows `CLOCK_MONOTONIC`, which time daemons can slow down: `adjtimex` by at most 10% plus 500
 /// ppm, and chronyd by 8.3%. A timeout of 8 units therefore takes less than 9 on `CLOCK_MONOTONIC_RAW`.

@@ -1,4 +1,5 @@
-//! The error type of the kernel lease.
+//! The error type of the kernel lease, the nftables packet filter that blocks PostgreSQL's traffic before the lease
+//! expires.
 
 use nix::errno::Errno;
 

@@ -1,4 +1,8 @@
-//! The packet filter of the kernel lease: the operations on its nf_tables table, and their required order.
+//! The packet filter that blocks PostgreSQL's traffic before the primary's lease expires (the kernel lease). This
+//! module has the operations on its nf_tables table, in their required order.
+//!
+//! The table has two timers. A renewal sets the inactive one and then activates it. See "Packet filter" in
+//! `docs/safety.md`.
 
 use super::countdown::Countdown;
 use super::error::KernelLeaseError;

@@ -50,7 +50,8 @@ impl Messages {
         self.append_message(SUBSYSTEM | kind, libc::NLM_F_ACK as u16, FAMILY, 0, fill);
     }
 
-    /// Starts again, with a request for all matching objects. The end of the list is its confirmation.
+    /// Replaces the buffer's content with a request for all matching objects. The end-of-list message counts as its
+    /// acknowledgment.
     pub(super) fn dump(&mut self, kind: u16, fill: impl FnOnce(&mut Messages)) {
         self.restart();
         self.append_message(SUBSYSTEM | kind, libc::NLM_F_DUMP as u16, FAMILY, 0, fill);
@@ -173,7 +174,8 @@ pub(super) struct KernelReply<'a> {
 }
 
 impl KernelReply<'_> {
-    /// For `NLMSG_ERROR` and `NLMSG_DONE`: the error, 0 for a confirmation. `None` for any other message.
+    /// Returns the error number of an `NLMSG_ERROR` or `NLMSG_DONE` message, which is 0 for an acknowledgment. Returns
+    /// `None` for any other message.
     pub(super) fn errno(&self) -> Option<i32> {
         if ![libc::NLMSG_ERROR, libc::NLMSG_DONE].contains(&i32::from(self.kind)) {
             return None;
@@ -273,7 +275,7 @@ mod tests {
             attribute(attributes, nf::NFTA_TABLE_NAME).and_then(text),
             Some("a name")
         );
-        let nested = attribute(attributes, nf::NFTA_TABLE_USERDATA).expect("there");
+        let nested = attribute(attributes, nf::NFTA_TABLE_USERDATA).expect("the nested attribute is present");
         assert_eq!(attribute(nested, 7), Some([0, 0, 0, 9].as_slice()));
         assert_eq!(attribute(attributes, nf::NFTA_TABLE_FLAGS), None);
     }

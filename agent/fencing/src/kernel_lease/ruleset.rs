@@ -82,7 +82,8 @@ impl TableId {
         self.install_rules(m);
     }
 
-    /// Replaces all rules, and adds missing sets and chains. The sets keep their elements, and so the lease its state.
+    /// Replaces all rules, and adds missing sets and chains. The sets keep their elements, so the state of the lease is
+    /// preserved.
     pub(super) fn install_rules(&self, m: &mut Messages) {
         reset_rules(m, &self.table);
         self.add_set(m, 1, ARMED, 0, false);
@@ -281,7 +282,7 @@ impl TableId {
         self.rule_with(m, libc::NLM_F_APPEND, chain, rule_comment, fill);
     }
 
-    /// Without `NLM_F_APPEND`, the rule becomes the first of its chain.
+    /// Adds a rule. Without `NLM_F_APPEND` in `flags`, the rule becomes the first of its chain.
     fn rule_with(
         &self,
         m: &mut Messages,

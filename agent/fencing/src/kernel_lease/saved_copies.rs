@@ -82,7 +82,7 @@ fn remove_copies(netlink: &mut Netlink, messages: &mut Messages) -> Result<(), E
         if !is_copy(netlink, messages, &table)? {
             continue;
         }
-        // By handle, because the table's agent may have replaced the copy by now.
+        // Delete by handle and not by name, because the table's agent may have replaced the copy by now.
         messages.batch(|m| {
             m.change(nf::message::DELTABLE, 0, |m| {
                 m.number_u64(nf::NFTA_TABLE_HANDLE, handle);

@@ -1,4 +1,5 @@
-//! Sets up the kernel lease according to the node's configuration and the machine's capabilities.
+//! Sets up the kernel lease, the packet filter that blocks PostgreSQL's traffic before the primary's lease expires.
+//! Whether it is used depends on the node's configuration and the machine's capabilities.
 
 use super::error::KernelLeaseError;
 use super::filter::{Clock, PacketFilter};

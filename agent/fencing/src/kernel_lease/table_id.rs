@@ -1,4 +1,4 @@
-//! Identifies the nf_tables table of a server.
+//! Identifies the nf_tables table that filters one PostgreSQL server's traffic for the kernel lease.
 
 use sha2::{Digest, Sha256};
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,5 @@
-//! The worker thread that applies the lease's requests to the packet filter.
+//! The worker thread that opens and closes the kernel lease, the packet filter that blocks PostgreSQL's traffic before
+//! the primary's lease expires.
 
 use super::error::KernelLeaseError;
 use super::filter::{PacketFilter, PacketFilterState};
@@ -44,7 +45,8 @@ pub struct FilterStatus {
 /// request that is still pending.
 ///
 /// Requests come from several threads, so each names its epoch. A request is ignored if its epoch is older, or was
-/// ended by [`FilterState::Unarmed`]. A late fence receipt therefore cannot disarm a new primary.
+/// ended by [`FilterState::Unarmed`]. A late confirmation that an earlier epoch's server has stopped (a fence receipt)
+/// therefore cannot disarm the filter of a new primary.
 ///
 /// Safety does not depend on the worker being timely: it cannot open the filter beyond the lease, and the filter closes
 /// on its own.
@@ -139,8 +141,8 @@ impl KernelLease {
         request.number
     }
 
-    /// Removes the table unless it is armed, because nft 1.0.6 cannot load its own listing of a persistent table without
-    /// an owner. Returns the number of the order, without waiting.
+    /// Removes the table unless it is armed, because nft 1.0.6 cannot load its own listing of a persistent table
+    /// without an owner. Returns the number of the request, without blocking.
     pub fn prepare_for_exit(&self) -> u64 {
         let mut request = self.shared.lock();
         request.is_exiting = true;
@@ -350,7 +352,7 @@ mod tests {
                 let exit = Command::new("nft").args(["flush", "ruleset"]).status();
                 assert!(
                     exit.is_ok_and(|status| status.success()),
-                    "nft; see scripts/install-deps"
+                    "could not run nft; see scripts/install-deps"
                 );
             };
             for (first, then) in [
@@ -361,9 +363,9 @@ mod tests {
                 (until(60_000), FilterState::Unarmed),
                 (FilterState::Unarmed, until(60_000)),
             ] {
-                apply_with_repair(&mut filter, first).expect("carried out");
+                apply_with_repair(&mut filter, first).expect("the first state is applied");
                 flush();
-                apply_with_repair(&mut filter, then).expect("carried out on a new table");
+                apply_with_repair(&mut filter, then).expect("the second state is applied to a recreated table");
                 let listed = Command::new("nft")
                     .args(["list", "ruleset"])
                     .output()

@@ -35,11 +35,12 @@ fn any_response() -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
+/// Starts a device that answers one request with `response`. Returns its URL.
 async fn device(response: Vec<u8>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
     tokio::spawn(async move {
-        let (mut stream, _) = listener.accept().await.expect("a question");
+        let (mut stream, _) = listener.accept().await.expect("the client connects");
         let mut request = [0; 4096];
         let _ = stream.read(&mut request).await;
         let _ = stream.write_all(&response).await;
@@ -79,7 +80,7 @@ fn garbage_response_never_means_power_off() {
             // it.
             Ok((Power::Off, _)) => assert!(text.contains(" 200") && text.contains("off"), "{text}"),
             Ok((Power::On, _)) => on += 1,
-            Err(DeviceError::Timeout { .. }) => panic!("the device had closed: {text}"),
+            Err(DeviceError::Timeout { .. }) => panic!("timed out although the device closed the connection: {text}"),
             Err(_) => failed += 1,
         }
     }

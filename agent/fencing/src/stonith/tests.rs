@@ -57,19 +57,19 @@ fn device(method: FenceMethod) -> FenceDevice {
 
 #[tokio::test]
 async fn fence_agent_powers_off_and_confirms() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let stonith = agent(script(dir.path(), &well_behaved(dir.path())));
-    let (power, _) = stonith.status("n1", LONG_TIMEOUT).await.expect("it answers");
+    let (power, _) = stonith.status("n1", LONG_TIMEOUT).await.expect("the status query succeeds");
     assert_eq!(power, Power::On);
-    assert!(!dir.path().join("off").exists(), "to ask changes nothing");
-    let proof = stonith.power_off("n1", LONG_TIMEOUT).await.expect("it does");
+    assert!(!dir.path().join("off").exists(), "a status query must not power off the machine");
+    let proof = stonith.power_off("n1", LONG_TIMEOUT).await.expect("the power-off succeeds");
     assert_eq!((proof.exit_code, proof.output.as_str()), (Some(2), "Status: OFF"));
     let again = stonith
         .power_off("n1", LONG_TIMEOUT)
         .await
-        .expect("twice does no harm");
+        .expect("a repeated power-off succeeds");
     assert_eq!(again, proof);
-    let read = std::fs::read_to_string(dir.path().join("read")).expect("what it read");
+    let read = std::fs::read_to_string(dir.path().join("read")).expect("the fence agent recorded its input");
     for line in [
         "ip=10.0.0.9",
         "password=hunter2",
@@ -92,7 +92,7 @@ async fn missing_device_error_has_hint() {
 
 #[tokio::test]
 async fn unconfirmed_power_off_is_an_error() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let stonith = agent(script(dir.path(), "exit 0"));
     let error = stonith
         .power_off("n1", SHORT_TIMEOUT)
@@ -106,7 +106,7 @@ async fn unconfirmed_power_off_is_an_error() {
 
 #[tokio::test]
 async fn bad_exit_code_fails_with_secrets_masked() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     for code in [1, 2, 3, 127] {
         let stonith = agent(script(
             dir.path(),
@@ -115,7 +115,7 @@ async fn bad_exit_code_fails_with_secrets_masked() {
         let error = stonith
             .power_off("n1", LONG_TIMEOUT)
             .await
-            .expect_err("it failed")
+            .expect_err("the fence agent exits with an error")
             .to_string();
         assert!(error.contains("login with *** refused"), "{error}");
         assert!(error.contains(&code.to_string()), "{error}");
@@ -123,43 +123,43 @@ async fn bad_exit_code_fails_with_secrets_masked() {
     for code in [1, 3, 127] {
         let stonith = agent(script(dir.path(), &format!("exit {code}")));
         let error = stonith.status("n1", LONG_TIMEOUT).await;
-        assert!(error.is_err(), "exit code {code} says nothing of the machine");
+        assert!(error.is_err(), "exit code {code} must not count as a power state");
     }
 }
 
 #[tokio::test]
 async fn an_agent_killed_by_a_signal_is_a_failure() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let stonith = agent(script(dir.path(), "kill -9 $$"));
-    let error = stonith.power_off("n1", LONG_TIMEOUT).await.expect_err("it died");
+    let error = stonith.power_off("n1", LONG_TIMEOUT).await.expect_err("the fence agent was killed");
     assert!(matches!(error, DeviceError::Failed { .. }), "{error}");
 }
 
 #[tokio::test]
 async fn garbage_output_is_truncated() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let stonith = agent(script(dir.path(), "head -c 3000000 /dev/urandom; exit 2"));
     let (power, proof) = stonith
         .status("n1", LONG_TIMEOUT)
         .await
-        .expect("its exit code is right");
+        .expect("exit code 2 is valid whatever the output");
     assert_eq!(power, Power::Off);
     assert!(proof.output.chars().count() <= 500, "{}", proof.output.len());
 }
 
 #[tokio::test]
 async fn hung_agent_is_killed_with_its_children() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let pid_file = dir.path().join("pid");
     let body = format!("sh -c 'echo $$ > {}; exec sleep 600' & wait", pid_file.display());
     let stonith = agent(script(dir.path(), &body));
     let error = stonith
         .power_off("n1", SHORT_TIMEOUT)
         .await
-        .expect_err("it hangs");
+        .expect_err("the fence agent hangs");
     assert!(matches!(error, DeviceError::Timeout { .. }), "{error}");
     let pid: i32 = std::fs::read_to_string(pid_file)
-        .expect("it had begun")
+        .expect("the child wrote its PID file")
         .trim()
         .parse()
         .expect("a number");
@@ -181,13 +181,13 @@ async fn hung_agent_is_killed_with_its_children() {
 #[tokio::test]
 async fn missing_program_is_an_error() {
     let stonith = agent(PathBuf::from("/nowhere/fence_nothing"));
-    let error = stonith.status("n1", LONG_TIMEOUT).await.expect_err("not there");
+    let error = stonith.status("n1", LONG_TIMEOUT).await.expect_err("the program does not exist");
     assert!(matches!(error, DeviceError::NotStarted { .. }), "{error}");
 }
 
 #[tokio::test]
 async fn falls_back_to_second_device() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let good = script(dir.path(), &well_behaved(dir.path()));
     let method = |program: PathBuf| FenceMethod::Agent {
         program,
@@ -198,13 +198,13 @@ async fn falls_back_to_second_device() {
     let proof = stonith
         .power_off("n1", LONG_TIMEOUT)
         .await
-        .expect("the second works");
+        .expect("the second device works");
     assert_eq!(proof.device, good.display().to_string());
 }
 
 #[tokio::test]
 async fn command_gets_node_and_action_in_environment() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let state = dir.path().display().to_string();
     let body = format!(
         "case $PGCTL_FENCE_ACTION-$1 in
@@ -215,7 +215,7 @@ async fn command_gets_node_and_action_in_environment() {
     let program = script(dir.path(), &body);
     let arguments = vec!["now".to_owned()];
     let stonith = Stonith::new(vec![device(FenceMethod::Command { program, arguments })]);
-    let proof = stonith.power_off("n1", LONG_TIMEOUT).await.expect("it does");
+    let proof = stonith.power_off("n1", LONG_TIMEOUT).await.expect("the power-off succeeds");
     assert_eq!(proof.exit_code, Some(2));
     assert_eq!(
         std::fs::read_to_string(dir.path().join("off")).expect("written"),
@@ -272,7 +272,7 @@ fn call_with_ca(base: &str, ca_file: Option<std::path::PathBuf>) -> Stonith {
 #[tokio::test]
 async fn http_device_is_polled_until_off() {
     let base = http_device(vec![ACCEPTED, IS_ON, IS_OFF]).await;
-    let proof = call(&base).power_off("n1", LONG_TIMEOUT).await.expect("it does");
+    let proof = call(&base).power_off("n1", LONG_TIMEOUT).await.expect("the power-off succeeds");
     assert_eq!(
         (proof.exit_code, proof.output.as_str()),
         (None, "HTTP 200 power=off")
@@ -294,7 +294,7 @@ async fn failing_http_device_gives_no_proof() {
     let garbage = http_device(vec!["power=off"]).await;
     assert!(
         call(&garbage).status("n1", LONG_TIMEOUT).await.is_err(),
-        "that is no HTTP"
+        "a response that is not HTTP must be an error"
     );
     let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let silent = format!("http://{}", silent.local_addr().expect("an address"));

@@ -52,7 +52,7 @@ pub trait Device: Send {
     fn name(&self) -> String;
 }
 
-/// The state of the lease at one check.
+/// A snapshot of the primary's lease, which the watchdog thread takes at each check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WatchdogLeaseView {
     pub now: ClockReading,

@@ -1,5 +1,8 @@
 //! Tests the watchdog logic against a fake device, which uses the test's clock and records a reset instead of
 //! performing it.
+//!
+//! The reset must come after the primary's lease expires and before the voters' promise does. The promise is the time
+//! after a renewal during which the voters allow no failover. A fence receipt confirms that the server has stopped.
 
 use super::worker::WatchdogWorker;
 use super::{Device, KernelWatchdog, Watchdog, WatchdogLeaseView};
@@ -21,9 +24,11 @@ struct FakeKernel {
     /// When the device reset the machine.
     reset_at: Option<u64>,
     keepalives: u64,
+    /// How often the device was disarmed (the kernel's "magic close").
     closed_with_magic: u64,
     /// The device raises shorter timeouts to this one.
     min_timeout_s: u64,
+    /// Whether opening the device fails.
     broken: bool,
 }
 
@@ -101,6 +106,7 @@ struct Fixture {
 }
 
 impl Fixture {
+    /// Returns a fixture in epoch 5 with a required watchdog, a timeout of 1 s and no renewal yet.
     fn new(fake: &FakeDevice) -> Fixture {
         Fixture {
             fake: fake.clone(),
@@ -179,7 +185,7 @@ fn resets_between_lease_expiry_and_promise_expiry() {
     let (mut fixture, sent) = Fixture::renewed_for_a_while();
     fixture.advance(10_000);
     let timing: Timing = fixture.lease.timing;
-    let reset = fixture.fake.with(|kernel| kernel.reset_at).expect("it is reset");
+    let reset = fixture.fake.with(|kernel| kernel.reset_at).expect("the watchdog resets the machine");
     assert!(
         reset >= sent + timing.lease_ms,
         "sent at {sent}, reset at {reset}"
@@ -195,7 +201,7 @@ fn resets_between_lease_expiry_and_promise_expiry() {
 fn stalled_agent_is_reset_before_promise_expiry() {
     let (fixture, sent) = Fixture::renewed_for_a_while();
     fixture.fake.with(|kernel| kernel.advance(10_000));
-    let reset = fixture.fake.with(|kernel| kernel.reset_at).expect("it is reset");
+    let reset = fixture.fake.with(|kernel| kernel.reset_at).expect("the watchdog resets the machine");
     assert!(
         reset + 100 <= sent + fixture.lease.timing.promise_ms,
         "sent at {sent}, reset at {reset}"
@@ -244,7 +250,7 @@ fn longer_promise_applies_only_after_renewal() {
         ..fixture.lease.timing
     };
     fixture.advance(10_000);
-    let reset = fixture.fake.with(|kernel| kernel.reset_at).expect("it is reset");
+    let reset = fixture.fake.with(|kernel| kernel.reset_at).expect("the watchdog resets the machine");
     assert!(
         reset + 100 <= sent + 2_300,
         "sent at {sent}, reset at {reset}: the voters are bound for 2,300 ms"
@@ -257,7 +263,7 @@ fn longer_promise_applies_only_after_renewal() {
     assert_eq!(
         fixture.fake.with(|kernel| kernel.reset_at),
         None,
-        "renewed under the longer one at {sent}"
+        "the renewal at {sent} used the longer promise, so no reset is due"
     );
 }
 
@@ -320,7 +326,7 @@ fn clean_agent_stop_disarms_device() {
     let watchdog = Watchdog::start(Box::new(fake.clone()), 1, false, move || view).expect("a thread");
     let began = Instant::now();
     while watchdog.report().state != WatchdogState::Armed {
-        assert!(began.elapsed() < Duration::from_secs(60), "it is not armed");
+        assert!(began.elapsed() < Duration::from_secs(60), "the watchdog was not armed in time");
         std::thread::sleep(Duration::from_millis(5));
     }
     watchdog.stop();
@@ -337,7 +343,7 @@ fn rejects_non_device_before_opening() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     assert!(
         KernelWatchdog::new(file.path()).arm(1).is_err(),
-        "a plain file resets nothing"
+        "a regular file must be rejected as a watchdog device"
     );
 }
 
@@ -353,6 +359,6 @@ fn real_device_arms_and_disarms() {
     let mut device = KernelWatchdog::new(path);
     let effective_s = device.arm(30).expect("armed");
     eprintln!("armed with {effective_s} s");
-    device.keepalive().expect("petted");
+    device.keepalive().expect("the keepalive succeeds");
     device.close().expect("closed");
 }

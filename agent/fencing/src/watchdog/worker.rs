@@ -1,4 +1,5 @@
-//! The watchdog thread's logic. The core makes each decision; this module executes it and handles device failures.
+//! The logic of the watchdog thread. `agent_core::watchdog` decides when to arm the device, send a keepalive or disarm
+//! it. This module executes those decisions and handles device failures.
 
 use super::{Device, WatchdogLeaseView};
 use agent_core::ids::Epoch;
@@ -13,9 +14,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(super) struct WatchdogWorker {
     device: Box<dyn Device>,
-    /// The timeout `W` in seconds: the requested one, or the effective one once the device is armed.
+    /// The device's timeout in seconds: the requested one, or the effective one once the device is armed.
     timeout_s: u64,
+    /// Whether `fencing.watchdog` is `required`.
     required: bool,
+    /// The epoch for which the device is armed, if it is.
     armed: Option<Epoch>,
     limits: Option<KeepaliveLimits>,
     /// The last device error, and the time before which the device is not retried.
@@ -26,9 +29,11 @@ pub(super) struct WatchdogWorker {
 #[derive(Clone, Copy)]
 struct KeepaliveLimits {
     timing: Timing,
+    /// `None` if the device's timeout does not fit `timing`.
     keepalive_window: Option<Duration>,
-    /// The time of the last timing change, and the limit before it. New parameters apply only to renewals sent
-    /// afterward. Until one of those is confirmed, the voters may be bound only by the old ones.
+    /// The time of the last timing change, and the keepalive window before it. New parameters apply only to renewals
+    /// sent afterward. Until such a renewal is confirmed, the voters may allow a failover as early as the old
+    /// parameters permit.
     previous: Option<(ClockReading, Option<Duration>)>,
 }
 

@@ -27,8 +27,8 @@ impl Instance {
                 SQL_TIMEOUT,
             )
             .await?;
-        // `pg_tblspc` is modified whenever a link is added. The two timestamps may come from different clocks, hence
-        // the margin of one minute.
+        // Detect a tablespace that was created since the last checkpoint. `pg_tblspc` is modified whenever a link is
+        // added. The two timestamps may come from different clocks, hence the margin of one minute.
         let new_tablespaces = "SELECT EXISTS (SELECT FROM pg_tablespace WHERE pg_tablespace_location(oid) <> '') \
                      AND (pg_stat_file('pg_tblspc')).modification > checkpoint_time - interval '1 minute' \
                      FROM pg_control_checkpoint()";
@@ -176,7 +176,8 @@ impl BackupSource for Instance {
             // SAFETY: between fork and exec this makes system calls on constants, and allocates nothing.
             unsafe {
                 command.pre_exec(|| {
-                    // Make the OOM killer choose a drill or a dump before the production server.
+                    // Make the OOM killer choose a restore drill (a test restore) or a dump before the production
+                    // server.
                     set_oom_score(c"1000");
                     Ok(())
                 });

@@ -12,7 +12,8 @@ use std::sync::atomic::Ordering;
 
 /// Only the owner may access configuration files.
 const CONF_MODE: u32 = 0o600;
-/// After this many errors other than an outage, an interrupted copy is discarded.
+/// An interrupted copy is discarded after this many attempts to resume it have failed with an error other than a
+/// connection failure.
 const RESUME_TRIES: u32 = 3;
 
 impl Instance {
@@ -98,7 +99,7 @@ impl Instance {
         self.full_copy(from, tablespaces, progress).await
     }
 
-    /// Runs `pg_basebackup` into an empty directory, and returns that.
+    /// Runs `pg_basebackup` into an empty directory, and returns that directory.
     async fn full_copy(
         &self,
         from: &Upstream,
@@ -123,7 +124,8 @@ impl Instance {
             .arg("--progress")
             .env("PGPASSWORD", credentials.replication_password.expose().to_owned());
         let program = tablespace_mappings.into_iter().fold(program, Program::arg);
-        // The next attempt normally has another source. If that one is damaged too, a standby is better than none.
+        // The previous copy failed on a page checksum, and this attempt normally uses another source. Skip
+        // verification, because even if that source is damaged too, a damaged standby is better than none.
         let program = match self.copy_found_damage() {
             true => program.arg("--no-verify-checksums"),
             false => program,

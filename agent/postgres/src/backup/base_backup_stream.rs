@@ -19,6 +19,7 @@ const MAX_MESSAGE_BYTES: usize = 64 << 20;
 /// The minimum size of each chunk that is passed on, except the last.
 const CHUNK_BYTES: usize = 256 << 10;
 
+/// The SQLSTATE `data_corrupted`, which the server reports for checksum failures.
 const DATA_CORRUPTED: &[u8] = b"XX001";
 const MAX_WARNINGS: usize = 100;
 
@@ -26,6 +27,7 @@ const MAX_WARNINGS: usize = 100;
 pub struct BaseBackupOptions {
     /// The local server, over its socket.
     pub target: Target,
+    /// The transfer rate limit, in kilobytes per second.
     pub max_rate_kb: Option<u32>,
 }
 
@@ -251,6 +253,7 @@ impl ReplicationConnection {
     }
 }
 
+/// Returns the field of type `kind` from the body of an `ErrorResponse` or `NoticeResponse`.
 fn field(body: &[u8], kind: u8) -> Option<&[u8]> {
     body.split(|byte| *byte == 0)
         .find_map(|field| field.strip_prefix(&[kind]))
@@ -271,9 +274,9 @@ mod tests {
     use super::*;
 
     fn row(values: &[Option<&str>]) -> Vec<u8> {
-        let mut row = u16::try_from(values.len()).expect("few").to_be_bytes().to_vec();
+        let mut row = u16::try_from(values.len()).expect("the column count fits in 16 bits").to_be_bytes().to_vec();
         for value in values {
-            let length = value.map_or(-1, |value| i32::try_from(value.len()).expect("short"));
+            let length = value.map_or(-1, |value| i32::try_from(value.len()).expect("the value's length fits in 32 bits"));
             row.extend(length.to_be_bytes());
             row.extend(value.unwrap_or_default().as_bytes());
         }
@@ -296,7 +299,7 @@ mod tests {
         for length in 0..complete.len() {
             assert!(
                 parse_tablespace_row(&complete[..length]).is_err(),
-                "cut off at {length}"
+                "a row truncated to {length} bytes was accepted"
             );
         }
     }

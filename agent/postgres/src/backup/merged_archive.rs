@@ -10,7 +10,9 @@ const NAME_MAX: usize = 99;
 /// The two empty blocks that end an archive.
 const END_MARKER_BYTES: usize = 2 * BLOCK_SIZE;
 const MANIFEST: &str = "backup_manifest";
+/// The tar type flag of a regular file.
 const FILE: u8 = b'0';
+/// The tar type flag of a symbolic link.
 const LINK: u8 = b'2';
 
 /// Consumes the archives one after another. [`Merger::take`] returns the merged output.
@@ -135,6 +137,7 @@ impl Merger {
     }
 }
 
+/// Builds a ustar header. `kind` is the type flag, `target` is the target of a link, and `bytes` is the file size.
 fn header(name: &str, kind: u8, target: &str, bytes: u64) -> Result<Vec<u8>, String> {
     let mut header = vec![0; BLOCK_SIZE];
     put_name(&mut header, name)?;
@@ -197,6 +200,7 @@ mod tests {
         entry
     }
 
+    /// Merges a sample tablespace and data directory, feeding the input in chunks of `step` bytes.
     fn merged(step: usize) -> Vec<u8> {
         let tablespace_archive = [
             entry("PG_15_202209061", b'5', "", b""),
@@ -213,16 +217,16 @@ mod tests {
         merger.add_tablespace(16_384, "/srv/fast").expect("a tablespace");
         let mut out = merger.take();
         for (oid, archive) in [(Some(16_384), tablespace_archive.concat()), (None, base.concat())] {
-            merger.begin(oid).expect("begins");
+            merger.begin(oid).expect("the archive starts");
             for chunk in archive.chunks(step) {
-                merger.feed(chunk).expect("taken");
+                merger.feed(chunk).expect("the chunk is accepted");
                 out.extend(merger.take());
             }
         }
         for chunk in b"{ manifest }".chunks(step) {
             merger.feed_manifest(chunk);
         }
-        merger.finish().expect("whole");
+        merger.finish().expect("the archive is complete");
         out.extend(merger.take());
         out
     }
@@ -240,7 +244,7 @@ mod tests {
         ]
         .concat();
         for step in [1, 511, 512, 513, 100_000] {
-            assert!(merged(step) == expected, "in steps of {step}");
+            assert!(merged(step) == expected, "the output differs for chunks of {step} bytes");
         }
     }
 
@@ -249,26 +253,26 @@ mod tests {
         let mut merger = Merger::default();
         assert!(
             merger.add_tablespace(1, "pg_tblspc/1").is_err(),
-            "in the data directory"
+            "an in-place tablespace must be rejected"
         );
         assert!(
             merger
                 .add_tablespace(1, &format!("/{}", "x".repeat(NAME_MAX)))
                 .is_err()
         );
-        assert!(merger.finish().is_err(), "no manifest");
+        assert!(merger.finish().is_err(), "a backup without a manifest must be rejected");
         let file = entry("a", FILE, "", b"content");
         merger.begin(Some(1)).expect("begins");
-        merger.feed(&file[..600]).expect("taken");
-        assert!(merger.begin(None).is_err(), "cut off in a file");
+        merger.feed(&file[..600]).expect("the chunk is accepted");
+        assert!(merger.begin(None).is_err(), "an archive that ends inside a file must be rejected");
         let mut merger = Merger::default();
         merger.begin(None).expect("begins");
         merger
             .feed(&[vec![0; END_MARKER_BYTES], file].concat())
-            .expect_err("after its end");
+            .expect_err("data after the end marker must be rejected");
         let mut merger = Merger::default();
         merger.begin(Some(1)).expect("begins");
         let long = entry(&"x".repeat(NAME_MAX), FILE, "", b"");
-        merger.feed(&long).expect_err("too long a name");
+        merger.feed(&long).expect_err("a name that is too long with its prefix must be rejected");
     }
 }

@@ -144,7 +144,8 @@ pub(crate) fn conninfo_pairs(
     server: &Upstream,
 ) -> Vec<(String, String)> {
     if server.outside {
-        // Require the source cluster's primary, because its standbys may one day follow this cluster.
+        // This server belongs to the source cluster of a standby cluster. Require that cluster's primary, because its
+        // standbys may later replicate from this cluster.
         let read_write = ("target_session_attrs".to_owned(), "read-write".to_owned());
         return credentials
             .source_tls_options

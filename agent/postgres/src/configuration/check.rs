@@ -23,7 +23,7 @@ use std::process::{Command, Stdio};
 pub fn rejected_settings(config: &InstanceConfig) -> Result<Vec<String>, PgError> {
     config.check()?;
     let account = Account::resolve(config)?;
-    // This runs a program, so the account must be registered first.
+    // `Binaries::find` runs a program as the server's OS user, so the account must be resolved first.
     let binaries = Binaries::find(config.bin_dir.as_deref(), &config.data_dir)?;
     let dir = ScratchDir::create()?;
     let mut rejected = rejected_parameters(config, &binaries, &account, &dir.0)?;
@@ -66,7 +66,7 @@ impl Instance {
         for owned_setting in owned_setting {
             let wanted = settings.parameters.get(owned_setting.name);
             if let Some(wanted) = wanted.filter(|wanted| !same_value(&owned_setting.value, wanted)) {
-                // `conf` has a placeholder for the slot budget, not the cluster's value.
+                // `conf` has only a placeholder for `max_slot_wal_keep_size`, so do not show that value.
                 let outcome = match owned_setting.name {
                     "max_slot_wal_keep_size" => "pgctl manages this setting".to_owned(),
                     _ => format!("the value stays {:?}", redact::text(&owned_setting.value)),
@@ -163,7 +163,7 @@ fn rejected_hba_entries(
     // A row with a type was accepted, and its error is only a warning.
     let sql = "SELECT line_number || ' ' || error AS refused FROM pg_hba_file_rules WHERE error IS NOT NULL AND type IS NULL\n";
     let output = run(server.arg("-D").arg(&data).arg("template1"), sql)?;
-    // 	 1: refused = "3 invalid connection type "hots""	(typeid = 25, ...)
+    // A result line looks like this: `1: refused = "3 invalid connection type "hots"" (typeid = 25, ...)`.
     let found = output.lines().filter_map(|line| {
         let (_, rest) = line.split_once("refused = \"")?;
         let (text, _) = rest.rsplit_once("\"\t(")?;

@@ -18,7 +18,7 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 pub(crate) const INCLUDE_FILE: &str = "pgctl.conf";
-/// Contains only the setting that shows whether clients are accepted.
+/// The included file that contains only one setting, which shows whether clients are accepted.
 pub(crate) const CLIENTS_FILE: &str = "pgctl.clients.conf";
 const INCLUDE_LINE: &str =
     "include 'pgctl.conf' # must stay the last line: the agent's settings have the last word";
@@ -45,8 +45,8 @@ impl Instance {
             .into_iter()
             .filter(|managed| !is_delegated(managed.name) && !managed.yields_on_primary())
         {
-            // A raised minimum is reported only if the setting comes from pgctl's configuration, not from the server's
-            // existing files.
+            // If the agent only raises a value to a minimum, report that only for a value from pgctl's configuration,
+            // not for one from the server's existing files.
             let wanted = user_settings
                 .get(managed.name)
                 .filter(|_| operator_settings.contains_key(managed.name) || !managed.is_minimum());
@@ -104,7 +104,8 @@ impl Instance {
         let password = self.passfile_content(conf);
         durable_file::replace_unsynced(&passfile(self.config()), &password, FILE_MODE)?;
         self.import_external_configuration()?;
-        // The cutover compares both configurations, so a failure here need not keep the server from running.
+        // During a major upgrade, copy the old server's configuration. The cutover compares both configurations later,
+        // so a failure here need not keep the server from running.
         let mut changed = self.import_configuration(conf).unwrap_or_else(|error| {
             tracing::warn!(%error, "could not copy the old server's configuration");
             true
@@ -309,7 +310,8 @@ impl Instance {
         let rollout = self.config().rollout_role.as_deref();
         let superuser = &self.config().superuser;
         let operator_settings = self.operator_settings(conf);
-        // Allow the preview role only on a standby, which is read-only whatever the role does.
+        // The preview role may query the new cluster of a major upgrade before the cutover. Allow it only on a standby,
+        // which is read-only whatever the role does.
         let old = self
             .old_server()
             .filter(|_| conf.refuse_clients && conf.upstream.is_some());
@@ -461,7 +463,7 @@ mod tests {
     fn follows_includes_like_the_server() {
         let dir = tempfile::tempdir().expect("a directory");
         let put = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).expect("writable");
-        std::fs::create_dir(dir.path().join("conf.d")).expect("a folder");
+        std::fs::create_dir(dir.path().join("conf.d")).expect("the directory can be created");
         put(
             "main.conf",
             "a = 1\nInclude_Dir = 'conf.d'\n# b = 2\nb 3\ninclude 'last.conf'\ninclude_if_exists 'gone.conf'\n",
@@ -474,7 +476,7 @@ mod tests {
         let read: Vec<String> = lines
             .iter()
             .map(|line| {
-                let file = line.file.strip_prefix(dir.path()).expect("below it").display();
+                let file = line.file.strip_prefix(dir.path()).expect("the file is inside the temporary directory").display();
                 format!("{file}:{} {}={}", line.number, line.name, line.value)
             })
             .collect();

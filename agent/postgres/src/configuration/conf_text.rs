@@ -213,9 +213,9 @@ mod tests {
             let mut read = String::new();
             while let Some(c) = chars.next() {
                 match c {
-                    '\'' => prop_assert_eq!(chars.next(), Some('\''), "it ends too early: {}", literal),
+                    '\'' => prop_assert_eq!(chars.next(), Some('\''), "the literal contains an unescaped quote: {}", literal),
                     '\\' if escapes => prop_assert_eq!(chars.next(), Some('\\')),
-                    // With standard_conforming_strings off it would be an escape.
+                    // With `standard_conforming_strings` off, a backslash in a plain literal would start an escape.
                     '\\' => prop_assert!(false, "{}", literal),
                     _ => {}
                 }

@@ -1,4 +1,5 @@
-//! The variables of `postgres.environment_file`. They can hold secrets, so no message quotes the file.
+//! Reads the environment variables in `postgres.environment_file`. They can hold secrets, so no message quotes the
+//! file's contents.
 
 use crate::PgError;
 use std::collections::BTreeMap;
@@ -25,7 +26,8 @@ impl Environment {
         let Some(path) = path else {
             return Ok(Environment::default());
         };
-        // The account receives the values, so it must not be able to make root read another file.
+        // The server's OS user receives the values, so that user must not be able to make root read another file. Read
+        // as root only if nobody else can modify the path.
         let text = if os_account::only_root_can_modify(path) {
             limits::read_to_string(path)
         } else {

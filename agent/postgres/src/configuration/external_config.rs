@@ -57,8 +57,8 @@ impl Instance {
         Ok(())
     }
 
-    /// Copies the operator's configuration to the data directory `new`. Settings that its server rejects are disabled
-    /// when it starts.
+    /// Copies the operator's configuration to the data directory `new`. Settings that the new server rejects are
+    /// disabled when that server starts.
     pub(crate) fn copy_configuration_to(&self, new: &Path) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
         let main = data_dir.join("postgresql.conf");
@@ -163,7 +163,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let path = |name: &str| dir.path().join(name);
         for name in ["etc/13/main", "etc/15/main/conf.d", "data", "other"] {
-            std::fs::create_dir_all(path(name)).expect("a folder");
+            std::fs::create_dir_all(path(name)).expect("the directory can be created");
         }
         let put = |name: &str, text: String| std::fs::write(path(name), text).expect("writable");
         put(
@@ -178,7 +178,7 @@ mod tests {
             ),
         );
         put("etc/15/main/conf.d/10.conf", "work_mem = 7MB\n".to_owned());
-        let (config_file, settings) = find_configuration(&path("data"), &path("etc")).expect("it is there");
+        let (config_file, settings) = find_configuration(&path("data"), &path("etc")).expect("the configuration is found");
         assert_eq!(config_file, path("etc/15/main/postgresql.conf"));
         assert_eq!(settings["work_mem"], "7MB");
         assert_eq!(find_configuration(&path("etc"), &path("etc")), None);

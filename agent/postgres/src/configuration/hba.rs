@@ -18,7 +18,8 @@ pub const UPGRADE_ROLE: &str = "pgctl_upgrade";
 /// rejected and accepted without changing that file, which needs an fsync.
 pub const REFUSED_FILE: &str = "pgctl.refused";
 
-/// The comment at the end of the entry for an upgrade's preview role.
+/// The comment at the end of the entry for the preview role, which may log in to the new standbys of a major upgrade
+/// before the cutover.
 pub const PREVIEW_MARK: &str = "# pgctl upgrade preview";
 
 /// Returns the contents of [`REFUSED_FILE`].
@@ -51,7 +52,8 @@ pub fn hba_entries(
     let agent = format_role(superuser);
     let replication = quote_name(&credentials.replication_user);
     let rewind = quote_name(&credentials.rewind_user);
-    // `pgctl audit` sees no comments, but this gap in the line numbers distinguishes the fallback from an operator's entry.
+    // `pgctl audit` cannot see comments. It distinguishes the default entry from an operator's entry by the gap that
+    // this comment line leaves in the line numbers.
     let gap = if operator.is_empty() {
         "# postgres.hba is empty, so the last entry of this block accepts passwords from any address.\n"
     } else {

@@ -62,11 +62,11 @@ impl Instance {
     /// Writes the agent's `pg_hba.conf` and `pg_ident.conf` entries and reloads the server. This needs no session.
     ///
     /// # Errors
-    /// If the files cannot be written, or no server runs.
+    /// Fails if the files cannot be written, or if no server is running.
     pub async fn restore_agent_lines(&self, conf: ServerConf) -> Result<(), PgError> {
         self.run_blocking(move |instance| {
             restore_ownership(instance.data_dir());
-            // A reload without the include line would drop the synchronous set.
+            // Without the include line, the reload would reset `synchronous_standby_names`.
             instance.write_include_line()?;
             instance.write_hba_files(&conf)
         })

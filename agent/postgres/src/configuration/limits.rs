@@ -1,7 +1,8 @@
-//! The parameters that must not be lower on a standby than on its primary, or PostgreSQL refuses to start it.
+//! Handles the parameters, such as `max_connections`, that must not be lower on a standby than on its primary.
+//! PostgreSQL refuses to start a standby with a lower value.
 //!
 //! They are raised on the standbys first, and lowered on the primary first. Only a start outside recovery records a
-//! lower value.
+//! lower value in the control file.
 
 use crate::data_directory::control_file::ControlData;
 use crate::processes::program::Program;

@@ -1,11 +1,14 @@
-//! The timeout of the members' streaming connections. Other connections use PostgreSQL's own settings.
+//! The timeout of streaming replication connections between cluster members. Other connections use PostgreSQL's own
+//! settings.
 
-/// The parameter that sets it. PostgreSQL treats the name as a placeholder and does not validate the value.
+/// The parameter that sets the timeout. PostgreSQL treats the name as a custom placeholder and does not validate the
+/// value.
 pub const MEMBER_TIMEOUT: &str = "pgctl.member_timeout";
 pub const DEFAULT_SECONDS: u32 = 3;
 pub const VALID_VALUES: &str = "only whole seconds from \"1s\" to \"600s\" are valid";
 
-/// `None` for an invalid value, which would make the upstream server reject the connection.
+/// Parses a value such as `20s`. Returns `None` for an invalid value, which would make the upstream server reject the
+/// connection.
 pub fn parse_seconds(value: &str) -> Option<u32> {
     let seconds: u32 = value.strip_suffix('s')?.trim().parse().ok()?;
     (1..=600).contains(&seconds).then_some(seconds)

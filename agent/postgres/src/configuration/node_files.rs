@@ -28,10 +28,14 @@ const STANDARD_FILES: [(&str, Syntax); 8] = [
     ("root.crl", Syntax::Opaque),
 ];
 
+/// The format of a file, which determines how its references to other files are found.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Syntax {
+    /// The format of `postgresql.conf`.
     Settings,
+    /// The format of `pg_hba.conf` and `pg_ident.conf`.
     Authentication,
+    /// A file that is not parsed, such as a certificate.
     Opaque,
 }
 
@@ -40,22 +44,24 @@ enum Entry {
     Directory,
     File(Vec<u8>),
     Link(PathBuf),
-    /// An optional include that this node does not have. The source's file must not take effect here.
+    /// An optional include that this node does not have. If the copy from the source server has that file, it is
+    /// removed so that it does not take effect here.
     Absent,
 }
 
-/// Paths are relative to the data directory, and a directory sorts before its contents.
+/// The saved files of a node. Paths are relative to the data directory, and a directory sorts before its contents.
 #[derive(Default, Serialize, Deserialize)]
 struct NodeFiles {
     entries: BTreeMap<PathBuf, Entry>,
     include_dirs: BTreeSet<PathBuf>,
 }
 
-/// An open file or directory. The agent may be root, and the server's user can replace any name with a symbolic link.
+/// An open file or directory that is accessed by descriptor instead of by name. The agent may be root, and the server's
+/// OS user could replace any name with a symbolic link.
 pub(crate) struct Handle(fs::File);
 
 impl Handle {
-    /// `None` if `name` is missing below `root`, or if it leads through a symbolic link.
+    /// Opens `name` below `root`. Returns `None` if it is missing, or if its path leads through a symbolic link.
     pub(crate) fn open(root: &Path, name: &Path) -> Result<Option<Handle>, PgError> {
         let open = || -> io::Result<Option<Handle>> {
             let path = root.canonicalize()?.join(name);
@@ -79,6 +85,7 @@ impl Handle {
     }
 }
 
+/// Finds the node's files by following the references in its configuration.
 struct Collector<'a> {
     /// The location that absolute paths in settings refer to.
     data_dir: &'a Path,
@@ -138,7 +145,8 @@ impl Collector<'_> {
         };
         let content = match content {
             Ok(content) => content,
-            // The file is either not replaced, or unusable for the server too.
+            // Ignore the error: a file outside the data directory is not replaced, and the server cannot use a file
+            // without read permission either.
             Err(error) if name.is_none() || error.kind() == ErrorKind::PermissionDenied => return Ok(()),
             Err(error) => return Err(PgError::file("read", &actual)(error)),
         };
@@ -156,7 +164,8 @@ impl Collector<'_> {
         Ok(())
     }
 
-    /// Includes are relative to the including file's `directory`, and settings to the data directory.
+    /// Adds the files that the directive or setting `key` refers to. Includes are relative to `directory`, which
+    /// contains the including file. Settings are relative to the data directory.
     fn follow(&mut self, directory: &Path, key: &str, value: &str, syntax: Syntax) -> Result<(), PgError> {
         let (included, configured) = (directory.join(value), self.data_dir.join(value));
         match key {

@@ -241,7 +241,8 @@ pub fn managed_settings(
     let timeout_s = match user(MEMBER_TIMEOUT).map(|value| member_timeout::parse_seconds(&value)) {
         Some(Some(seconds)) => seconds,
         Some(None) => {
-            // Owning the setting makes `config set` reject the value, and `explain` report it.
+            // The value is invalid. Listing the setting as managed makes `pgctl config set` reject it, and `pgctl
+            // explain` report it.
             let seconds = member_timeout::DEFAULT_SECONDS;
             manage(
                 MEMBER_TIMEOUT,
@@ -317,8 +318,9 @@ pub fn managed_settings(
             );
         }
         if major >= RESTORE_COMMAND_RELOAD_VERSION {
-            // A server without an upstream must read only its local WAL. It is being compared, has pledged or is about
-            // to be promoted, and the archive must neither advance nor delay it.
+            // A server without an upstream must read only its local WAL. During a failover, its WAL position is being
+            // compared with those of the other nodes, it has pledged to stop following the old primary, or it is about
+            // to be promoted. The archive must neither advance its position nor delay it.
             manage(
                 "restore_command",
                 match (&conf.recovery, &conf.upstream) {

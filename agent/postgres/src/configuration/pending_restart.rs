@@ -11,7 +11,9 @@ pub(crate) struct PendingRestart(Mutex<Cached>);
 #[derive(Default)]
 struct Cached {
     names: Vec<String>,
+    /// When the last completed query began.
     queried: Option<Instant>,
+    /// When a new query was last requested.
     invalidated: Option<Instant>,
 }
 
@@ -20,7 +22,7 @@ impl PendingRestart {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Requests a new query. The result of one that is already running does not count.
+    /// Requests a new query. The result of a query that is already running does not satisfy the request.
     pub(crate) fn invalidate(&self) {
         self.lock().invalidated = Some(Instant::now());
     }

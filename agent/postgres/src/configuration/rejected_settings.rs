@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// How many times the configuration is checked. PostgreSQL reports invalid values only once all names are valid, and
-/// names only once the syntax is.
+/// The maximum number of times that the configuration is checked. Several rounds are needed, because PostgreSQL reports
+/// unknown names only once the syntax is valid, and invalid values only once all names are valid.
 const MAX_ROUNDS: usize = 5;
 /// The comment prefix for a line that the agent has disabled.
 const DISABLED_PREFIX: &str = "# refused by PostgreSQL, and put out of force by pgctl-agent";

@@ -1,4 +1,7 @@
 //! Changes the configuration of a running server, and confirms that the change is in effect.
+//!
+//! The *control session* is the agent's persistent SQL connection to the server. See also "Reload confirmation" in
+//! `docs/safety.md`.
 
 use crate::configuration::conf_text::{quote_name, sql_literal};
 use crate::configuration::owned_settings::{CLIENTS_PARAMETER, ManagedSetting, same_value};
@@ -82,8 +85,9 @@ impl Instance {
         flushed.map(|()| changed)
     }
 
-    /// Admits clients before the other files are compared, if that is the only change in `conf`. True if it did.
-    /// Refusing clients takes no such shortcut, because it depends on the entries in `pg_hba.conf`.
+    /// A fast path for accepting clients again, if that is the only change in `conf`. It runs before the other files
+    /// are compared, and returns whether it applied. Rejecting clients has no such fast path, because it depends on the
+    /// entries in `pg_hba.conf`.
     async fn admit_waiting_clients(
         &self,
         conf: &ServerConf,
@@ -120,7 +124,8 @@ impl Instance {
             .control_values("reload the configuration", RELOAD_FIRST, SQL_TIMEOUT)
             .await?;
         let names_before = confirmed.map(|confirmed| confirmed.conf.synchronous_standby_names);
-        // A process that still has the old settings cannot acknowledge a commit on a standby or during a promotion.
+        // A single PID means that there is no startup process, so the server is a primary. On a standby or during a
+        // promotion, a process with the old settings cannot acknowledge a commit.
         let acknowledges = priority_pids.len() == 1 && names_before != Some(SyncRule::unsatisfiable());
         if acknowledges || conf.refuse_clients {
             self.wait_for_postmaster().await?;
@@ -192,7 +197,7 @@ impl Instance {
         let (mut reset, mut config_checked, mut reloaded) = (false, false, false);
         loop {
             let why = match self.find_differences(&wanted).await {
-                // The configuration may have been reloaded once more below.
+                // An earlier iteration signaled another reload, so wait until the postmaster has handled it.
                 Ok(differing) if differing.is_empty() && (reset || reloaded) => {
                     return self.wait_for_postmaster().await;
                 }
@@ -315,8 +320,8 @@ impl Instance {
         }
     }
 
-    /// Disables invalid `pg_hba.conf` entries and reloads. A single one makes the server keep all old entries, and
-    /// prevents its next start.
+    /// Disables invalid `pg_hba.conf` entries and reloads. A single invalid entry makes the server keep all old
+    /// entries, and prevents its next start.
     async fn check_hba_entries(&self, conf: &ServerConf) -> Result<(), PgError> {
         // Includes exist from version 16 on. An entry with a type was accepted, and its error is only a warning, such
         // as for `hostssl` while `ssl` is off.
@@ -351,6 +356,7 @@ impl Instance {
     }
 }
 
+/// A managed setting whose current `value` in the server is not the wanted one.
 struct Difference {
     name: &'static str,
     value: String,
@@ -370,7 +376,8 @@ impl std::fmt::Display for Difference {
 /// has passed that point. Any other sender is terminated, and its standby reconnects.
 async fn confirm_wal_senders(instance: &Instance) -> Result<(), PgError> {
     let action = "apply the synchronous set to the WAL senders";
-    // Consumers and base backups that the set does not list cannot release a commit, and confirm at their own pace.
+    // Skip logical replication consumers and base backups that `synchronous_standby_names` does not list. They cannot
+    // release a commit, and may confirm WAL slowly.
     let present = format!(
         "SELECT pid FROM pg_stat_get_wal_senders() sender WHERE state IN ('streaming', 'catchup') AND NOT pg_is_in_recovery() \
          AND (sync_priority > 0 OR EXISTS (SELECT FROM pg_get_replication_slots() \

@@ -148,7 +148,7 @@ impl Instance {
             let text = std::fs::read(&path).ok()?;
             serde_json::from_slice(&text).ok()
         });
-        // A server that was stopped by the agent says nothing about its settings.
+        // A server that the agent stopped is no evidence that its settings are bad.
         let failed = inner
             .tried
             .take()

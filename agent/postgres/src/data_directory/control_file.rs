@@ -1,7 +1,7 @@
-//! Reads `global/pg_control` directly, so that it works when the server is stopped or unresponsive.
+//! Parses `global/pg_control` without the server's help, which also works when the server is stopped or unresponsive.
 //!
-//! The offsets are those of each major version's struct on a 64-bit machine of either byte order. Tests check them
-//! against `pg_controldata`, and every read verifies the checksum.
+//! The offsets are those of each major version's `ControlFileData` struct on a 64-bit machine of either byte order.
+//! Tests check them against `pg_controldata`, and every read verifies the checksum.
 
 use crate::PgError;
 use agent_core::pg::{ControlFile, ControlState, Lsn, Position, SystemId, TimelineId};
@@ -13,12 +13,14 @@ use std::time::Duration;
 const MAX_ATTEMPTS: u32 = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(1);
 
-/// The contents of the control file: `file` for decisions, and the other fields for this crate only.
+/// The contents of the control file. `file` is passed on to the agent's decision logic; the other fields are used only
+/// in this crate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ControlData {
     pub file: ControlFile,
-    /// The size of a WAL segment and, in the next field, of a WAL page, in bytes.
+    /// The size of a WAL segment, in bytes.
     pub segment_size: u64,
+    /// The size of a WAL page, in bytes.
     pub page_size: u64,
     /// The settings of the primary that wrote the WAL, which a hot standby must not fall below.
     pub limits: StandbyLimits,
@@ -90,6 +92,7 @@ fn is_absence(error: &std::io::Error) -> bool {
 enum ParseFailure {
     /// The read may have overlapped a write, so a retry may succeed.
     Torn(String),
+    /// The file's version or one of its values is not supported, so a retry cannot help.
     Layout(String),
 }
 
@@ -116,7 +119,8 @@ mod offset {
     pub const CRC_18: usize = 292;
 }
 
-/// The control file `bytes` for a copy that is consistent once recovery has reached `end`. `None` if they are invalid.
+/// Patches the control file `bytes` for a copy that becomes consistent once recovery has reached `end`. Returns `None`
+/// if the bytes are invalid.
 pub(crate) fn consistent_at(mut bytes: Vec<u8>, end: Position) -> Option<Vec<u8>> {
     const IN_ARCHIVE_RECOVERY: u32 = 5;
     let crc_at = parse(&bytes).and_then(|_| crc_offset(&bytes)).ok()?;
@@ -241,7 +245,7 @@ mod tests {
             (1700, offset::CRC_UNTIL_17),
             (1800, offset::CRC_18),
         ] {
-            let control = parse(&sample(version, crc_at)).expect("a sound control file");
+            let control = parse(&sample(version, crc_at)).expect("the control file is valid");
             assert_eq!(control.file.state, ControlState::ShutDown);
             assert_eq!(control.file.timeline, TimelineId(7));
             assert!(control.file.checksums);
@@ -299,7 +303,7 @@ mod tests {
             let valid = sample(version.0, version.1);
             if let Ok(found) = parse(&bytes) {
                 prop_assert_eq!(&bytes[..version.1 + 4], &valid[..version.1 + 4]);
-                prop_assert_eq!(found, parse(&valid).expect("sound"));
+                prop_assert_eq!(found, parse(&valid).expect("the sample is valid"));
             }
         }
 

@@ -17,9 +17,9 @@ pub enum DataDirCondition {
     Absent,
     /// A server can be started on it.
     Usable,
-    /// An interrupted rewind has left it inconsistent. It can only be set aside.
+    /// An interrupted rewind has left the directory inconsistent. It can only be set aside (renamed) and replaced.
     HalfRewound(String),
-    /// It must not be touched until an operator has fixed the problem.
+    /// The directory must not be touched until an operator has fixed the problem.
     Unusable(String),
 }
 

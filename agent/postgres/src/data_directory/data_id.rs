@@ -1,4 +1,8 @@
-//! The file `pgctl.data`, which holds a data directory's ID and whether it has diverged.
+//! Maintains the file `pgctl.data`, which holds a data directory's random ID and whether its history has diverged from
+//! the cluster's.
+//!
+//! A failover uses the ID to verify that a standby still has the data directory with which it acknowledged commits. See
+//! "Data directory identity" in `docs/safety.md`.
 //!
 //! The file records its own inode and birth time, so a copy cannot pass for the original. A copied, restored or rewound
 //! directory has its source's file or none, and gets a new ID when its first server runs. A directory that is renamed,
@@ -25,15 +29,17 @@ const BACKUP_LABEL: &str = "backup_label";
 pub(crate) struct DataIdentity {
     /// `None` if the directory has no ID of its own yet.
     pub id: Option<DataId>,
-    /// Why the data has diverged, and must not count as evidence of any commit.
+    /// The reason why the data has diverged, if it has. Diverged data must not count as evidence of any commit.
     pub diverged: Option<String>,
 }
 
-/// The contents of the file. `strayed` is the reason for a divergence.
+/// The contents of the file.
 #[derive(Debug, Serialize, Deserialize)]
 struct StoredIdentity {
     id: DataId,
+    /// Identifies the file that this record was written to. It does not match in a copy.
     file: FileId,
+    /// The reason why the data has diverged, if it has.
     strayed: Option<String>,
 }
 
@@ -151,7 +157,7 @@ mod tests {
     fn rename_keeps_the_id_and_copy_gets_a_new_one() {
         let dir = tempfile::tempdir().expect("a directory");
         let (first, moved, copy) = (dir.path().join("a"), dir.path().join("b"), dir.path().join("c"));
-        std::fs::create_dir(&first).expect("a folder");
+        std::fs::create_dir(&first).expect("the directory can be created");
         assert_eq!(read(&first), DataIdentity::default());
         let identity = ensure(&first).expect("written");
         assert!(identity.id.is_some());
@@ -159,7 +165,7 @@ mod tests {
         std::fs::rename(&first, &moved).expect("renamed");
         assert_eq!(read(&moved), identity);
 
-        std::fs::create_dir(&copy).expect("a folder");
+        std::fs::create_dir(&copy).expect("the directory can be created");
         std::fs::copy(moved.join(ID_FILE), copy.join(ID_FILE)).expect("copied");
         assert_eq!(read(&copy).id, None);
         assert_ne!(ensure(&copy).expect("written").id, identity.id);
@@ -167,7 +173,7 @@ mod tests {
 
     #[test]
     fn divergence_persists_until_the_file_is_replaced() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let identity = ensure(dir.path()).expect("written");
         mark_diverged(dir.path(), "pg_promote").expect("written");
         let diverged = read(dir.path());
@@ -176,7 +182,7 @@ mod tests {
             (identity.id, Some("pg_promote"))
         );
         // `pg_rewind` overwrites the file in place with its source's, like this.
-        let source = tempfile::tempdir().expect("a folder");
+        let source = tempfile::tempdir().expect("a temporary directory");
         ensure(source.path()).expect("written");
         std::fs::copy(source.path().join(ID_FILE), dir.path().join(ID_FILE)).expect("copied");
         assert_eq!(read(dir.path()), DataIdentity::default());
@@ -184,7 +190,7 @@ mod tests {
 
     #[test]
     fn damaged_file_counts_as_missing() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         ensure(dir.path()).expect("written");
         std::fs::write(dir.path().join(ID_FILE), "sealed\n{}\n00000000\n").expect("written");
         assert_eq!(read(dir.path()), DataIdentity::default());

@@ -1,4 +1,4 @@
-//! Atomic and durable file operations, with the rights of the server's account unless noted.
+//! Atomic and durable file operations. They run with the privileges of the server's OS user, unless noted.
 
 use crate::PgError;
 use std::fs::{File, OpenOptions};

@@ -38,6 +38,8 @@ mod tests {
     use super::*;
     use agent_core::pg::TimelineSwitch;
 
+    /// Builds the history of `timeline`. Each element of `switches` is an earlier timeline and the LSN at which it
+    /// ended.
     fn history(timeline: u32, switches: &[(u32, u64)]) -> TimelineHistory {
         let switches = switches
             .iter()

@@ -24,7 +24,7 @@ impl Instance {
             .then_some(staging_dir)
     }
 
-    /// The data directory that was set aside last, with its suffix.
+    /// Returns the old data directory that was most recently set aside (renamed), and the suffix of its name.
     pub(crate) fn newest_aside(&self) -> Option<(PathBuf, String)> {
         let siblings = std::fs::read_dir(self.config().data_dir.parent()?)
             .ok()?

@@ -38,10 +38,10 @@ impl Instance {
         Ok(new_path)
     }
 
-    /// Marks a directory returned by [`Instance::set_data_aside`] for [`Instance::finish_deletion`].
+    /// Marks a directory returned by `Instance::set_data_aside` for deletion by `Instance::finish_deletion`.
     ///
     /// # Errors
-    /// If the marker cannot be written.
+    /// Fails if the marker cannot be written.
     pub fn schedule_deletion(&self, aside: &Path) -> Result<(), PgError> {
         durable_file::write_private(
             &self.config().state_dir.join(DELETING_FILE),
@@ -49,10 +49,11 @@ impl Instance {
         )
     }
 
-    /// Deletes the marked directory, if any, and its tablespaces. The next copy resumes an interrupted deletion.
+    /// Deletes the marked directory, if any, and its tablespaces. If the deletion is interrupted, the next base backup
+    /// completes it.
     ///
     /// # Errors
-    /// If a file cannot be removed.
+    /// Fails if a file cannot be removed.
     pub fn finish_deletion(&self) -> Result<(), PgError> {
         let marker = self.config().state_dir.join(DELETING_FILE);
         let aside = match std::fs::read_to_string(&marker) {
@@ -204,7 +205,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let wanted = dir.path().join("data.diverged-x");
         assert_eq!(unused_path(&wanted), wanted);
-        std::fs::create_dir(&wanted).expect("to take the name");
+        std::fs::create_dir(&wanted).expect("the directory can be created");
         assert_eq!(unused_path(&wanted), dir.path().join("data.diverged-x-2"));
     }
 }

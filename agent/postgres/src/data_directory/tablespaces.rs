@@ -1,7 +1,8 @@
-//! Sets aside, copies and moves back external tablespaces together with their data directory.
+//! Renames, copies and restores external tablespaces together with their data directory. To *set aside* a directory is
+//! to rename it with a suffix instead of deleting it.
 //!
-//! A tablespace's location may be a mount point, so it is never renamed. Only the version directory inside it is, such
-//! as `PG_15_202209061`. An unfinished copy is staged next to that directory, and replaces it when complete.
+//! A tablespace's location may be a mount point, so it is never renamed. Only the *version directory* inside it is,
+//! such as `PG_15_202209061`. An unfinished copy is staged next to that directory, and replaces it when complete.
 //!
 //! Invariant: only directories that a data directory of this instance links to are renamed or removed.
 
@@ -260,7 +261,8 @@ impl Instance {
         Ok(copy)
     }
 
-    /// Links the unfinished copy `staging_dir` to its own copies of the source's `tablespaces`, and removes any other.
+    /// Links the unfinished copy `staging_dir` to its own copies of the source's `tablespaces`, given as OID and
+    /// location. Removes all other links and staged tablespaces.
     pub(crate) fn link_tablespaces(
         &self,
         staging_dir: &Path,
@@ -367,10 +369,10 @@ mod tests {
             self.0.path().join(name)
         }
 
-        /// Creates a data directory with links to these tablespaces.
+        /// Creates a data directory with a link for each tablespace in `links_to`, given as OID and location.
         fn data(&self, name: &str, links_to: &[(&str, &str)]) -> PathBuf {
             let links = self.at(name).join(LINKS_DIR);
-            fs::create_dir_all(&links).expect("folders");
+            fs::create_dir_all(&links).expect("the directories can be created");
             for (oid, location) in links_to {
                 symlink(self.at(location), links.join(oid)).expect("a link");
             }
@@ -380,7 +382,7 @@ mod tests {
         /// Creates a version directory with one file in `location`.
         fn fill(&self, location: &str, content: &str) {
             let dir = self.at(location).join(VERSION_DIR);
-            fs::create_dir_all(&dir).expect("folders");
+            fs::create_dir_all(&dir).expect("the directories can be created");
             fs::write(dir.join("file"), content).expect("written");
         }
 
@@ -422,7 +424,7 @@ mod tests {
         }
         for _ in 0..2 {
             remove_restored(&restored, Some((&aside, SUFFIX)), 15).expect("removed");
-            move_back(&aside, SUFFIX, 15).expect("brought back");
+            move_back(&aside, SUFFIX, 15).expect("the tablespaces are moved back");
             assert_eq!(
                 (fixture.content_at("a", ""), fixture.content_at("b", "")),
                 (text("old"), text("old"))
@@ -440,8 +442,8 @@ mod tests {
         let aside = fixture.data("aside", &[("1", "a")]);
         fixture.fill("a", "old");
         let restored = fixture.data("data", &[("1", "a")]);
-        remove_restored(&restored, Some((&aside, SUFFIX)), 15).expect("removes nothing");
-        move_back(&aside, SUFFIX, 15).expect("brings nothing");
+        remove_restored(&restored, Some((&aside, SUFFIX)), 15).expect("removal succeeds with nothing to remove");
+        move_back(&aside, SUFFIX, 15).expect("moving back succeeds with nothing to move");
         assert_eq!(fixture.content_at("a", ""), text("old"));
     }
 
@@ -454,7 +456,7 @@ mod tests {
             "a/PG_15_",
             "a/mine",
         ] {
-            fs::create_dir_all(fixture.at(name)).expect("a folder");
+            fs::create_dir_all(fixture.at(name)).expect("the directory can be created");
         }
         assert_eq!(version_dir(&fixture.at("a"), 15).expect("read"), None);
         assert_eq!(version_dir(&fixture.at("nowhere"), 15).expect("read"), None);
@@ -476,11 +478,11 @@ mod tests {
         };
         let staging_dir = begin();
         remove_unfinished(&staging_dir, STAGING_NAME, 15).expect("removed");
-        assert!(!fixture.at(&staging_name).exists(), "interrupted during the copy");
+        assert!(!fixture.at(&staging_name).exists(), "a copy that was interrupted while staging must be removed");
         fs::remove_dir_all(&staging_dir).expect("removed");
 
         let staging_dir = begin();
-        let leftover_dirs = install_staged(&staging_dir, STAGING_NAME, 15).expect("settled");
+        let leftover_dirs = install_staged(&staging_dir, STAGING_NAME, 15).expect("the staged tablespaces are installed");
         assert_eq!(leftover_dirs, [fixture.at(&staging_name)]);
         assert_eq!(fixture.content_at("a", ""), text("copied"));
         assert_eq!(
@@ -491,13 +493,13 @@ mod tests {
         assert_eq!(
             fixture.content_at("a", ""),
             None,
-            "interrupted before the data directory was installed"
+            "an installed tablespace must be removed if its data directory was never installed"
         );
         fs::remove_dir_all(&staging_dir).expect("removed");
 
         fixture.fill("a", "another's");
         let staging_dir = begin();
-        install_staged(&staging_dir, STAGING_NAME, 15).expect_err("occupied");
+        install_staged(&staging_dir, STAGING_NAME, 15).expect_err("another server's tablespace must not be overwritten");
         remove_unfinished(&staging_dir, STAGING_NAME, 15).expect("removed");
         assert_eq!(
             fixture.content_at("a", ""),

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 /// The directories that grow with the database. Retained WAL and this node's logs are not part of a new copy.
 const DATA_SUBDIRS: [&str; 5] = ["base", "global", "pg_xact", "pg_multixact", "pg_commit_ts"];
-/// The minimum for the WAL that a new copy needs in order to start.
+/// The space to allow for the WAL that a new copy needs in order to start.
 const WAL_BYTES: u64 = 32 << 20;
 
 /// Rejects a data directory that is a mount point without a database cluster. A new data directory is installed by
@@ -72,6 +72,7 @@ pub(crate) fn disk_usage(path: &Path) -> io::Result<u64> {
     }
 }
 
+/// Fails unless `free` bytes can hold `used` bytes plus a margin of 5%.
 fn require_space(path: PathBuf, used: u64, free: u64) -> Result<(), PgError> {
     let needed = used + used / 20;
     if needed <= free {

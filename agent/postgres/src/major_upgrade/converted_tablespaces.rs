@@ -118,20 +118,20 @@ mod tests {
             dir.path().join("fast"),
         );
         for data_path in [&data, &copy] {
-            std::fs::create_dir_all(data_path.join("pg_tblspc")).expect("a folder");
+            std::fs::create_dir_all(data_path.join("pg_tblspc")).expect("the directory can be created");
         }
         let link = |data_path: &Path, name: &str, to: &Path| {
             symlink(to, data_path.join("pg_tblspc").join(name)).expect("a link");
         };
-        let newer = || newer_tablespace(&data, &copy).expect("two data directories");
+        let newer = || newer_tablespace(&data, &copy).expect("both data directories are readable");
         assert_eq!(newer(), None);
         link(&data, "16384", &fast);
-        assert_eq!(newer(), Some(fast.clone()), "the copy does not have it");
+        assert_eq!(newer(), Some(fast.clone()), "a tablespace that the copy lacks must be detected");
         link(&copy, "16384", &fast.join(COPY_SUBDIR));
         assert_eq!(newer(), None);
         let slow = dir.path().join("slow");
         link(&data, "16385", &slow);
         link(&copy, "16385", &slow);
-        assert_eq!(newer(), Some(slow), "the copy would write into its files");
+        assert_eq!(newer(), Some(slow), "a tablespace that the copy shares with the server must be detected");
     }
 }

@@ -19,7 +19,7 @@ fn copy_slot_name() -> String {
 }
 
 impl Instance {
-    /// Takes a base backup of the running server for `successor`.
+    /// Takes a base backup of the running server, which `pg_upgrade` will later convert into `successor`.
     pub async fn take_upgrade_copy(&self, successor: &Successor) -> Result<(), PgError> {
         self.drop_copy_slot().await?;
         let mut copy = self.with_local_connection(Program::new("pg_basebackup"));

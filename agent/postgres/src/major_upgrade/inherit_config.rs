@@ -14,7 +14,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// The digests of the files as last copied. It is in the data directory, so that it moves with them to a new standby.
+/// The file with the digests of the files as last copied. It is in the data directory, so that a new standby gets it
+/// together with those files.
 const DIGESTS_FILE: &str = "pgctl.imported";
 const FILE_MODE: u32 = 0o600;
 const AUTHENTICATION_FILES: [&str; 2] = ["pg_hba.conf", "pg_ident.conf"];
@@ -28,7 +29,7 @@ pub struct OldServer {
     pub data_dir: PathBuf,
     /// The options that make `initdb` create a cluster like the old one.
     pub initdb: Vec<String>,
-    /// May log in to the new standbys before the cutover.
+    /// A role that may log in to the new standbys before the cutover.
     #[serde(default)]
     pub preview_role: Option<String>,
 }
@@ -54,7 +55,7 @@ fn is_managed(name: &str) -> bool {
         || name.ends_with(".log")
 }
 
-/// Certificates, keys, files that `pg_hba.conf` names, and whatever else the operator keeps in a data directory.
+/// Reads the operator's own files in a data directory, such as certificates, keys and files that `pg_hba.conf` names.
 pub(crate) fn operator_files(data_dir: &Path) -> Result<Files, PgError> {
     let mut files = Files::new();
     // Breadth first, so that a directory with many files cannot displace those at the top.
@@ -150,10 +151,10 @@ impl Instance {
         Ok(files)
     }
 
-    /// Whether the next reconfiguration will copy files of the old server.
+    /// Returns whether the next reconfiguration will copy files of the old server.
     ///
     /// # Errors
-    /// When those files cannot be read.
+    /// Fails if those files cannot be read.
     pub async fn has_configuration_to_import(&self) -> Result<bool, PgError> {
         self.run_blocking(|instance| Ok(!instance.changed_files()?.is_empty()))
             .await
@@ -191,7 +192,8 @@ impl Instance {
         Ok(true)
     }
 
-    /// `postgresql.auto.conf` is read last, so it must not override the agent, or the limits that the upgrade has raised.
+    /// Removes from `postgresql.auto.conf` the settings that the agent manages and the limits that the upgrade has
+    /// raised. That file is read last, so it would override them.
     fn without_owned_settings(&self, content: &[u8], conf: &ServerConf) -> Vec<u8> {
         let owned = self.owned_settings(conf);
         let text = String::from_utf8_lossy(content);

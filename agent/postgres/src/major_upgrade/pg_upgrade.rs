@@ -1,7 +1,8 @@
-//! Converts this server's data directory to another major version with `pg_upgrade`.
+//! Converts this server's data directory to another major version with `pg_upgrade`. The new version's data directory
+//! is called the *successor*.
 //!
-//! The new directory is built next to its final path. Its name records the progress, so that an agent can resume after
-//! a crash.
+//! The successor is built next to its final path. The suffix of its name records the progress (`.making`, `.empty`,
+//! `.converting`, and `.whole` when complete), so that an agent can resume after a crash.
 
 use crate::data_directory::set_aside::remove_tree;
 use crate::processes::program::Program;
@@ -21,6 +22,8 @@ const LOCALE_PROVIDER_VERSION: u32 = 15;
 const DEFAULT_CHECKSUMS_VERSION: u32 = 18;
 /// `pg_upgrade` renames the old control file to this before the two versions share files.
 const RENAMED_CONTROL_FILE: &str = "global/pg_control.old";
+/// The permanent name of the old control file once the new version uses the shared files. It keeps the old server from
+/// starting.
 const SHARED_CONTROL_FILE: &str = "global/pg_control.shared-with-the-new-version";
 /// A marker in the old data directory during `pg_upgrade --swap`, which starts moving files once it has renamed the
 /// control file.
@@ -33,7 +36,8 @@ const UPDATE_EXTENSIONS_SCRIPT: &str = "update_extensions.sql";
 const DELETE_OLD_SCRIPT: &str = "delete_old_cluster.sh";
 /// Part of the message with which `pg_upgrade` reports that the file system can neither link nor clone files.
 const UNSUPPORTED_TRANSFER_MESSAGE: &str = "between old and new data directories";
-/// More than a server has in practice. The control file does not record this setting.
+/// The `max_replication_slots` for the new server during `pg_upgrade`. The control file does not record the old value,
+/// so this is more than any server has in practice.
 const MAX_SLOTS: u32 = 4096;
 /// The maximum number of lines quoted from each of `pg_upgrade`'s report files.
 const MAX_REPORT_LINES: usize = 5;
@@ -51,6 +55,7 @@ pub struct Successor {
     pub data_dir: PathBuf,
     /// The state directory of the new server's agent.
     pub state_dir: PathBuf,
+    /// How `pg_upgrade` transfers the data files.
     pub transfer: TransferMode,
 }
 
@@ -123,8 +128,8 @@ impl Instance {
             .arg("--pgdata")
             .arg(&dir)
             .arg(format!("--username={}", self.config().superuser))
-            // Only `pg_upgrade` connects with this, through a private socket directory. This server's entries replace
-            // it afterward.
+            // Only `pg_upgrade` uses this `trust` authentication, through a private socket directory. The old server's
+            // `pg_hba.conf` replaces it afterward.
             .arg("--auth=trust");
         for argument in self.matching_initdb_options(successor.major).await? {
             initdb = initdb.arg(argument);
@@ -357,7 +362,7 @@ impl Instance {
                 .arg(format!("--port={port}"))
                 .arg(format!("--username={}", self.config().superuser))
                 .arg("--no-password")
-                // This name is exempt from the event triggers that freeze the schema.
+                // This application name is exempt from the event triggers that freeze the schema during the upgrade.
                 .env("PGAPPNAME", "pgctl-upgrade".to_owned())
         };
         let extensions = successor.data_dir.join(UPDATE_EXTENSIONS_SCRIPT);

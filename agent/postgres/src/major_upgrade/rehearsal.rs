@@ -1,4 +1,5 @@
-//! Starts a temporary server of the new version with this server's configuration, and loads the schema into it.
+//! Rehearses a major upgrade: starts a temporary server of the new version with this server's configuration, and loads
+//! the schema into it.
 
 use crate::configuration::conf_text::{quote_setting, sql_literal};
 use crate::configuration::external_config::{portable_settings, render_imported};
@@ -29,10 +30,11 @@ const ISOLATION: [(&str, &str); 12] = [
 ];
 
 impl Instance {
-    /// Whether `role` exists, can log in, and cannot change a standby or its machine.
+    /// Returns whether `role` exists, can log in, and has no privilege with which it could change a standby or its
+    /// machine.
     ///
     /// # Errors
-    /// If the server does not answer.
+    /// Fails if the server does not respond.
     pub async fn is_unprivileged(&self, role: &str) -> Result<bool, PgError> {
         let sql = format!(
             "SELECT count(*) FROM pg_roles r WHERE rolname = {} AND rolcanlogin AND NOT EXISTS (SELECT FROM pg_roles p \
@@ -45,8 +47,8 @@ impl Instance {
         Ok(session.text("check a role", &sql, timeout).await?.as_deref() == Some("1"))
     }
 
-    /// Returns the errors that the upgrade would encounter. `minimums` has the minimum values of the parameters that it
-    /// raises.
+    /// Returns the errors that the upgrade would encounter. `minimums` has the minimum values of the parameters that
+    /// the upgrade raises.
     pub async fn rehearse(
         &self,
         successor: &Successor,

@@ -14,17 +14,18 @@ pub struct Account {
     pub name: String,
     pub uid: Uid,
     pub gid: Gid,
-    /// Not applied by [`Account::command`]: temporary servers must not get the archive's credentials.
+    /// The variables of `postgres.environment_file`. `Account::command` does not apply them, because temporary servers
+    /// must not get the archive's credentials.
     pub environment: Environment,
     groups: Vec<Gid>,
     pub home: PathBuf,
 }
 
 impl Account {
-    /// Chooses the account and registers it with [`os_account`].
+    /// Chooses the account and registers it with `os_account`.
     ///
-    /// This is the agent's own user, unless the agent is root, as which PostgreSQL refuses to run. Then it is the
-    /// configured user, else `postgres`, else the owner of the data directory.
+    /// This is the agent's own user, unless the agent is root. PostgreSQL refuses to run as root, so the account is
+    /// then the configured user, or else `postgres`, or else the owner of the data directory.
     pub fn resolve(config: &InstanceConfig) -> Result<Account, PgError> {
         let invalid = |why: String| PgError::Setting {
             name: "os_user".to_owned(),

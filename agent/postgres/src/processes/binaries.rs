@@ -179,7 +179,7 @@ mod tests {
     #[test]
     fn resolves_symlink_to_the_real_bin_dir() {
         let [bin_dir, links] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
-        let real = bin_dir.path().canonicalize().expect("it is there");
+        let real = bin_dir.path().canonicalize().expect("the directory exists");
         std::fs::write(real.join("postgres"), "").expect("writable");
         std::os::unix::fs::symlink(real.join("postgres"), links.path().join("postgres")).expect("a link");
         assert_eq!(real_bin_dir(links.path()), Some(real));
@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn error_lists_the_searched_directories() {
         let empty = tempfile::tempdir().expect("a directory");
-        let error = Binaries::find(Some(empty.path()), Path::new("/nowhere")).expect_err("no programs");
+        let error = Binaries::find(Some(empty.path()), Path::new("/nowhere")).expect_err("an empty directory has no binaries");
         assert!(
             error.to_string().contains(&empty.path().display().to_string()),
             "{error}"

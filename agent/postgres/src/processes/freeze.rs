@@ -1,4 +1,5 @@
-//! Suspends a server through its control group.
+//! Suspends a server by freezing its control group, so that a primary whose lease has expired can later resume with its
+//! sessions. See "Suspension" in `docs/safety.md`.
 
 use super::cgroup::Cgroup;
 use super::kill::TreeKiller;
@@ -6,7 +7,7 @@ use std::collections::BTreeSet;
 use std::io;
 
 impl TreeKiller {
-    /// An adopted server may have no group.
+    /// Returns the control group that contains the server. A server that the agent did not start may have none.
     fn server_group(&self) -> Option<Cgroup> {
         let is_in_use = |group: &Cgroup| group.members().is_ok_and(|members| !members.is_empty());
         self.target.groups().into_iter().find(is_in_use)
@@ -18,10 +19,11 @@ impl TreeKiller {
         self.server_group().is_some()
     }
 
-    /// Freezes every process of the server. Like SIGKILL, this takes effect before a process leaves the kernel again.
+    /// Freezes every process of the server. Like SIGKILL, this takes effect before a process next returns from the
+    /// kernel to user code.
     ///
     /// # Errors
-    /// If any process may still run. The caller must then kill the server.
+    /// Fails if any process may still run. The caller must then kill the server.
     pub fn freeze(&self) -> io::Result<()> {
         let group = self
             .server_group()
@@ -44,7 +46,7 @@ impl TreeKiller {
     /// Lets a frozen server continue.
     pub fn thaw(&self) {
         for group in self.target.groups() {
-            // A group that is gone has no processes. A server that stays frozen is fenced by the health probes.
+            // A missing group has no processes. If a server stays frozen, it fails its health probes and is killed.
             let _ = group.set_frozen(false);
         }
     }

@@ -1,8 +1,9 @@
-//! Records in the state directory which servers a fence must search for, so that the next agent finds the same ones.
+//! Records the identity of this node's PostgreSQL servers in the state directory. A fence, which kills all their
+//! processes, can then find them even after an agent restart.
 //!
-//! The data directory's path is not an identity: the directory can be renamed under a running server, and another can
-//! take its place. Its inode is one. PostgreSQL's processes never leave the directory, so the inode is not reused before
-//! the last of them has exited. After that, the birth time distinguishes the two directories.
+//! The data directory's path cannot identify a server: the directory can be renamed while the server runs, and another
+//! can take its place. The directory's inode can. It is the working directory of all PostgreSQL processes, so the inode
+//! is not reused before the last of them has exited. After that, the birth time distinguishes the two directories.
 
 use crate::processes::cgroup::Cgroup;
 use crate::processes::proc_table::{DirId, Process};
@@ -15,8 +16,9 @@ use std::path::{Path, PathBuf};
 /// Identifies the processes of one server until the machine reboots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ServerId {
-    /// The postmaster's process ID and, in the next field, its start time in clock ticks since boot.
+    /// The postmaster's process ID.
     pub pid: i32,
+    /// The postmaster's start time, in clock ticks since boot.
     pub started: u64,
     /// The identity of the server's data directory, wherever it is now.
     pub folder: DirId,

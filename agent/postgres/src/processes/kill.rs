@@ -1,6 +1,7 @@
-//! Kills every process of a server, and no other process.
+//! Kills every process of a server, and no other process. This is how the agent *fences* a server, that is, makes sure
+//! that it acknowledges no more writes.
 //!
-//! Killing only the postmaster is not a fence: a backend that runs a procedure with `COMMIT` keeps committing until the
+//! Killing only the postmaster is not enough: a backend that runs a procedure with `COMMIT` keeps committing until the
 //! procedure ends.
 //!
 //! The killer sends its signals and then sleeps. A killed process needs CPU time to exit, and busy polling would starve
@@ -35,8 +36,8 @@ pub struct TreeKiller {
 pub struct KillReport {
     /// The IDs of the killed processes.
     pub killed: Vec<i32>,
-    /// When the last process was sent SIGKILL. None runs user code after that, although exiting may take longer without
-    /// a free CPU.
+    /// How long it took until the last process was sent SIGKILL. No process runs user code after that, although exiting
+    /// may take longer without a free CPU.
     pub signaled_after: Duration,
     /// How long it took until the last process had exited.
     pub took: Duration,

@@ -1,4 +1,5 @@
-//! Identifies the processes that a kill applies to: those of every server that may still be running on this node.
+//! Determines which processes to kill in order to stop this node's PostgreSQL: those of every server that may still be
+//! running on this node.
 
 use crate::processes::cgroup::Cgroup;
 use crate::processes::identity::{IdentityFile, ServerId};
@@ -16,6 +17,7 @@ pub(crate) struct KillTarget {
     cgroup: Option<Cgroup>,
     file: IdentityFile,
     known: Mutex<KnownServers>,
+    /// The process ID of the monitored postmaster, or 0 if there is none.
     postmaster: AtomicI32,
     /// The process ID of the last postmaster that the agent killed.
     killed_postmaster: AtomicI32,
@@ -62,7 +64,8 @@ impl KillTarget {
         dir_id
     }
 
-    /// Rereads the identity file that the agent has written. For use in another process, such as the guard.
+    /// Rereads the identity file that the agent has written. This is for use in another process, such as the guard,
+    /// which kills the server if the agent hangs.
     pub(crate) fn refresh(&self) {
         self.refresh_dir_id();
         if let Some(servers) = self.file.load() {

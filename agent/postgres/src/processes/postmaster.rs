@@ -211,7 +211,7 @@ impl Instance {
         }
     }
 
-    /// Records the server's identity durably, so that later agents can fence it.
+    /// Records the server's identity durably, so that later agents can find and kill its processes.
     pub(crate) async fn record_identity(
         &self,
         pid: i32,

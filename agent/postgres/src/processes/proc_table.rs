@@ -36,8 +36,8 @@ impl DirId {
         })
     }
 
-    /// Whether both can be the same directory. An unknown birth time matches, because missing a server process would
-    /// produce a false fence receipt.
+    /// Returns whether both can be the same directory. An unknown birth time matches, because the agent would otherwise
+    /// miss a server process and falsely confirm that the server has stopped.
     pub fn matches(&self, other: &DirId) -> bool {
         (self.device, self.inode) == (other.device, other.inode)
             && self
@@ -290,13 +290,13 @@ mod tests {
             std::thread::yield_now();
         }
         assert!(Process::read(pid).is_some(), "the zombie was reaped too early");
-        child.wait().expect("to reap it");
+        child.wait().expect("the child can be reaped");
     }
 
     #[test]
     fn test_process_is_not_a_server() {
         let this_process = Process::read(std::process::id().cast_signed()).expect("this process");
-        let dir = DirId::of(&std::env::current_dir().expect("a directory")).expect("its identity");
+        let dir = DirId::of(&std::env::current_dir().expect("a directory")).expect("the directory has an identity");
         assert!(!this_process.serves(dir));
         assert!(this_process.still_alive());
     }
@@ -310,7 +310,7 @@ mod tests {
         };
         assert!(born_at(Some(5)).matches(&born_at(Some(5))));
         assert!(!born_at(Some(5)).matches(&born_at(Some(6))));
-        let released: DirId = serde_json::from_str(r#"{"device":1,"inode":2}"#).expect("the format of 0.3.0");
+        let released: DirId = serde_json::from_str(r#"{"device":1,"inode":2}"#).expect("the format of release 0.3.0 is readable");
         assert!(released.matches(&born_at(Some(6))));
         assert!(!released.matches(&DirId { inode: 3, ..released }));
     }

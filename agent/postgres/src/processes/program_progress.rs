@@ -1,4 +1,5 @@
-//! Supervises client programs such as `pg_dump` and `psql`, whose run time grows with the schema.
+//! Detects stalled client programs such as `pg_dump` and `psql`. Their run time grows with the schema, so a fixed
+//! timeout does not suit them.
 
 use std::time::{Duration, Instant};
 

@@ -6,13 +6,17 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-/// Less than a page is a log line or a wakeup, not work.
+/// The minimum write that counts as progress. Less than a page is only a log line or a wakeup.
 const PAGE_BYTES: u64 = 8_192;
 
+/// One reading of a process's activity.
 #[derive(Debug, Clone, Default)]
 struct Sample {
+    /// The bytes that the process has written so far.
     written: Option<u64>,
+    /// The number of voluntary context switches so far.
     sleeps: Option<u64>,
+    /// Whether the process is in uninterruptible sleep.
     waits_for_io: bool,
     /// The WAL segment that is being replayed or archived.
     segment: String,
@@ -36,7 +40,7 @@ impl Sample {
         let woke = self.sleeps > before.sleeps;
         let wrote = match before.written.zip(self.written) {
             Some((before, now)) => now >= before + PAGE_BYTES,
-            // A kernel without I/O accounting.
+            // The kernel has no I/O accounting, so count any wakeup as progress.
             None => woke,
         };
         // A long fsync writes nothing, but wakes up as its pages complete.
@@ -94,7 +98,7 @@ impl Instance {
     /// Awaits `work` for as long as the checkpointer or the startup process makes progress.
     ///
     /// # Errors
-    /// Those of `work`, and [`PgError::Deadline`] after `stall` without progress.
+    /// Fails if `work` fails, or with `PgError::Deadline` after `stall` without progress.
     pub async fn while_writing<T>(
         &self,
         action: &'static str,

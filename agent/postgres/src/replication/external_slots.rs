@@ -31,8 +31,8 @@ impl Instance {
 
     /// Records the external slots. `present` lists this server's slots if it is the primary.
     pub(crate) fn record_external_slots(&self, present: Option<&[SlotView]>) -> Result<(), PgError> {
-        // Mark them now: once this server is a standby, they are copies of the next primary's slots, and are dropped
-        // with those.
+        // Mark the slots as copies now. Once this server is a standby, they become copies of the next primary's slots,
+        // and must be dropped when those are.
         for slot in present
             .unwrap_or_default()
             .iter()

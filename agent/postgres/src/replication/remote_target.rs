@@ -1,4 +1,6 @@
-//! Logins to other servers, with the same TLS options as this server's WAL receiver.
+//! Builds connection targets for other servers, with the same TLS options as this server's WAL receiver.
+//!
+//! The *source cluster* (or *site*) is the cluster from which a standby cluster replicates.
 
 use crate::{Instance, PgError};
 use agent_core::view::Upstream;

@@ -1,4 +1,4 @@
-//! Asks the servers of a source cluster for their role and WAL position.
+//! Asks the servers of a source cluster, from which this standby cluster replicates, for their role and WAL position.
 //!
 //! The probe logs in as the WAL receiver does, so it needs no further `pg_hba.conf` entry.
 

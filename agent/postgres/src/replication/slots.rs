@@ -128,6 +128,8 @@ impl Instance {
     }
 }
 
+/// Runs `SELECT function(...)`. `arguments` are quoted as literals, and `extra_arguments` is raw SQL that is appended
+/// to them, such as `", true"`.
 pub(crate) async fn call_function(
     session: &Session,
     function: &str,

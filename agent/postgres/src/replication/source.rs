@@ -27,11 +27,12 @@ impl Instance {
         }
     }
 
-    /// Whether `from` is a primary on `timeline`, and a standby connected to one of `slots` confirms, within a few
-    /// seconds, all WAL that the primary has flushed so far. If `slots` is empty, only the primary is checked.
+    /// Returns whether `from` is a primary on `timeline`, and a standby on one of `slots` confirms all WAL that this
+    /// primary has flushed so far. Waits a few seconds for the confirmation. If `slots` is empty, only the primary is
+    /// checked.
     ///
     /// # Errors
-    /// If the source cannot be queried.
+    /// Fails if the source cannot be queried.
     pub async fn source_is_replicated(
         &self,
         from: &Upstream,

@@ -32,8 +32,9 @@ pub(crate) struct StreamMonitor {
 
 #[derive(Default)]
 struct MonitorState {
-    /// The server that this state refers to and, in the next field, its upstream.
+    /// The process ID of the server that this state refers to.
     postmaster: i32,
+    /// The upstream that this state refers to.
     upstream_config: Option<UpstreamConfig>,
     streaming_since: Option<Instant>,
     not_streaming_since: Option<Instant>,
@@ -41,6 +42,7 @@ struct MonitorState {
     starting_since: Option<Instant>,
     titles_read_at: Option<Instant>,
     receiver_is_streaming: bool,
+    /// The segment that the startup process is replaying, and since when.
     replays: Option<(Position, Instant)>,
     is_diagnosing: bool,
     findings: Option<(Instant, Findings)>,
@@ -57,7 +59,9 @@ struct UpstreamConfig {
 pub(crate) struct StandbyStatus {
     upstream_config: Option<UpstreamConfig>,
     streams: bool,
+    /// The wait event of the startup process.
     replay_waits: Option<String>,
+    /// Descriptions of the parameters that are lower than on the primary.
     too_low: Vec<String>,
     server_version: u32,
 }

@@ -31,6 +31,7 @@ pub(crate) struct DiagnosisRequest {
 /// The result of a diagnosis.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Findings {
+    /// The upstream's response to the WAL receiver's requests.
     pub answer: Option<UpstreamAnswer>,
     pub slot: Option<UpstreamSlotState>,
     pub outdated: Option<OutdatedBinaries>,

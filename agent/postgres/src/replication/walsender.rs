@@ -47,7 +47,7 @@ impl Walsender {
     /// Opens a physical replication connection.
     ///
     /// # Errors
-    /// If the server is unreachable or rejects the login.
+    /// Fails if the server is unreachable or rejects the login.
     pub async fn connect(target: Target, password: &str) -> Result<Walsender, WalSenderError> {
         let target = target
             .with("password", password)

@@ -5,7 +5,8 @@ use crate::server::lifecycle::STANDBY_SIGNAL;
 use crate::{Instance, PgError, ServerConf};
 use std::path::Path;
 
-/// Whether something other than pgctl set this data directory up as a standby: Patroni, or `pg_basebackup -R`.
+/// Returns whether a tool other than pgctl, such as Patroni or `pg_basebackup -R`, set this data directory up as a
+/// standby.
 pub(crate) fn is_external_standby(data_dir: &Path) -> bool {
     // The agent removes this setting before it starts a server.
     let has_upstream = || {

@@ -29,8 +29,8 @@ impl Instance {
 
     /// Terminates every client session, and waits until none is left. The postmaster must already reject new ones.
     ///
-    /// A client that connected earlier but has not identified itself is subject to the old `pg_hba.conf`, and appears
-    /// in no view. It is found among the postmaster's children instead.
+    /// A client that connected earlier but has not yet sent its startup packet is subject to the old `pg_hba.conf`, and
+    /// appears in no view. It is found among the postmaster's children instead.
     pub(crate) async fn terminate_clients(&self) -> Result<(), PgError> {
         let begun = Instant::now();
         let postmaster = self.process().pid().and_then(Process::read);
@@ -68,10 +68,11 @@ impl Instance {
         }
     }
 
-    /// Returns a query that lists all server processes and terminates the clients, whose second column is not NULL.
+    /// Returns a query that lists all server processes and terminates the clients. The second column is not NULL for a
+    /// client.
     ///
-    /// It also terminates logical replication consumers, which must continue on the other cluster. They write nothing,
-    /// so their exit is not awaited.
+    /// The query also terminates logical replication consumers, which must continue on the other cluster of a major
+    /// upgrade. They write nothing, so their exit is not awaited.
     fn terminate_clients_sql(&self) -> String {
         let credentials = self.credentials();
         let [agent, upgrade, replication, rewind] = [

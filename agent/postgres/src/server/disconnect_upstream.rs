@@ -1,4 +1,8 @@
-//! Disconnects a standby from its upstream, which is the server's part of a pledge.
+//! Disconnects a standby from its upstream during a failover.
+//!
+//! This is PostgreSQL's part of a *pledge*, a node's commitment to stop supporting the old primary. A disconnected
+//! standby acknowledges no more commits, so its end of WAL can be compared with that of the other nodes. See "The
+//! synchronous rule" in `docs/safety.md`.
 
 use crate::processes::proc_table::Process;
 use crate::sql::observe::PLEDGE_QUERY_TIMEOUT;
@@ -9,10 +13,10 @@ use nix::unistd::Pid;
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(1);
-/// When the agent signals the WAL receiver itself. The startup process would normally stop it, but may be blocked in
-/// replay.
+/// How long to wait before the agent signals the WAL receiver itself. The startup process would normally stop it, but
+/// may be blocked in replay.
 const SIGNAL_RECEIVER_AFTER: Duration = Duration::from_millis(100);
-/// How long the WAL receiver must have been absent.
+/// How long the WAL receiver must have been absent before it counts as stopped.
 const RECEIVER_GONE_FOR: Duration = Duration::from_millis(5);
 /// How long the shell around an interrupted `restore_command` may take to exit.
 const RESTORE_SHELL_TIMEOUT: Duration = Duration::from_secs(3);

@@ -118,7 +118,7 @@ impl Instance {
         let control = self.existing_control()?;
         crate::wal::history_files::remove_trailing_placeholders(data_dir, control.file.newest_timeline())?;
         crate::wal::fork_segments::remove_incomplete(data_dir, &control)?;
-        // A leftover request would promote a server that was only to be started.
+        // A leftover `promote` file would promote the server, which must start as a standby.
         durable_file::remove(&data_dir.join(crate::server::promote::PROMOTE_SIGNAL))?;
         durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", 0o600)?;
         Ok(())
@@ -175,6 +175,7 @@ impl Instance {
     }
 }
 
+/// Returns whether the control file shows a clean shutdown.
 pub(crate) fn records_shutdown(control: &ControlData) -> bool {
     matches!(
         control.file.state,

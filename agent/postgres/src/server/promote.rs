@@ -1,4 +1,7 @@
-//! Promotes a standby on the timeline that was reserved for it.
+//! Promotes a standby on the timeline that the cluster has reserved for it.
+//!
+//! The cluster assigns each promotion its own timeline number, so that two servers never write to the same timeline.
+//! See "Reserved timelines" in `docs/safety.md`.
 
 use crate::configuration::reload::current_flush;
 use crate::sql::session::NO_TIMEOUT;
@@ -53,8 +56,8 @@ impl Instance {
         }
     }
 
-    /// The end of recovery waits for the WAL summarizer but does not wake it, and an idle one sleeps for up to 30 s.
-    /// The summarizer runs only if the operator has enabled `summarize_wal`.
+    /// Wakes the WAL summarizer periodically. The end of recovery waits for the summarizer but does not wake it, and an
+    /// idle one sleeps for up to 30 s. It runs only if the operator has enabled `summarize_wal`.
     async fn keep_summarizer_awake(&self) -> Infallible {
         if self.major() < SUMMARIZER_VERSION {
             return std::future::pending().await;
@@ -132,7 +135,7 @@ impl Instance {
     /// Performs a checkpoint, and waits for as long as it makes progress.
     ///
     /// # Errors
-    /// If the server refuses it, or it stalls.
+    /// Fails if the server rejects the checkpoint, or if it stalls.
     pub async fn checkpoint(&self) -> Result<(), PgError> {
         self.timed_checkpoint().await.map(drop)
     }
@@ -151,10 +154,11 @@ impl Instance {
         Ok(begun.elapsed())
     }
 
-    /// On a primary: writes a WAL record, flushes it, and returns a position after it and after every earlier commit.
+    /// On a primary, writes and flushes a WAL record. Returns a position after that record and after every earlier
+    /// commit.
     ///
     /// # Errors
-    /// On a standby, or if the server does not respond.
+    /// Fails on a standby, or if the server does not respond.
     pub async fn current_wal_flush(&self) -> Result<Lsn, PgError> {
         let action = "flush the WAL";
         self.with_control(action, SQL_TIMEOUT, move |control| {

@@ -1,7 +1,8 @@
-//! Proves that a standby has replayed the WAL that it pledged, before it is promoted.
+//! Before a promotion, verifies that a standby has replayed all the WAL that it reported when it was chosen as the new
+//! primary. See "Replay before promotion" in `docs/safety.md`.
 //!
-//! PostgreSQL takes the first unreadable record for the end of WAL and promotes there without an error. The check comes
-//! first, so that no truncated timeline is ever created, archived or followed.
+//! PostgreSQL treats the first unreadable record as the end of WAL, and promotes there without an error. This check
+//! runs first, so that no truncated timeline is ever created, archived or followed.
 
 use crate::processes::write_progress::WriteProgress;
 use crate::sql::status_query::StatusRow;
@@ -61,7 +62,8 @@ impl Instance {
                     return Ok(());
                 }
                 Ok(status) if status.startup_waits.as_deref() == Some("RecoveryApplyDelay") => {
-                    // The operator's own recovery_min_apply_delay. Only a nonzero delay overrides it.
+                    // The operator's own `recovery_min_apply_delay` is holding up replay. The agent overrides that
+                    // setting only with a nonzero delay, so use 1 ms.
                     if let Some(conf) = self.last_conf() {
                         self.reconfigure(&ServerConf {
                             apply_delay_ms: 1,
@@ -106,7 +108,8 @@ impl Instance {
         })
     }
 
-    /// Sets the position at which this node received the current grant; `None` if another node has it.
+    /// Records this node's WAL position at the time when it was granted the primary role. `None` if another node has
+    /// the role.
     pub fn set_granted(&self, granted: Option<Position>) {
         *self
             .memory()
@@ -115,7 +118,9 @@ impl Instance {
             .unwrap_or_else(PoisonError::into_inner) = granted;
     }
 
-    /// A restarted standby no longer counts an incomplete last record. That must not look like WAL lost since its grant.
+    /// Returns the position recorded by `set_granted` if `position` falls short of it only by an incomplete record, and
+    /// otherwise `position`. A restarted standby no longer counts an incomplete last record, and that must not look
+    /// like a loss of WAL.
     pub(crate) fn with_partial_record(&self, position: Position) -> Position {
         let granted = *self
             .memory()
@@ -127,10 +132,11 @@ impl Instance {
             .unwrap_or(position)
     }
 
-    /// Terminates the sessions that block replay now, and returns their process IDs. With `resume`, also ends a replay pause.
+    /// Terminates the sessions that block replay now, and returns their process IDs. With `resume`, also ends a replay
+    /// pause.
     ///
     /// # Errors
-    /// If the server does not respond.
+    /// Fails if the server does not respond.
     pub async fn unblock_replay(&self, resume: bool) -> Result<Vec<String>, PgError> {
         let status = self.query_status(SQL_TIMEOUT).await?;
         if !status.standby || status.waits_for_wal() {

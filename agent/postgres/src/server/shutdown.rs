@@ -1,7 +1,7 @@
 //! Stops the server.
 //!
-//! Writing its buffers may take arbitrarily long. Logical consumers, clients and the archiver may not delay the
-//! shutdown.
+//! The server may take as long as it needs to write its buffers. Logical replication consumers, clients and the
+//! archiver are not allowed to delay the shutdown.
 
 use crate::processes::proc_table::Process;
 use crate::processes::write_progress::WriteProgress;
@@ -14,8 +14,9 @@ use std::time::{Duration, Instant};
 const ACTION: &str = "stop the server";
 const POLL: Duration = Duration::from_millis(2);
 const SLOW_POLL: Duration = Duration::from_millis(50);
-/// PostgreSQL writes its shutdown checkpoint only after every logical consumer has confirmed all changes. A consumer
-/// that is disconnected instead resumes from its slot.
+/// How long logical replication consumers may delay a switchover before they are disconnected. PostgreSQL writes its
+/// shutdown checkpoint only after each of them has confirmed all changes. A disconnected consumer resumes from its
+/// slot.
 const CONSUMER_GRACE: Duration = Duration::from_millis(150);
 const CONSUMER_PIDS_SQL: &str =
     "SELECT active_pid FROM pg_get_replication_slots() WHERE slot_type = 'logical'";
@@ -51,7 +52,7 @@ impl Instance {
             .await
     }
 
-    /// `consumers` is set in a switchover.
+    /// Stops the server. In a switchover, `consumers` has the process IDs of the logical WAL senders to disconnect.
     async fn stop_with(
         &self,
         mode: StopMode,
@@ -129,8 +130,9 @@ impl Instance {
         }
     }
 
-    /// The postmaster does not signal a child that it started during the shutdown, and waits up to `authentication_timeout`
-    /// for its client's startup packet, which fencing may drop. Such a child has not set its title yet.
+    /// Terminates backends that are still waiting for their client's startup packet, which pgctl's packet filter may
+    /// have dropped. The postmaster does not signal a child that it started during the shutdown, and would wait up to
+    /// `authentication_timeout` for it. Such a child has not set its process title yet.
     fn disconnect_silent_clients(&self) {
         for child in self.children() {
             let title = child.title();
@@ -179,10 +181,11 @@ impl Instance {
         }
     }
 
-    /// Terminates the rest of a server whose shutdown does not finish, including a running `archive_command`.
+    /// Terminates the remaining processes of a server whose shutdown does not finish, including a running
+    /// `archive_command`.
     ///
     /// # Errors
-    /// If processes survive SIGKILL.
+    /// Fails if processes survive SIGKILL.
     pub async fn abort_shutdown(&self) -> Result<(), PgError> {
         for archiver in self
             .children()

@@ -1,4 +1,4 @@
-//! The sessions that the agent keeps open, so that monitoring, pledging and promotion need no new login.
+//! The *control sessions*: SQL sessions that the agent keeps open, so that monitoring and failover need no new login.
 //!
 //! A caller's timeout never closes such a session. The login or statement continues and the next caller waits for it,
 //! so abandoned backends do not accumulate on a slow server.
@@ -22,7 +22,8 @@ const SESSION_SETTINGS: [&str; 3] = [
 ];
 /// How long the main session may fail to answer before the fallback session is used as well.
 pub(crate) const FALLBACK_AFTER: Duration = Duration::from_millis(300);
-/// `CREATE DATABASE` waits five seconds for other sessions to leave its template, and checks every 100 ms.
+/// How long the fallback session may stay in the template database before it disconnects for `TEMPLATE_PAUSE`. `CREATE
+/// DATABASE` waits five seconds for other sessions to leave its template, and checks every 100 ms.
 const MAX_TEMPLATE_USE: Duration = Duration::from_secs(2);
 const TEMPLATE_PAUSE: Duration = Duration::from_millis(250);
 
@@ -147,7 +148,7 @@ pub(crate) struct ControlSessions {
     /// A session in another database, used when a system catalog of the usual one is locked. A standby keeps such a
     /// lock of a failed primary until the promotion, even across restarts.
     fallback: PersistentSession,
-    /// For the first commit of an epoch, which waits for standbys.
+    /// The session for a new primary's first commit, which waits for the synchronous standbys.
     pub first_commit: PersistentSession,
     /// Like `first_commit`, in the fallback database.
     pub first_commit_fallback: PersistentSession,

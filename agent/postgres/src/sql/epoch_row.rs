@@ -1,4 +1,6 @@
-//! The first commit of an epoch, which proves that a new primary's commits reach its synchronous standbys.
+//! Makes a new primary's first commit, which proves that its commits reach its synchronous standbys.
+//!
+//! It also records the *epoch* in the database. An epoch is a numbered period in which at most one node may be primary.
 
 use crate::configuration::reload::current_flush;
 use crate::sql::control::{FALLBACK_AFTER, is_lock_timeout};
@@ -19,11 +21,12 @@ impl Instance {
     }
 
     /// Commits a transaction and waits until it is acknowledged as `synchronous_standby_names` demands. Returns a
-    /// position at or after that commit. It can be repeated.
+    /// position at or after that commit. The call can be repeated.
     ///
     /// # Errors
-    /// [`PgError::Deadline`] or [`PgError::NotAcknowledged`] if the acknowledgment does not come. PostgreSQL reports a
-    /// canceled wait as a success with a warning, so the wait is never canceled, and any warning counts as failure.
+    /// Fails with `PgError::Deadline` or `PgError::NotAcknowledged` if the commit is not acknowledged. PostgreSQL
+    /// reports a canceled wait as a success with a warning, so the wait is never canceled, and any warning counts as
+    /// failure.
     pub async fn write_epoch_row(&self, epoch: Epoch, deadline: Duration) -> Result<Lsn, PgError> {
         let session = &self.control().first_commit;
         let usual = async {
@@ -62,7 +65,8 @@ impl Instance {
         result
     }
 
-    /// Avoids a catalog lock in the usual database. Creates no objects, which new databases would inherit.
+    /// Commits in `template1`, to avoid a catalog lock in the usual database. It creates no objects there, because new
+    /// databases would inherit them.
     async fn commit_in_template(&self) -> Result<Lsn, PgError> {
         let session = &self.control().first_commit_fallback;
         session.run(self, |open| commit(&mut open.session).boxed()).await
@@ -70,7 +74,8 @@ impl Instance {
 }
 
 async fn record_and_commit(session: &mut Session, epoch: Epoch) -> Result<Lsn, PgError> {
-    // Only restore drills read the sequences, so a lock or an event trigger must not keep clients waiting.
+    // Only test restores read the recorded epoch, so a failure due to a lock or an event trigger must not keep clients
+    // waiting.
     if let Err(error) = record(session, epoch).await {
         tracing::warn!(%error, "could not record the epoch in the database");
     }

@@ -53,8 +53,9 @@ pub struct CommitProbe {
     session: Option<(i32, Session)>,
     /// The postmaster on which the sequences were last checked, and when.
     checked: Option<(i32, Instant)>,
-    /// The time of the previous commit. A sequence is not transactional, so storing the current time would show a time
-    /// after the target of a point-in-time recovery.
+    /// The time of the previous commit, in microseconds since 1970. Each commit stores this instead of the current
+    /// time. A sequence is not transactional, so the current time could lie after the target of a point-in-time
+    /// recovery.
     previous: Option<i64>,
 }
 
@@ -72,7 +73,7 @@ impl SessionProbe {
             self.serves_clients = serves == "t";
             self.clients_wait_for_wal = waits == "t";
         } else if !instance.control().is_open_to(pid) {
-            // A login that fails says nothing about open sessions.
+            // A failed login does not show whether open sessions still work.
             return ProbeOutcome::NotApplicable;
         }
         instance.classify_probe(pid, result.map(drop))

@@ -1,4 +1,5 @@
-//! The sequences in which a primary records its epoch and the time, so that a restored server shows how far it got.
+//! Creates the sequences in which a primary records its epoch (the number of its period as primary) and the time. They
+//! show how far a restored server has recovered.
 //!
 //! Sequences are WAL-logged like tables, but no `FOR ALL TABLES` publication includes them, and they leave no dead rows
 //! whose removal would cancel queries on standbys.
@@ -52,8 +53,9 @@ pub(crate) async fn create_sequences(session: &Session) -> Result<(), PgError> {
     Ok(())
 }
 
-/// Replaces the tables of versions 0.1 and 0.2 with the view `pgctl.pulse`. An agent of those versions recreates
-/// `pgctl.epochs` when it is promoted, so no other kind of relation may take that name.
+/// Replaces the tables of pgctl 0.1 and 0.2 with the view `pgctl.pulse`, which shows the time of the last commit probe.
+/// An agent of those versions recreates `pgctl.epochs` when it is promoted, so no other kind of relation may take that
+/// name.
 pub(crate) async fn replace_tables(session: &Session) -> Result<(), PgError> {
     let found = relations(session).await?;
     let tables = found.iter().filter_map(|relation| relation.strip_prefix("r "));

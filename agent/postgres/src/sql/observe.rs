@@ -26,13 +26,15 @@ use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long the server may take to respond. The next constant is the limit for the disk.
+/// How long the server may take to respond.
 const SERVER_TIMEOUT: Duration = Duration::from_millis(600);
+/// How long a disk access may take.
 const DISK_TIMEOUT: Duration = Duration::from_millis(300);
-/// How long each query for a pledge may take. A failover cannot do without the answer, however busy the standby is.
+/// The timeout of each query with which a standby determines its WAL position during a failover. The failover needs the
+/// answer, however busy the standby is.
 pub(crate) const PLEDGE_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// State that is kept between observations. A field that stores a process ID says for which postmaster its fact holds.
+/// State that is kept between observations. Where a field stores a process ID, its fact holds only for that postmaster.
 #[derive(Default)]
 pub(crate) struct ObservationCache {
     /// The postmaster that has replayed all WAL that was on disk at its start.
@@ -45,12 +47,14 @@ pub(crate) struct ObservationCache {
     pub(crate) installed: InstalledVersion,
     control: Mutex<Option<ControlData>>,
     data_identity: Mutex<DataIdentity>,
+    /// This node's WAL position at the time when it was granted the primary role.
     pub(crate) granted: Mutex<Option<Position>>,
     /// The postmaster and timeline of a requested promotion.
     promoting: Mutex<Option<(i32, TimelineId)>>,
     stream_monitor: StreamMonitor,
     /// The operator's settings that have no effect, each with the reason.
     without_effect: Mutex<Vec<String>>,
+    /// The parameters whose lowered value takes effect only when the primary is restarted in place.
     lowered: Mutex<Vec<String>>,
     pub(crate) external_slots: ExternalSlots,
     /// The standby limits in the control file when the configuration was last written.
@@ -76,6 +80,7 @@ struct DiskObservation {
     data_identity: DataIdentity,
     /// Whether the directory is a backup that no server has recovered yet.
     unrecovered: bool,
+    /// Whether a tool other than pgctl set the directory up as a standby.
     external_standby: bool,
     slot_names: Option<Vec<String>>,
 }
@@ -105,7 +110,8 @@ impl ObservationCache {
         *self.limits.lock().unwrap_or_else(PoisonError::into_inner) = limits;
     }
 
-    /// `lowered` names the parameters that take effect when the primary is restarted in place.
+    /// Stores the operator's `settings` that have no effect. `lowered` names the parameters that take effect when the
+    /// primary is restarted in place.
     pub(crate) fn set_without_effect(&self, settings: Vec<String>, lowered: Vec<String>) {
         *self.without_effect.lock().unwrap_or_else(PoisonError::into_inner) = settings;
         *self.lowered.lock().unwrap_or_else(PoisonError::into_inner) = lowered;
@@ -140,7 +146,8 @@ impl Instance {
         self.observe_within(SERVER_TIMEOUT).await
     }
 
-    /// Like [`Instance::observe`], but waits longer for a slow server. A change of primary cannot do without the answer.
+    /// Like `Instance::observe`, but waits longer for a slow server. Use it during a change of primary, which needs the
+    /// answer.
     pub async fn observe_with_long_timeout(&self) -> PgObservation {
         self.observe_within(PLEDGE_QUERY_TIMEOUT).await
     }
@@ -351,7 +358,8 @@ impl Instance {
         Ok(status)
     }
 
-    /// Returns `None` if no server is running.
+    /// Queries the server's status. An `Err` holds the server's state if the query got no answer. Returns `None` if no
+    /// server is running.
     async fn observe_server(&self, timeout: Duration) -> Option<Result<StatusRow, Server>> {
         let pid = self.process().pid()?;
         if self

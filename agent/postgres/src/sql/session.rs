@@ -16,7 +16,7 @@ const APPLICATION_NAME: &str = "pgctl-agent";
 const DEFAULT_DATABASE: &str = "postgres";
 /// This database exists on every server. Sessions must not stay in it, because they block `CREATE DATABASE`.
 pub(crate) const TEMPLATE_DATABASE: &str = "template1";
-/// For work that its caller supervises in another way.
+/// An effectively infinite timeout, for work that its caller supervises in another way.
 pub const NO_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
 /// A login that waits for a lock occupies a backend even after its client has left. So the agent never abandons one,
 /// and starts at most this many at a time in each database.
@@ -48,7 +48,8 @@ impl Session {
         Session::open_classifying(target, to, deadline, false).await
     }
 
-    /// With `tls_error_is_answer`, a failed TLS negotiation counts as a login that the server rejected.
+    /// Like `Session::open`. With `tls_error_is_answer`, a failed TLS negotiation counts as a login that the server
+    /// rejected.
     pub(crate) async fn open_classifying(
         target: &Target,
         to: String,

@@ -54,11 +54,14 @@ pub struct StatusRow {
     pub standby: bool,
     pub pending_restart: Option<Vec<String>>,
     pub replay: Option<Lsn>,
+    /// The result of `pg_last_wal_receive_lsn()` on a standby.
     pub receive: Option<Lsn>,
+    /// The age of the last replayed transaction, in milliseconds.
     pub replay_age_ms: Option<u64>,
     pub paused: Option<bool>,
     /// The wait event of the startup process.
     pub startup_waits: Option<String>,
+    /// Whether a standby has a `recovery_target*` setting.
     pub has_target: Option<bool>,
     pub limits: Option<StandbyLimits>,
     /// The running server's `server_version_num`. Its binaries may be newer.
@@ -67,10 +70,12 @@ pub struct StatusRow {
     pub slot: Option<String>,
     pub receiver: Option<ReceiverRow>,
     pub flush: Option<Lsn>,
+    /// The name of a primary's current WAL segment.
     pub walfile: Option<String>,
     pub synchronous_standby_names: String,
     /// The effective `ssl_cert_file`, if TLS is on.
     pub certificate: Option<String>,
+    /// Whether the configuration or the command line turns `default_transaction_read_only` on.
     pub read_only: bool,
     pub standbys: Option<Vec<SenderRow>>,
 }
@@ -85,6 +90,7 @@ impl StatusRow {
     }
 }
 
+/// The row of `pg_stat_wal_receiver`.
 #[derive(Debug, Clone, Deserialize)]
 pub struct ReceiverRow {
     pub pid: i32,
@@ -93,6 +99,7 @@ pub struct ReceiverRow {
     pub timeline: Option<TimelineId>,
 }
 
+/// One WAL sender of a primary.
 #[derive(Debug, Clone, Deserialize)]
 pub struct SenderRow {
     application_name: String,

@@ -163,7 +163,7 @@ fn create_server_dir(instance: &Instance) -> Result<ServerDir, String> {
     Ok(ServerDir(path))
 }
 
-/// Writes access rules that admit only the agent, root and the server's own user.
+/// Writes a `pg_hba.conf` and a `pg_ident.conf` that accept only the agent, root and the server's own user.
 fn write_hba_files(instance: &Instance, data: &Path) -> Result<(), String> {
     let name = &instance.account().name;
     for (file, text) in [

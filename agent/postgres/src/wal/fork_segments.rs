@@ -25,7 +25,8 @@ pub(crate) fn remove_incomplete(data_dir: &Path, control: &ControlData) -> Resul
         .filter_map(|entry| parse_segment_name(entry.file_name().to_str()?, size))
         .map(|(timeline, start)| (start, timeline))
         .collect();
-    // `None` if the file cannot be read. A recycled file has the pages of an earlier segment.
+    // Whether a timeline's segment file contains the page at this address, or `None` if the file cannot be read. A
+    // recycled file still has the pages of an earlier segment.
     let has_page = |timeline: TimelineId, page: u64| {
         let file = os_account::open(directory.join(segment_name(timeline, Lsn(page), size))).ok()?;
         let mut address = [0; 8];

@@ -1,11 +1,13 @@
 //! Gets every timeline history file into an archive that the operator's `archive_command` manages.
 //!
-//! PostgreSQL archives only the history file that it wrote itself, and a restore stops at the first missing ID. So each
-//! primary queues the lower IDs for its archiver, after its own history file, which keeps a real timeline last.
+//! pgctl's promotions skip timeline IDs, and fill the gaps with placeholder history files. PostgreSQL archives only the
+//! history file that it wrote itself, and a restore stops at the first missing ID. Each primary therefore queues the
+//! lower IDs for its archiver. It does so after its own history file is archived, so that the highest file in the
+//! archive is never a placeholder.
 //!
 //! The archive cannot be inspected, and many commands fail on a file that already exists, which would block archiving
-//! forever. Therefore the highest completed timeline is recorded in the database, where the next primary finds it, and
-//! a rejected file is removed from the queue and retried later.
+//! forever. Therefore the highest completed timeline is recorded in the database, where the next primary finds it. A
+//! rejected file is removed from the queue and retried later.
 
 use crate::configuration::conf_text::{quote_name, sql_literal};
 use crate::sql::session::Session;
@@ -21,11 +23,12 @@ const ACTION: &str = "archive the timeline history files";
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 const FIRST_POLL: Duration = Duration::from_millis(20);
 const LONGEST_POLL: Duration = Duration::from_secs(1);
-/// A setting of the replication role: `SYSTEM_ID/TIMELINE`. Unlike a table, it appears in no publication.
+/// The setting of the replication role that records the highest completed timeline, as `SYSTEM_ID/TIMELINE`. Unlike a
+/// table, a role setting appears in no publication.
 const RECORD_PARAMETER: &str = "pgctl.history_archived";
 /// A file is assumed to be in the archive after this many rejections, with other files accepted between them.
 const MAX_REJECTIONS: u32 = 3;
-/// When a rejected file is offered again although the archiver has accepted nothing since.
+/// How long until a rejected file is queued again, even if the archiver has accepted no other file since.
 const RETRY_IDLE: Duration = Duration::from_secs(60);
 
 /// A reading of `pg_stat_archiver`.
@@ -47,17 +50,20 @@ struct HistoryFileState {
     rejections: u32,
 }
 
+/// The next step for one history file.
 #[derive(Debug, PartialEq, Eq)]
 enum ArchiveStep {
     Wait,
     Queue,
+    /// Remove the rejected file from the archiver's queue.
     Withdraw,
     Archived,
+    /// Stop trying: the archiver accepts other files, so the archive probably has this one already.
     AssumeArchived,
 }
 
 impl HistoryFileState {
-    /// `ready`: the file's `.ready` status file exists.
+    /// Updates the state and returns the next step. `ready` is whether the file's `.ready` status file exists.
     fn advance(
         &mut self,
         timeline: TimelineId,

@@ -1,4 +1,5 @@
-//! Placeholder history files for the timeline IDs that promotions skip.
+//! Placeholder history files for the timeline IDs that promotions skip. IDs are skipped because the cluster reserves a
+//! new one for each promotion attempt.
 //!
 //! PostgreSQL finds the latest timeline by asking for one history file after another until one is missing. So every ID
 //! below the current timeline needs a file, and the highest file must describe a real timeline.
@@ -70,13 +71,14 @@ pub(crate) fn remove_trailing_placeholders(data_dir: &Path, current: TimelineId)
 }
 
 impl Instance {
-    /// The operator's `restore_command`, restricted to WAL segments. Any promoted copy of the cluster can add a timeline
-    /// to a shared archive, and a standby would follow it. The WAL receiver fetches the upstream's history files instead.
+    /// Returns the operator's `restore_command`, restricted to WAL segments. Any promoted copy of the cluster can add a
+    /// timeline to a shared archive, and a standby would follow it. The WAL receiver fetches the upstream's history
+    /// files instead.
     ///
     /// A standby cluster is exempt: while its source is unreachable, only the archive has the source's new timelines.
     ///
-    /// PostgreSQL shuts down if the command dies of a signal. The outer shell reports SIGKILL as a missing file instead, so
-    /// that a pledge can interrupt a slow command.
+    /// PostgreSQL shuts down if the command dies of a signal. The outer shell reports SIGKILL as a missing file
+    /// instead, so that the agent can interrupt a slow command during a failover.
     pub(crate) fn standby_restore_command(&self, conf: &ServerConf) -> Option<String> {
         let command = self.settings(conf).remove("restore_command")?;
         let filter = match &conf.upstream {
@@ -95,7 +97,8 @@ impl Instance {
         timelines: impl Iterator<Item = TimelineId>,
     ) -> Result<(), PgError> {
         let content = match self.config().wal_commands {
-            // Released agents keep only this form out of their repositories.
+            // Agents of earlier releases recognize only this form as a placeholder, and keep it out of their
+            // repositories.
             Some(_) => TimelineHistory::PLACEHOLDER,
             None => TimelineHistory::PORTABLE_PLACEHOLDER,
         };

@@ -1,5 +1,5 @@
-//! Runs `archive_command` for segments that the server does not archive: it is stopped, or it is a former primary
-//! with `archive_mode = on`.
+//! Runs `archive_command` for WAL segments that the server will not archive itself, because it is stopped or because it
+//! is a former primary with `archive_mode = on`.
 
 use crate::configuration::conf::setting_lines;
 use crate::server::lifecycle::STANDBY_SIGNAL;
@@ -13,9 +13,11 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-/// For one segment. A killed command can leave a partial file in the archive, so the limit is generous.
+/// The timeout for archiving one segment. It is generous, because a killed command can leave a partial file in the
+/// archive.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
-/// A pass continues after a failure, because many commands reject a file that is already in the archive.
+/// The number of failed segments after which a pass stops. It does not stop at the first, because many commands reject
+/// a file that is already in the archive.
 const MAX_FAILURES: usize = 3;
 const POLL: Duration = Duration::from_millis(5);
 
@@ -38,7 +40,7 @@ pub struct Backlog {
     pub history: Option<TimelineHistory>,
     /// The timelines on which this node was the primary.
     pub own_timelines: Vec<TimelineId>,
-    /// On a full volume: the position before which only archiving retains WAL.
+    /// Set if the volume is full. Segments before this position are retained only because they are not archived yet.
     pub removable_before: Option<Lsn>,
 }
 
@@ -47,13 +49,15 @@ impl Backlog {
     /// `always`, so every running server archives every segment itself.
     fn includes(&self, timeline: TimelineId, end: Lsn, always: bool) -> bool {
         let frees_space = Some(end) <= self.removable_before;
-        // pg_rewind copies the primary's status files. A duplicate could block that primary's archiver forever.
+        // Archive only segments that this node wrote. `pg_rewind` copies the new primary's status files, and archiving
+        // one of its segments twice could block its archiver forever.
         let responsible = if always {
             frees_space
         } else {
             self.own_timelines.contains(&timeline)
         };
-        // Without a primary the next fork is unknown, but it cannot precede WAL that the running members have.
+        // Skip WAL after the fork. Without a primary, the next fork is unknown, but it cannot precede WAL that the
+        // running members have.
         responsible
             && self
                 .history
@@ -138,7 +142,7 @@ impl Instance {
     /// Archives the waiting segments that `backlog` includes, unless the server's archiver is responsible for them.
     ///
     /// # Errors
-    /// `archive_command` fails, or `pg_wal` is inaccessible. The call can be repeated.
+    /// Fails if `archive_command` fails, or if `pg_wal` is inaccessible. The call can be repeated.
     pub async fn archive_backlog(&self, backlog: &Backlog) -> Result<(), PgError> {
         let waiting = self
             .run_blocking(|this| segments(this.data_dir(), ".ready", this.existing_control()?.segment_size))
@@ -289,10 +293,10 @@ mod tests {
             removable_before: None,
         };
         assert!(backlog.includes(own, Lsn(0x30), false));
-        assert!(!backlog.includes(own, Lsn(0x40), false), "diverged");
-        assert!(!backlog.includes(next, Lsn(0x40), false), "the primary's");
+        assert!(!backlog.includes(own, Lsn(0x40), false), "a segment after the fork must not be archived");
+        assert!(!backlog.includes(next, Lsn(0x40), false), "a segment of the new primary must not be archived");
         backlog.history = None;
-        assert!(!backlog.includes(own, Lsn(0x10), false), "unknown fork");
+        assert!(!backlog.includes(own, Lsn(0x10), false), "no segment may be archived while the fork is unknown");
         backlog.removable_before = Some(Lsn(0x10));
         for always in [false, true] {
             assert!(backlog.includes(own, Lsn(0x10), always));

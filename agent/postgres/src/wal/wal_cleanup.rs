@@ -1,4 +1,5 @@
-//! Removes archived WAL by the rules of a checkpoint, which a server on a full volume cannot complete.
+//! Frees disk space by removing the archived WAL that a checkpoint would remove. A server on a full volume cannot
+//! complete a checkpoint.
 
 use crate::configuration::owned_settings::{RESTORE_COMMAND_RELOAD_VERSION, same_value};
 use crate::wal::wal_backlog::{file_names, file_settings, segments};
@@ -24,11 +25,11 @@ fn summary_end(name: &str) -> Option<Lsn> {
 }
 
 impl Instance {
-    /// Whether standbys that are configured like this node can restore the segments that it has marked as archived.
-    /// Unless `archive_mode` is `always`, a standby marks segments without archiving them.
+    /// Returns whether standbys that are configured like this node can restore the segments that it has marked as
+    /// archived. Unless `archive_mode` is `always`, a standby marks segments without archiving them.
     ///
     /// # Errors
-    /// The data directory is inaccessible.
+    /// Fails if the data directory is inaccessible.
     pub async fn archive_serves_standbys(&self, was_primary: bool) -> Result<bool, PgError> {
         self.run_blocking(move |this| {
             if this.config().wal_commands.is_some() {
@@ -68,7 +69,7 @@ impl Instance {
         ignored: &[String],
     ) -> Result<Option<Lsn>, PgError> {
         let data_dir = self.data_dir();
-        // Recovery then starts at the label's checkpoint, not at the control file's.
+        // With a backup label, recovery starts at the label's checkpoint, not at the control file's.
         let label = data_dir.join("backup_label");
         if label.try_exists().map_err(PgError::file("access", &label))? {
             return Ok(None);
@@ -126,10 +127,11 @@ impl Instance {
         Ok(horizon)
     }
 
-    /// Removes the archived segments before [`Instance::wal_horizon`], and returns their number. The server may be running.
+    /// Removes the archived segments before `Instance::wal_horizon`, and returns their number. The server may be
+    /// running.
     ///
     /// # Errors
-    /// The data directory is inaccessible.
+    /// Fails if the data directory is inaccessible.
     pub async fn remove_archived_wal(
         &self,
         members: BTreeMap<String, ControlFile>,

@@ -6,8 +6,9 @@ use agent_core::pg::{Lsn, Position, TimelineHistory, TimelineId};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// The size in bytes of a WAL page header and, in the next constant, of the long header that starts a segment.
+/// The size of a WAL page header, in bytes.
 const PAGE_HEADER: u64 = 24;
+/// The size of the long page header that starts a segment, in bytes.
 const SEGMENT_HEADER: u64 = 40;
 /// Records begin at multiples of this many bytes.
 const ALIGNMENT: u64 = 8;
@@ -211,7 +212,7 @@ mod tests {
         assert!(partial(20_001, 20_001 - 80, 16_384));
         assert!(!partial(80, 0, 8192), "a complete record");
         assert!(!partial(0, 0, 8192), "zeroed WAL");
-        assert!(!partial(20_001, 12, 16_384), "the next page disagrees");
+        assert!(!partial(20_001, 12, 16_384), "the next page does not continue this record");
         assert!(!partial(20_001, 20_001 - 80, 9000), "not at a page boundary");
     }
 
@@ -239,7 +240,7 @@ mod tests {
         assert_eq!(
             record_end(Lsn(start), 114, MIB_16, 8192),
             Lsn(start + 120),
-            "ends with the page, not beyond"
+            "a record that fills its page must not include the next page's header"
         );
     }
 

@@ -22,7 +22,7 @@ impl Instance {
     /// Reads the WAL from the last checkpoint to the last valid record. A server may be running.
     ///
     /// # Errors
-    /// If a file cannot be read, or the WAL ends before the data directory is consistent.
+    /// Fails if a file cannot be read, or if the WAL ends before the data directory is consistent.
     pub async fn scan_wal(&self) -> Result<WalEnd, PgError> {
         self.run_blocking(|this| {
             loop {
@@ -228,7 +228,8 @@ impl Reader<'_> {
     }
 }
 
-/// Zeros if `bytes` is too short, which no valid length or address is.
+/// Reads `N` bytes at offset `at`. Returns zeros if `bytes` is too short, because zero is never a valid length or
+/// address.
 fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     let field = bytes.get(at..).and_then(<[u8]>::first_chunk);
     field.copied().unwrap_or([0; N])
@@ -260,7 +261,7 @@ mod tests {
             }
         }
 
-        /// Returns the end of the record.
+        /// Appends a record of `length` bytes whose `xl_info` is `info`, and returns the position of its end.
         fn append(&mut self, info: u8, length: usize) -> u64 {
             self.begin_page(0);
             let mut record = vec![7; length];
@@ -291,6 +292,8 @@ mod tests {
         }
     }
 
+    /// Scans the WAL in `dir`, and returns the timeline and LSN of its end. `min_recovery` is the control file's
+    /// minimum recovery point.
     fn end_in(dir: &Path, min_recovery: u64) -> Option<(u32, u64)> {
         let control = ControlData {
             file: ControlFile {

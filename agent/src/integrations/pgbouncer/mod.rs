@@ -1,7 +1,8 @@
 //! Pauses PgBouncer while the primary changes, so that its clients wait instead of receiving errors.
 //!
-//! A procedure only pauses. One task per agent resumes, whenever the cluster state says that clients can be served and
-//! no procedure on this node holds a [`Hold`]. So no error path, cancellation or crash can leave a pooler paused.
+//! A switchover or cutover only pauses the poolers. One task per agent resumes them, whenever the cluster state says
+//! that clients can be served and no procedure on this node holds a [`Hold`]. So no error path, cancellation or crash
+//! can leave a pooler paused.
 
 mod console;
 mod selection;
@@ -52,10 +53,12 @@ pub enum PoolerEvent {
 struct LocalPauseState {
     paused: PoolerDatabases,
     since: Option<Instant>,
-    /// For each owner, the epoch of its pause record that this agent has resumed.
+    /// For each node that has recorded a pause, the epoch of the record that this agent has resumed.
     resumed: BTreeMap<NodeId, Epoch>,
+    /// Whether a pooler had an error in the last attempt.
     failing: bool,
-    /// This agent has applied an entry that was committed after its start.
+    /// Whether this agent has applied a Raft entry that was committed after its start, so that its cluster state is not
+    /// stale.
     is_current: bool,
 }
 
@@ -70,7 +73,8 @@ pub struct Poolers {
     consensus: Arc<dyn Consensus>,
     lease: Lease,
     local: Mutex<LocalPauseState>,
-    /// The last `Upgrade::new_turn` in which the new cluster was seen to accept clients.
+    /// The last `Upgrade::new_turn`, which numbers the switches of clients in a major upgrade, in which the new cluster
+    /// was seen to accept clients.
     new_cluster_serves: watch::Sender<Option<u64>>,
     on_event: Box<dyn Fn(PoolerEvent) + Send + Sync>,
 }
@@ -292,7 +296,8 @@ impl Poolers {
         }
     }
 
-    /// Commits an entry that changes nothing, because no pause has epoch 0.
+    /// Brings the local cluster state up to date by committing an entry that changes nothing (no pause has epoch 0).
+    /// Returns whether it was committed.
     async fn catch_up(&self) -> bool {
         let command = Command::RecordPoolerResume {
             owner: self.consensus.node_id(),
@@ -375,7 +380,8 @@ async fn pause_all(console: &Console, databases: &[Selected]) -> Result<(), Cons
     Ok(())
 }
 
-/// The databases of `console` that `pause` may still hold. Only its owner is sure to reach the same local pooler.
+/// Returns the databases of `console` that `pause` may still keep paused. Only the node that recorded the pause
+/// (`is_own`) is sure to reach the same local pooler.
 fn pending<'a>(console: &Console, pause: &'a PoolerPause, is_own: bool) -> Option<&'a BTreeSet<String>> {
     if is_own && !console.is_shared() {
         pause.databases.get(&console.address)

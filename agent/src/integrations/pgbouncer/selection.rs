@@ -33,7 +33,7 @@ pub(super) struct Selected {
 enum Owner {
     ThisCluster,
     Other,
-    /// Its address has no server connection.
+    /// The pooler has no server connection to the database's address, so there is no evidence.
     Unknown,
 }
 
@@ -87,7 +87,7 @@ impl Snapshot {
             .filter(|server| same_address.contains(cell(server, "database")))
             .filter_map(|server| cell(server, "remote_pid").parse().ok().filter(|pid| *pid != 0))
             .partition(|pid| identity.backends.contains(pid));
-        // Single IDs can match by chance, or belong to backends that have just started.
+        // Decide by majority, because single PIDs can match by chance, or belong to backends that have just started.
         match (ours.len(), others.len()) {
             (0, 0) => Owner::Unknown,
             (ours, others) if ours >= others => Owner::ThisCluster,
@@ -106,7 +106,8 @@ mod tests {
             .into()
     }
 
-    /// Takes each database's name, host and backends. The member is `n1`, and its backends are 1 to 9.
+    /// Returns the names of the selected databases, given each one's name, host and backend PIDs. The only member is
+    /// `n1`, and its backends have the PIDs 1 to 9.
     fn selected(databases: &[(&str, &str, &[i32])]) -> Vec<String> {
         let snapshot = Snapshot {
             databases: databases

@@ -112,9 +112,11 @@ impl std::fmt::Display for Addresses {
     }
 }
 
+/// The time for which this node has had the virtual IP, and the progress of its announcements.
 #[derive(Default)]
 struct Assignment {
     since: Option<Instant>,
+    /// When the address was last added or renewed.
     last: Option<Instant>,
     announcements: usize,
 }

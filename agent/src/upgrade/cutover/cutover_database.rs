@@ -199,7 +199,8 @@ pub(in crate::upgrade) async fn reverse_replication(
     Ok(())
 }
 
-/// The purpose of a marker. Each has its own row, so that they do not overwrite each other.
+/// The purpose of a marker, a row that is written to check that replication has caught up. Each purpose has its own
+/// row, so that they do not overwrite each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::upgrade) enum MarkerKind {
     Cutover = 1,

@@ -114,7 +114,8 @@ impl ExtensionTables {
     async fn statements(&self, from: &Session) -> Result<String, String> {
         let mut sql = vec!["SET CONSTRAINTS ALL DEFERRED".to_owned()];
         if self.is_referenced {
-            // The deletion would cascade to the application's rows. Otherwise the extension's triggers must fire.
+            // Disable triggers, or the deletion would cascade to the application's rows. Without such a reference, the
+            // extension's triggers must fire.
             sql.push("SET LOCAL session_replication_role = replica".to_owned());
         }
         let in_delete_order = self.tables.iter().rev();

@@ -211,7 +211,8 @@ impl UpgradeExecutor<'_> {
         let begun = Instant::now();
         self.advance_to(phase).await?;
         if hold.is_some() {
-            // The local state must show the new phase before it decides about the pause.
+            // Keep the hold until the local state shows the new phase. Otherwise the task that resumes the poolers
+            // would still see a cluster that accepts clients.
             let mut states = self.upgrades.consensus.watch();
             let applied = states.wait_for(|state| {
                 state.upgrade.as_ref().map(|it| it.phase_since) != Some(self.upgrade.phase_since)
@@ -283,7 +284,8 @@ impl UpgradeExecutor<'_> {
             .map(|upgrade| upgrade.phase)
     }
 
-    /// Waits until this node has applied `phase`, and returns the turn number of its entry.
+    /// Waits until this node has applied `phase`, and returns its turn: the number of the latest change of whether
+    /// clients are accepted.
     async fn wait_for_phase(&self, phase: UpgradePhase) -> Result<u64, String> {
         let mut states = self.upgrades.consensus.watch();
         let has_phase = |state: &Arc<ClusterState>| {
@@ -300,7 +302,8 @@ impl UpgradeExecutor<'_> {
         }
     }
 
-    /// The new cluster's standbys may still be joining when the phase `following` begins.
+    /// Waits until the new cluster is ready to serve clients. Its standbys may still be joining when the phase
+    /// `following` begins.
     async fn wait_until_ready(&self) -> Result<(), String> {
         self.require_no_rollout()?;
         let deadline = Instant::now() + cutover_database::CATCH_UP_TIMEOUT;

@@ -1,4 +1,5 @@
-//! `NOT VALID` check constraints, which old rows may violate. The new cluster gets them only after the initial copy.
+//! Handles `NOT VALID` check constraints, which old rows may violate. They are dropped on the new cluster before the
+//! initial copy, and added again afterward.
 
 use crate::upgrade::primary::{query_pairs, query_without_timeout};
 use agent_postgres::Session;

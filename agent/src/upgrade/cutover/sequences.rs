@@ -4,7 +4,8 @@ use crate::upgrade::primary::{query_pairs, query_without_timeout};
 use agent_postgres::{Session, sql_literal};
 use futures::future::try_join_all;
 
-/// Each sequence stays locked until its transaction ends, and the lock table is small.
+/// How many sequences one transaction handles. Each stays locked until the transaction ends, and the lock table is
+/// small.
 const BATCH_SIZE: usize = 500;
 
 const LIST_SQL: &str = "SELECT c.oid, format('%I.%I', n.nspname, c.relname) \

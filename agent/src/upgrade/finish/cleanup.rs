@@ -8,6 +8,7 @@ use agent_postgres::{Session, UPGRADE_ROLE};
 use std::time::Duration;
 
 const SQL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The OID of the superuser that `initdb` creates.
 const BOOTSTRAP_SUPERUSER: u32 = 10;
 const ACTION: &str = "remove the upgrade's database objects";
 

@@ -76,7 +76,7 @@ impl UpgradeExecutor<'_> {
         let primary = primary.ok_or("the new cluster has no primary")?;
         let repositories = self.upgrades.file.config.repositories.clone();
         let incarnation = IncarnationKey::from_parts(&cluster.name, &cluster.system_id);
-        // The same ID after a restart of this agent, so that the backup is not repeated.
+        // The ID stays the same after a restart of this agent, so that the backup is not repeated.
         let id = format!("upgrade-{}", self.upgrade.phase_since.0);
         if verify_backup(repositories.clone(), incarnation.clone(), id.clone())
             .await

@@ -52,12 +52,12 @@ fn candidate(state: &ClusterState, member: &Member) -> Candidate {
 }
 
 impl Upgrades {
-    /// Whether this node is the next to move.
+    /// Returns whether this node is the next whose agent is replaced by the new cluster's.
     pub(in crate::upgrade) async fn is_next_to_move(&self, state: &ClusterState, upgrade: &Upgrade) -> bool {
         if !self.seems_next_to_move(state, upgrade).await {
             return false;
         }
-        // The last report of a node that has just moved can precede its restart.
+        // Check twice, because the last report of a node that has just moved can precede its restart.
         tokio::time::sleep(RECHECK_DELAY).await;
         self.seems_next_to_move(state, upgrade).await
     }

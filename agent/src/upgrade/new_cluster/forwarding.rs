@@ -27,7 +27,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 struct Ports<'a> {
     postgres: Option<SocketAddr>,
     http: SocketAddr,
-    /// The distances to the ports of earlier clusters.
+    /// How much lower the port numbers of each earlier cluster were.
     offsets: &'a [u16],
 }
 
@@ -172,7 +172,8 @@ impl UpgradeExecutor<'_> {
         }
         let unreachable = self.test_bypass().await?;
         let consumers = self.consumers_with_positions().await?;
-        // An upgrade that replaces the cluster ends on the old ports in any case, so its consumers must be accepted.
+        // An upgrade with `--replace` ends on the old ports in any case. So it forwards despite logical consumers,
+        // which the operator must accept with `--accept`.
         let forwards = unreachable.is_empty() && (consumers.is_empty() || self.upgrade.options.replaces);
         if forwards != self.upgrade.forwards_ports {
             self.update(UpgradeUpdate::ForwardPorts(forwards)).await?;

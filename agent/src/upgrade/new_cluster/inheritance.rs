@@ -1,5 +1,5 @@
-//! Sends the old cluster's replicated state to the new cluster, and copies the new cluster's changes back for a
-//! rollback.
+//! Sends the old cluster's replicated state to the new cluster during a major upgrade, and copies the new cluster's
+//! changes back for a rollback.
 
 use crate::upgrade::Upgrades;
 use crate::upgrade::executor::UpgradeExecutor;

@@ -124,7 +124,8 @@ impl Upgrades {
         }
     }
 
-    /// The new agent shuts its server down as for a reboot: after a switchover, if it is the primary.
+    /// Stops the new agent and its server before that agent replaces this one. It shuts the server down as for a
+    /// reboot: after a switchover, if it is the primary.
     async fn stop_for_move(
         &self,
         state: &ClusterState,
@@ -223,8 +224,8 @@ impl Upgrades {
         })
     }
 
-    /// Kills this node's new server, waits until this node's promise to the new cluster's lease has expired, and then
-    /// reports that.
+    /// Kills this node's new server, waits until no lease renewal that this node has granted in the new cluster can
+    /// still be valid, and then reports that.
     async fn stop_new_cluster_here(&self, state: &ClusterState, upgrade: &Upgrade) -> Result<(), String> {
         let me = self.consensus.node_id();
         if upgrade.ended.contains(&me) {
@@ -414,7 +415,7 @@ fn spawn_agent(file: &Path) -> io::Result<Child> {
     command.spawn()
 }
 
-/// Returns whether the new agent is still wanted.
+/// Passes `request` on to the new agent. Returns whether that agent should keep running.
 async fn forward_request(
     request: NewAgentRequest,
     agent: &mut Option<Child>,

@@ -36,7 +36,8 @@ pub struct PredecessorInfo {
     /// `None` on a witness, with `--pg-upgrade`, which copies the configuration once, and if an earlier release has started
     /// the upgrade: the operator has then configured the new servers.
     pub old_server: Option<OldServer>,
-    /// Some of these take effect only at a server's start, which precedes the first inheritance.
+    /// The old cluster's PostgreSQL settings. Some take effect only at a server start, which happens before the old
+    /// cluster first sends its state.
     settings: ServerSettings,
 }
 
@@ -46,7 +47,7 @@ impl PredecessorInfo {
         let path = config.node.state_dir.join(PREDECESSOR_FILE);
         let read = || anyhow::Ok(serde_json::from_slice::<PredecessorInfo>(&limits::read(&path)?)?);
         let predecessor = read().with_context(|| format!("could not read \"{}\"", path.display()))?;
-        // Only one agent can hold the device.
+        // Only one agent can hold the watchdog device.
         config.fencing.watchdog = FencePolicy::Off;
         config.bootstrap.postgres.clone_from(&predecessor.settings);
         Ok(predecessor)
@@ -363,7 +364,7 @@ timing = "wan"
         };
         let text = node_file
             .new_agent_config(&state, &upgrade, Some(Path::new("/usr/lib/postgresql/18/bin")))
-            .expect("it can be made");
+            .expect("the new configuration can be built");
         let new = config::parse("new.toml", &text, []).expect("valid").config;
         assert_eq!(new.node.state_dir, Path::new("/var/lib/pgctl/18"));
         assert_eq!(
@@ -375,7 +376,7 @@ timing = "wan"
         assert_eq!(new.http.listen.port(), 8009);
         assert_eq!(new.bootstrap.sync_remove_after_ms, 1_234);
         assert_eq!(new.bootstrap.timing, state.settings.timing);
-        let postgres = new.postgres.expect("it has a server");
+        let postgres = new.postgres.expect("the new configuration has a [postgres] section");
         assert_eq!(postgres.data_dir, Path::new("/var/lib/postgresql/main-18"));
         assert_eq!(postgres.listen.port(), 5433);
         let parameter = |name: &str| postgres.parameters.get(name).map(String::as_str);

@@ -8,7 +8,8 @@ use tonic::{Code, Status};
 /// The programs that a plan runs.
 const PROGRAMS: [&str; 2] = ["postgres", "initdb"];
 
-/// Returns `directory` without symbolic links, so that the caller cannot redirect it after the check.
+/// Checks that the binaries in `directory` are trusted. Returns its path without symbolic links, so that the caller
+/// cannot redirect it after the check. `account` is the server's user and group ID.
 pub(in crate::upgrade) async fn require_trusted(
     directory: String,
     account: (u32, u32),

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 /// One apply worker and two table synchronization workers.
 const WORKERS_PER_DATABASE: u64 = 3;
-/// Leaves headroom for databases that are created during the upgrade.
+/// The new servers are sized for at least this many databases, which leaves headroom for those created during the
+/// upgrade.
 const MIN_DATABASES: u64 = 12;
 /// A cautious rate for copying rows into indexed tables.
 const COPY_BYTES_PER_SECOND: u64 = 20 << 20;

@@ -16,6 +16,7 @@ pub(in crate::upgrade) struct Check {
     pub id: &'static str,
     pub title: &'static str,
     pub scope: CheckScope,
+    /// The severity of the check if it has findings.
     pub verdict: Severity,
     pub sql: &'static str,
     pub hint: &'static str,

@@ -16,7 +16,9 @@ const MAX_FINDINGS: usize = 20;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::upgrade) enum Severity {
+    /// Findings are reported, but the upgrade can start.
     Warn,
+    /// Findings prevent the upgrade.
     Block,
 }
 
@@ -125,7 +127,7 @@ pub(in crate::upgrade) async fn plan(
         reply.parameters = parameters.for_new_servers(scale, to)?.into_iter().collect();
         let initdb_options = server.matching_initdb_options(to).await;
         reply.initdb_options = initdb_options.map_err(|error| error.to_string())?;
-        // Copying rows is the opportunity to get data checksums.
+        // Drop the old cluster's checksum option, because copying rows is an opportunity to enable data checksums.
         reply
             .initdb_options
             .retain(|option| !option.ends_with("data-checksums"));
@@ -266,7 +268,7 @@ pub(in crate::upgrade) fn check_unused_paths(
     )
 }
 
-/// Only one agent can hold a node's watchdog device.
+/// Warns about nodes with a watchdog. Only one agent can hold the device, so the new cluster runs without it.
 fn check_watchdog(state: &ClusterState, view: &ClusterView) -> Found {
     let nodes = view.reports.values().filter_map(|(_, report)| {
         let watchdog_report = report.watchdog.as_ref()?;

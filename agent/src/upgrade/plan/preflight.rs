@@ -1,4 +1,5 @@
-//! Keeps `Start` from beginning an upgrade that `Plan` would block, whichever client sends it.
+//! Keeps the `Start` RPC from beginning an upgrade that the checks of the `Plan` RPC would block, whichever client
+//! sends it.
 
 use agent_ports::grpc_error::refuse;
 use proto::upgrade::{PlanReply, PlanRequest};
@@ -21,7 +22,7 @@ impl PassedPlan {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = passed;
     }
 
-    /// The reply, if `request` has just passed. A result is used once.
+    /// Returns the cached reply, if the same `request` has passed recently. A result is used once.
     pub(in crate::upgrade) fn take(&self, request: &PlanRequest) -> Option<PlanReply> {
         let last = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
         let (passed, reply, at) = last?;

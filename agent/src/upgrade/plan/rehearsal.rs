@@ -10,7 +10,7 @@ use proto::upgrade::Check;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Rehearsals share one directory.
+/// Serializes rehearsals, because they share one directory.
 static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 impl Upgrades {

@@ -28,7 +28,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_millis(200);
 /// Values are compared as text, so both versions must format them identically.
 const OUTPUT_SETTINGS: &str = "SET datestyle = 'ISO, YMD'; SET intervalstyle = 'postgres'; SET timezone = 'UTC'; \
     SET extra_float_digits = 3; SET bytea_output = 'hex'; SET search_path = pg_catalog";
-/// The whole row. A bare `t` would mean the column of that name, if the table has one.
+/// An SQL expression for the whole row of table `t`. A bare `t` would mean the column of that name, if the table has
+/// one.
 const ROW_TEXT: &str = "ROW(t.*)::text";
 
 /// The result of comparing one table.

@@ -30,7 +30,8 @@ pub(in crate::upgrade) enum CommitMode {
     Asynchronous,
 }
 
-/// Stored as the comment of `pgctl_upgrade.mark`, which reaches the subscriber's standbys but not the other cluster.
+/// The last timeline on which the subscriber was known to be complete, and its commit mode since then. It is stored as
+/// the comment of `pgctl_upgrade.mark`, which reaches the subscriber's standbys but not the other cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Baseline {
     timeline: u32,
@@ -236,7 +237,7 @@ impl ReplicationLink<'_> {
             }
             set_synchronous_commit(&to, "on").await?;
         }
-        // The mark also proves that the apply worker has finished its last asynchronous transaction.
+        // Receiving the marker also proves that the apply worker has finished its last asynchronous transaction.
         if keeps_up().await.is_ok() {
             return record_baseline(&to, CommitMode::Synchronous).await.map(|()| true);
         }

@@ -40,7 +40,8 @@ impl UpgradeExecutor<'_> {
 
     async fn copy_and_convert(&self, successor: &Successor) -> Result<(), StepError> {
         let describe = |error: PgError| error.to_string();
-        // This is checked again after the copy, which a retry should not repeat in vain.
+        // Check the replica identities now, although they are checked again after the copy, so that a retry does not
+        // repeat the copy in vain.
         let old = self.old_primary()?;
         for database in &self.databases(&old).await? {
             schema::require_replica_identities(&old.open(&database.name).await?, self.upgrade.to).await?;
@@ -54,7 +55,8 @@ impl UpgradeExecutor<'_> {
         let end = self.begin_replication(&old, &databases).await?;
         self.set_status("converting the copy with pg_upgrade", false, None)
             .await;
-        // A retry takes another base backup of production, while the schema stays frozen.
+        // Treat failures of the server or of a program as fatal, because a retry would take another base backup of
+        // production while the schema stays frozen.
         let classify = |error| match error {
             PgError::StartFailed { .. } | PgError::Program { .. } => {
                 StepError::fatal(format!("{error}; run `pgctl upgrade abort` and start again"))

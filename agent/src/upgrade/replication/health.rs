@@ -8,13 +8,14 @@ use agent_core::redact;
 use agent_postgres::{Session, UPGRADE_SLOT_PREFIX};
 use std::time::Instant;
 
-/// The end of the subscriber's server log. PostgreSQL reports the errors of its workers nowhere else.
+/// Selects the end of the subscriber's server log. PostgreSQL reports the errors of its workers nowhere else.
 const LOG_TAIL: &str = "SELECT encode(pg_read_binary_file(file, greatest((pg_stat_file(file)).size - 32768, 0), 32768), 'escape') \
     FROM pg_current_logfile('stderr') file WHERE file IS NOT NULL";
 
 /// The state of replication that the current step has observed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::upgrade) enum ReplicationStatus {
+    /// Replication is keeping up, or the initial copy has had no errors.
     Current,
     /// Replication may be slow or failing.
     Lagging,

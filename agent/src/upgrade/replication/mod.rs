@@ -29,7 +29,7 @@ pub(super) struct ReplicationLink<'a> {
     pub database: &'a Database,
 }
 
-/// Why changes of the named database may be missing on the subscriber.
+/// The reason why changes of the named database may be missing on the subscriber.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Gap {
     #[error("the replication slot for database \"{0}\" was lost")]
@@ -44,6 +44,7 @@ pub(super) enum Gap {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct CopyProgress {
     pub tables: u64,
+    /// The number of tables whose copy is complete.
     pub ready: u64,
     /// The number of worker errors since the subscription was created.
     pub errors: u64,
@@ -157,7 +158,7 @@ impl ReplicationLink<'_> {
             SubscriptionStart::AfterFileCopy => {
                 continuity::record_baseline(&to, CommitMode::Synchronous).await?
             }
-            // The baseline was recorded before clients were switched.
+            // The baseline (see `continuity`) was recorded before clients were switched.
             SubscriptionStart::AtCutover => {}
         }
         let commits = continuity::commit_options(&to, if copy { "off" } else { "on" }).await?;

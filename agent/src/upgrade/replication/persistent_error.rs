@@ -1,4 +1,5 @@
-//! Recognizes a replication error that PostgreSQL would retry forever. Each failed copy leaves dead rows.
+//! Recognizes a replication error that PostgreSQL would retry forever, so that the upgrade can pause. Each failed copy
+//! leaves dead rows.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -57,7 +58,7 @@ mod tests {
             (90, "a", 6, false),
             (100, "b", 7, false),
             (900, "b", 8, true),
-            // After a resume, it gets another minute.
+            // After the upgrade is resumed, the error may recur for another minute.
             (910, "b", 9, false),
         ] {
             let now = start + Duration::from_secs(second);

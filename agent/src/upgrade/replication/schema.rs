@@ -19,8 +19,8 @@ const DUPLICATE_SQLSTATES: [&str; 3] = ["42710", "42P04", "42P06"];
 /// The schema of the upgrade's own objects, in each database of both clusters.
 pub(in crate::upgrade) const UPGRADE_SCHEMA: &str = "pgctl_upgrade";
 
-/// Excludes the tables that each cluster's agents maintain themselves. The rest of the `pgctl` schema is the ledger of
-/// rollouts.
+/// Excludes the heartbeat tables that each cluster's agents maintain themselves. The rest of the `pgctl` schema records
+/// schema changes (rollouts), and is copied.
 const EXCLUDE_HEARTBEAT: &str = "--exclude-table=pgctl.(epoch|epoch_unix_us|pulse|pulse_unix_us)";
 
 /// A database of the old cluster.
@@ -390,7 +390,8 @@ fn omit_fixed_extension_schemas(schema: &str, fixed_schema: &[String]) -> String
     lines.collect()
 }
 
-/// A newer version of an extension can lack a function on which privileges were granted. The gate reports such a privilege.
+/// Makes `GRANT` and `REVOKE` on missing functions succeed, because a newer version of an extension can lack a
+/// function. The comparison before the cutover reports such a privilege.
 fn tolerate_missing_functions(schema: &str) -> String {
     let mut is_acl = false;
     let lines = schema.split_inclusive('\n').map(|line| {
@@ -436,7 +437,8 @@ pub(in crate::upgrade) async fn update_extensions(
             .flatten()
             .flatten()
         {
-            // New members belong to the user that runs the script, and PostgreSQL records that user in their privileges.
+            // Run the update as the bootstrap superuser. An extension's new objects belong to the user that runs the
+            // script, and PostgreSQL records that user in their privileges.
             let update = format!(
                 "SELECT set_config('role', rolname, true) FROM pg_roles WHERE oid = 10; ALTER EXTENSION {name} UPDATE"
             );
@@ -481,7 +483,7 @@ mod tests {
     #[test]
     fn splits_dump_at_connect() {
         let dump = "CREATE DATABASE app;\n\\unrestrict x\n\\connect app\n\\restrict x\nCREATE TABLE a ();\n";
-        let (create, schema) = split_at_connect(dump).expect("it has one");
+        let (create, schema) = split_at_connect(dump).expect("the dump has a connect command");
         assert_eq!(create, "CREATE DATABASE app;\n\\unrestrict x\n");
         assert_eq!(schema, "\\restrict x\nCREATE TABLE a ();\n");
         assert_eq!(split_at_connect("CREATE TABLE a ();"), None);

@@ -13,7 +13,7 @@ use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Clients keep working during this time.
+/// How long the standbys may take to synchronize the slots. Clients keep working meanwhile.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 

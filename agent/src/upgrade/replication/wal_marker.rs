@@ -26,7 +26,8 @@ struct Worker {
 }
 
 impl Worker {
-    /// `None` until a worker has received a message. Parallel apply workers have no position.
+    /// Reads the worker's state. Returns `None` until a worker has received a message. Parallel apply workers have no
+    /// position, and are ignored.
     async fn read(subscriber: &Session) -> Result<Option<Worker>, String> {
         let sql = "(SELECT pid || ' ' || received_lsn FROM pg_stat_subscription \
                    WHERE subid = pg_subscription.oid AND relid IS NULL AND received_lsn IS NOT NULL)";
@@ -49,7 +50,8 @@ struct Marker {
 }
 
 impl Marker {
-    /// A worker reports a commit's end before applying the commit, so it must be strictly beyond the marker.
+    /// Returns whether `worker` has applied every commit before the marker. A worker reports a commit's end before
+    /// applying the commit, so it must be strictly beyond the marker.
     fn is_passed_by(self, worker: Worker) -> bool {
         worker.pid == self.before.pid && self.before.received <= self.lsn && worker.received > self.lsn
     }
@@ -132,9 +134,9 @@ mod tests {
         assert!(passed(worker(1, 100), worker(1, 101)));
         assert!(
             !passed(worker(1, 90), worker(1, 100)),
-            "still applying the last commit"
+            "the worker may still be applying the last commit"
         );
-        assert!(!passed(worker(1, 90), worker(2, 101)), "another connection");
-        assert!(!passed(worker(1, 101), worker(1, 200)), "ahead of the publisher");
+        assert!(!passed(worker(1, 90), worker(2, 101)), "the position of a different worker proves nothing");
+        assert!(!passed(worker(1, 101), worker(1, 200)), "a worker that was already ahead of the publisher proves nothing");
     }
 }

@@ -1,4 +1,4 @@
-//! Tests sessions that hold locks that a step needs.
+//! Tests rollouts (schema changes executed in steps) while other sessions hold the locks that a step needs.
 
 use super::crashing_agent::CrashPlan;
 use super::fixture::{RolloutHarness, RunOutcome};
@@ -75,6 +75,6 @@ fn cancels_only_configured_blockers() {
             "{}",
             harness.message()
         );
-        assert!(named.rows("COMMIT").await.is_err(), "it was ended");
+        assert!(named.rows("COMMIT").await.is_err(), "the matching session must have been terminated");
     });
 }

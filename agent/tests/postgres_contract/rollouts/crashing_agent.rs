@@ -1,5 +1,5 @@
-//! Crashes an agent at its n-th operation. All of its SQL sessions and Raft proposals go through the wrappers in this
-//! module.
+//! Simulates the crash of an agent at its n-th operation during a schema change. An operation is opening an SQL
+//! session, running a statement or making a Raft proposal. All of them go through the wrappers in this module.
 
 use agent_core::cluster::{Applied, ClusterState, Command, Member};
 use agent_core::ids::{NodeId, RequestId};
@@ -28,6 +28,7 @@ pub enum CrashKind {
 
 /// When and how an agent crashes.
 pub struct CrashPlan {
+    /// The zero-based number of the operation at which the agent crashes.
     at: u32,
     /// If set, only this statement counts as an operation.
     only_statement: Option<&'static str>,

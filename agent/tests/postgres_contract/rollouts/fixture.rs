@@ -1,4 +1,5 @@
-//! The harness of the rollout tests: a database to change, and agents that run or crash against it.
+//! The harness for tests of rollouts (schema changes executed in resumable steps): a database to change, and agents
+//! that run or crash against it.
 
 use super::crashing_agent::{CrashKind, CrashPlan, CrashingConsensus, CrashingServer, SharedState};
 use super::other_sessions::OtherSessions;
@@ -53,6 +54,7 @@ pub struct RolloutHarness {
     pub node: Node,
     group: SharedState,
     timeline: u32,
+    /// The number of rollouts started so far.
     changes: u32,
 }
 
@@ -104,7 +106,7 @@ impl RolloutHarness {
         self.node.until_primary(|_| true).await;
     }
 
-    /// Grants another epoch, as after a failover to this same node.
+    /// Starts a new epoch (a primary's period in office), as after a failover to this same node.
     pub fn begin_epoch(&self) {
         self.group.change(|state| {
             state.epoch = Epoch(state.epoch.0 + 1);
@@ -275,9 +277,9 @@ impl RolloutHarness {
         let outcome = tokio::select! {
             biased;
             () = crash_plan.crashed() => RunOutcome::Crashed,
-            () = rollouts.run(stopped) => unreachable!("nobody stopped it"),
+            () = rollouts.run(stopped) => unreachable!("the executor exited without a stop request"),
             state = tokio::time::timeout(TIMEOUT, settled) => {
-                let state = state.unwrap_or_else(|_| panic!("it comes to no end: {}", self.message()));
+                let state = state.unwrap_or_else(|_| panic!("the rollout did not finish: {}", self.message()));
                 RunOutcome::Settled(RolloutHarness::phase(&state.unwrap()))
             }
         };

@@ -1,4 +1,5 @@
-//! Tests steps that are interrupted midway by a server error, a cancellation or an abort.
+//! Tests steps of a rollout (a schema change) that are interrupted midway by a server error, a cancellation or an
+//! abort.
 
 use super::crashing_agent::CrashPlan;
 use super::fixture::{RolloutHarness, RunOutcome};
@@ -44,7 +45,7 @@ fn backfill_updates_only_selected_rows_once() {
             harness.observer().query_value("SELECT sum(day) FROM days").await,
             "600"
         );
-        assert!(harness.request_undo(), "nothing was changed");
+        assert!(harness.request_undo(), "undo must be accepted, because no row was changed");
         assert_eq!(harness.run_agent(&CrashPlan::none()).await, ABORTED);
 
         let steps = harness.plan("UPDATE ONLY base SET x = 1").await;
@@ -74,7 +75,7 @@ fn failed_backfill_reports_partial_effect() {
             .observer()
             .query_value("SELECT count(*) FROM orders WHERE touched = 1")
             .await;
-        assert!(!harness.request_undo(), "the rows cannot be taken back");
+        assert!(!harness.request_undo(), "undo must be refused, because updated rows cannot be reverted");
         assert!(harness.observer().abort(false));
         assert_eq!(harness.run_agent(&CrashPlan::none()).await, ABORTED);
         let message = harness.message();
@@ -120,7 +121,7 @@ fn failed_constraint_leaves_nothing_behind() {
             assert_eq!(harness.snapshot().await, before, "{statement}");
             assert_eq!(
                 after, with_note,
-                "{statement}: only the statement before it stays"
+                "{statement}: only the preceding statement may remain applied"
             );
         }
     });

@@ -1,4 +1,5 @@
-//! Tests the leftovers that the janitor finds, and the redaction of schema dumps.
+//! Tests the janitor, which finds leftovers of schema changes such as invalid indexes, and the redaction of passwords
+//! in schema dumps.
 
 use super::crashing_agent::{CrashPlan, CrashingConsensus};
 use super::fixture::RolloutHarness;
@@ -50,7 +51,7 @@ fn janitor_finds_invalid_partitioned_and_toast_indexes() {
             session
                 .rows("REINDEX TABLE CONCURRENTLY orders")
                 .await
-                .expect_err("it is ended");
+                .expect_err("the reindex is terminated");
         };
         let terminate = async {
             observer

@@ -1,5 +1,5 @@
-//! Tests rollouts whose agent crashes at each operation, with or without its server. The result must equal that of an
-//! uninterrupted run.
+//! Tests rollouts (schema changes executed in resumable steps) whose agent crashes at each operation, with or without
+//! its server. The result must equal that of an uninterrupted run.
 //!
 //! `PGCTL_ROLLOUT_DEATHS=all` tries every kind of crash at every point. The default is one kind at every eighth point.
 //! `PGCTL_ROLLOUT_SEEDS` sets the number of random changes, and `PGCTL_ROLLOUT_SEED` the first seed.
@@ -21,7 +21,7 @@ use fixture::{RolloutHarness, RunOutcome};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// A change with a step of every class.
+/// A schema change with a step of every `StepClass`.
 const CHANGE: &str = "
 ALTER TABLE orders ADD COLUMN note text;
 CREATE UNIQUE INDEX orders_twice ON orders (customer, lower(note), id) WHERE amount > 0;
@@ -44,7 +44,9 @@ CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET cli
     'BEGIN IF nextval(''public.commits'') = 1 THEN PERFORM pg_sleep(20); END IF; RETURN NULL; END';
 CREATE CONSTRAINT TRIGGER slow AFTER UPDATE ON orders DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (NEW.id = 1)
     EXECUTE FUNCTION slow()";
+/// By default, the agent crashes at one in this many operations.
 const CRASH_INTERVAL: u32 = 8;
+/// By default, the agent and its server crash at one in this many operations.
 const SERVER_CRASH_INTERVAL: u32 = 45;
 const SEEDS: u64 = 10;
 
@@ -66,7 +68,7 @@ fn crash_at_any_point_gives_same_result() {
         let (operations, baseline) = (crash_plan.operations(), harness.snapshot().await);
         assert!(
             operations > 80,
-            "only {operations} things are done for {} steps",
+            "only {operations} operations for {} steps",
             steps.len()
         );
         println!("an agent does {operations} things for {} steps", steps.len());
@@ -108,8 +110,8 @@ fn crash_at_any_point_gives_same_result() {
     });
 }
 
-/// The server finishes the commit of a dead agent. A successor that checked too early would find the step undone and
-/// repeat it.
+/// The server finishes the commit of a dead agent. A successor that checked too early would conclude that the step was
+/// not applied, and repeat it.
 #[test]
 fn in_flight_commit_is_not_repeated() {
     on_each_version(|fixture| async move {

@@ -1,4 +1,4 @@
-//! The other parties during a rollout: an operator, and applications that use the database.
+//! Simulates the other parties during a rollout (a schema change): an operator, and applications that use the database.
 
 use super::crashing_agent::SharedState;
 use super::fixture::DATABASE;
@@ -45,7 +45,7 @@ impl OtherSessions {
     pub async fn until(&self, sql: &str) {
         let started = Instant::now();
         while self.query_value(sql).await != "t" {
-            assert!(started.elapsed() < TIMEOUT, "never: {sql}");
+            assert!(started.elapsed() < TIMEOUT, "timed out waiting for: {sql}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }

@@ -1,4 +1,4 @@
-//! Tests rollouts in a database with a `FOR ALL TABLES` publication.
+//! Tests rollouts (schema changes) in a database with a `FOR ALL TABLES` publication.
 
 use super::CHANGE;
 use super::crashing_agent::{CrashKind, CrashPlan};

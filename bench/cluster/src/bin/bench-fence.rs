@@ -1,5 +1,6 @@
-//! Measures how long fencing takes on a loaded machine. A primary with many sessions loses its lease while every core
-//! is busy. The budget is `F` in section 2 of `docs/safety.md`.
+//! Measures how long fencing (killing a primary's processes after its lease expires) takes on a loaded machine. A
+//! primary with many sessions loses its lease while every core is busy. The time allowed for fencing is `F` in section
+//! 2 of `docs/safety.md`.
 
 #![allow(
     clippy::print_stdout,
@@ -18,19 +19,19 @@ use nix::sys::signal::Signal;
 
 /// The agent's log message once all of the server's processes have exited.
 const AGENT_FENCE_MESSAGE: &str = "the server was fenced";
-/// The guard's corresponding log message.
+/// The corresponding log message of the guard, the separate process that kills the server even if the agent is hung.
 const GUARD_FENCE_MESSAGE: &str = "processes of the server in ";
 
-/// Measures how long a server's end takes after its lease.
+/// Measures how long it takes to kill a server after its lease expires.
 #[derive(Parser)]
 struct Args {
-    /// How often the primary loses its lease.
+    /// Number of times that the primary loses its lease.
     #[arg(long, default_value_t = 10)]
     rounds: usize,
-    /// How many clients write.
+    /// Number of writing clients.
     #[arg(long, default_value_t = 200)]
     sessions: u32,
-    /// How many threads do nothing but use a core up.
+    /// Number of threads that each keep one core busy.
     #[arg(long, default_value_t = 2)]
     busy: usize,
 }

@@ -19,19 +19,19 @@ use lab::{
 };
 use serde_json::{Value, json};
 
-/// Measures changes of side under load.
+/// Measures the write downtime of upgrade cutovers under load.
 #[derive(Parser)]
 struct Args {
-    /// How often clients change sides: there and back by turns.
+    /// Number of switches between the old and the new cluster, alternating cutover and rollback.
     #[arg(long, default_value_t = 30)]
     cutovers: usize,
-    /// How many clients write.
+    /// Number of writing clients.
     #[arg(long, default_value_t = 4)]
     clients: u32,
-    /// They come through PgBouncer and HAProxy.
+    /// Connect the clients through PgBouncer and HAProxy.
     #[arg(long)]
     pooled: bool,
-    /// Rows in the table that is copied besides.
+    /// Number of rows in an additional table that the upgrade must copy.
     #[arg(long, default_value_t = 300_000)]
     rows: u64,
     /// Additional sequences, of which every second one has been used.
@@ -43,7 +43,7 @@ struct Args {
     /// Starts the upgrade with `--copy-files`.
     #[arg(long)]
     copy_files: bool,
-    /// Where the figures go.
+    /// File to write the results to.
     #[arg(long, default_value = "bench/results/upgrade.json")]
     results: PathBuf,
 }
@@ -75,7 +75,7 @@ fn test_data_sql(rows: u64) -> String {
 
 async fn measure(args: &Args) -> Result<()> {
     let dirs = binaries::postgres_bin_dirs()?;
-    let (old, new) = (dirs[0].clone(), dirs.last().context("there is one")?.clone());
+    let (old, new) = (dirs[0].clone(), dirs.last().context("no PostgreSQL installation was found")?.clone());
     let (from, to) = (binaries::major_version(&old), binaries::major_version(&new));
     ensure!(from != to, "an upgrade needs two versions");
     let offline = pg_upgrade_downtime(&old, &new, args.rows).await?;
@@ -128,7 +128,7 @@ async fn measure(args: &Args) -> Result<()> {
     let started = Instant::now();
     cluster.pgctl_ok(&start).await?;
     let limit = 20 * DEADLINE + Duration::from_millis(200) * args.tables;
-    wait_until("the new cluster follows", limit, || async {
+    wait_until("the new cluster replicates from the old one", limit, || async {
         tokio::time::sleep(Duration::from_secs(1)).await;
         let status = status(&cluster).await?;
         ensure!(status["phase"] == "following", "{status}");
@@ -171,7 +171,7 @@ async fn measure(args: &Args) -> Result<()> {
             .pgctl_ok(&["upgrade", action, "--yes", "-o", "json"])
             .await?;
         let output: Value = serde_json::from_str(&output)?;
-        let pause = output["pause_ms"].as_u64().context("the pause is told")?;
+        let pause = output["pause_ms"].as_u64().context("the output has no pause_ms")?;
         writer.wait_for_ack_after(Mono::now(), DEADLINE).await?;
         cutover_windows.push((at, Mono::now()));
         eprintln!("{action}: {pause} ms");
@@ -188,7 +188,7 @@ async fn measure(args: &Args) -> Result<()> {
             serving = Some(*server);
         }
     }
-    let verdict = verify(serving.context("one side serves")?, &history).await?;
+    let verdict = verify(serving.context("neither the old nor the new cluster has a primary")?, &history).await?;
     let gaps = gaps(&history, &cutover_windows);
     let results = json!({
         "from": from,
@@ -219,7 +219,7 @@ async fn measure(args: &Args) -> Result<()> {
     println!("{text}");
     ensure!(
         verdict.lost.is_empty() && verdict.duplicates.is_empty(),
-        "rows are lost or doubled: {verdict:?}"
+        "rows were lost or duplicated: {verdict:?}"
     );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Analyzes ALTER TABLE, one subcommand at a time.
+//! Analyzes `ALTER TABLE`, one subcommand at a time. Strings such as `H14` are lint rule IDs (see `docs/ddl-rules.md`).
 
 use super::lock::LockMode::{AccessExclusive, AccessShare, Share, ShareRowExclusive, ShareUpdateExclusive};
 use super::safe_sql::{IN_TRANSACTION, Replacement, SafeSql, is_independent, pending_names};
@@ -13,10 +13,12 @@ pub(super) struct Effect {
     pub lock: LockMode,
     pub rewrite: bool,
     pub scan: bool,
+    /// The safer form of the subcommand, from which the automatic fix is built.
     pub replacement: Replacement,
 }
 
 impl Effect {
+    /// The effect of a subcommand that takes `lock` but neither scans nor rewrites the table.
     pub(super) fn brief(lock: LockMode) -> Effect {
         Effect {
             lock,
@@ -125,6 +127,8 @@ impl Analyzer<'_> {
 
     /// Combines the subcommands' safer forms into one fix: preparatory statements, a single ALTER TABLE, and follow-up
     /// statements. If that is impossible, appends the reason to the findings.
+    ///
+    /// Each element of `parts` is a subcommand, its safer form, and the index of its last finding.
     fn build_fix(
         &mut self,
         table: &Name,
@@ -190,6 +194,7 @@ impl Analyzer<'_> {
         Effect::brief(AccessExclusive)
     }
 
+    /// Reports that clients of the old name will fail. `what` is "renamed" or "moved", and `safe` is the suggested SQL.
     fn report_old_name_break(&mut self, relation: &Name, what: &str, safe: String) {
         let message = format!(
             "Clients that use the old name of the {what} object fail as soon as the change commits. An application cannot be \
@@ -375,6 +380,7 @@ impl Analyzer<'_> {
     }
 }
 
+/// Returns whether rule `H60` warns that the subcommand also locks every partition or child table.
 fn reaches_children(action: &TableAction) -> bool {
     matches!(
         action,

@@ -1,4 +1,4 @@
-//! Analyzes ADD COLUMN and SET NOT NULL.
+//! Analyzes `ADD COLUMN` and `SET NOT NULL`. Strings such as `H03` are lint rule IDs (see `docs/ddl-rules.md`).
 
 use super::alter::Effect;
 use super::lock::LockMode::{AccessExclusive, ShareRowExclusive};
@@ -7,9 +7,11 @@ use super::{Analyzer, Severity};
 use crate::catalog::Table;
 use crate::model::{Column, ConstraintKind, Expr, Generated, Name, TypeName, quote};
 
+/// Whether an expression calls a volatile function. A volatile column default forces a table rewrite.
 enum Volatility {
     NonVolatile,
     Volatile,
+    /// The expression calls the named function, whose volatility is unknown.
     Unknown(String),
 }
 

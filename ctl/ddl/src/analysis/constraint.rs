@@ -1,4 +1,5 @@
-//! Analyzes adding, validating, altering and dropping constraints.
+//! Analyzes adding, validating, altering and dropping constraints. Strings such as `H33` are lint rule IDs (see
+//! `docs/ddl-rules.md`).
 
 use super::alter::Effect;
 use super::lock::LockMode::{
@@ -176,7 +177,8 @@ impl Analyzer<'_> {
         Effect::scanning(AccessExclusive)
     }
 
-    /// Applies H80: without an index on a foreign key, each DELETE in the referenced table scans the referencing table.
+    /// Reports a foreign key without an index, which makes each DELETE in the referenced table scan the referencing
+    /// table.
     pub(super) fn check_foreign_key_index(&mut self, table: &Name, columns: &[String]) {
         if !self.catalog.complete {
             return;
@@ -297,6 +299,7 @@ impl Analyzer<'_> {
         recipe
     }
 
+    /// Reports that the command `what` cannot run inside a transaction block.
     pub(super) fn report_transaction_block(&mut self, relation: &Name, what: &str) {
         let message = format!(
             "{what} cannot run inside a transaction block. Run it separately, outside BEGIN and COMMIT.{}",

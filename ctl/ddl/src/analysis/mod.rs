@@ -32,7 +32,7 @@ pub enum Severity {
 /// A risk or problem in a statement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// The rule ID, such as `H45`.
+    /// The ID of the lint rule, such as `H45`. `docs/ddl-rules.md` describes each rule.
     pub rule: &'static str,
     pub severity: Severity,
     pub message: String,
@@ -52,8 +52,8 @@ pub struct Analysis {
     pub findings: Vec<Finding>,
     /// Equivalent safe statements, if the replacement can be made automatically.
     pub fix: Option<Vec<String>>,
-    /// An affected relation that an earlier file creates. The findings about it apply only if that file is already
-    /// deployed.
+    /// An affected relation that an earlier migration file creates. The findings about the relation apply only if that
+    /// file is already deployed.
     pub earlier: Option<Name>,
 }
 
@@ -68,8 +68,8 @@ pub struct AnalysisContext {
     pub in_transaction: bool,
     /// Whether the session's time zone was set to UTC.
     pub utc: bool,
-    /// Names the migration tool that wraps the file in a transaction, and how to disable that. Empty if no tool was
-    /// detected.
+    /// A sentence for messages that names the migration tool that wraps the file in a transaction, and how to disable
+    /// that. Empty if no tool was detected.
     pub tool_hint: &'static str,
     /// Whether only some versions of that tool use a transaction.
     pub tool_version_dependent: bool,
@@ -95,6 +95,8 @@ pub fn analyze_statement(statement: &Statement, catalog: &Catalog, context: Anal
     analyzer.analysis
 }
 
+/// Collects the locks, rewrites, scans and findings of one statement. The submodules add the methods for each kind of
+/// statement.
 pub(crate) struct Analyzer<'c> {
     pub catalog: &'c Catalog,
     pub context: AnalysisContext,
@@ -131,7 +133,8 @@ impl Analyzer<'_> {
         }
     }
 
-    /// Adds a finding about a relation, unless the relation is too new to be in use.
+    /// Adds a finding about a relation, unless the current file created the relation, which is then not yet in use. If
+    /// an earlier file created it, the severity is at most `Warning`.
     fn add_relation_finding(
         &mut self,
         relation: &Name,
@@ -164,8 +167,8 @@ impl Analyzer<'_> {
         });
     }
 
-    /// Adds a danger finding, and sets `safe_sql` as the automatic fix unless `blocker` or an open transaction prevents
-    /// that.
+    /// Adds a danger finding, and sets `safe_sql` as the automatic fix unless an open transaction or `blocker` prevents
+    /// that. `blocker` is the reason why the statement cannot be replaced, if there is one.
     fn danger_with_fix(
         &mut self,
         relation: &Name,

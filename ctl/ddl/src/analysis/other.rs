@@ -1,4 +1,5 @@
-//! Analyzes all statements other than ALTER TABLE, CREATE TABLE, CREATE INDEX and DROP.
+//! Analyzes all statements other than ALTER TABLE, CREATE TABLE, CREATE INDEX and DROP. Strings such as `H68` are lint
+//! rule IDs (see `docs/ddl-rules.md`).
 
 mod types;
 
@@ -354,6 +355,7 @@ impl Analyzer<'_> {
         }
     }
 
+    /// Analyzes a command that rewrites whole tables, such as `VACUUM FULL` or `CLUSTER`.
     fn repack(&mut self, command: &str, tables: &[Name], concurrently: bool) {
         for table in tables {
             let table = self.catalog.resolve(table);
@@ -458,6 +460,7 @@ impl Analyzer<'_> {
         }
     }
 
+    /// Analyzes `UPDATE` and `DELETE`. `filtered` is whether the statement has a `WHERE` clause.
     fn change_rows(&mut self, table: &Name, filtered: bool, statement: &Statement) {
         let table = self.catalog.resolve(table);
         for relation in self.tree(&table, false) {

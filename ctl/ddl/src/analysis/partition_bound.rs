@@ -37,6 +37,7 @@ struct ValueRange {
     lower: Option<(Value, Included)>,
     /// The upper limit, and whether it is inclusive.
     upper: Option<(Value, Included)>,
+    /// The only allowed values, from `=` or `IN`.
     one_of: Option<Vec<Value>>,
 }
 
@@ -176,6 +177,7 @@ impl Bound {
 /// SQL conditions for a single-column partition bound, in a form that the server accepts as proof.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct BoundConditions {
+    /// The condition for rows inside the bound.
     pub within: String,
     /// The condition for rows outside the bound, which belong in the default partition.
     pub outside: String,
@@ -223,6 +225,8 @@ impl BoundConditions {
         })?
     }
 
+    /// Builds the conditions for a list bound. `values` holds its non-null elements, and `null` is whether it includes
+    /// NULL.
     fn from_list(key: &str, values: &str, null: bool) -> BoundConditions {
         match (values.is_empty(), null) {
             (true, _) => BoundConditions {
@@ -375,6 +379,7 @@ fn split<'w, 'a>(words: &'w [SqlToken<'a>], by: &str) -> Vec<&'w [SqlToken<'a>]>
     words.split(outside).collect()
 }
 
+/// Returns the rest of `words` if they begin with the keywords `first`.
 fn strip<'w, 'a>(words: &'w [SqlToken<'a>], first: &[&str]) -> Option<&'w [SqlToken<'a>]> {
     let (head, rest) = words.split_at_checked(first.len())?;
     head.iter()

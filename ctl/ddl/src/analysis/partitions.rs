@@ -1,4 +1,4 @@
-//! Analyzes ATTACH PARTITION and DETACH PARTITION.
+//! Analyzes `ATTACH PARTITION` and `DETACH PARTITION`. `H56` and `H58` are lint rule IDs (see `docs/ddl-rules.md`).
 
 use super::Analyzer;
 use super::alter::Effect;

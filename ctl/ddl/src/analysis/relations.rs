@@ -1,4 +1,5 @@
-//! Analyzes CREATE TABLE, CREATE INDEX and DROP.
+//! Analyzes `CREATE TABLE`, `CREATE INDEX` and `DROP`. Strings such as `H45` are lint rule IDs (see
+//! `docs/ddl-rules.md`).
 
 use super::lock::LockMode::{AccessExclusive, Share, ShareRowExclusive, ShareUpdateExclusive};
 use super::{Analyzer, Severity};

@@ -1,5 +1,5 @@
-//! Generates the safer SQL for table changes. It is the one place that quotes names, preserves ONLY and chooses unused
-//! names for that SQL.
+//! Generates replacement SQL that makes the same table change without blocking reads or writes for long. Only this
+//! module quotes names, preserves `ONLY` and chooses unused names for that SQL.
 
 use super::Analyzer;
 use crate::catalog::PendingNames;
@@ -29,6 +29,7 @@ pub(super) enum Replacement {
     Unavailable(&'static str),
 }
 
+/// The reason why a statement inside a transaction block is not fixed automatically.
 pub(super) const IN_TRANSACTION: &str =
     "the statement is in a transaction, which would also hold the locks of the safer form until commit";
 
@@ -56,6 +57,8 @@ impl Analyzer<'_> {
         name
     }
 
+    /// Chooses an unused name of the form `table_second_label`, and reserves it. `second` is usually a column name, and
+    /// `label` a suffix such as `idx`.
     fn reserve_name(&mut self, table: &Name, second: &str, label: &str) -> String {
         let name = self.catalog.choose_name(table, second, label, &self.names);
         self.names.assigned.push(name.clone());
@@ -72,9 +75,9 @@ impl Analyzer<'_> {
         }
     }
 
-    /// Makes a column NOT NULL without a blocking scan (H20).
+    /// Makes a column NOT NULL without a blocking scan, by first validating a NOT VALID constraint.
     pub(super) fn not_null(&mut self, table: &Name, column: &str) -> SafeSql {
-        // On 18, a temporary CHECK must not take the name that the server gives to the NOT NULL constraint.
+        // On PostgreSQL 18, a temporary CHECK must not take the name that the server gives to the NOT NULL constraint.
         let reserved = self.context.version >= 18 && self.context.fix_version < 18;
         let label = if reserved { "not_null_check" } else { "not_null" };
         let name = quote(&self.reserve_name(table, column, label));
@@ -171,6 +174,7 @@ impl Analyzer<'_> {
     }
 
     /// Creates an index ON ONLY a partitioned table, then builds and attaches each partition's index concurrently.
+    /// `keys` is the column part of the generated index names, and `definition` is the SQL after the table name.
     pub(super) fn partitioned_index_sql(
         &mut self,
         index: &str,
@@ -223,7 +227,8 @@ impl Analyzer<'_> {
         steps
     }
 
-    /// Adds a UNIQUE or PRIMARY KEY constraint to ONLY a partitioned table, then adds and attaches each partition's.
+    /// Adds a UNIQUE or PRIMARY KEY constraint to the partitioned table alone (`ONLY`), then adds the constraint to
+    /// each partition and attaches its index.
     pub(super) fn partitioned_key_sql(&mut self, table: &Name, constraint: &Constraint) -> Vec<String> {
         let (Some(parts), false) = (key_parts(&constraint.body), self.only) else {
             return Vec::new();

@@ -1,4 +1,5 @@
-//! Generates SQL that adds and backfills a column without blocking other sessions for long.
+//! Generates SQL that adds a column and backfills it (sets its value in existing rows, in batches) without blocking
+//! other sessions for long.
 
 use super::Analyzer;
 use super::type_change::EXPAND_HINT;
@@ -9,6 +10,7 @@ const IN_BATCHES: &str = "-- in batches, each committed:";
 
 impl Analyzer<'_> {
     /// Returns SQL that adds the column with its default and constraints, in steps that each hold locks only briefly.
+    /// `costly_default` is whether the default may be volatile, which would force a table rewrite.
     pub(super) fn column_in_steps(&mut self, table: &Name, column: &Column, costly_default: bool) -> String {
         self.names.columns.push(column.name.clone());
         let name = quote(&column.name);
@@ -118,8 +120,8 @@ impl Analyzer<'_> {
         ]
     }
 
-    /// Returns SQL that changes a column's type through a shadow column, which is synchronized by a trigger, backfilled
-    /// in batches, and then swapped in.
+    /// Returns SQL that changes a column's type through a shadow column: a second column of the new type, which is
+    /// synchronized by a trigger, backfilled in batches, and then swapped in.
     pub(super) fn shadow_column(
         &self,
         table: &Name,

@@ -1,4 +1,5 @@
-//! Analyzes a change of a column's type and its effect on dependent indexes and constraints.
+//! Analyzes a change of a column's type and its effect on dependent indexes and constraints. Strings such as `H24` are
+//! lint rule IDs (see `docs/ddl-rules.md`).
 
 use super::alter::Effect;
 use super::lock::LockMode::AccessExclusive;
@@ -112,8 +113,8 @@ impl Analyzer<'_> {
         effect
     }
 
-    /// Finds the indexes that are rebuilt although the table is not rewritten (H26, H27). `operators` is whether the
-    /// type's operators change.
+    /// Finds the indexes that are rebuilt although the table is not rewritten. `operators` is whether the type's
+    /// operators change.
     fn find_rebuilt_indexes(
         &self,
         table: &Name,
@@ -243,7 +244,9 @@ impl Analyzer<'_> {
 /// The indexes and constraints that a type change rebuilds or revalidates, even without a table rewrite.
 #[derive(Default)]
 struct DependentRebuilds {
+    /// The rule ID and message of each finding.
     dangers: Vec<(&'static str, String)>,
+    /// SQL that drops the dependents before the type change and recreates them afterward.
     safe_form: SafeSql,
     /// The number of DROP subcommands that precede the type change.
     dropped: usize,

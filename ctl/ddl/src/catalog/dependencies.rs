@@ -1,4 +1,5 @@
 //! Determines which relations a query, view or function may access, following the views and functions in the catalog.
+//! The result decides whether an `UPDATE` can safely run in batches.
 
 use super::{Catalog, Kind};
 use crate::model::{Body, Name};
@@ -7,7 +8,7 @@ use std::collections::BTreeSet;
 /// A function created by the script or the dump.
 #[derive(Debug, Clone, Default)]
 pub struct Function {
-    /// Not declared IMMUTABLE or STABLE.
+    /// Whether the function is declared neither IMMUTABLE nor STABLE.
     pub volatile: bool,
     pub body: Body,
 }
@@ -17,8 +18,10 @@ pub struct Function {
 pub struct Trigger {
     pub name: String,
     pub table: Name,
+    /// Whether an `UPDATE` may fire the trigger. Always true for a rule.
     pub on_update: bool,
     pub each_row: bool,
+    /// The name of the trigger function. Empty for a rule.
     pub function: String,
 }
 

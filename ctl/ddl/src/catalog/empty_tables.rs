@@ -1,4 +1,5 @@
-//! Tracks which new tables are still empty. Validating their foreign keys does not read the referenced table.
+//! Tracks which newly created tables are still empty. Validating a foreign key of an empty table does not read the
+//! referenced table, so no scan is reported for it.
 
 use super::{Catalog, Kind};
 use crate::model::{Name, StatementKind, TableAction};

@@ -20,6 +20,7 @@ pub use type_change::{Domains, TypeChangeCost, type_change};
 use crate::model::{Body, Column, Constraint, ConstraintKind, Expr, Name, TypeName};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The known objects of the schema.
 #[derive(Debug, Clone, Default)]
 pub struct Catalog {
     /// Whether a schema dump was loaded. If so, an object that is missing here does not exist.
@@ -45,6 +46,7 @@ pub struct Catalog {
     pub file: u32,
     /// The first schema of the last `SET search_path`.
     pub search_path: Option<String>,
+    /// A reverse index of the references between relations.
     links: Links,
 }
 
@@ -55,21 +57,24 @@ pub enum Kind {
     MaterializedView,
 }
 
+/// A table, view or materialized view.
 #[derive(Debug, Clone)]
 pub struct Table {
     pub kind: Kind,
     /// The number of the file that created the table, or 0 if it already existed.
     pub created_in: u32,
-    /// No statement since its creation can have added rows.
+    /// Whether the table is known to be empty: no statement since its creation can have added rows.
     pub empty: bool,
     pub columns: Vec<Column>,
     pub constraints: Vec<Constraint>,
     pub parents: Vec<Name>,
     /// The partition bound, if the table is a partition.
     pub bound: Option<String>,
+    /// The `PARTITION BY` clause, if the table is partitioned.
     pub partition_by: Option<String>,
     /// For a view, the relations that it reads.
     pub reads: Vec<Name>,
+    /// For a view, the words of its query, from which its dependencies are found.
     pub body: Body,
 }
 
@@ -78,6 +83,7 @@ pub struct Index {
     pub table: Name,
     pub unique: bool,
     pub method: String,
+    /// The column of each key, or `None` for an expression.
     pub keys: Vec<Option<String>>,
     pub expressions: Vec<Expr>,
     pub predicate: Option<Expr>,
@@ -87,6 +93,7 @@ pub struct Index {
 
 #[derive(Debug, Clone)]
 pub struct Sequence {
+    /// The number of the file that created the sequence, or 0 if it already existed.
     pub created_in: u32,
     pub owned_by: Option<Name>,
 }
@@ -94,7 +101,9 @@ pub struct Sequence {
 #[derive(Debug, Clone)]
 pub struct Domain {
     pub base: TypeName,
+    /// Whether the domain has a CHECK or NOT NULL constraint.
     pub constrained: bool,
+    /// The number of the file that created the domain, or 0 if it already existed.
     pub created_in: u32,
 }
 

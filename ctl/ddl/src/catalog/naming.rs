@@ -25,7 +25,8 @@ impl PendingNames {
 }
 
 impl Catalog {
-    /// Returns `table_second_label`, with a numeric suffix if that name is taken.
+    /// Generates a name of the form `table_second_label`, with a numeric suffix if that name is taken. `second` holds
+    /// the column names or is empty, and `label` is a suffix such as `idx` or `pkey`.
     #[must_use]
     pub fn choose_name(&self, table: &Name, second: &str, label: &str, names: &PendingNames) -> String {
         let plain = object_name(&table.name, second, label);

@@ -22,9 +22,12 @@ pub enum Link {
     LowercaseName,
 }
 
+/// The references between relations, indexed in both directions.
 #[derive(Debug, Clone, Default)]
 pub struct Links {
+    /// For each link kind and target, the relations that refer to the target.
     incoming: BTreeMap<(Link, Name), BTreeSet<Name>>,
+    /// For each relation, the kind and target of its links.
     outgoing: BTreeMap<Name, Vec<(Link, Name)>>,
 }
 

@@ -12,6 +12,7 @@ pub enum TypeChangeCost {
     /// Between timestamp and timestamptz. No rewrite is needed if the session's time zone is UTC, but indexes are
     /// rebuilt.
     FreeInUtc,
+    /// The table is rewritten.
     Rewrite,
     /// The old type is unknown, and a change to the new type often needs no rewrite.
     UnknownOftenFree,

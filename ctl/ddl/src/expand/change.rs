@@ -1,10 +1,11 @@
-//! Parses the requested change from a script of ordinary ALTER TABLE statements.
+//! Parses the input of `pgctl ddl expand`: a script of ordinary `ALTER TABLE` statements that change column types or
+//! rename columns and tables.
 
 use crate::model::{AlteredKind, Name, Statement, StatementKind, TableAction, TablePart, identifier};
 use crate::parse::script;
 use std::collections::BTreeMap;
 
-/// A schema change that can be made with two concurrent versions.
+/// A schema change during which the old and the new application can run concurrently.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Change {
     pub tables: BTreeMap<Name, TableChange>,
@@ -22,10 +23,11 @@ pub struct ColumnChange {
     pub rename: Option<String>,
     /// The new type and its collation, as SQL.
     pub ty: Option<String>,
-    /// `up` computes the new value from the old row, and `down` the old value from the new row. `None` copies the
-    /// value.
+    /// The expression that computes the new value from the old row. `None` copies the value.
     pub up: Option<String>,
+    /// The expression that computes the old value from the new row. `None` copies the value.
     pub down: Option<String>,
+    /// `Some(true)` sets NOT NULL, and `Some(false)` drops it.
     pub not_null: Option<bool>,
     /// `Some(None)` drops the default.
     pub default: Option<Option<String>>,
@@ -187,7 +189,7 @@ mod tests {
              ALTER amount SET NOT NULL;\n\
              ALTER TABLE public.orders RENAME COLUMN note TO remark;\nALTER TABLE s.\"T\" RENAME TO t;",
         )
-        .expect("a change");
+        .expect("the script should parse");
         let orders = &change.tables[&Name::plain("orders")];
         let amount = &orders.columns["amount"];
         assert_eq!(amount.ty.as_deref(), Some("numeric(12,2)"));
@@ -206,7 +208,7 @@ mod tests {
 
     #[test]
     fn rejects_unsupported_statements_with_line_number() {
-        let refused = |text: &str| read(text).expect_err("refused").join("; ");
+        let refused = |text: &str| read(text).expect_err("the script should be rejected").join("; ");
         assert!(refused("\nCREATE TABLE t (a int);").starts_with("c.sql:2: "));
         assert!(refused("ALTER TABLE t DROP COLUMN a").contains("DROP COLUMN a"));
         assert!(refused("ALTER TABLE t ALTER a SET NOT NULL").contains("TYPE"));

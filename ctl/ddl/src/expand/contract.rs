@@ -1,4 +1,8 @@
-//! Generates the contraction steps, which check that one version is unused and then remove it.
+//! Generates the steps of a contraction, which ends the period in which two schema versions exist. The steps check that
+//! one version is unused and then remove it.
+//!
+//! The old version is the tables themselves. The new version is a schema of views, which use shadow columns (added
+//! columns of the new type). A `twin` is the replacement of an index, constraint or sequence for the shadow columns.
 
 use super::create_version::{drop_shadow_columns, exclusive_locks};
 use super::facts::{Facts, State, TableFacts, Version};
@@ -132,7 +136,8 @@ pub fn contract(
     Ok(steps)
 }
 
-/// Returns the statements that drop the trigger functions and usage markers.
+/// Returns the statements that drop the trigger functions and the usage markers, which are the sequences that store the
+/// time of each version's last write.
 pub fn drop_helper_objects(expansion: &Expansion) -> Vec<String> {
     let mut sql = Vec::new();
     for (number, _) in expansion.tables.iter().enumerate() {
@@ -328,6 +333,7 @@ fn exclusive_locks_with_views(table: &Table, views: &[String]) -> Vec<(String, S
     views.chain(exclusive_locks(table)).collect()
 }
 
+/// Builds the step that removes a table's view, triggers and shadow columns.
 fn keep_old(expansion: &Expansion, table: &Table, state: State, unused_for_s: Option<u64>) -> Step {
     let (first, last) = functions::trigger_names(expansion);
     let name = table.sql();
@@ -347,6 +353,8 @@ fn keep_old(expansion: &Expansion, table: &Table, state: State, unused_for_s: Op
     transaction(sql, exclusive_locks_with_views(table, &views), Vec::new())
 }
 
+/// Builds the step that replaces a table's old columns with the shadow columns and applies the renames. It also drops
+/// `old_views`, the views of earlier versions that depend on the old columns.
 fn keep_new(expansion: &Expansion, table: &Table, old_views: &[String], unused_for_s: Option<u64>) -> Step {
     let name = table.sql();
     let mut views = vec![expansion.view(table)];

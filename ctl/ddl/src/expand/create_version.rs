@@ -1,4 +1,8 @@
-//! Generates the steps that open a new schema version. They leave the old version unchanged, and each can be undone.
+//! Generates the steps that open a new schema version, so that the new application can use it while the old one keeps
+//! running. The steps leave the old version unchanged, and each can be undone.
+//!
+//! A column whose type changes gets a shadow column of the new type, which is backfilled (filled for existing rows, in
+//! batches). A `twin` is the replacement of an index or constraint for the shadow columns.
 
 use super::contract::drop_helper_objects;
 use super::functions::{self, backfill_function, conversion_sql, first_function, last_function};
@@ -71,7 +75,7 @@ fn register(expansion: &Expansion) -> Result<Step, serde_json::Error> {
     Ok(transaction(sql, Vec::new(), undo))
 }
 
-/// Adds the shadow columns and the trigger that maintains them.
+/// Adds the shadow columns and the trigger that maintains them. `number` is the table's position in `expansion.tables`.
 fn add_shadow_columns(expansion: &Expansion, table: &Table, number: usize) -> Step {
     let name = table.sql();
     let (_, trigger) = functions::trigger_names(expansion);

@@ -1,4 +1,5 @@
-//! The server's description of tables and schema versions, which is the input for planning an expansion.
+//! The server's description of tables and schema versions. It is the input for planning an expansion, which creates a
+//! schema of views for a new application while the old one keeps using the tables.
 
 use super::Expansion;
 use crate::model::{identifier, quote};
@@ -14,7 +15,7 @@ pub const VERSIONS_SQL: &str = include_str!("../../../../libs/core/src/rollout/v
 pub struct Facts {
     /// The value of `server_version_num`, such as 150018.
     pub server_version: u32,
-    /// Whether the rollout role may create schemas in the database.
+    /// Whether the role that runs the schema change may create schemas in the database.
     pub may_create: bool,
     /// Whether `tables` includes partitions. Older agents do not report them.
     #[serde(default)]
@@ -31,10 +32,11 @@ pub struct TableFacts {
     pub name: String,
     /// `pg_class.relkind`.
     pub kind: String,
-    /// Whether the rollout role has the privileges of the table's owner.
+    /// Whether the role that runs the schema change has the privileges of the table's owner.
     pub owned: bool,
     /// Whether the table is a partition, or an inheritance parent or child.
     pub related: bool,
+    /// Whether the table is a partition.
     #[serde(default)]
     pub partition: bool,
     /// The schema and name of the requested partitioned table, if this entry is included only as one of its partitions.
@@ -54,6 +56,7 @@ pub struct TableFacts {
     pub indexes: Vec<IndexFacts>,
     /// CHECK and foreign key constraints.
     pub constraints: Vec<ConstraintFacts>,
+    /// The foreign keys that reference this table.
     pub referenced_by: Vec<Reference>,
     pub dependents: Vec<Dependent>,
     pub triggers: Vec<TriggerFacts>,
@@ -61,6 +64,7 @@ pub struct TableFacts {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct ColumnFacts {
+    /// The attribute number (`pg_attribute.attnum`).
     pub number: i32,
     pub name: String,
     #[serde(rename = "type")]
@@ -71,6 +75,7 @@ pub struct ColumnFacts {
     pub generated: bool,
     pub default: Option<String>,
     pub comment: Option<String>,
+    /// The column's statistics target (`SET STATISTICS`).
     pub statistics: Option<i32>,
     /// The SQL name of the sequence that the column owns.
     pub sequence: Option<String>,
@@ -122,17 +127,21 @@ pub struct ConstraintFacts {
     pub parent: Option<String>,
 }
 
+/// A foreign key that references the described table.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct Reference {
+    /// The referencing table.
     pub table: String,
     pub constraint: String,
+    /// The attribute numbers of the referenced columns.
     pub columns: Vec<i32>,
 }
 
-/// An object that depends on a column and cannot be moved to the shadow column: a view, policy, trigger, function or
-/// statistics object.
+/// An object that depends on a column and cannot be moved to the column's replacement: a view, policy, trigger,
+/// function or statistics object.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct Dependent {
+    /// The column's attribute number.
     pub column: i32,
     /// The server's description of the object.
     pub what: String,
@@ -163,12 +172,13 @@ pub struct Version {
     /// The schema that holds the version's views.
     pub version: String,
     pub state: State,
+    /// The time when the expansion began, in Unix seconds.
     pub begun_unix: i64,
-    /// The time of the last state change.
+    /// The time of the last state change, in Unix seconds.
     pub changed_unix: i64,
-    /// The time of the last write through the old version, in Unix seconds. The next field is the same for the new
-    /// version.
+    /// The time of the last write through the old version, in Unix seconds.
     pub old_written_unix: Option<i64>,
+    /// The time of the last write through the new version, in Unix seconds.
     pub new_written_unix: Option<i64>,
     pub expansion: Expansion,
 }
@@ -177,7 +187,7 @@ pub struct Version {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum State {
-    /// The shadow columns are being backfilled.
+    /// The columns of the new type are being filled for existing rows.
     Expanding,
     /// The old and the new application can run concurrently.
     Open,

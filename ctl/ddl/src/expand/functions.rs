@@ -1,7 +1,9 @@
-//! Generates the trigger functions that keep old and shadow columns in sync.
+//! Generates the trigger functions that keep each old column in sync with its shadow column, an added column of the new
+//! type that the new application uses.
 //!
-//! During the backfill there is one trigger. It fires last and computes every shadow column from the old row. Once the
-//! version is open, there are two:
+//! While the shadow columns of existing rows are filled (the backfill), there is one trigger. It fires last and
+//! computes every shadow column from the old row. Once the new application may write (the version is open), there are
+//! two:
 //!
 //! * The first fires before the table's own triggers. It copies writes from the new column to the old one, so that
 //!   those triggers and CHECK constraints see the column that they expect.
@@ -24,7 +26,8 @@ pub fn trigger_names(expansion: &Expansion) -> (String, String) {
     )
 }
 
-/// Returns the SQL name of a trigger function. `position` is `first_function` or `last_function`.
+/// Returns the SQL name of a trigger function. `number` is the table's index in `expansion.tables`, and `position` is
+/// `"first"` or `"last"`.
 pub fn function_name(expansion: &Expansion, number: usize, position: &str) -> String {
     format!("{}.pgctl_{position}_{number}", expansion.schema())
 }

@@ -1,14 +1,15 @@
 //! Plans expand and contract: changing a column's type or name while the old and the new application run concurrently.
-//! Expansion opens the new schema version, and contraction leaves only one version.
+//! Expansion opens the new schema version (makes it usable next to the old one), and contraction removes one of the two
+//! versions.
 //!
-//! A column whose type changes gets a shadow column of the new type. Two triggers keep the pair in sync. They determine
-//! the writer's version from which column changed, not from the session. A pooler may therefore mix transactions of
-//! both applications, and functions with a fixed search path work. The new version is a schema of views. The old
-//! version is the tables themselves.
+//! A column whose type changes gets a shadow column, which is a second column of the new type. Two triggers keep the
+//! pair in sync. They determine the writer's version from which column changed, not from the session. A pooler may
+//! therefore mix transactions of both applications, and functions with a fixed search path work. The new version is a
+//! schema of views. The old version is the tables themselves.
 //!
 //! * `change` parses the requested change.
-//! * `facts` queries the server for tables and versions.
-//! * `survey` determines which objects must be migrated and which block the change.
+//! * `facts` defines the server's description of tables and versions.
+//! * `validate` determines which objects must be migrated and which block the change.
 //! * `partitions` separates inherited objects from those local to a partition.
 //! * `rename_columns` renames columns in expressions.
 //! * `functions` generates the trigger functions.
@@ -56,9 +57,10 @@ pub struct Table {
     pub name: String,
     /// The table's name in the new version.
     pub new_name: String,
-    /// Whether the table is partitioned. `partitions` lists the current partitions as SQL names, parents first.
+    /// Whether the table is partitioned.
     #[serde(default)]
     pub partitioned: bool,
+    /// The SQL names of the current partitions, parents first.
     #[serde(default)]
     pub partitions: Vec<String>,
     /// The columns of the new version, in order.
@@ -72,8 +74,10 @@ pub struct Table {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Column {
     pub name: String,
+    /// The column's name in the new version.
     pub new_name: String,
     pub grants: Vec<Grant>,
+    /// Set if the column's type changes.
     pub shadow: Option<Shadow>,
 }
 
@@ -94,6 +98,7 @@ pub struct Shadow {
     pub sequence: Option<String>,
     pub identity: Option<Identity>,
     pub comment: Option<String>,
+    /// The column's statistics target (`SET STATISTICS`).
     pub statistics: Option<i32>,
 }
 
@@ -102,17 +107,19 @@ pub struct Shadow {
 pub struct Identity {
     /// ALWAYS or BY DEFAULT.
     pub generated: String,
-    /// The unqualified name of the identity sequence. Its replacement is named `twin` until the old sequence is
-    /// dropped.
+    /// The unqualified name of the identity sequence.
     pub sequence: String,
+    /// The name of the replacement sequence until the old one is dropped.
     pub twin: String,
+    /// The sequence options, as SQL.
     pub options: String,
 }
 
-/// An index and its replacement on the shadow columns, which is named `twin`.
+/// An index and its replacement on the shadow columns.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
     pub name: String,
+    /// The name of the replacement until contraction renames it to `name`.
     pub twin: String,
     pub unique: bool,
     /// The replacement's definition from USING onward, in terms of the shadow columns.
@@ -132,8 +139,9 @@ pub struct IndexPart {
     /// Whether this is a leaf partition, which stores rows.
     pub leaf: bool,
     pub name: String,
-    /// The qualified SQL name of the replacement. `twin_name` is its unqualified name.
+    /// The qualified SQL name of the replacement.
     pub twin: String,
+    /// The unqualified name of the replacement.
     pub twin_name: String,
     /// The SQL name of the parent index's replacement.
     pub above: String,
@@ -145,18 +153,21 @@ pub struct IndexPart {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Key {
     pub name: String,
+    /// `PRIMARY KEY` or `UNIQUE`.
     pub kind: String,
     /// The constraint's DEFERRABLE clause, as SQL.
     pub put_off: String,
 }
 
-/// A CHECK or foreign key constraint and its replacement, which is named `twin`.
+/// A CHECK or foreign key constraint and its replacement on the shadow columns.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Constraint {
     pub name: String,
+    /// The name of the replacement until contraction renames it to `name`.
     pub twin: String,
     pub definition: String,
     pub validated: bool,
+    /// The SQL name of the table that a foreign key references.
     pub parent: Option<String>,
 }
 
@@ -201,8 +212,8 @@ impl Expansion {
     }
 }
 
-/// Settings that are pinned so that conversions do not depend on the session. Names in expressions must be qualified or
-/// built in.
+/// Settings with fixed values, so that conversions do not depend on the session. With this search path, names in
+/// expressions must be qualified or built in.
 pub(crate) const SETTINGS: [(&str, &str); 5] = [
     ("search_path", "pg_catalog, pg_temp"),
     ("timezone", "'UTC'"),
@@ -211,7 +222,8 @@ pub(crate) const SETTINGS: [(&str, &str); 5] = [
     ("extra_float_digits", "1"),
 ];
 
-/// Builds a transactional step that runs with the pinned `SETTINGS`.
+/// Builds a transactional step that runs with `SETTINGS`. `locks` holds pairs of relation and lock mode, and `undo` the
+/// statements that revert the step.
 fn transaction(sql: Vec<String>, locks: Vec<(String, String)>, undo: Vec<String>) -> Step {
     let mut step = basic_step(sql, Class::Transaction);
     let pinned = SETTINGS

@@ -1,5 +1,8 @@
-//! Handles partitioned tables. Objects that partitions inherit are migrated with the parent, and partition-local
-//! objects are reported as blockers.
+//! Plans a column type change on a partitioned table, for `pgctl ddl expand`. Objects that partitions inherit are
+//! migrated with the parent, and objects that are local to a partition block the change.
+//!
+//! The column is replaced by a shadow column of the new type. An index's `twin` is its replacement on that column, and
+//! `above` is the parent index.
 
 use super::facts::{Facts, IndexFacts, TableFacts};
 use super::rename_columns::rename_columns;

@@ -1,4 +1,4 @@
-//! Renames columns in an expression that was deparsed by the server.
+//! Renames columns in an expression that the server printed (deparsed), such as an index or constraint definition.
 
 use crate::model::{identifier, quote};
 

@@ -1,15 +1,16 @@
-//! Generates the checks that a version is unused. Writes are recorded by the triggers, and reads are detected by
-//! polling `pg_locks`.
+//! Generates the checks that no application uses a schema version before `pgctl ddl contract` removes it. The old
+//! version is the tables themselves, and the new version is a schema of views. Triggers record writes, and polling
+//! `pg_locks` detects reads.
 
 use super::contract::Keep;
 use super::facts::State;
 use super::{Expansion, NO_UNDO, Table, literal, transaction};
 use crate::plan::Step;
 
-/// The maximum number of watch steps. Splitting the wait keeps each step short and lets the rollout pause between
-/// steps.
+/// The maximum number of steps into which the polling is split. Splitting keeps each step short and lets the rollout
+/// pause between steps.
 const MAX_WATCH_STEPS: u64 = 40;
-/// The minimum duration of a watch step.
+/// The minimum duration of a polling step.
 const MIN_WATCH_SECONDS: u64 = 10;
 /// Application names of sessions that do not count as usage.
 const IGNORED_APPLICATIONS: &str = "'pgctl-rollout', 'pgctl-agent', 'pg_dump'";

@@ -1,4 +1,8 @@
-//! Validates a requested change against the actual schema, and determines which objects must be migrated.
+//! Validates a change for `pgctl ddl expand` against the actual schema, and determines which objects must be migrated.
+//!
+//! The change creates a new version: a schema of views that the new application uses while the old one keeps using the
+//! tables. A column whose type changes gets a shadow column of the new type. Dependent indexes and constraints get
+//! replacements (`twin`) on that column.
 
 use super::change::{Change, ColumnChange, TableChange};
 use super::facts::{ColumnFacts, ConstraintFacts, Facts, IndexFacts, State, TableFacts, Version};
@@ -15,9 +19,10 @@ const PREFIX: &str = "pgctl_new_";
 /// Risks that the operator has explicitly accepted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Overrides {
-    /// Subscribers already have the shadow columns, or do not replicate columns that they lack.
+    /// Accepts a published table, because subscribers already have the shadow columns or do not replicate columns that
+    /// they lack.
     pub published: bool,
-    /// A NULL that the new application inserts into a column with a default is replaced by that default.
+    /// Accepts that a NULL that the new application inserts into a column with a default is replaced by that default.
     pub null_becomes_default: bool,
 }
 
@@ -102,6 +107,7 @@ fn version_name_errors(version: &str, facts: &Facts) -> Vec<String> {
     errors
 }
 
+/// Collects the errors and notes for one table.
 pub(super) struct TableValidator<'a> {
     pub name: &'a Name,
     pub table: &'a TableFacts,
@@ -196,6 +202,7 @@ impl TableValidator<'_> {
         table
     }
 
+    /// Rejects tables that cannot have two versions. `shadowed` is whether a column's type changes.
     fn check_table(&mut self, shadowed: bool) {
         let facts = self.table;
         if !matches!(facts.kind.as_str(), "r" | "p") {
@@ -254,6 +261,7 @@ impl TableValidator<'_> {
         }
     }
 
+    /// Validates a column's type change and describes its shadow column. `taken` holds the column names in use.
     fn shadow(&mut self, column: &ColumnFacts, change: &ColumnChange, taken: &mut Vec<String>) -> Shadow {
         let name = &column.name;
         let ty = change.ty.clone().unwrap_or_default();

@@ -1,4 +1,6 @@
-//! Generates the views of a version, with their defaults and privileges.
+//! Generates the views through which the new application uses a table during `pgctl ddl expand`, with their defaults
+//! and privileges. A view shows the new names, and maps a column whose type changes to its shadow column (an added
+//! column of the new type).
 
 use super::{Expansion, Grant, Table};
 use crate::model::quote;
@@ -75,6 +77,7 @@ fn identity_sequences(table: &Table) -> impl Iterator<Item = &String> {
         .filter_map(|(_, shadow)| shadow.sequence.as_ref())
 }
 
+/// Returns the roles that may insert into the table or into any of its columns.
 fn inserters(table: &Table) -> BTreeSet<&str> {
     let columns = table.columns.iter().flat_map(|column| &column.grants);
     let all = table.grants.iter().chain(columns);
@@ -83,6 +86,8 @@ fn inserters(table: &Table) -> BTreeSet<&str> {
         .collect()
 }
 
+/// Returns the `GRANT` on the relation `on`, or `None` if the privilege does not apply to views. An empty `column`
+/// means the whole relation.
 fn grant_sql(grant: &Grant, column: &str, on: &str) -> Option<String> {
     if !VIEW_PRIVILEGES.contains(&grant.privilege.as_str()) {
         return None;

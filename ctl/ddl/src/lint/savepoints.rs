@@ -1,4 +1,5 @@
-//! Restores the catalog when a script rolls back a transaction or rolls back to a savepoint.
+//! Restores the linter's in-memory model of the schema (`Catalog`) when a script rolls back a transaction or rolls back
+//! to a savepoint.
 
 use crate::catalog::Catalog;
 use crate::model::{Statement, StatementKind};

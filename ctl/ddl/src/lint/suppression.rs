@@ -1,4 +1,5 @@
-//! Applies a file's suppression comments to the findings of a statement.
+//! Applies suppression comments (`-- pgctl:ignore RULE REASON`), disabled rules and severity overrides to the findings
+//! of a statement.
 
 use super::Session;
 use crate::analysis::Analysis;

@@ -1,4 +1,4 @@
-//! A parser-independent model of SQL statements. Only the `read` module sees the parser's syntax tree.
+//! A parser-independent model of SQL statements. Only the `parse` module uses the parser.
 
 mod expr;
 pub(crate) mod identifier;
@@ -21,8 +21,9 @@ pub use type_name::TypeName;
 pub struct Statement {
     /// The 1-based line of the first token.
     pub line: usize,
-    /// The statement's byte offset in the script. `end` is the offset after its semicolon.
+    /// The statement's byte offset in the script.
     pub start: usize,
+    /// The byte offset after the statement's semicolon.
     pub end: usize,
     /// The text without the semicolon.
     pub sql: String,

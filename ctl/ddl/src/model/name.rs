@@ -11,10 +11,10 @@ use std::hash::{Hash, Hasher};
 /// form finds the table.
 #[derive(Debug, Clone)]
 pub struct Name {
-    /// None for `explicit_public`.
+    /// `None` if the schema is `public` or was not written.
     pub schema: Option<String>,
     pub name: String,
-    /// Whether the `explicit_public` schema was written explicitly.
+    /// Whether the `public` schema was written explicitly.
     explicit_public: bool,
 }
 
@@ -29,6 +29,7 @@ impl Name {
         }
     }
 
+    /// Returns a name without a schema.
     #[must_use]
     pub fn plain(name: impl Into<String>) -> Name {
         Name::new(None, name)
@@ -49,14 +50,15 @@ impl Name {
         self.explicit_public || self.schema.is_some()
     }
 
-    /// Returns the name for reports and plans. It omits `explicit_public`, so both spellings look the same. Use `Display` for
-    /// SQL.
+    /// Returns the name for reports and plans. It omits the `public` schema, so both spellings look the same. Use
+    /// `Display` for SQL.
     #[must_use]
     pub fn display_name(&self) -> String {
         display_name(&self.to_string()).to_owned()
     }
 
-    /// Returns the name in the form that [`super::TypeName`] uses: folded, unquoted and without `explicit_public`.
+    /// Returns the name in the form that [`super::TypeName`] uses: case-folded, unquoted and without the `public`
+    /// schema.
     #[must_use]
     pub fn folded(&self) -> String {
         match &self.schema {
@@ -70,7 +72,7 @@ impl Name {
     }
 }
 
-/// Strips the `explicit_public` schema from an SQL name, for reports and plans.
+/// Strips the `public` schema from an SQL name, for reports and plans.
 #[must_use]
 pub fn display_name(sql: &str) -> &str {
     sql.strip_prefix("public.").unwrap_or(sql)

@@ -5,6 +5,7 @@ use super::{Body, Column, Constraint, Expr, Name, TablePart, TypeName};
 /// The kind of a statement, with the details that the analysis needs.
 #[derive(Debug, Clone)]
 pub enum StatementKind {
+    /// `from_query` is true for `CREATE TABLE AS`.
     CreateTable {
         table: Name,
         if_not_exists: bool,
@@ -126,7 +127,7 @@ pub enum StatementKind {
     },
     CreateFunction {
         name: Name,
-        /// Not declared IMMUTABLE or STABLE.
+        /// Whether the function is declared neither IMMUTABLE nor STABLE.
         volatile: bool,
         body: Body,
     },
@@ -161,21 +162,26 @@ pub enum StatementKind {
         /// The lock mode in lowercase, such as `access exclusive`.
         mode: String,
     },
+    /// `from_query` is whether the rows come from a query. `strings` holds the statement's string literals, in which
+    /// new enum values are detected.
     Insert {
         table: Name,
         reads: Vec<Name>,
         from_query: bool,
         strings: Vec<String>,
     },
+    /// `UPDATE` or `MERGE`. `filtered` is true if there is a `WHERE` clause, and always for `MERGE`.
     Update {
         table: Name,
         filtered: bool,
         strings: Vec<String>,
     },
+    /// `filtered` is whether there is a `WHERE` clause.
     Delete {
         table: Name,
         filtered: bool,
     },
+    /// `locking` is whether the query locks rows, as with `FOR UPDATE`.
     Query {
         reads: Vec<Name>,
         locking: bool,
@@ -183,6 +189,7 @@ pub enum StatementKind {
         /// The called functions, with a schema if the call has one. The query may exist only for their side effects.
         calls: Vec<String>,
     },
+    /// `into` is true for `COPY FROM`, which writes to the table.
     Copy {
         table: Option<Name>,
         into: bool,
@@ -228,6 +235,7 @@ pub enum StatementKind {
     },
 }
 
+/// The kind of relation that an `ALTER` statement names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AlteredKind {
     Table,
@@ -236,6 +244,7 @@ pub enum AlteredKind {
     MaterializedView,
 }
 
+/// The kind of object that a `DROP` statement names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DroppedKind {
     Table,
@@ -273,7 +282,9 @@ pub enum ReindexTarget {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SequenceAction {
     Rename(String),
+    /// `OWNED BY`, with the owning table, or `None` for `NONE`.
     OwnedBy(Option<Name>),
+    /// A change of sequence parameters, such as `RESTART`.
     Options,
     Other,
 }

@@ -74,6 +74,7 @@ pub enum ConstraintKind {
         columns: Vec<String>,
         index: Option<String>,
     },
+    /// `parent` is the referenced table. `parent_columns` is empty if the key implicitly references its primary key.
     ForeignKey {
         columns: Vec<String>,
         parent: Name,
@@ -163,11 +164,15 @@ pub enum TableAction {
     SetAccessMethod(String),
     SetTablespace(String),
     ReplicaIdentity(String),
+    /// Enables, disables or forces row-level security.
     RowSecurity,
     Owner,
     ClusterOn,
+    /// `ENABLE TRIGGER` or `DISABLE TRIGGER`.
     Trigger,
+    /// `ENABLE RULE` or `DISABLE RULE`.
     Rule,
+    /// `add` is true for `INHERIT` and false for `NO INHERIT`.
     Inherit {
         parent: Name,
         add: bool,

@@ -1,4 +1,5 @@
-//! Parses ALTER TABLE and the related commands for views and foreign tables.
+//! Parses ALTER TABLE and the related commands for views and foreign tables. `Cursor::at` tests for keywords at the
+//! current token, and `Cursor::eat` also consumes them.
 
 use super::names::unquoted;
 use super::tokens::Cursor;

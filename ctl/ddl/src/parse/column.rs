@@ -62,7 +62,7 @@ impl Cursor<'_, '_> {
             let more = self.until(AFTER_DEFAULT).len();
             let taken = begin.len() - self.rest().len();
             debug_assert!(taken >= more, "the first word is the default's in any case");
-            // `NULL` ends a default only when it is not its first word.
+            // A bare `NULL` ends the default expression, unless it is the expression's first word.
             let words = match begin[1..taken].iter().position(|word| word.is("null")) {
                 Some(at) if !begin[at].is("is") && !begin[at].is("not") && begin[at].text != "," => {
                     &begin[..=at]

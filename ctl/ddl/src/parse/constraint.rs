@@ -5,7 +5,9 @@ use crate::model::{Constraint, ConstraintKind, Name, quote};
 
 /// The text to insert, and its position, to turn a column constraint into the equivalent table constraint.
 struct ColumnInsertion {
+    /// The number of tokens that precede the insertion.
     after_tokens: usize,
+    /// The text to insert, which names the column.
     column: String,
 }
 
@@ -48,7 +50,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
         Some(self.finish_constraint(name, kind, begin, None))
     }
 
-    /// `EXCLUDE [USING method] (column WITH operator, ...)`.
+    /// Parses the rest of `EXCLUDE [USING method] (column WITH operator, ...)`.
     fn exclusion(&mut self) -> ConstraintKind {
         if self.eat("using") {
             self.ident();
@@ -125,7 +127,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
         (columns, None)
     }
 
-    /// `parent (columns) MATCH ... ON DELETE ...`.
+    /// Parses `parent (columns) MATCH ... ON DELETE ...`, and returns the referenced table and columns.
     fn parent(&mut self) -> Option<(Name, Vec<String>)> {
         let parent = self.name()?;
         let columns = self.columns();

@@ -319,7 +319,7 @@ mod tests {
     #[test]
     fn splits_create_index_after_table_name() {
         let parts = index_parts("CREATE UNIQUE INDEX CONCURRENTLY i ON ONLY s.\"T\" USING btree (lower(a) DESC, b) INCLUDE (c) WHERE b > 0")
-            .expect("an index");
+            .expect("the CREATE INDEX statement should be split");
         assert!(parts.unique);
         assert_eq!(parts.table, "ONLY s.\"T\"");
         assert_eq!(
@@ -336,7 +336,7 @@ mod tests {
         let parts = key_parts(
             "UNIQUE NULLS NOT DISTINCT (a, \"B c\") INCLUDE (\"order\") WITH (fillfactor = 70) DEFERRABLE INITIALLY DEFERRED",
         )
-        .expect("a key");
+        .expect("the key definition should be split");
         assert_eq!(parts.columns, ["a", "B c", "order"]);
         assert_eq!(
             parts.definition,
@@ -370,15 +370,15 @@ mod tests {
         let parts = update_parts(
             "UPDATE s.t SET a = b + 1, c = (SELECT max(x) FROM u WHERE u.id = 1) WHERE a IS NULL OR b = 2",
         )
-        .expect("an update");
+        .expect("the UPDATE should be split");
         assert_eq!(parts.table, "s.t");
         assert_eq!(parts.set, "a = b + 1, c = (SELECT max(x) FROM u WHERE u.id = 1)");
         assert_eq!(parts.filter, "a IS NULL OR b = 2");
         assert_eq!(parts.columns, ["a", "c"]);
         let parts = update_parts("UPDATE ONLY t SET (\"A\", b) = (1, 2), c[1] = f(3, 4)").expect("an update");
-        assert_eq!(parts.table, "ONLY t", "without its children");
+        assert_eq!(parts.table, "ONLY t", "ONLY must be preserved");
         assert_eq!(parts.columns, ["A", "b", "c"]);
-        assert_eq!(update_parts("UPDATE t SET a = 1").expect("an update").filter, "");
+        assert_eq!(update_parts("UPDATE t SET a = 1").expect("the UPDATE should be split").filter, "");
         for other in [
             "UPDATE t x SET a = 1",
             "UPDATE t SET a = 1 FROM u WHERE u.id = t.id",

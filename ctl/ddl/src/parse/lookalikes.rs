@@ -1,11 +1,13 @@
-//! Pasted characters that look like SQL whitespace or punctuation. The server reads them as part of an identifier.
+//! Detects lookalikes: Unicode characters, usually pasted, that look like SQL whitespace or punctuation. The server
+//! reads them as part of an identifier.
 
 use super::SqlToken;
 use crate::model::{Column, StatementKind};
 use crate::text::line_breaks;
 use squawk_lexer::{TokenKind, tokenize};
 
-/// Describes the first such character outside of strings, quoted identifiers and comments. Its line counts from 0.
+/// Returns the 0-based line and a description of the first lookalike outside of strings, quoted identifiers and
+/// comments.
 pub fn first_lookalike(sql: &str) -> Option<(usize, String)> {
     if sql.is_ascii() {
         return None;
@@ -31,7 +33,7 @@ pub fn first_lookalike(sql: &str) -> Option<(usize, String)> {
     })
 }
 
-/// Whether such a character joined a column's name to its type. The parser accepts a column without a type, but the
+/// Returns whether a lookalike joined a column's name to its type. The parser accepts a column without a type, but the
 /// server does so only in `CREATE TABLE ... AS`, `OF` and `PARTITION OF`.
 pub fn hides_column_type(kind: &StatementKind, words: &[SqlToken<'_>]) -> bool {
     let StatementKind::CreateTable {
@@ -48,7 +50,7 @@ pub fn hides_column_type(kind: &StatementKind, words: &[SqlToken<'_>]) -> bool {
     !head.any(|word| word.is("of")) && columns.iter().any(joined)
 }
 
-/// The name of the character and how to correct it.
+/// Returns the name of a lookalike and how to correct it, or `None` for any other character.
 fn describe(c: char) -> Option<(&'static str, &'static str)> {
     const USE_SPACE: &str = "replace it with an ordinary space";
     Some(match c {

@@ -1,7 +1,7 @@
 //! Parses scripts into the statement model.
 //!
-//! Only `syntax.rs` uses the squawk parser. It checks that a statement is valid PostgreSQL syntax and returns its
-//! tokens. The other modules build the model from those tokens.
+//! Only `syntax.rs` uses the third-party squawk parser, which checks that a statement is valid PostgreSQL syntax and
+//! returns its tokens. The other modules build the model from those tokens.
 
 mod alter;
 mod calls;
@@ -32,11 +32,12 @@ pub struct Script {
     pub statements: Vec<Statement>,
     /// For each statement, the line and text of its comments, which may contain suppressions.
     pub comments: Vec<Vec<(usize, String)>>,
-    /// The lines at which down migration sections begin. Those sections are not parsed.
+    /// The lines at which down migration sections (the SQL that reverts a migration) begin. Those sections are not
+    /// parsed.
     pub down_sections: Vec<usize>,
 }
 
-/// Parses a script. A statement that cannot be parsed becomes an `StatementKind::Unparsed`.
+/// Parses a script. A statement that cannot be parsed becomes a `StatementKind::Unparsed`.
 #[must_use]
 pub fn script(text: &str) -> Script {
     let mut statements = Vec::new();

@@ -1,4 +1,5 @@
-//! Parses names, name lists and types.
+//! Parses names, name lists and types. `Cursor::at` tests for keywords at the current token, and `Cursor::eat` also
+//! consumes them.
 
 use super::tokens::{Cursor, SqlTokenKind};
 use crate::model::{Name, TypeName};

@@ -1,4 +1,5 @@
-//! Parses queries, session commands, and statements on sequences, types, domains and publications.
+//! Parses queries, session commands, and statements on sequences, types, domains and publications. `Cursor::at` tests
+//! for keywords at the current token, and `Cursor::eat` also consumes them.
 
 use super::calls::calls;
 use super::tokens::{Cursor, SqlTokenKind};

@@ -1,5 +1,5 @@
-//! The only interface to the squawk parser, which is pinned to an exact version. It was chosen because it supports the
-//! grammar of PostgreSQL 19 and tolerates errors.
+//! The only interface to squawk, a third-party PostgreSQL parser that is pinned to an exact version. It was chosen
+//! because it supports the grammar of PostgreSQL 19 and tolerates errors.
 
 use super::first_lookalike;
 use super::tokens::{SqlToken, SqlTokenKind};
@@ -143,6 +143,8 @@ fn word_at(sql: &str, at: usize) -> Option<(usize, usize)> {
     (!quoted && sql.is_char_boundary(from) && sql.is_char_boundary(to)).then_some((from, to))
 }
 
+/// Builds the error for byte offset `at`. It adds a hint if the statement contains a psql variable or a character that
+/// only looks like SQL punctuation or whitespace.
 pub fn parse_error(sql: &str, at: usize, message: &str) -> ParseError {
     let line_offset = line_breaks(sql.as_bytes(), 0..at);
     let near: String = sql

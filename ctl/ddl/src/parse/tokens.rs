@@ -55,6 +55,7 @@ impl<'a> SqlToken<'a> {
         self.start + self.text.len()
     }
 
+    /// Returns whether the token is the unquoted word or symbol `what`, which must be lowercase.
     pub fn is(&self, what: &str) -> bool {
         matches!(self.kind, SqlTokenKind::Plain | SqlTokenKind::Symbol) && self.folded == what
     }

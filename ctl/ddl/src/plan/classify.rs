@@ -1,4 +1,5 @@
-//! Decides how a statement is resumed, and whether it may wait for its locks.
+//! Decides how a statement of a rollout (a schema change run in steps) is resumed after an interruption, and whether it
+//! may wait for its locks.
 
 use super::{Class, Step};
 use crate::analysis::LockMode;
@@ -11,7 +12,9 @@ use crate::parse::index_parts;
 /// Describes how a rollout runs a statement.
 pub struct Classification {
     pub class: Class,
+    /// The statement to run. `CREATE INDEX CONCURRENTLY` is rewritten so that it can be resumed.
     pub sql: String,
+    /// Whether the statement runs without a lock timeout, because waiting for its locks blocks no other session.
     pub may_wait_for_locks: bool,
 }
 
@@ -25,7 +28,8 @@ const UNSUPPORTED_COMMANDS: [&str; 6] = [
     "create subscription",
 ];
 
-/// Classifies one statement, or returns the reason why a rollout cannot run it.
+/// Classifies one statement, or returns the reason why a rollout cannot run it. `as_written` disables the batching of
+/// updates, and `earlier` holds the steps planned so far.
 pub fn classify(
     analyzed: &AnalyzedStatement,
     catalog: &Catalog,

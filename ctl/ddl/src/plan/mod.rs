@@ -1,7 +1,8 @@
-//! Turns scripts into rollout steps that run one at a time and can be resumed after an interruption.
+//! Turns scripts into the steps of a rollout, which is a schema change that `pgctl-agent` runs one step at a time and
+//! can resume after an interruption.
 //!
 //! * `steps` splits scripts into steps.
-//! * `class` decides how a statement is resumed and whether it may wait for its locks.
+//! * `classify` decides how a statement is resumed and whether it may wait for its locks.
 //! * `undo` generates the statement that reverts another.
 
 mod classify;
@@ -15,8 +16,9 @@ use crate::analysis::Finding;
 /// One step of a rollout.
 #[derive(Debug, Clone)]
 pub struct Step {
-    /// The source file. `line` is the 1-based line in it.
+    /// The source file.
     pub path: String,
+    /// The 1-based line in the source file.
     pub line: usize,
     /// The statements. If there are several, they run in one transaction.
     pub sql: Vec<String>,
@@ -30,11 +32,12 @@ pub struct Step {
     /// The statements that revert the step, or empty if it cannot be reverted. An index built CONCURRENTLY needs none:
     /// it is dropped implicitly.
     pub undo: Vec<String>,
-    /// Existing relations that the step rewrites. `scans` lists those that it scans while blocking other sessions.
+    /// Existing relations that the step rewrites.
     pub rewrites: Vec<String>,
+    /// Existing relations that the step scans while it blocks other sessions.
     pub scans: Vec<String>,
     pub findings: Vec<Finding>,
-    /// The statement was replaced by a safer form.
+    /// Whether the statement was replaced by a safer form.
     pub rewritten: bool,
     /// The number of preceding steps that come from the same original statement. They are reverted if the server
     /// rejects this step.
@@ -44,7 +47,9 @@ pub struct Step {
 /// Determines how a step is executed and resumed. All names are quoted SQL names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Class {
+    /// Statements that run in one transaction.
     Transaction,
+    /// `CREATE INDEX CONCURRENTLY`.
     CreateIndex {
         table: String,
         index: String,
@@ -53,22 +58,27 @@ pub enum Class {
         /// Skip the step if the table no longer exists, such as a partition that was dropped after planning.
         if_exists: bool,
     },
+    /// `DROP INDEX CONCURRENTLY`.
     DropIndex {
         index: String,
         if_exists: bool,
     },
+    /// `REINDEX CONCURRENTLY`.
     Reindex {
         relation: String,
     },
+    /// `DETACH PARTITION ... CONCURRENTLY`.
     Detach {
         parent: String,
         child: String,
     },
+    /// An `UPDATE` that runs in separately committed batches. `set` and `filter` are the text after `SET` and `WHERE`.
     Backfill {
         table: String,
         set: String,
         filter: String,
     },
+    /// Any other command that runs outside a transaction, such as `VACUUM`.
     NonTransactional,
 }
 

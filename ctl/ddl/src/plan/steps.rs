@@ -1,4 +1,5 @@
-//! Splits scripts into rollout steps.
+//! Splits scripts into the steps of a rollout, which is a schema change that can be resumed after an interruption. By
+//! default, dangerous statements are first replaced with their safer forms.
 
 use super::classify::{self, Classification};
 use super::{Class, Step, undo};
@@ -138,6 +139,7 @@ struct StepBuilder<'a> {
     file: &'a AnalyzedFile,
     fixed_script: &'a FixedScript,
     options: &'a PlanOptions,
+    /// The `SET` statements so far, which apply to the following steps.
     settings: Vec<String>,
     /// The step of the open transaction.
     open: Option<Step>,
@@ -304,7 +306,8 @@ impl<'a> StepBuilder<'a> {
         step.class = class;
         step.may_wait_for_locks &= patient;
         step.rewritten |= position.replaced;
-        // H73 does not apply, because a batched update is not one long transaction.
+        // Omit rule `H73`, which warns about changing all rows in one transaction, because a batched update commits
+        // each batch.
         let in_batches = matches!(step.class, Class::Backfill { .. });
         let findings = analyzed.verdict.findings.iter();
         step.findings.extend(

@@ -52,7 +52,7 @@ pub fn undo_statement(statement_kind: &StatementKind) -> Option<String> {
             let undone: Option<Vec<String>> = parts.iter().rev().map(undo_subcommand).collect();
             let undone: Vec<String> = undone?.into_iter().filter(|part| !part.is_empty()).collect();
             if undone.is_empty() {
-                // A validated constraint can stay validated, so there is nothing to revert.
+                // The statement only validates constraints. They can stay validated, so there is nothing to revert.
                 return Some("SELECT 1".to_owned());
             }
             let only = if *only { "ONLY " } else { "" };

@@ -100,7 +100,7 @@ pub fn text(files: &[AnalyzedFile]) -> String {
     out
 }
 
-// Writing into a String cannot fail.
+// The results of `writeln!` are ignored, because writing into a `String` cannot fail.
 fn statement_text(out: &mut String, file: &AnalyzedFile, analyzed: &AnalyzedStatement) {
     if let Some((line, reason)) = parse_failure(analyzed) {
         let _ = writeln!(out, "{}:{line}: not read: {reason}\n", file.path);

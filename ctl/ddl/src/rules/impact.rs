@@ -1,4 +1,5 @@
-//! Describes the impact of a finding on users, for messages that state only what the server does.
+//! Describes the impact of a lint finding on users, for messages that state only what the server does. Rule IDs such as
+//! `H02` are described in `docs/ddl-rules.md`.
 
 /// Returns the sentence to append to the rule's message, or an empty string if there is none.
 #[must_use]

@@ -1,5 +1,5 @@
-//! Recognizes how migration tools order their files and mark down migrations. Covers goose, dbmate, sql-migrate,
-//! node-pg-migrate, shmig, MyBatis, tern, golang-migrate, sqlx, Diesel, Flyway, yoyo and Sqitch.
+//! Recognizes how migration tools order their files and mark down migrations, which revert a change. Covers goose,
+//! dbmate, sql-migrate, node-pg-migrate, shmig, MyBatis, tern, golang-migrate, sqlx, Diesel, Flyway, yoyo and Sqitch.
 
 use super::{NEWLINE, lines};
 use std::borrow::Cow;
@@ -139,9 +139,12 @@ pub fn sqitch_order(plan: &str) -> Vec<String> {
 /// A sortable number of any length: the digit count without leading zeros, then the digits.
 type Number<'a> = (usize, Cow<'a, str>);
 
+/// The parts of a file name, in the order in which they are compared.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct SortKey<'a> {
+    /// Whether this is a Flyway repeatable migration (`R__...`), which sorts last.
     repeatable: bool,
+    /// The text before the first digit.
     prefix: &'a str,
     version: Vec<Number<'a>>,
     /// The remainder of the name, as pairs of text and the number that follows it.

@@ -60,10 +60,13 @@ struct Splitter<'a> {
 struct OpenStatement {
     start: usize,
     line: usize,
+    /// The number of open parentheses.
     parens: usize,
     /// The first four words, which psql uses to detect function definitions with a `BEGIN ATOMIC` body.
     words: Vec<String>,
+    /// The number of open `BEGIN` and `CASE` blocks in a function body.
     block_depth: usize,
+    /// The words of a `COPY` statement outside parentheses, used to detect `FROM STDIN`.
     copy_words: Vec<String>,
 }
 
@@ -245,6 +248,7 @@ impl<'a> Splitter<'a> {
         });
     }
 
+    /// Consumes a psql meta-command, and the data rows of a `\copy ... from stdin`.
     fn meta(&mut self) {
         let (start, line, end) = (self.at, self.line, self.line_end());
         self.segments.push(Segment {
@@ -355,9 +359,12 @@ fn quoted_len(text: &str, quote: u8, escapes: bool) -> Option<usize> {
     None
 }
 
+/// The result of scanning text that starts with `$`.
 enum Dollar {
+    /// A dollar-quoted string of this length in bytes.
     Quoted(usize),
     Unterminated,
+    /// The `$` does not start a string.
     None,
 }
 

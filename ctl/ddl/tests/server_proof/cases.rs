@@ -1,9 +1,12 @@
-//! Extra cases beyond the rules' examples: type changes, and statements whose effect depends on the existing schema.
+//! Extra statements whose analysis is compared with a real server, beyond the lint rules' examples: type changes, and
+//! statements whose effect depends on the existing schema.
 
+/// The setup of a simple table.
 const T: &str = "CREATE TABLE t (id int PRIMARY KEY, a int, b text);";
+/// The setup of a table with columns of various types, for type changes.
 const V: &str = "CREATE TABLE t (id int PRIMARY KEY, v varchar(10), n numeric(10,2), s timestamp(3), c char(5), j json, i int[], k varchar(3)[]);";
 
-/// (name, setup, statement).
+/// The cases, as (name, setup SQL, statement).
 pub const EXTRA_CASES: &[(&str, &str, &str)] = &[
     (
         "varchar longer",

@@ -1,5 +1,5 @@
-//! Tests that the safer SQL is equivalent to the original statement. Each runs on a fresh schema, and the resulting
-//! schemas must match.
+//! Tests that the safer SQL suggested by the linter is equivalent to the original statement. Each runs on a fresh
+//! schema, and the resulting schemas must match. Strings such as `H41` are lint rule IDs (see `docs/ddl-rules.md`).
 
 use crate::on_each_version;
 use crate::server::{Server, rows};
@@ -70,7 +70,7 @@ enum ExpectedFix {
 }
 use ExpectedFix::{Replaced, ReplacedSince, Suggested, Unchanged};
 
-/// Scripts, grouped by the expected handling of their last statement and by the minimum server version.
+/// Groups of scripts, as (expected handling of the last statement, minimum PostgreSQL major version, scripts).
 const SCRIPTS: &[(ExpectedFix, u16, &[&str])] = &[
     // Names: quoted, reserved, with spaces; schemas and search paths.
     (
@@ -278,16 +278,16 @@ async fn schema_after(server: &Server, client: &Client, script: &str) -> Result<
     client
         .batch_execute("RESET ALL; SET search_path = ''")
         .await
-        .expect("settings as they were");
+        .expect("the settings should be reset");
     let mut snapshot = Vec::new();
     for sql in SNAPSHOT {
-        let found = rows(client, sql).await.expect("a snapshot");
+        let found = rows(client, sql).await.expect("the schema snapshot query should succeed");
         snapshot.extend(found.iter().map(|row| row.join(" | ")));
     }
     client
         .batch_execute("RESET ALL")
         .await
-        .expect("settings as they were");
+        .expect("the settings should be reset");
     ran.map(|()| snapshot)
 }
 
@@ -336,11 +336,12 @@ fn safer(version: u16, sql: &str, expected_fix: ExpectedFix) -> Result<String, S
     }
 }
 
-/// Rows written during the backfill must also get a value in the shadow column, including a computed one.
+/// The suggested SQL replaces a column with a shadow column, which it fills in batches. Rows written in the meantime
+/// must also get a value in that column, including a computed one.
 #[test]
 fn shadow_column_stays_in_sync_and_replaces_original() {
     on_each_version(async |server| {
-        let client = server.connect().await.expect("a connection");
+        let client = server.connect().await.expect("connecting to the server should succeed");
         let setup = "CREATE TABLE \"T\" (id int, \"Old\" text, g int GENERATED ALWAYS AS (id + 1) STORED);
                     INSERT INTO \"T\" VALUES (1, '1'), (2, '2');";
         for (since, sql, column, expected) in [
@@ -366,17 +367,17 @@ fn shadow_column_stays_in_sync_and_replaces_original() {
                 .findings
                 .iter()
                 .find(|finding| finding.safe_sql.contains("TRIGGER"));
-            let safe = &suggestion.expect("a way with a trigger").safe_sql;
-            server.prepare(&client, setup).await.expect("a table");
+            let safe = &suggestion.expect("a finding should suggest SQL with a trigger").safe_sql;
+            server.prepare(&client, setup).await.expect("the table should be created");
             for segment in split(safe) {
                 client.batch_execute(segment.text).await.expect(segment.text);
                 if segment.text.starts_with("CREATE TRIGGER") {
                     let written = "INSERT INTO \"T\" VALUES (3, '3')";
-                    client.batch_execute(written).await.expect("a row");
+                    client.batch_execute(written).await.expect("the row should be inserted");
                 }
             }
             let found = rows(&client, &format!("SELECT {column} FROM \"T\" ORDER BY id")).await;
-            assert_eq!(found.expect("rows").concat(), expected, "{sql}");
+            assert_eq!(found.expect("the query should succeed").concat(), expected, "{sql}");
         }
     });
 }
@@ -384,7 +385,7 @@ fn shadow_column_stays_in_sync_and_replaces_original() {
 #[test]
 fn safer_sql_produces_the_same_schema() {
     on_each_version(async |server| {
-        let client = server.connect().await.expect("a connection");
+        let client = server.connect().await.expect("connecting to the server should succeed");
         let mut failures = Vec::new();
         let supported = SCRIPTS.iter().filter(|(_, since, _)| *since <= server.version);
         for (expected_fix, sql) in supported

@@ -1,4 +1,4 @@
-//! Tests that the table of built-in functions matches real servers.
+//! Tests that `src/catalog/functions.txt`, the volatility table of built-in functions, matches real servers.
 
 use super::on_each_version;
 use super::server::rows;
@@ -8,7 +8,8 @@ use std::path::Path;
 use std::sync::Mutex;
 
 /// Lists each function name with the highest volatility among its overloads, because SQL text does not show which one
-/// is called. Also lists keywords, which may precede a parenthesis.
+/// is called. Also lists keywords, which may precede a parenthesis. `steady` means IMMUTABLE or STABLE, and `grammar`
+/// means a keyword.
 const FUNCTIONS: &str = "
     SELECT proname, CASE WHEN bool_or(provolatile = 'v') THEN 'volatile' ELSE 'steady' END
     FROM pg_proc WHERE pronamespace = 'pg_catalog'::regnamespace GROUP BY proname
@@ -19,6 +20,7 @@ const HEAD: &str = "\
 ";
 const MAX_LINE_LENGTH: usize = 128;
 
+/// Maps each section (`grammar`, `steady` or `volatile`) to its names.
 type Table = BTreeMap<String, Vec<String>>;
 
 #[test]
@@ -27,10 +29,10 @@ fn function_table_matches_every_server() {
     let stored = std::fs::read_to_string(&path).unwrap_or_default();
     let known = Mutex::new(read(&stored));
     on_each_version(async |server| {
-        let client = server.connect().await.expect("a connection");
-        let rows = rows(&client, FUNCTIONS).await.expect("functions");
-        assert!(rows.len() > 2000, "{} has only {}", server.version, rows.len());
-        let mut known = known.lock().expect("one at a time");
+        let client = server.connect().await.expect("a connection should be available");
+        let rows = rows(&client, FUNCTIONS).await.expect("the function query should succeed");
+        assert!(rows.len() > 2000, "PostgreSQL {} lists only {} functions", server.version, rows.len());
+        let mut known = known.lock().expect("the mutex should not be poisoned");
         for row in rows {
             known.entry(row[1].clone()).or_default().push(row[0].clone());
         }

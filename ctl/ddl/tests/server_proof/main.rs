@@ -1,5 +1,5 @@
-//! Runs every rule's example on real servers. The reported locks, rewrites and scans must match those observed, and the
-//! safer SQL must run.
+//! Runs the example of every lint rule (IDs such as `H46`, see `docs/ddl-rules.md`) on real servers. The reported
+//! locks, rewrites and scans must match those observed, and the safer SQL must run.
 //!
 //! Set `PGCTL_TEST_PG_BINDIRS` to a colon-separated list of directories with PostgreSQL binaries. Each version is
 //! tested.
@@ -18,18 +18,18 @@ use server::{Server, strength};
 use std::collections::BTreeSet;
 use std::future::Future;
 
-/// Rules whose examples cannot be traced: they cannot run in a transaction, the server rejects them, or their effects
-/// are not in the text.
+/// Rules whose examples cannot be traced (run in a transaction to observe their locks): they cannot run in a
+/// transaction, the server rejects them, or their effects are not in the text.
 const NOT_TRACED: [&str; 3] = ["H46", "H47", "H74"];
 /// Rules whose examples need newer syntax, with the first version that supports it.
 const MIN_VERSIONS: [(&str, u16); 5] = [("H06", 18), ("H19", 18), ("H21", 18), ("H31", 17), ("H40", 18)];
 
 fn on_each_version<F: Future<Output = ()>>(test: impl Fn(Server) -> F) {
-    for bin_dir in lab::binaries::postgres_bin_dirs().expect("server programs") {
+    for bin_dir in lab::binaries::postgres_bin_dirs().expect("the PostgreSQL binaries should be found") {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
-            .expect("a runtime");
+            .expect("the Tokio runtime should start");
         runtime.block_on(async { test(Server::start(&bin_dir).await).await });
     }
 }
@@ -61,7 +61,8 @@ fn examples(version: u16) -> Vec<(&'static str, &'static str, &'static str)> {
         .collect()
 }
 
-/// Lists the differences between the linter's analysis and the server's trace.
+/// Lists the differences between the linter's analysis and the behavior observed on the server. If `truncates` is true,
+/// the statement is a TRUNCATE, and only its locks are compared.
 fn differences(analyzed: &AnalyzedStatement, trace: &server::Trace, truncates: bool) -> Vec<String> {
     let mut found = Vec::new();
     let verdict = &analyzed.verdict;
@@ -105,7 +106,7 @@ fn differences(analyzed: &AnalyzedStatement, trace: &server::Trace, truncates: b
 #[test]
 fn analysis_matches_server_behavior() {
     on_each_version(async |server| {
-        let client = server.connect().await.expect("a connection");
+        let client = server.connect().await.expect("connecting to the server should succeed");
         let mut failures = Vec::new();
         let mut proved = 0;
         for (name, setup, sql) in examples(server.version) {
@@ -145,7 +146,7 @@ fn analysis_matches_server_behavior() {
 #[test]
 fn the_safer_sql_runs() {
     on_each_version(async |server| {
-        let client = server.connect().await.expect("a connection");
+        let client = server.connect().await.expect("connecting to the server should succeed");
         let mut failures = Vec::new();
         let mut ran = 0;
         for (name, setup, sql) in examples(server.version) {
@@ -160,7 +161,7 @@ fn the_safer_sql_runs() {
                 }
                 // For these rules, the safer SQL runs after the statement. For the others, it replaces the statement.
                 if matches!(finding.rule, "H61" | "H80") {
-                    client.batch_execute(sql).await.expect("the example runs");
+                    client.batch_execute(sql).await.expect("the example should run");
                 }
                 ran += 1;
                 for step in split(&finding.safe_sql) {
@@ -174,10 +175,10 @@ fn the_safer_sql_runs() {
                 client
                     .batch_execute("RESET ALL")
                     .await
-                    .expect("settings as they were");
+                    .expect("the settings should be reset");
             }
         }
-        assert!(ran > 30, "only {ran} on {}", server.version);
+        assert!(ran > 30, "only {ran} suggestions were run on PostgreSQL {}", server.version);
         assert!(
             failures.is_empty(),
             "on {}:\n{}",

@@ -22,7 +22,7 @@ fn check(sql: &str) -> AnalyzedFile {
 #[test]
 fn identifiers_match_the_system_catalog() {
     on_each_version(async |server| {
-        let client = server.connect().await.expect("a connection");
+        let client = server.connect().await.expect("a connection should be available");
         for name in [
             &"N".repeat(64),
             &"é".repeat(40),
@@ -35,9 +35,9 @@ fn identifiers_match_the_system_catalog() {
             r#"U&"d!0061t" UESCAPE '!'"#,
         ] {
             let sql = format!("CREATE TABLE {name} ({name} serial UNIQUE)");
-            server.prepare(&client, &sql).await.expect("valid SQL");
+            server.prepare(&client, &sql).await.expect("the SQL should run");
             let query = "SELECT relname FROM pg_class WHERE relnamespace = 'public'::regnamespace";
-            let stored = rows(&client, query).await.expect("rows").concat();
+            let stored = rows(&client, query).await.expect("the query should succeed").concat();
             let catalog = schema(&sql);
             let known = catalog
                 .tables
@@ -71,7 +71,7 @@ fn identifiers_match_the_system_catalog() {
                 setup.replace('@', &"N".repeat(70)),
                 sql.replace('@', &"n".repeat(64)),
             );
-            server.prepare(&client, &setup).await.expect("valid SQL");
+            server.prepare(&client, &setup).await.expect("the SQL should run");
             let trace = server.trace(&client, &sql).await.expect("valid SQL");
             let analyzed = analyzed(server.version, &setup, &sql);
             let failures = differences(&analyzed, &trace, false);
@@ -91,8 +91,8 @@ fn identifiers_match_the_system_catalog() {
 #[test]
 fn pasted_characters_are_named_and_rejected_as_by_the_server() {
     on_each_version(async |server| {
-        let client = server.connect().await.expect("a connection");
-        server.prepare(&client, SETUP).await.expect("valid SQL");
+        let client = server.connect().await.expect("a connection should be available");
+        server.prepare(&client, SETUP).await.expect("the SQL should run");
         let mut failures = Vec::new();
         for c in ['\u{a0}', '\u{200b}', '\u{3000}', '\u{feff}', '\u{2019}'] {
             for (template, named) in [
@@ -131,8 +131,8 @@ fn pasted_characters_are_named_and_rejected_as_by_the_server() {
 fn a_foreign_key_on_a_new_table_scans_only_if_it_has_rows() {
     const ADD: &str = "ALTER TABLE n ADD FOREIGN KEY (a) REFERENCES p";
     on_each_version(async |server| {
-        let client = server.connect().await.expect("a connection");
-        server.prepare(&client, SETUP).await.expect("valid SQL");
+        let client = server.connect().await.expect("a connection should be available");
+        server.prepare(&client, SETUP).await.expect("the SQL should run");
         for (definition, change) in [
             ("(a int)", ADD),
             ("(a int); INSERT INTO t VALUES (1)", ADD),
@@ -148,8 +148,8 @@ fn a_foreign_key_on_a_new_table_scans_only_if_it_has_rows() {
             ("(a int REFERENCES p)", "ALTER TABLE n ALTER a TYPE bigint"),
         ] {
             let sql = format!("CREATE TABLE n {definition}; {change}");
-            let trace = server.trace(&client, &sql).await.expect("valid SQL");
-            let last = check(&sql).statements.pop().expect("a statement");
+            let trace = server.trace(&client, &sql).await.expect("the SQL should run");
+            let last = check(&sql).statements.pop().expect("the script should contain a statement");
             assert_eq!(last.verdict.scans.is_empty(), trace.scanned.is_empty(), "{sql}");
         }
     });
@@ -158,7 +158,7 @@ fn a_foreign_key_on_a_new_table_scans_only_if_it_has_rows() {
 #[test]
 fn portable_fixes_run_on_every_version_and_create_the_same_constraints() {
     on_each_version(async |server| {
-        let client = server.connect().await.expect("a connection");
+        let client = server.connect().await.expect("a connection should be available");
         for (sql, fixes) in [
             ("ALTER TABLE t ALTER a SET NOT NULL;", 1),
             ("ALTER TABLE t ADD PRIMARY KEY (id, a);", 1),
@@ -173,13 +173,13 @@ fn portable_fixes_run_on_every_version_and_create_the_same_constraints() {
             assert_eq!(count, fixes, "{new}");
             let mut results = Vec::new();
             for script in [sql, &new] {
-                server.prepare(&client, SETUP).await.expect("valid SQL");
+                server.prepare(&client, SETUP).await.expect("the SQL should run");
                 for step in split(script) {
                     client.batch_execute(step.text).await.expect(step.text);
                 }
                 let query = "SELECT conname, pg_get_constraintdef(oid) FROM pg_constraint \
                     WHERE connamespace = 'public'::regnamespace ORDER BY 1, 2";
-                results.push(rows(&client, query).await.expect("rows"));
+                results.push(rows(&client, query).await.expect("the query should succeed"));
             }
             assert_eq!(results[0], results[1], "{new}");
         }

@@ -17,6 +17,7 @@ pub struct Server {
     process: Child,
     _home: tempfile::TempDir,
     port: u16,
+    /// The major version.
     pub version: u16,
 }
 
@@ -42,14 +43,14 @@ pub struct Trace {
 
 impl Server {
     pub async fn start(bin_dir: &Path) -> Server {
-        let user = OsUser::for_servers().expect("an account");
+        let user = OsUser::for_servers().expect("an operating system user for the server should exist");
         let home = tempfile::Builder::new()
             .prefix("pgctl-ddl-")
             .tempdir()
-            .expect("a directory");
-        std::fs::set_permissions(home.path(), std::fs::Permissions::from_mode(0o755)).expect("ours");
+            .expect("the temporary directory should be created");
+        std::fs::set_permissions(home.path(), std::fs::Permissions::from_mode(0o755)).expect("the directory's permissions should be set");
         let server_dir = home.path().join("own");
-        user.make_dir(&server_dir).expect("a folder");
+        user.make_dir(&server_dir).expect("the server directory should be created");
         let run = |program: &str| {
             let mut command = Command::new(bin_dir.join(program));
             command
@@ -67,7 +68,7 @@ impl Server {
             .status()
             .expect("initdb runs");
         assert!(status.success(), "initdb failed");
-        let port = lab::free_port().expect("a port");
+        let port = lab::free_port().expect("a free port should be found");
         let process = run("postgres")
             .arg("-D")
             .arg(&data)
@@ -106,7 +107,7 @@ impl Server {
         )
         .await
         .parse()
-        .expect("a number");
+        .expect("the server version should be a number");
         server.version = version;
         server
     }
@@ -215,7 +216,7 @@ pub fn strength(mode: &str) -> usize {
     MODES
         .iter()
         .position(|known| *known == mode)
-        .expect("a mode of PostgreSQL")
+        .expect("the lock mode should be known")
 }
 
 pub async fn rows(client: &Client, sql: &str) -> Result<Vec<Vec<String>>, tokio_postgres::Error> {
@@ -234,5 +235,5 @@ pub async fn rows(client: &Client, sql: &str) -> Result<Vec<Vec<String>>, tokio_
 }
 
 async fn value(client: &Client, sql: &str) -> String {
-    rows(client, sql).await.expect("an answer")[0][0].clone()
+    rows(client, sql).await.expect("the query should succeed")[0][0].clone()
 }

@@ -32,6 +32,7 @@ pub struct Args {
 struct NodeAuditRecord<'a> {
     /// The node whose agent received the request.
     node: &'a str,
+    /// The audit record.
     #[serde(flatten)]
     visit: Visit,
 }

@@ -29,6 +29,7 @@ pub struct Args {
     order: bool,
 }
 
+/// The JSON output of `--order`, which queues a backup instead of taking it immediately.
 #[derive(Serialize)]
 struct Ordered {
     ordered: bool,

@@ -1,4 +1,4 @@
-//! `pgctl backup drill`: runs a restore drill and reports its result.
+//! `pgctl backup drill`: runs a restore drill (a test restore into a temporary directory) and reports its result.
 
 use super::create::new_backup_id;
 use crate::cli::Globals;

@@ -25,7 +25,9 @@ struct BackupSummary<'a> {
     begun_unix_ms: i64,
     ended_unix_ms: i64,
     bytes: u64,
+    /// The size in the repository, after compression.
     stored_bytes: u64,
+    /// The number of objects into which the backup is split in the repository.
     parts: usize,
     server_version: u32,
     missing_wal: Vec<WalGap>,
@@ -38,15 +40,18 @@ struct BackupSummary<'a> {
     /// The time of the last successful restore drill.
     proven_unix_ms: Option<i64>,
     pins: Vec<Pin>,
+    /// Whether the backup contains damaged pages.
     damaged_pages: bool,
-    /// Why the backup may restore wrong rows.
+    /// Set if a restore of this backup may produce wrong rows, with the reason.
     warning: Option<String>,
 }
 
 /// Deletion marks, pins and drill results, which are stored separately from the backups.
 struct BackupAnnotations {
+    /// The earliest deletion time in Unix milliseconds, by backup ID.
     marked_for_deletion: BTreeMap<String, i64>,
     pins: Vec<Pin>,
+    /// The records of successful restore drills (test restores).
     proofs: Vec<DrillProof>,
 }
 

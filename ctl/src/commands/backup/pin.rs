@@ -1,4 +1,4 @@
-//! `pgctl backup pin` and `pgctl backup unpin`.
+//! `pgctl backup pin` and `pgctl backup unpin`. A pin exempts a backup from the retention policy.
 
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -48,6 +48,7 @@ struct Pinned {
 struct Unpinned {
     repository: String,
     backup: String,
+    /// The number of pins or legal holds that were removed.
     taken_off: usize,
 }
 
@@ -98,7 +99,8 @@ pub async fn pin(format: Format, args: &PinArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A repository refuses the pin if it does not have the backup. After any other error, its copy may be unprotected.
+/// Fails if a repository that may have the backup did not pin it. `Error::Refused` means that the repository does not
+/// have the backup, which is harmless. After any other error, its copy may be unprotected.
 fn check_complete(errors: &[Error]) -> Result<(), Failure> {
     match errors
         .iter()

@@ -1,4 +1,4 @@
-//! `pgctl config check`: validates settings and the lease timing constraints.
+//! `pgctl config check`: validates settings, including the lease timing constraints (section 2 of `docs/safety.md`).
 
 use super::super::CommandContext;
 use crate::failure::Failure;

@@ -51,7 +51,8 @@ fn page(settings: &Settings) -> String {
             "\n# {}\n# Allowed: {}; default: {}",
             setting.doc, setting.allowed, setting.default
         );
-        // `custom` means that no profile matches. It cannot be assigned, so the line is commented out.
+        // The value `custom` means that no timing profile matches the settings. It cannot be assigned, so the line is
+        // commented out.
         let comment_prefix = if setting.value == "custom" { "# " } else { "" };
         // Each entry of `postgres.hba` and `postgres.ident` gets its own line.
         let mut values = setting.value.split('\n');
@@ -222,7 +223,7 @@ mod tests {
         assert_eq!(changes(&before, &page), Ok(Vec::new()), "{page}");
         let edited = page.replace("postgres.parameters.jit = off", "postgres.work_mem = 64MB");
         let summary: Vec<(String, bool)> = changes(&before, &edited)
-            .expect("understood")
+            .expect("the edited file should parse")
             .into_iter()
             .map(|assignment| (assignment.key, assignment.unset))
             .collect();

@@ -1,4 +1,4 @@
-//! Helpers for calling the agents' rollout service.
+//! Helpers for calling the agents' rollout service, which executes schema changes in resumable steps.
 
 use crate::cli::Globals;
 use crate::failure::Failure;
@@ -27,12 +27,14 @@ pub async fn call_rollout<T>(
     session.call_with_channel(intent, on_channel).await
 }
 
-/// A session for requests whose duration grows with the database: schema dumps, traces and repairs.
+/// Returns a session for requests whose duration grows with the database: schema dumps, traces (trial runs on an empty
+/// copy of the schema) and repairs.
 pub fn session_without_timeout(globals: &Globals) -> Result<Session, Failure> {
     Ok(globals.session()?.with_min_timeout(NO_TIMEOUT))
 }
 
-/// Returns the rollout's status. It prefers the executing agent, which alone has the live progress.
+/// Returns the rollout's status, preferably from the agent that executes it, because only that agent has the live
+/// progress.
 pub async fn status(session: &Session) -> Result<Status, Failure> {
     let status = call_rollout(session, Intent::Read, async |mut client| {
         client.get_status(StatusRequest {}).await

@@ -1,4 +1,5 @@
-//! `pgctl ddl apply`: starts a rollout and reports its progress.
+//! `pgctl ddl apply`: starts a rollout (a schema change that the agents execute in resumable steps) and reports its
+//! progress.
 
 use super::agents::{self, call_rollout};
 use super::planning::{self, Scripts};
@@ -131,7 +132,8 @@ pub async fn start_rollout(
     finish(globals.output, &final_status)
 }
 
-/// Builds the confirmation prompt. It repeats the dangers, because it is the last text that the operator reads.
+/// Builds the confirmation prompt. It repeats the findings of `danger` severity, because it is the last text that the
+/// operator reads.
 fn confirmation_prompt(steps: &[Step], database: &str) -> String {
     let count = match steps.len() {
         1 => "this step".to_owned(),

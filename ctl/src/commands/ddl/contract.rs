@@ -1,4 +1,5 @@
-//! `pgctl ddl contract`: removes the old or the new version of a schema.
+//! `pgctl ddl contract`: ends the period in which `pgctl ddl expand` serves an old and a new schema version
+//! concurrently, by removing one of them.
 
 use super::apply::{self, RolloutOptions};
 use super::{agents, expand, versions};

@@ -5,12 +5,13 @@ use ddl::plan::{Class, Step};
 use proto::rollout::{SchemaReply, TableFacts, Traced};
 use serde::Serialize;
 
-/// Throughput of a sequential scan, in bytes per second. The next two are the rates of a table rewrite and of an index
-/// build.
+/// Throughput of a sequential scan, in bytes per second.
 const SCAN_RATE: u64 = 200 << 20;
+/// Throughput of a table rewrite, in bytes per second.
 const REWRITE_RATE: u64 = 40 << 20;
+/// Throughput of an index build, in bytes per second.
 const INDEX_RATE: u64 = 50 << 20;
-/// Rows per second that a backfill updates.
+/// Rows per second that a backfill (a batched update of existing rows) updates.
 const BACKFILL_RATE: u64 = 10_000;
 /// Bytes of WAL per second that a standby replays.
 const REPLAY_RATE: u64 = 50 << 20;
@@ -36,7 +37,8 @@ pub struct StepEstimate {
     pub irreversible: bool,
 }
 
-/// Estimates the cost of one step, using the trace if there is one.
+/// Estimates the cost of one step. `traced` is the result of a trial run on an empty copy of the schema, and takes
+/// precedence over the static analysis.
 pub fn estimate_step(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> StepEstimate {
     let size = |name: &str| {
         schema

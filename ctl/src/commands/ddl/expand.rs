@@ -1,4 +1,5 @@
-//! `pgctl ddl expand`: opens a new schema version alongside the old one.
+//! `pgctl ddl expand`: creates a new version of a schema, as a set of views, alongside the old one. Old and new
+//! applications can then run concurrently until `pgctl ddl contract` removes one version.
 
 use super::apply::{self, RolloutOptions};
 use super::{agents, files, planning, versions};
@@ -64,7 +65,9 @@ struct ExpandPlanOutput<'a> {
 pub struct StepOutput<'a> {
     sql: &'a [String],
     class: &'static str,
+    /// Pairs of relation and lock mode.
     locks: &'a [(String, String)],
+    /// The statements that revert the step.
     undo: &'a [String],
 }
 

@@ -1,4 +1,5 @@
-//! `pgctl ddl`: checks, plans and applies schema changes.
+//! `pgctl ddl`: checks, plans and applies schema changes. The agents execute a change as a rollout, a series of
+//! resumable steps.
 
 mod agents;
 mod apply;

@@ -1,4 +1,7 @@
-//! `pgctl ddl plan`: shows what a rollout would do on the cluster's current schema.
+//! `pgctl ddl plan`: shows the steps that `pgctl ddl apply` would execute on the cluster's current schema.
+//!
+//! The plan combines a static analysis of the SQL with a trace: a trial run on a temporary server that has an empty
+//! copy of the schema.
 
 use super::agents::{self, call_rollout};
 use super::estimate::{self, StepEstimate};
@@ -57,8 +60,9 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
 struct PlanOutput {
     name: String,
     database: String,
-    /// The node that supplied the schema. `traced_on` is the node that ran the trace, or empty if there was none.
+    /// The node that supplied the schema.
     schema_of: String,
+    /// The node that ran the trace, or empty if there was none.
     traced_on: String,
     server_version: u32,
     steps: Vec<StepOutput>,
@@ -75,14 +79,21 @@ struct StepOutput {
     undo: Vec<String>,
     /// The lock mode on each relation.
     locks: std::collections::BTreeMap<String, String>,
+    /// The step has no lock timeout, because waiting for its locks does not block reads or writes.
     waits_without_limit: bool,
+    /// The tables that the step rewrites.
     rewrites: Vec<String>,
+    /// The tables that the step scans.
     scans: Vec<String>,
     /// Differences between the static analysis and the trace. The trace is authoritative.
     differences: Vec<String>,
+    /// The server's messages during the trace.
     said_by_the_server: Vec<String>,
+    /// The error that the step raised during the trace, or empty.
     error: String,
+    /// Why the step could not be traced, or empty.
     not_traced: String,
+    /// The original statement was replaced with a safer equivalent.
     rewritten: bool,
     /// Current activity in the cluster that would affect the step.
     warnings: Vec<String>,
@@ -173,7 +184,8 @@ fn step_output(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> St
     }
 }
 
-/// Warns about running anti-wraparound vacuums, which are not canceled when another session waits for their lock (H81).
+/// Warns about running anti-wraparound vacuums, which are not canceled when another session waits for their lock (lint
+/// rule H81).
 fn warnings(step: &Step, schema: &SchemaReply) -> Vec<String> {
     let vacuumed = schema.tables.iter().filter(|table| {
         table.wraparound_vacuum

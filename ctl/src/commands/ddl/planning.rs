@@ -1,4 +1,5 @@
-//! Turns scripts and the cluster's schema into rollout steps, for `plan` and `apply`.
+//! Turns SQL scripts and the cluster's schema into the resumable steps of a rollout, for `pgctl ddl plan` and `pgctl
+//! ddl apply`.
 
 use super::agents::{self, call_rollout};
 use super::files;

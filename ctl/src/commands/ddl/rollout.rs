@@ -1,4 +1,5 @@
-//! `pgctl ddl status`, `pause`, `resume`, `abort` and `history`.
+//! `pgctl ddl status`, `pause`, `resume`, `abort` and `history`: monitor and control rollouts, which are schema changes
+//! that the agents execute in resumable steps.
 
 use super::agents::{self, call_rollout};
 use crate::cli::Globals;
@@ -9,7 +10,8 @@ use crate::wall_time::{format_duration, utc};
 use proto::rollout::{DirectRequest, HistoryRequest, Limits, RolloutState, Status, StepState};
 use std::time::{Duration, Instant};
 
-/// How long `abort` waits for the cleanup. A longer one continues in the background, in the phase `aborting`.
+/// How long `abort` waits for the cleanup. After that, the cleanup continues in the background, in the phase
+/// `aborting`.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(30);
 const ABORT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -55,6 +57,8 @@ pub async fn status(globals: &Globals) -> Result<(), Failure> {
     show(globals.output, &status)
 }
 
+/// Sends `pause`, `resume` or `abort` to the current rollout and prints its status. `undo` makes an abort revert the
+/// completed steps.
 pub async fn send_command(globals: &Globals, command: &str, undo: bool) -> Result<(), Failure> {
     let request = DirectRequest {
         request: Session::request_id(),
@@ -65,7 +69,7 @@ pub async fn send_command(globals: &Globals, command: &str, undo: bool) -> Resul
     let session = globals.session()?;
     let command = async |mut client: agents::Client| client.direct(request.clone()).await;
     let mut status = call_rollout(&session, Intent::Write, command).await?;
-    // The next rollout is rejected until this one has ended.
+    // Wait for an abort to finish, because a new rollout is rejected until then.
     let began = Instant::now();
     while status
         .rollout

@@ -187,7 +187,8 @@ impl Drop for WorkDir {
     }
 }
 
-/// Parallel jobs and partial restores need files that they can seek in.
+/// Writes the dump to a temporary directory and loads it from there, because parallel jobs and partial restores need
+/// seekable files.
 async fn load_unpacked(
     format: Format,
     repository: &Repository,
@@ -238,7 +239,7 @@ async fn load_unpacked(
     check_exit_status(&command, dump, exit_status).map(|()| report)
 }
 
-/// The entries that `--table` and `--schema` name. Every name must match.
+/// Returns the table-of-contents entries that `--table` and `--schema` select. Fails if a name matches nothing.
 fn requested<'a>(toc: &'a Toc, args: &Args) -> Result<Vec<&'a Entry>, Failure> {
     let not_found = |kind: &str, name: &str| {
         Failure::refused(
@@ -322,6 +323,7 @@ fn check_exit_status(
     }
 }
 
+/// Streams the dump into `pg_restore`, or into `psql` for a dump of global objects.
 async fn load(
     format: Format,
     repository: &Repository,

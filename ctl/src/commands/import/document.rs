@@ -101,7 +101,7 @@ fn to_json(yaml: &Yaml) -> Value {
                 .iter()
                 .filter_map(|(key, field)| Some((text_of(&to_json(key))?, to_json(field))));
             let mut fields: Table = fields.collect();
-            // A YAML merge key.
+            // Resolve the YAML merge key `<<`. The table's own keys take precedence.
             let merged = match fields.remove("<<") {
                 Some(Value::Array(tables)) => tables,
                 other => other.into_iter().collect(),
@@ -139,7 +139,7 @@ pub(super) fn take_text(document: &mut Value, path: &str) -> Option<String> {
     take(document, path).as_ref().and_then(text_of)
 }
 
-/// Takes the scalars of a table. Anything else stays, to be listed as not imported.
+/// Removes and returns the scalar values of the table at `path`. Other values remain, to be listed as not imported.
 pub(super) fn take_table(document: &mut Value, path: &str) -> Vec<(String, String)> {
     let pointer = format!("/{}", path.replace('.', "/"));
     let mut fields = Vec::new();
@@ -153,7 +153,7 @@ pub(super) fn take_table(document: &mut Value, path: &str) -> Vec<(String, Strin
     fields
 }
 
-/// Patroni reads YAML 1.1, in which these words are Booleans.
+/// Returns whether `text` means true. Patroni reads YAML 1.1, in which these words are Booleans.
 pub(super) fn is_true(text: &str) -> bool {
     ["on", "true", "yes", "1"]
         .iter()

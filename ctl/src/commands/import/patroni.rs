@@ -1,4 +1,4 @@
-//! Converts Patroni's configuration into node files and cluster settings that the agent accepts.
+//! Converts Patroni's configuration into `node.toml` files and cluster settings that the agent accepts.
 
 use super::document::{is_true, list_remaining, quoted, take, take_lines, take_table, take_text, text_of};
 use agent_core::pg::overrides_setting;
@@ -13,8 +13,11 @@ const SOCKETS: &str = "unix_socket_directories";
 /// The files to write, and every difference from Patroni's configuration.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Imported {
+    /// The name and contents of each file.
     pub files: Vec<(String, String)>,
+    /// The settings that were not imported, each with the reason.
     pub left_out: Vec<String>,
+    /// The settings that were imported with a different value or meaning.
     pub changed: Vec<String>,
 }
 
@@ -68,9 +71,13 @@ impl Node {
 
 /// The settings that all node files share.
 struct Shared {
+    /// The cluster name, which Patroni calls `scope`.
     scope: String,
+    /// The entries of `cluster.members`, as TOML.
     members: String,
+    /// The `[bootstrap]` section, as TOML.
     bootstrap: String,
+    /// The cluster-wide value of `unix_socket_directories`.
     sockets: Option<String>,
 }
 
@@ -245,7 +252,8 @@ fn bootstrap(settings: &mut Value, imported: &mut Imported) -> String {
     text
 }
 
-/// The script that applies the cluster-wide PostgreSQL settings, or checks them beforehand.
+/// Returns the shell script that applies the cluster-wide PostgreSQL settings, or only validates them with `--check`.
+/// Returns `None` if there are no settings.
 fn script(parameters: &[(String, String)], settings: &mut Value) -> Option<String> {
     let shell = pg_quote::shell_word;
     let mut words: Vec<String> = parameters
@@ -379,7 +387,8 @@ fn tags(document: &mut Value, imported: &mut Imported) -> Vec<String> {
     lines
 }
 
-/// The `listen` and `advertise` lines. Patroni can listen on several addresses and on names, and the agent on one address.
+/// Returns the `listen` and `advertise` lines. Patroni can listen on several addresses and on host names, but the agent
+/// listens on one IP address.
 fn addresses(node: &mut Node, section: &str, default_port: &str, imported: &mut Imported) -> [String; 2] {
     let given = take_text(&mut node.document, &format!("{section}.listen")).unwrap_or_else(|| "*".to_owned());
     let (hosts, port) = split_address(&given);
@@ -521,7 +530,7 @@ watchdog: {mode: automatic, device: /dev/watchdog1}
     fn imported() -> Imported {
         let second = N1.replace("N1.example", "n2").replace("10.0.0.1:", "10.0.0.2:");
         let documents = [N1, &second].map(|text| read(text).expect("YAML"));
-        import(documents.to_vec(), None).expect("both are Patroni's")
+        import(documents.to_vec(), None).expect("both files should be imported")
     }
 
     #[test]
@@ -555,7 +564,7 @@ watchdog: {mode: automatic, device: /dev/watchdog1}
             "  data_dir:",
             "  config_dir: /etc/postgresql/15/main\n  data_dir:",
         );
-        let imported = import(vec![read(&text).expect("YAML")], None).expect("it is Patroni's");
+        let imported = import(vec![read(&text).expect("YAML")], None).expect("the file should be imported");
         let file = &imported.files[0].1;
         assert!(
             !file.contains("adopt_running") && file.contains("stop PostgreSQL"),

@@ -1,4 +1,4 @@
-//! Formats procedures and their progress.
+//! Formats procedures (long operations that the agents execute) and their progress.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, or_dash};
@@ -22,7 +22,7 @@ fn step(procedure: &Procedure) -> String {
     }
 }
 
-/// The amount, the rate and the time left, as far as they are known.
+/// Formats the amount done, the total, the rate and the time left, omitting unknown values.
 pub(super) fn progress(progress: &Progress) -> String {
     let amount = |count: u64| match progress.unit() {
         Unit::Bytes => output::bytes(count),
@@ -39,7 +39,7 @@ pub(super) fn progress(progress: &Progress) -> String {
     text
 }
 
-/// One line for `watch`.
+/// Summarizes the state, step and latest error or detail in one line.
 pub(super) fn summary(procedure: &Procedure) -> String {
     let mut text = State::name_of(procedure.state).to_owned();
     if procedure.ended_unix_ms.is_none() {

@@ -29,6 +29,7 @@ pub struct Args {
 struct Adopted {
     repository: String,
     id: String,
+    /// Whether `repository.json` was written. False if the repository already had this ID.
     written: bool,
 }
 
@@ -83,7 +84,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A new ID makes the agents that know the previous one reject the repository, so only an owner may assign it.
+/// Fails if the repository contains only other clusters' data. Agents that know the previous ID would reject the
+/// repository once it has a new one, so only a cluster that owns data in it may assign one.
 async fn check_new_id(which: &RepositoryArgs, config: &RepositoryConfig) -> Result<(), Failure> {
     let Some(local) = LocalCluster::find(which)? else {
         return Ok(());

@@ -1,4 +1,5 @@
-//! `pgctl repo copy`: copies missing objects from one repository to another.
+//! `pgctl repo copy`: copies missing objects from one repository to another, one incarnation (a cluster name and system
+//! identifier) at a time.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, Meter, bytes};

@@ -1,4 +1,5 @@
-//! `pgctl repo rekey`: re-encrypts a repository's data keys with a new key.
+//! `pgctl repo rekey`: rotates a repository's encryption key. Only the data keys, which encrypt the objects, are
+//! re-encrypted.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, Meter};
@@ -68,7 +69,9 @@ pub async fn run(
     }
 }
 
-/// The incarnations to rotate; `None` for the whole repository. Other clusters would lose access to their backups.
+/// Selects the incarnations (archives of one cluster name and system identifier) to rekey, or returns `None` for the
+/// whole repository. Other clusters' incarnations are skipped, because those clusters would lose access to their
+/// backups.
 async fn select(
     repository_args: &RepositoryArgs,
     config: &RepositoryConfig,

@@ -12,7 +12,9 @@ struct TakeOverResult {
     repository: String,
     /// The previous owner's cluster ID, or empty if the archive had no owner.
     from: String,
+    /// The new owner's cluster ID.
     by: String,
+    /// Whether the owner changed.
     taken: bool,
 }
 

@@ -1,4 +1,5 @@
-//! The operating system account that runs a server which root restores.
+//! Selects the operating system account that owns the restored files and runs the server when `pgctl restore` runs as
+//! root.
 
 use crate::failure::Failure;
 use nix::unistd::{Uid, User};
@@ -53,8 +54,8 @@ impl Account {
         })
     }
 
-    /// Creates a directory for this account, or transfers an empty one. `from_backup` means that the user did not
-    /// choose the path.
+    /// Creates a directory for this account, or makes it the owner of an existing empty one. `from_backup` means that
+    /// the path comes from the backup and not from the user, so it is untrusted.
     pub(super) fn provide_dir(&self, path: &Path, from_backup: bool) -> Result<(), Failure> {
         let failed = |error: io::Error| {
             Failure::local(format!(
@@ -80,7 +81,7 @@ impl Account {
                 hint: "Choose another directory, or change its permissions.".to_owned(),
             });
         }
-        // Keep the links in the path: their owners decide whether root may follow them.
+        // Do not resolve symbolic links in the path, because their owners determine whether root may follow them.
         let absolute = std::path::absolute(path).map_err(failed)?;
         let provide = || managed::provide_dir(&absolute);
         let provided = if from_backup {

@@ -15,7 +15,7 @@ use proto::control::{Cluster, Member};
 use repository::RecoveryTarget;
 use std::time::{Duration, Instant};
 
-/// The time within which a request is committed or rejected.
+/// The time within which an agent accepts or rejects a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(500);
 /// How long the agents may be unreachable while the restore is followed.
@@ -126,6 +126,7 @@ fn primary(cluster: &Cluster) -> Result<&Member, Failure> {
     found.ok_or_else(|| Failure::usage("cluster has no primary: specify the node to restore with --node"))
 }
 
+/// Returns a request for `action`: `preview`, `begin`, `step`, `commit`, `abort` or `status`.
 fn new_request(action: &str) -> RestoreClusterRequest {
     RestoreClusterRequest {
         request: Session::request_id(),

@@ -6,7 +6,8 @@ use crate::failure::Failure;
 use crate::repositories::repository_failure;
 use repository::{RecoverySetup, RecoveryTarget};
 
-/// `account` is set if root restores for another account, which then needs [`hand_over`].
+/// Writes the recovery settings. `account` is set if root restores for another account. In that case, call `hand_over`
+/// afterward.
 pub(super) fn configure(
     setup: &RecoverySetup<'_>,
     args: &Args,

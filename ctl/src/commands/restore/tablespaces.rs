@@ -94,7 +94,8 @@ pub(super) fn check(
     Ok(())
 }
 
-/// A data directory that was copied or renamed still links to the tablespaces of the original.
+/// Fails if a delta restore could overwrite another data directory's tablespace. A data directory that was copied or
+/// renamed still links to the tablespaces of the original.
 fn reject_foreign(args: &Args, into: &Path, mappings: &[TablespaceMapping]) -> Result<(), Failure> {
     let own_file = into.canonicalize().unwrap_or_default().join("pg_hba.conf");
     let setting = format!(

@@ -77,7 +77,7 @@ impl TempServer {
             postgres,
         };
         if let Some(account) = &account {
-            // Reports a parent directory that the account cannot enter.
+            // This call fails with a clear error if the account cannot enter a parent directory.
             account.provide_dir(&dir, false)?;
         }
         let temp_args = Args {

@@ -30,12 +30,14 @@ fn public() -> Vec<String> {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Login {
+    /// The login's access level.
     pub may: AccessLevel,
     /// Defaults to all databases in the file.
     #[serde(default)]
     pub databases: Vec<String>,
     /// The expiration time, in a format that PostgreSQL accepts.
     pub until: Option<String>,
+    /// The connection limit.
     pub connections: Option<u32>,
     /// A file whose first line is the initial password. An existing password is not changed.
     pub password_file: Option<PathBuf>,
@@ -48,7 +50,9 @@ pub enum AccessLevel {
     Write,
     /// May also change the schema. New objects are owned by the database's migrate role.
     Migrate,
+    /// Is a member of `pg_monitor`.
     Monitor,
+    /// Is a member of `pg_read_all_data`.
     Backup,
 }
 
@@ -323,7 +327,7 @@ mod tests {
     #[test]
     fn rejects_login_for_undefined_database() {
         let file = "[databases.shop]\n[logins.web]\nmay = 'write'\ndatabases = ['sop']";
-        let refused = RoleSpec::read(file).expect_err("there is no sop");
+        let refused = RoleSpec::read(file).expect_err("the undefined database \"sop\" should be rejected");
         assert!(refused.message().contains("[databases.sop]"));
         assert!(RoleSpec::read("[databases.shop]\n[logins.web]\nmay = 'all'").is_err());
         assert!(RoleSpec::read("[database.shop]").is_err());
@@ -332,11 +336,11 @@ mod tests {
     #[test]
     fn redacts_password_statements() {
         let file = "[databases.shop]\n[logins.web]\nmay = 'read'\npassword_file = '/etc/web'";
-        let spec = RoleSpec::read(file).expect("it makes sense");
+        let spec = RoleSpec::read(file).expect("the role file should parse");
         let rules = spec.server_rules(|_| Ok("SCRAM-SHA-256$4096:x".to_owned()));
-        let rules = rules.expect("the file is there");
-        let last = rules.last().expect("the password's");
+        let rules = rules.expect("the rules should be generated");
+        let last = rules.last().expect("the last rule should set the password");
         assert!(last.statement.contains("SCRAM"));
-        assert!(!last.redacted.as_ref().expect("it is hidden").contains("SCRAM"));
+        assert!(!last.redacted.as_ref().expect("the password rule should have a redacted form").contains("SCRAM"));
     }
 }

@@ -24,7 +24,8 @@ pub(super) fn key_file(path: &Path) -> Result<PathBuf, Failure> {
     ))
 }
 
-/// Fails if the agent would be rejected because of its key. The agent itself waits for an unavailable repository.
+/// Fails if a repository would reject this node's encryption key. An unavailable repository is not an error, because
+/// the agent waits for it.
 pub(super) async fn check(repositories: &[RepositoryConfig], line: &IncarnationKey) -> Result<(), Failure> {
     for config in repositories {
         let name = &config.name;
@@ -67,27 +68,27 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_needs_the_current_key_of_an_initialized_repository() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("could not create a temporary directory");
         let keyless = RepositoryConfig::directory("main", directory.path());
         let with_key = |digits: &str| {
             let path = directory.path().join(digits);
-            std::fs::write(&path, digits.repeat(32)).expect("is written");
+            std::fs::write(&path, digits.repeat(32)).expect("could not write the key file");
             key_file(&path).map(|path| RepositoryConfig {
                 key_file: Some(path),
                 ..keyless.clone()
             })
         };
         assert!(with_key("no").is_err());
-        let (current, wrong) = (with_key("0f").expect("valid"), with_key("1f").expect("valid"));
+        let (current, wrong) = (with_key("0f").expect("the key file should be valid"), with_key("1f").expect("valid"));
         let line = IncarnationKey::from_parts("main", "7");
         let accepts =
             async |config: &RepositoryConfig| check(std::slice::from_ref(config), &line).await.is_ok();
         assert!(accepts(&keyless).await);
-        let repository = Repository::open_to_write(&current, None).await.expect("opens");
+        let repository = Repository::open_to_write(&current, None).await.expect("could not open the repository");
         repository
             .with_wal_data_key(&line)
             .await
-            .expect("records the key");
+            .expect("could not record the key in the repository");
         assert!(accepts(&current).await && !accepts(&keyless).await && !accepts(&wrong).await);
     }
 }

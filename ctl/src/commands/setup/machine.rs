@@ -69,7 +69,7 @@ pub(super) struct Server {
     pub data_dir: PathBuf,
     pub bin_dir: PathBuf,
     pub is_running: bool,
-    /// The port of an existing server.
+    /// The port of the existing server that the node adopts, or `None` if there is no data directory yet.
     pub adopted_port: Option<u16>,
 }
 

@@ -1,4 +1,4 @@
-//! Checks that a new node's ports are free, and that it and the members reach each other.
+//! Checks that a new node's ports are free, and that the node and the cluster's members can reach each other.
 
 use super::node_file::NodeFile;
 use super::setup_error;
@@ -38,7 +38,8 @@ pub(super) async fn check_ports(
     {
         listeners.push(TcpListener::bind(address).map_err(|error| unusable(address, error))?);
     }
-    // A server that listens only on localhost has the same Unix socket.
+    // Also check the Unix socket, because a server that listens only on localhost does not conflict with the TCP
+    // address but uses the same socket.
     if let Some(socket) = file.unix_socket().filter(|_| postgres.is_some())
         && std::os::unix::net::UnixStream::connect(&socket).is_ok()
     {

@@ -12,8 +12,11 @@ use toml::{Table, Value, toml};
 
 /// The sample `node.toml` that `make install` installs. If it is unedited, the node counts as not set up.
 const SAMPLE: &str = include_str!("../../../../deploy/node.toml");
+/// The `pg_hba.conf` address that matches every subnet of this machine.
 const OWN_SUBNETS: &str = "samenet";
+/// The value of `--allow` that adds no client network.
 const NO_NETWORK: &str = "none";
+/// The keys of an S3 repository's configuration, and the environment variables that supply them.
 pub(super) const S3_VARIABLES: [(&str, &str); 4] = [
     ("region", "AWS_REGION"),
     ("endpoint", "AWS_ENDPOINT_URL"),
@@ -423,7 +426,7 @@ impl NodeFile {
         }
     }
 
-    /// Lists the current members, through which the agent finds the cluster.
+    /// Writes the current members into `cluster.members`, through which the agent finds the cluster.
     pub(super) fn list_members(&mut self, cluster: &Cluster) -> Result<(), Failure> {
         let this_node = (self.name()?, self.peer()?, self.is_witness());
         let others = cluster.members.iter().filter(|member| member.name != this_node.0);
@@ -442,6 +445,7 @@ impl NodeFile {
         Ok(())
     }
 
+    /// Sets `cluster.join_only`, so that the node never creates a second cluster if it loses its state.
     pub(super) fn forbid_bootstrap(&mut self) -> Result<(), Failure> {
         self.set("join_only", true.into());
         self.install()

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 const UNIT: &str = include_str!("../../../../deploy/systemd/pgctl-agent.service");
+/// A directory that exists only if systemd is running.
 const SYSTEMD_RUNS: &str = "/run/systemd/system";
 const UNIT_FILE: &str = "/etc/systemd/system/pgctl-agent.service";
 
@@ -112,7 +113,7 @@ pub(super) fn start(options: &Options) -> Result<bool, Failure> {
         std::fs::write(UNIT_FILE, unit).map_err(|error| failed(format!("{UNIT_FILE}: {error}")))?;
     }
     systemctl(&["daemon-reload"]).map_err(failed)?;
-    // An agent without a cluster may be running with an outdated member list.
+    // An agent that is still waiting for a cluster may be running with an outdated member list, so restart it below.
     let is_running = systemctl(&["is-active", "pgctl-agent"]).is_ok();
     systemctl(&["enable", "--now", "pgctl-agent"]).map_err(failed)?;
     if is_running && !has_cluster() {

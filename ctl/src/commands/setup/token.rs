@@ -1,4 +1,5 @@
-//! The join token: an invitation for any node, with its PEM blocks on one line.
+//! Encodes and decodes the token of `pgctl join`. The token is a temporary credential with which any node can fetch the
+//! cluster secret, with its PEM blocks joined into one line.
 
 use crate::failure::Failure;
 use std::path::Path;

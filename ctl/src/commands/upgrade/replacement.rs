@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(250);
 const REPORT_EVERY: Duration = Duration::from_secs(20);
-/// How long the last server gets to come back after every node has moved.
+/// How long to wait for all servers to be running again after every node has moved.
 const SETTLE_WITHIN: Duration = Duration::from_secs(30);
 
 /// Returns the nodes of `old` that have not yet moved to their original addresses in the new cluster.
@@ -20,6 +20,7 @@ fn pending_nodes<'a>(old: &'a Cluster, now: Option<&Cluster>) -> Vec<&'a str> {
     members.map(|it| it.name.as_str()).collect()
 }
 
+/// Returns whether the primary accepts writes and every standby is streaming.
 fn is_settled(cluster: &Cluster) -> bool {
     let works = |member: &proto::control::Member| match member.holder {
         true => member.gate_open == Some(true),

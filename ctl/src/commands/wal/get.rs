@@ -1,4 +1,5 @@
-//! `pgctl wal get`: the `restore_command` of a restored server.
+//! `pgctl wal get`: the `restore_command` of a restored server. Fetches one WAL file from the repository, following the
+//! restore plan in the data directory.
 
 use super::prefetch_process;
 use crate::failure::Failure;
@@ -9,6 +10,7 @@ use std::time::{Duration, Instant};
 
 /// How long an unreachable repository is retried before recovery is stopped.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The delay before the first retry. It doubles up to `LONGEST_PAUSE`.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 

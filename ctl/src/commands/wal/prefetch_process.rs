@@ -15,12 +15,15 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// Relative to the data directory, because socket paths are short. Base backups skip names with this prefix.
+/// The socket's path. It is relative to the data directory, because the length of socket paths is limited. Base backups
+/// skip names that start with `pgsql_tmp`.
 const SOCKET: &str = "pgsql_tmp.pgctl-wal";
 /// The process exits after this long without a request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
+/// The maximum size of a request, in bytes.
 const REQUEST_MAX: u64 = 4096;
+/// The reply that confirms that the segment was written.
 const WRITTEN: u8 = b'w';
 
 /// Whether the caller is the `restore_command` of a server on `data`.
@@ -42,7 +45,8 @@ pub(super) fn ensure_started(data: &Path) {
         return;
     }
     let _ = std::fs::remove_file(SOCKET);
-    // Binding here leaves no time in which the next command could start a second process.
+    // Bind the socket before spawning, so that the next `restore_command` cannot start a second process in the
+    // meantime.
     let started = UnixListener::bind(SOCKET).and_then(|listener| {
         Command::new(std::env::current_exe()?)
             .args(std::env::args_os().skip(1))
@@ -58,9 +62,10 @@ pub(super) fn ensure_started(data: &Path) {
     }
 }
 
-/// Whether the background process has provided `segment` as `path`.
+/// Asks the background process to write `segment` to `path`, and returns whether it did.
 pub(super) fn request(segment: Segment, path: &Path, data: &Path) -> bool {
-    // Only this process renames the file, so a late answer cannot replace a later segment.
+    // The background process writes a temporary file and only this process renames it, so a late reply cannot overwrite
+    // a later segment.
     let mut temporary = data.join(path).into_os_string();
     temporary.push(format!(".pgctl-{}", std::process::id()));
     let try_request = || -> io::Result<bool> {
@@ -76,7 +81,7 @@ pub(super) fn request(segment: Segment, path: &Path, data: &Path) -> bool {
     is_run_by_server(data) && try_request().unwrap_or(false)
 }
 
-/// Answers requests on the socket that is its standard input, until the recovery ends.
+/// Runs the background process: answers requests until the recovery ends. Its standard input is the listening socket.
 pub(super) async fn serve(
     repository_args: &RepositoryArgs,
     plan: RecoveryPlan,
@@ -89,7 +94,8 @@ pub(super) async fn serve(
     listener.set_nonblocking(true).map_err(failed)?;
     let listener = tokio::net::UnixListener::from_std(listener).map_err(failed)?;
     let (config, _) = repository_args.read()?;
-    // A process in the data directory would count as a running server.
+    // Leave the data directory, because a process whose working directory is there would be mistaken for a running
+    // server.
     let data = &data.canonicalize().map_err(failed)?;
     std::env::set_current_dir("/").map_err(failed)?;
     let socket = data.join(SOCKET);
@@ -105,7 +111,7 @@ pub(super) async fn serve(
     let mut last_request = Instant::now();
     while last_request.elapsed() < IDLE_TIMEOUT && is_recovering(data) && identity() == own_socket {
         if let Ok(accepted) = tokio::time::timeout(POLL, listener.accept()).await {
-            // The client falls back to the repository.
+            // Ignore errors, because the client then reads the repository directly.
             let _ = answer(accepted.map_err(failed)?.0, &mut wal, data).await;
             last_request = Instant::now();
         }

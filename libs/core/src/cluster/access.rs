@@ -1,4 +1,7 @@
-//! The record of issued and revoked user credentials. It includes only those that were reported to the cluster.
+//! The record of issued and revoked user credentials, and of used invitations. An invitation lets a new node fetch the
+//! cluster secret once.
+//!
+//! The record includes only the credentials that were reported to the cluster.
 
 use super::apply::{Applied, Outcome, conflict};
 use super::state::{ClusterState, Secrets};
@@ -21,13 +24,16 @@ pub struct CredentialRegistry {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IssuedCredential {
     pub role: String,
+    /// When the credential was issued.
     pub at: WallTime,
+    /// When the credential expires.
     pub until: WallTime,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CredentialChange {
+    /// A credential was issued that expires at `until`.
     Granted {
         role: String,
         until: WallTime,

@@ -1,12 +1,14 @@
-//! The log entry that an agent commits after each start. Once the agent has applied it, it has applied all earlier
-//! entries, so its state includes every grant made to this node before the start.
+//! The log entry that an agent commits after each start.
+//!
+//! Entries are applied in order. So once the agent has applied this one, its state includes every epoch that was
+//! granted to its node before the start.
 
 use super::apply::Outcome;
 use super::{Applied, ClusterState};
 use crate::ids::NodeId;
 
 impl ClusterState {
-    /// Records a start of the node's agent. `start` is its incarnation.
+    /// Records a start of the node's agent. `start` is the agent's incarnation, a counter of its starts.
     pub(super) fn record_agent_start(&mut self, node: NodeId, start: u64) -> Outcome {
         if !self.members.contains_key(&node) || self.present.get(&node) == Some(&start) {
             return Ok(Applied::Unchanged);

@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "is", rename_all = "kebab-case")]
 pub enum Applied {
+    /// The command was applied, and has no result to return.
     Done,
     /// The state already had the requested value.
     Unchanged,
@@ -36,7 +37,8 @@ pub enum Rejected {
     /// The command conflicts with the current state. The message gives the cause and a hint.
     #[error("{message}")]
     Conflict { id: String, message: String },
-    /// A check of the promotion gate blocked the grant.
+    /// A check of the promotion gate, which must pass before a node becomes the primary, has failed. `gates` holds the
+    /// check results.
     #[error("promotion is blocked: {}", blocked_checks_text(gates))]
     Gate { gates: Vec<Reason> },
 }
@@ -322,12 +324,12 @@ impl ClusterState {
             self.granted_at = position;
             self.promotion = None;
         }
-        // Accepting data loss gives up only what the new lease holder lacks. Its position proves which commits it has,
-        // and a node behind that position must not count for them, so the old rules stay. Feature level 0 has no such
-        // proof and drops them.
+        // An accepted data loss covers only the commits that the new lease holder lacks. Its WAL position proves which
+        // commits it has, and a node behind that position must not count as having them, so the old synchronous rules
+        // stay. Feature level 0 has no such proof and drops the rules.
         let accepted = change.may_lose_bytes.is_some() && change.cause == Cause::ManualFailover;
         if (accepted && self.level == 0) || change.cause == Cause::Restore {
-            // The operator has accepted the loss of commits that only the old set had.
+            // The operator has accepted the loss of commits that only the old synchronous standbys had.
             self.sync.clear();
         } else {
             self.sync.truncate(rules_to_keep);
@@ -356,8 +358,8 @@ impl ClusterState {
         Ok(Applied::Epoch { epoch })
     }
 
-    /// Ends a pending switchover or manual failover, regardless of which node got the new epoch. A pledge repair
-    /// carries them over instead.
+    /// Ends a pending switchover or manual failover, regardless of which node got the new epoch. `Cause::PledgeRepair`
+    /// does not change the primary, so it moves them to the new epoch instead.
     fn finish_role_change_requests(&mut self, change: &EpochChange) {
         if change.cause == Cause::PledgeRepair {
             if let Some(running) = &mut self.switchover {

@@ -1,4 +1,11 @@
-//! The commands that are written to the Raft log.
+//! The commands that are written to the Raft log, and the evidence that justifies a new primary.
+//!
+//! Terms (see `docs/safety.md`, sections 2 to 4):
+//!
+//! * An *epoch* is a numbered period in which only one node, the *lease holder*, may be primary. A *grant* starts one.
+//! * A *pledge* is a node's durable commitment never to support an earlier epoch again.
+//! * The *promotion gate* is the set of checks that must pass before a grant.
+//! * A *synchronous rule* makes commits wait for `k` standbys out of a set.
 
 use super::{JobCommand, Member, Secrets, Settings, StonithProof, SyncRule};
 use crate::ids::{DataId, Epoch, NodeId, RequestId};
@@ -9,6 +16,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// A change to the replicated state. Variants and fields may only be added, because old logs must stay readable.
+///
+/// In all variants, `request` identifies an operator's request so that a retry is not applied twice, `at` is when the
+/// command was proposed, and `act` is a subcommand.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
 pub enum Command {
@@ -73,7 +83,7 @@ pub enum Command {
         lsn: Lsn,
         at: WallTime,
     },
-    /// Starts a change of the synchronous rule. From now on, a failover must satisfy both the old and the new rule.
+    /// Starts a change of the synchronous rule from `after` to `rule`. From now on, a failover must satisfy both.
     SyncBegin {
         rule: SyncRule,
         after: SyncRule,
@@ -97,6 +107,7 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "String::is_empty")]
         by: String,
     },
+    /// Suspends automatic promotions and restarts.
     Pause {
         request: RequestId,
         reason: String,
@@ -109,6 +120,8 @@ pub enum Command {
         request: RequestId,
         at: WallTime,
     },
+    /// Puts a node into maintenance (`on`) or takes it out. Maintenance excludes it from the synchronous set and from
+    /// automatic promotion.
     Maintenance {
         request: RequestId,
         node: NodeId,
@@ -128,17 +141,20 @@ pub enum Command {
         request: RequestId,
         at: WallTime,
     },
+    /// Aborts the switchover. `why` is the reason, for display.
     EndSwitchover {
         request: RequestId,
         why: String,
         at: WallTime,
     },
+    /// Requests a manual failover to node `to`.
     OrderFailover {
         request: RequestId,
         to: NodeId,
         accept_data_loss: bool,
         at: WallTime,
     },
+    /// Abandons the requested manual failover. `why` is the reason, for display.
     DropFailoverOrder {
         request: RequestId,
         why: String,
@@ -182,7 +198,7 @@ pub enum Command {
         act: Box<super::RolloutCommand>,
         at: WallTime,
     },
-    /// Claims, seals, ends, requests or skips a scheduled job.
+    /// Changes the state of a scheduled job, such as a backup.
     Duty(Box<JobCommand>),
     /// Changes an in-place restore. `request` is set for an operator's command.
     Restore {
@@ -225,7 +241,7 @@ pub enum Command {
         at: WallTime,
     },
     /// Marks an agent's start in the log. Once the agent has applied this entry, its state includes all earlier grants.
-    /// `start` is its incarnation. Requires feature level 2.
+    /// `start` is the agent's start counter. Requires feature level 2.
     Present {
         node: NodeId,
         start: u64,
@@ -361,12 +377,12 @@ pub struct EpochChange {
     pub why: String,
     /// The nodes that have pledged to the new epoch.
     pub released: BTreeMap<NodeId, Release>,
-    /// The old lease holder's proof that its server has stopped, if any.
+    /// The old lease holder's confirmation that its server has stopped, if any.
     pub receipt: Option<FenceReceipt>,
     /// The synchronous rule of the new epoch.
     pub sync: SyncRule,
-    /// Set if acknowledged commits may be lost, because an operator accepted it or the lag is within the limit of
-    /// `async` mode.
+    /// The bytes of WAL at risk, or `UNKNOWN_LOSS`. Set if acknowledged commits may be lost, because an operator
+    /// accepted the loss or the lag is within the limit of `async` mode.
     pub may_lose_bytes: Option<u64>,
     pub at: WallTime,
     /// The result of the coordinator's promotion gate. Requires feature level 1.

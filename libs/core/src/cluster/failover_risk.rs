@@ -6,12 +6,13 @@ use crate::pg::Position;
 use crate::view::{ClusterView, Server};
 use std::time::Duration;
 
-/// An older report does not show that its node could pledge now.
+/// A node whose last report is older than this does not count as responding.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(3);
 
 /// An estimate of the data that promoting a given node would lose.
 ///
-/// The figures only inform the operator. The promotion gate makes the actual decision, from pledges instead of reports.
+/// The figures come from periodic status reports, and only inform the operator. The actual decision is made in
+/// `promotion_gate`, from positions that the nodes report after they have stopped replicating.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailoverRisk {
     /// The node that would be promoted.
@@ -129,6 +130,8 @@ mod tests {
         }
     }
 
+    /// Returns a cluster with three data nodes and the witness `W4`. `N1` is the primary, and its commits wait for `k`
+    /// of `members`.
     fn state(k: u32, members: &[NodeId]) -> ClusterState {
         let member = |node: NodeId| Member {
             name: format!("n{node}"),
@@ -283,7 +286,7 @@ mod tests {
         assert_eq!(reports.risk(&state, N3).loss_window, Some(Duration::ZERO));
         assert!(
             !reports.risk(&state, N2).acknowledged_is_safe,
-            "n3 is ahead of it"
+            "n3 has more WAL than n2"
         );
     }
 
@@ -333,7 +336,7 @@ mod tests {
         ]);
         let choose = |state: &ClusterState| choose_target(state, &reports.view(), |node| reports.age(node));
         assert_eq!(choose(&state(1, &[N2, N3])), Ok(N3));
-        assert_eq!(choose(&state(1, &[N2])), Ok(N2), "n3 is not in the set");
+        assert_eq!(choose(&state(1, &[N2])), Ok(N2), "n3 is not a synchronous standby");
         let mut restricted = state(1, &[N2, N3]);
         restricted.maintenance.insert(N3);
         assert_eq!(choose(&restricted), Ok(N2));

@@ -1,4 +1,8 @@
-//! Compatibility between agent versions: the feature level, and grants that carry the result of their promotion gate.
+//! Compatibility between agent versions.
+//!
+//! The *feature level* is the protocol version that all agents of a cluster understand. A *grant* is the log entry that
+//! names a new primary. It carries the result of its safety checks (the *promotion gate*), so that all versions apply
+//! it alike.
 
 use super::apply::{Outcome, conflict};
 use super::{
@@ -9,12 +13,15 @@ use crate::reason::Reason;
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 
-/// What this version understands. Commands, fields and settings of a level are used once the replicated state has reached
-/// it, which it does when every member's agent has said that it understands them ([`Command::RaiseLevel`]).
+/// The highest feature level that this version supports. Commands, fields and settings of a level are used only once
+/// the replicated state has reached that level, which happens when every member's agent has reported support for it
+/// ([`Command::RaiseLevel`]).
 ///
 /// * 0: commit 0b0d566.
-/// * 1: rules and pledges name data directories; a grant carries what its gate found.
-/// * 2: clients can be refused; major upgrades; switchovers at a time to come; tags, `sync_site`, PostgreSQL's own settings; pauses that end.
+/// * 1: synchronous rules and reported WAL positions identify data directories; a grant carries the result of its
+///   promotion gate.
+/// * 2: rejecting clients; major upgrades; scheduled switchovers; tags, `sync_site`, PostgreSQL settings; pauses with
+///   an end time.
 /// * 3: time zones in schedules; WAL markers in upgrades; recorded PgBouncer pauses; procedure records and conflicts;
 ///   options, inheritance and port forwarding in upgrades.
 /// * 4: a manual failover to the lease holder itself.

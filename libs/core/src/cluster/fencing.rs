@@ -67,8 +67,9 @@ pub struct ManualFence {
     pub since: WallTime,
 }
 
-/// Describes the lease holder's own proof that its server can no longer write, if there is one. That is its fence
-/// receipt, or a pledge with a position, which it gives only for a server that is in recovery or shut down.
+/// Describes the lease holder's own proof that its server can no longer write, if there is one. The proof is either a
+/// fence receipt, which confirms that the server has stopped, or a WAL position in `released`, which a node reports
+/// only for a server that is in recovery or shut down.
 pub(crate) fn self_fencing_proof(
     state: &ClusterState,
     receipt: Option<&FenceReceipt>,

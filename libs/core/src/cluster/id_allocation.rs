@@ -1,5 +1,7 @@
-//! Allocation of node IDs and timeline numbers, which only increase. A command can contain any number, so an overflow
-//! must be rejected instead of causing a panic.
+//! Allocation of node IDs and timeline numbers, which only increase. Each grant (the log entry that names a primary)
+//! reserves a timeline number for its promotion.
+//!
+//! A command can contain any number, so an overflow must be rejected instead of causing a panic.
 
 use super::apply::conflict;
 use super::{ClusterState, EpochChange, Rejected};

@@ -1,9 +1,12 @@
 //! The timelines that grants have reserved, and what a WAL position on them proves.
 //!
-//! A grant at position `G` proves that its lease holder had every commit acknowledged earlier. So does any node at or
-//! beyond `G`: on the same timeline it has all WAL up to `G`, and on a later granted timeline its WAL comes from a
-//! lease holder whose own grant passed the promotion gate. Later gates can therefore rely on any node that has reached
-//! `G`, and need neither that lease holder nor its standbys.
+//! A *grant* is the log entry that makes a node the lease holder (the primary) and reserves a timeline for it. It is
+//! accepted only if the node, at WAL position `G`, has every commit acknowledged earlier. Any node at or beyond `G` has
+//! those commits too: on the same timeline it has all WAL up to `G`, and on a later granted timeline its WAL comes from
+//! a primary that passed the same check. A later failover can therefore rely on any node that has reached `G`, and
+//! needs neither that lease holder nor its standbys.
+//!
+//! See "Reusing a grant as proof" in `docs/safety.md`.
 
 use super::{Cause, ClusterState, EpochRecord};
 use crate::ids::{DataId, Epoch, NodeId};
@@ -73,8 +76,8 @@ impl ClusterState {
             .any(|granted_position| granted_position <= position)
     }
 
-    /// Returns whether `node` has lost WAL with which it received a grant after `epoch`. It may have acknowledged
-    /// commits of `epoch` in that WAL, so its pledge no longer proves anything about them.
+    /// Returns whether `node`, now at `position`, has lost WAL that it had when it received a grant after `epoch`. It
+    /// may have confirmed commits of `epoch` in that WAL, so its position no longer proves anything about them.
     pub(super) fn is_behind_its_grant(&self, node: NodeId, position: Position, epoch: Epoch) -> bool {
         self.history
             .iter()

@@ -50,8 +50,9 @@ impl ClusterState {
                 ),
             ));
         }
-        // A rule that identifies data directories stays valid without the node, because only that data directory counts
-        // for its acknowledgments. A rule that identifies nodes by name would count the next node that gets the name.
+        // A synchronous rule that identifies its standbys by data directory ID stays valid without the node, because no
+        // other data directory can take its place. A rule that identifies them by name would count the next node that
+        // gets the name.
         let lists_node_by_name = |rule: &SyncRule| !rule.has_data_ids() && rule.members.contains(&node);
         if self.sync.iter().any(lists_node_by_name) {
             return Err(conflict(

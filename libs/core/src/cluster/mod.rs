@@ -1,11 +1,15 @@
 //! The replicated state, the commands that change it, and the state machine that applies them.
 //!
+//! An *epoch* is a numbered period in which only one node, its *lease holder*, may be primary. A *grant* is the log
+//! entry that starts an epoch. A *synchronous rule* states how many of which standbys must confirm a commit. See
+//! `docs/safety.md`.
+//!
 //! Invariants:
 //!
 //! * **I-1** `epoch` never decreases, and increases by one with each accepted [`EpochChange`].
 //! * **I-2** An epoch has one lease holder, and a timeline number is reserved for only one epoch.
-//! * **I-3** `sync` lists every rule under which a commit may have been acknowledged that no later rule covers yet. It
-//!   is never empty after the first grant.
+//! * **I-3** `sync` lists every synchronous rule under which a commit may have been acknowledged, until a later rule
+//!   protects that commit as well. It is never empty after the first grant.
 //! * **I-4** [`ClusterState::apply`] is total and deterministic: it accepts or rejects every command, and never panics.
 
 mod access;

@@ -22,7 +22,8 @@ pub struct PoolerPause {
     /// The epoch in which that agent's node was the primary.
     pub epoch: Epoch,
     pub databases: PoolerDatabases,
-    /// The poolers that another agent has resumed. The address may have meant a different pooler there.
+    /// The addresses of the poolers that another agent has resumed. On that agent's host, the same address may refer to
+    /// a different pooler.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub resumed: BTreeSet<String>,
 }

@@ -1,10 +1,18 @@
-//! The promotion gate: the only place that decides whether an epoch may be granted.
+//! The promotion gate: the checks that must pass before a node becomes the primary. No other code makes this decision.
 //!
-//! The coordinator evaluates it before proposing a grant, and `pgctl explain` prints its result. It depends only on the
-//! replicated state and the grant itself.
+//! The coordinator, which runs on the Raft leader, evaluates the gate before it proposes a grant, and `pgctl explain`
+//! prints the result. The result depends only on the replicated state and the grant itself.
 //!
-//! At [feature level](super::FEATURE_LEVEL) 0, every node evaluates it again when applying the grant. Its results at
-//! that level must therefore equal those of the release that has only level 0.
+//! Terms (see `docs/safety.md`, sections 2 to 4):
+//!
+//! * A *grant* (`EpochChange`) starts a new *epoch*, in which only one node, the *lease holder*, may be primary.
+//! * A node *pledges* by durably refusing to support earlier epochs. It then stops receiving WAL and reports its
+//!   position.
+//! * A voter *releases* the lease by pledging once the old primary can no longer be using it.
+//! * A synchronous *rule* makes commits wait for `k` standbys out of a set.
+//!
+//! At [feature level](super::FEATURE_LEVEL) 0, every node evaluates the gate again when applying the grant. Its results
+//! at that level must therefore equal those of the version that supports only level 0.
 
 mod messages;
 mod restore;
@@ -106,7 +114,7 @@ fn node_names(state: &ClusterState, nodes: impl IntoIterator<Item = NodeId>) -> 
     }
 }
 
-/// Returns the pledged nodes that reported a position: the set `R` of `docs/safety.md`.
+/// Returns the pledged nodes that reported a WAL position. `docs/safety.md` calls this set `R`.
 #[must_use]
 pub fn pledged(change: &EpochChange) -> Pledged {
     change
@@ -162,6 +170,7 @@ fn epoch_is_newest(state: &ClusterState, change: &EpochChange) -> Reason {
     }
 }
 
+/// Blocks automatic promotions while the cluster is paused.
 fn automation_is_on(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "automation-is-on";
     let is_manual = matches!(
@@ -181,6 +190,7 @@ fn automation_is_on(state: &ClusterState, change: &EpochChange) -> Reason {
     }
 }
 
+/// Checks that the target node is eligible to become the primary.
 fn target_can_hold(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "target-can-hold";
     let name = state.name_of(change.to);
@@ -229,6 +239,7 @@ fn target_can_hold(state: &ClusterState, change: &EpochChange) -> Reason {
     }
 }
 
+/// Checks that the old primary can no longer write: a majority of the voters has released its lease.
 fn old_holder_is_fenced(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "old-holder-is-fenced";
     if is_first_grant(state) {
@@ -270,8 +281,8 @@ fn old_holder_is_fenced(state: &ClusterState, change: &EpochChange) -> Reason {
     }
 }
 
-/// In `required` mode an expired lease is not enough, because the lease cannot fence a machine that was frozen together
-/// with its clocks.
+/// With `stonith = required`, checks that the old primary's machine is powered off or its server has stopped. An
+/// expired lease is then not enough, because the lease cannot fence a machine that was frozen together with its clocks.
 fn old_holder_is_off(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "old-holder-is-off";
     let Some(holder) = state.holder else {
@@ -313,6 +324,8 @@ fn old_holder_is_off(state: &ClusterState, change: &EpochChange) -> Reason {
     }
 }
 
+/// Checks that the pledged nodes must have every commit that was acknowledged to a client, unless the loss was
+/// accepted.
 fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "acknowledged-commits-are-kept";
     if is_first_grant(state) {
@@ -452,6 +465,7 @@ pub fn most_advanced(change: &EpochChange) -> Option<(Position, BTreeSet<NodeId>
     Some((best, nodes_at_best.map(|(node, _)| *node).collect()))
 }
 
+/// Checks that no pledged node has more WAL than the target, unless the loss was accepted.
 fn target_is_furthest(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "target-is-furthest";
     if is_first_grant(state) || keeps_same_holder(state, change) {
@@ -493,6 +507,7 @@ fn target_is_furthest(state: &ClusterState, change: &EpochChange) -> Reason {
     }
 }
 
+/// Checks that the new synchronous set contains only data nodes, and not the new primary.
 fn new_rule_fits(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "new-rule-fits";
     let non_data_nodes: Vec<NodeId> = change

@@ -1,8 +1,11 @@
-//! Decides whether a set of pledged data directories must contain every acknowledged commit.
+//! Decides whether a set of pledged data directories must contain every acknowledged commit. A node has *pledged* once
+//! it has durably stopped accepting WAL from the old primary.
 //!
-//! Let `R` be data directories that receive no more WAL from the primary. `R` contains every commit acknowledged under
-//! a rule `ANY k (S)` if it includes the primary's data directory, or if it intersects every group of `k` members: `|R
-//! ∩ S| >= |S| - k + 1`. The same condition leaves fewer than `k` members that could still acknowledge a commit.
+//! Let `R` be the pledged data directories. `R` contains every commit acknowledged under the synchronous rule `ANY k
+//! (S)` if it includes the primary's data directory, or if it intersects every group of `k` members: `|R ∩ S| >= |S| -
+//! k + 1`. The same condition leaves fewer than `k` members that could still acknowledge a commit.
+//!
+//! See section 3 of `docs/safety.md`.
 
 use super::SyncRule;
 use crate::ids::{DataId, Epoch, NodeId};
@@ -27,7 +30,7 @@ impl Replica {
     }
 }
 
-/// The data directories that may have acknowledged a commit.
+/// The data directories that may have acknowledged a commit: `primary`, and any `k` of `members`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Quorum {
     pub epoch: Epoch,
@@ -35,6 +38,7 @@ pub struct Quorum {
     pub primary: Option<Replica>,
     pub k: u32,
     pub members: BTreeSet<Replica>,
+    /// Whether the rule identifies data directories by ID, and not only nodes by name.
     has_data_ids: bool,
 }
 
@@ -121,6 +125,7 @@ mod tests {
         ids.iter().map(|id| (NodeId(*id), None)).collect()
     }
 
+    /// Returns the rule `ANY k (members)`, with node 1 as the primary.
     fn rule(k: u32, members: &[u64]) -> SyncRule {
         SyncRule {
             epoch: Epoch(5),
@@ -131,6 +136,7 @@ mod tests {
         }
     }
 
+    /// Returns whether the pledged nodes `by` must have every commit of the rule `ANY k (members)`.
     fn covered(k: u32, members: &[u64], by: &[u64]) -> bool {
         rule(k, members).quorum().covered_by(&pledged(by))
     }

@@ -1,7 +1,12 @@
-//! The order in which a member leaves: first its vote, then the lease's dependence on that vote, and then the member.
+//! The steps that remove a member from the cluster:
 //!
-//! Agents contact only members. A voter that is deleted while an old voter set still needs it could never renew or
-//! release a lease again. These functions guide the Raft leader; `apply` does not depend on them.
+//! 1. The member loses its Raft vote.
+//! 2. The primary's lease stops depending on the old voter set, which includes that member.
+//! 3. The member is deleted.
+//!
+//! The order matters because agents contact only members. A deleted voter could not answer, so an old voter set that
+//! still needs it could never renew or release the lease again. These functions guide the Raft leader; `apply` does not
+//! depend on them.
 
 use super::apply::conflict;
 use super::{ClusterState, Rejected, SyncMode};
@@ -11,7 +16,7 @@ use std::collections::BTreeSet;
 /// What the Raft leader does next to remove a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RemovalStep {
-    /// Make it a Raft learner.
+    /// Make the member a Raft learner.
     RevokeVote,
     /// Wait until the lease holder has dropped the old voter sets.
     AwaitLease,
@@ -27,7 +32,7 @@ pub enum Membership {
     /// No agent that responded knows of a removal.
     #[default]
     Member,
-    /// Final, because node IDs are never reused.
+    /// This node was removed. That is final, because node IDs are never reused.
     Removed,
 }
 

@@ -34,6 +34,7 @@ pub struct RestartOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestartCommand {
+    /// Requests a restart of `nodes`. See `RollingRestart` for `due` and `in_place`.
     Order {
         nodes: BTreeSet<NodeId>,
         due: Option<WallTime>,

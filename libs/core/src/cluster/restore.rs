@@ -1,7 +1,7 @@
 //! The replicated state of an in-place restore (point-in-time recovery of the running cluster).
 //!
-//! No node is promoted while a restore is in progress, except by the one grant that completes it
-//! ([`super::Cause::Restore`]).
+//! A node becomes the primary through a *grant*: a log entry that starts a new *epoch*. While a restore is in progress,
+//! the only grant allowed is the one that completes it ([`super::Cause::Restore`]).
 
 use super::apply::{Outcome, conflict};
 use super::{Applied, ClusterState, EpochChange, MemberKind};
@@ -22,7 +22,7 @@ const TEXT_MAX: usize = 2_000;
 pub enum RestorePoint {
     /// The end of the backup.
     Immediate,
-    /// Milliseconds since 1970.
+    /// A time, in milliseconds since 1970.
     Time(i64),
     Lsn(crate::pg::Lsn),
     Xid(u64),
@@ -67,7 +67,7 @@ pub struct InPlaceRestore {
     /// The node that restores the backup and then becomes the primary.
     pub node: NodeId,
     pub target: RestoreTarget,
-    /// Incremented whenever the target changes.
+    /// The number of the current recovery target: 1 at first, and incremented whenever the operator changes the target.
     pub round: u32,
     pub phase: RestorePhase,
     pub since: WallTime,
@@ -89,6 +89,7 @@ pub struct RestoreReached {
     pub backup: String,
     /// How long before `at` the last replayed transaction was committed.
     pub replay_age_ms: Option<u64>,
+    /// When the target was reached.
     pub at: WallTime,
 }
 
@@ -100,11 +101,11 @@ impl RestoreReached {
     }
 }
 
-/// The phase of an in-place restore. It can be aborted until the grant.
+/// The phase of an in-place restore. The restore can be aborted until the restored node has been granted its epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestorePhase {
-    /// The primary shuts down, and a majority of the voters pledges to the next epoch.
+    /// The primary shuts down, and a majority of the voters durably withdraws its support for the current epoch.
     Stopping,
     /// The node sets its data directory aside, restores the backup and recovers to the target.
     Restoring,
@@ -138,8 +139,8 @@ pub struct PastRestore {
     pub message: String,
 }
 
-/// The timeline history that a committed restore started. Only positions in it count: those of the old history are
-/// ahead, but were discarded.
+/// The timeline history that a committed restore started. A failover compares only WAL positions in this history. Those
+/// of the old history are further ahead, but hold discarded data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoredTimeline {
     /// The first epoch after the restore.
@@ -168,7 +169,8 @@ pub struct Restores {
 pub enum RestoreCommand {
     /// From an operator: starts a restore, which stops the cluster.
     Begin { node: NodeId, target: RestoreTarget },
-    /// From the coordinator: these voters have pledged to the next epoch, so no server of the old one can be writable.
+    /// From the coordinator on the Raft leader: the voters in `released` have durably withdrawn their support for the
+    /// current epoch, so no server can be writable.
     Stopped {
         id: RequestId,
         released: BTreeSet<NodeId>,
@@ -199,8 +201,8 @@ impl InPlaceRestore {
 }
 
 impl Restores {
-    /// Returns whether a position that `node` pledged counts. After a committed restore, positions in the old history
-    /// do not, however far ahead they are.
+    /// Returns whether a failover may use the WAL position that `node` reported. After a committed restore, positions
+    /// in the old history are ignored, however far ahead they are.
     #[must_use]
     pub fn position_counts(&self, node: NodeId, position: Position) -> bool {
         self.line.is_none_or(|restored| {

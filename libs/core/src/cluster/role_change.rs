@@ -122,8 +122,8 @@ impl ClusterState {
             ));
         };
         self.check_no_conflict(ProcedureKind::ManualFailover)?;
-        // If the holder's data directory was replaced by a copy and no other node has the commits, only an accepted
-        // loss can promote it again.
+        // The current lease holder is a valid target in one case: its data directory was replaced by a copy, and no
+        // other node has the commits. It can then be promoted again only by accepting the data loss.
         if holder == to && !(accept_data_loss && self.level >= 4) {
             return Err(conflict(
                 "already-primary",

@@ -1,5 +1,8 @@
 //! The replicated state of rollouts: schema changes that are executed in resumable steps.
 //!
+//! The *executor*, a task of the primary's agent, runs the steps. An *epoch* is one term of a primary, so a changed
+//! epoch means that a failover may have lost steps.
+//!
 //! The database is the authority on which steps have taken effect. It has a progress row for each, written in the
 //! step's transaction if there is one. The replicated state holds the plan, the current attempt and the last known
 //! progress.
@@ -18,7 +21,8 @@ pub(super) const MESSAGE_MAX: usize = 2_000;
 /// The number of finished rollouts that are retained, without their steps.
 pub(super) const MAX_PAST_ROLLOUTS: usize = 30;
 
-/// Fields that level 0 agents do not know are serialized only if they are set. Those agents ignore them.
+/// Used to omit newer fields from the serialized form unless they are set. Agents of feature level 0 ignore such
+/// fields.
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -32,6 +36,7 @@ pub struct RolloutPlan {
     pub steps: Vec<RolloutStep>,
     #[serde(default)]
     pub limits: RolloutLimits,
+    /// The blocking sessions that the rollout may cancel.
     #[serde(default)]
     pub cancel_only: CancelFilter,
 }
@@ -40,9 +45,9 @@ pub struct RolloutPlan {
 /// not exempt.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CancelFilter {
-    /// By login role.
+    /// Sessions with one of these login roles may be canceled.
     pub roles: Vec<String>,
-    /// By `application_name`.
+    /// Sessions with one of these `application_name` values may be canceled.
     pub applications: Vec<String>,
 }
 
@@ -64,7 +69,7 @@ pub struct RolloutLimits {
     pub lock_budget_s: u64,
     /// Cancel sessions that have held a conflicting lock for this many seconds; 0 never cancels.
     pub cancel_blockers_s: u64,
-    /// A backfill pauses while a standby lags by more than this.
+    /// A backfill (a batched `UPDATE`) pauses while a standby lags by more than this.
     pub lag_bytes: u64,
     /// A backfill pauses while a standby's replay lag or a commit's wait exceeds this.
     pub lag_ms: u64,
@@ -128,13 +133,13 @@ pub enum StepClass {
         #[serde(default)]
         if_exists: bool,
     },
-    /// DROP INDEX CONCURRENTLY.
+    /// `DROP INDEX CONCURRENTLY`.
     DropIndex { index: String, if_exists: bool },
-    /// REINDEX CONCURRENTLY of an index or a table.
+    /// `REINDEX CONCURRENTLY` of an index or a table.
     Reindex { relation: String },
-    /// DETACH PARTITION CONCURRENTLY.
+    /// `DETACH PARTITION CONCURRENTLY`.
     Detach { parent: String, child: String },
-    /// UPDATE in batches along the primary key.
+    /// An `UPDATE` in batches, in primary key order.
     Backfill {
         table: String,
         /// The `SET` clause.
@@ -211,6 +216,7 @@ pub struct Rollout {
 /// Records that a step was started, and so may have taken effect.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepIntent {
+    /// The index of the step, from 0.
     pub step: u32,
     pub epoch: Epoch,
     pub node: NodeId,
@@ -246,10 +252,12 @@ pub struct PastRollout {
     pub phase: RolloutPhase,
     pub steps: u32,
     pub steps_done: u32,
+    /// The longest time that another session was observed waiting for a step.
     pub stall_ms: u64,
     pub message: String,
     pub since: WallTime,
     pub ended: Option<WallTime>,
+    /// The schema's fingerprint at completion.
     pub fingerprint: String,
 }
 
@@ -263,8 +271,8 @@ pub struct Rollouts {
     pub past: std::collections::VecDeque<PastRollout>,
 }
 
-/// A change to a rollout. Variants with an epoch come from that epoch's lease holder, and are accepted only while it is
-/// the current epoch.
+/// A change to a rollout. Variants with an `epoch` come from the executor on that epoch's primary, and are accepted
+/// only while it is the current epoch. The others come from an operator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "act", rename_all = "kebab-case")]
 pub enum RolloutCommand {
@@ -329,11 +337,13 @@ pub enum RolloutCommand {
         step: u32,
         epoch: Epoch,
     },
+    /// All steps have completed. `fingerprint` identifies the resulting schema.
     Finished {
         id: RequestId,
         epoch: Epoch,
         fingerprint: String,
     },
+    /// The abort has completed.
     Aborted {
         id: RequestId,
         epoch: Epoch,

@@ -1,4 +1,5 @@
-//! Applies rollout commands from operators and from the executor.
+//! Applies the commands that change a rollout (a schema change in resumable steps). They come from operators and from
+//! the *executor*, the task of the primary's agent that runs the steps.
 
 use super::apply::{Outcome, conflict};
 use super::rollout::{MAX_PAST_ROLLOUTS, MESSAGE_MAX};
@@ -261,7 +262,7 @@ impl ClusterState {
             }
             rollout.phase = RolloutPhase::Failed;
             if !begun {
-                // If the step was started, the intent stays, so that an abort cleans it up.
+                // The step changed nothing. Otherwise `intent` stays set, so that an abort cleans up after the step.
                 rollout.intent = None;
             }
             rollout.message.clone_from(&why);
@@ -301,7 +302,7 @@ impl ClusterState {
             Ok(Applied::Done)
         })?;
         match lost {
-            // Level 0 agents do not know this flag, and all agents must reach the same state.
+            // Agents of feature level 0 do not know `taken_back`, and all agents must reach the same state.
             Some(lost) if reverted && self.level > 0 => {
                 let text = format!(
                     "reverted {}: a later part of the statement was rejected",

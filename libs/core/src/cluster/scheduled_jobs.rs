@@ -1,7 +1,8 @@
-//! Scheduled jobs, each of which runs on one node at a time: their claims and their results.
+//! The replicated state of scheduled jobs, such as backups. Each job runs on one node at a time.
 //!
-//! A claim is a compare-and-set on the replicated state. The node must *seal* its claim before it publishes the result,
-//! so a node whose claim was reassigned meanwhile discards its work.
+//! A *claim* assigns a run to a node, as a compare-and-set on the replicated state. Before the node publishes its
+//! result, it must *seal* the claim: commit a command that succeeds only if the claim is still its own. A node whose
+//! run was reassigned meanwhile therefore discards its work.
 
 use super::apply::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind, Settings};
@@ -36,7 +37,7 @@ pub struct JobRun {
     /// The ID of the run and of its result, such as a backup.
     pub id: String,
     pub node: NodeId,
-    /// The incarnation of the node's agent. A restarted agent does not continue the run.
+    /// The start counter of the node's agent. A restarted agent has a different one, and does not continue the run.
     pub incarnation: u64,
     /// The scheduled time that this run belongs to.
     pub due: WallTime,
@@ -71,7 +72,7 @@ pub struct JobRecord {
     pub id: String,
     /// The node's name; empty if no run was started.
     pub node: String,
-    /// `None` for a run that an operator started.
+    /// The scheduled time; `None` for a run that an operator started.
     pub due: Option<WallTime>,
     pub attempt: u32,
     pub began: WallTime,
@@ -100,7 +101,7 @@ impl JobRecord {
 pub struct DrilledBackup {
     /// The configured name of the backup's repository.
     pub repository: String,
-    /// `newest` or `older`.
+    /// `newest` if this was the repository's latest backup, otherwise `older`.
     pub which: String,
     pub backup: String,
     /// The time of the latest recovered commit, by the primary's clock.
@@ -124,6 +125,7 @@ pub struct ScheduledJobs {
     pub since: BTreeMap<JobKind, WallTime>,
     /// The latest due time that was completed or skipped.
     pub handled: BTreeMap<JobKind, WallTime>,
+    /// The latest successful run of each job.
     pub last_done: BTreeMap<JobKind, JobRecord>,
     /// Pending requests outside the schedule.
     #[serde(default)]
@@ -136,9 +138,9 @@ pub struct ScheduledJobs {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "change", rename_all = "kebab-case")]
 pub enum JobCommand {
-    /// The coordinator assigns a run to a node.
+    /// The coordinator, on the Raft leader, assigns the run `duty` to a node.
     Claim { duty: JobRun },
-    /// The node is about to publish its result.
+    /// The node confirms that it still has the claim, just before it publishes its result.
     Seal { kind: JobKind, id: String, node: NodeId },
     /// A claimed run, or one that an operator started, has ended.
     End { record: JobRecord },

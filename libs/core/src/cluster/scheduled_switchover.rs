@@ -1,4 +1,4 @@
-//! Scheduled switchovers.
+//! Switchovers (planned changes of primary) that an operator has scheduled for a later time.
 
 use super::apply::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind};
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedSwitchover {
     pub request: RequestId,
-    /// `None` selects the best standby at that time.
+    /// The new primary; `None` selects the best standby when the switchover is due.
     pub to: Option<NodeId>,
     pub due: WallTime,
 }

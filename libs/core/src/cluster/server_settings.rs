@@ -5,7 +5,8 @@ use crate::redact;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The limit on their total size. They are part of the replicated state, and of each retained settings version.
+/// The limit on the total size of the settings. They are stored in the replicated state, and again in each retained
+/// settings version.
 const BYTES_MAX: usize = 64 << 10;
 /// The key prefix of a parameter, as in `node.toml`.
 const PARAMETERS_PREFIX: &str = "postgres.parameters.";

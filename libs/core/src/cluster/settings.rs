@@ -8,16 +8,16 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SyncMode {
-    /// `ANY k`. If too few standbys remain, the degraded rule is recorded first and writes continue. Automatic failover
-    /// is unavailable until a standby is in sync again.
+    /// Commits wait for any `k` standbys (`ANY k`). If too few remain, the cluster first records that it is degraded,
+    /// and writes then continue without a standby. Automatic failover is unavailable until a standby is in sync again.
     Quorum,
-    /// `ANY k`. If too few standbys remain, commits wait.
+    /// Commits wait for any `k` standbys (`ANY k`), and block if too few remain.
     Strict,
     /// Commits wait for no standby. A failover may lose up to `max_lag_bytes`.
     Async,
 }
 
-/// The sites from which synchronous standbys are chosen.
+/// The sites from which synchronous standbys are chosen. A node's site, such as its data center, is given by a tag.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SyncSite {
@@ -87,8 +87,9 @@ pub struct Settings {
     pub sync_degrade_after_ms: u64,
     /// The most WAL that a replication slot may retain (`max_slot_wal_keep_size`).
     pub slot_budget_bytes: u64,
-    /// The maximum delay between consecutive automatic failovers. The delay is two seconds after the first short epoch,
-    /// and doubles with each further one. A fence receipt avoids it.
+    /// The maximum delay between consecutive automatic failovers. The delay is two seconds after the first short-lived
+    /// primary, and doubles with each further one. It is skipped if the old primary's agent confirms that its server
+    /// has stopped.
     pub failover_pause_ms: u64,
     /// The time limit for preparing a switchover, and for stopping the old primary.
     pub switchover_deadline_ms: u64,
@@ -99,7 +100,8 @@ pub struct Settings {
     /// A volume counts as full below this much free space, or a tenth of its size if that is less; 0 disables the
     /// check.
     pub disk_reserve_bytes: u64,
-    /// The size of the ballast file on each volume, at most a hundredth of the volume; 0 disables it.
+    /// The size of the ballast file on each volume, at most a hundredth of the volume; 0 disables it. The file reserves
+    /// space that the agent frees when the volume is full.
     pub disk_ballast_bytes: u64,
     /// Whether the other nodes power off the machine of a lease holder whose lease has expired.
     pub stonith: StonithMode,
@@ -113,7 +115,7 @@ pub struct Settings {
     pub backup_schedule: String,
     /// The length of a scheduled backup chain, including its full backup, 1 to 100. With 1, all backups are full.
     pub backup_full_every: u32,
-    /// The schedule of restore drills.
+    /// The schedule of restore drills: test restores into a temporary directory.
     pub drill_schedule: String,
     /// Additional SQL to run on a drill's restored server, if not empty. An error fails the drill.
     pub drill_sql: String,
@@ -205,7 +207,8 @@ impl Default for Settings {
 /// A setting that cannot be accepted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsError {
-    /// The lease timing violates a safety or liveness constraint.
+    /// The lease timing violates a safety or liveness constraint. `arithmetic` shows the constraint with the actual
+    /// values.
     #[error(
         "invalid lease timing: {rule} ({arithmetic}); choose a profile (lan-fastest, lan-fast, default, wan) or \
          increase \"promise_ms\""

@@ -18,6 +18,7 @@ pub struct SettingKey {
     /// The description for users.
     pub doc: &'static str,
     get: fn(&Settings) -> String,
+    /// Stores the value given as text. Returns `false` if the text is invalid.
     set: fn(&mut Settings, &str) -> bool,
 }
 

@@ -2,8 +2,9 @@
 //! standby leader, streams from the source, and the others stream from it. The cluster is read-only until an operator
 //! promotes it.
 //!
-//! A standby cluster has no lease holder and grants no epoch. The first grant after its promotion is treated like a
-//! bootstrap with existing data. Earlier grants prove nothing about the timelines received from the source.
+//! A standby cluster has no primary, so it has no lease holder and makes no *grant* (the log entry that names a primary
+//! and starts an epoch). The first grant after its promotion is treated like a bootstrap with existing data. Earlier
+//! grants prove nothing about the timelines received from the source.
 
 use super::apply::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind, PROCEDURE_LEVEL, ProcedureKind, Rejected, UPGRADE_LEVEL};
@@ -50,6 +51,7 @@ impl std::fmt::Display for SourceSite {
 pub enum SitePhase {
     /// This cluster's own primary is shutting down.
     Stopping,
+    /// The cluster replicates from the source cluster.
     Following,
     /// Replication from the source stops, and the node with the most WAL is promoted.
     TakingOver,
@@ -82,7 +84,8 @@ pub struct StandbyClusterState {
 pub enum SiteCommand {
     /// From an operator: follow this source cluster from now on.
     Follow { site: SourceSite },
-    /// From the coordinator: a majority of the voters has released the former primary's epoch.
+    /// From the coordinator on the Raft leader: the voters in `released`, a majority, have durably withdrawn their
+    /// support for the primary of `epoch`.
     Stopped {
         epoch: Epoch,
         released: BTreeSet<NodeId>,

@@ -1,4 +1,11 @@
-//! [`ClusterState`] and its basic types. Their field names are a stored format.
+//! The cluster's replicated state, [`ClusterState`], and its basic types. Their field names are a stored format.
+//!
+//! Terms (see `docs/safety.md`):
+//!
+//! * An *epoch* is a numbered period in which only one node, the *lease holder*, may be primary.
+//! * A *grant* is the log entry that starts an epoch. It must pass the safety checks of the *promotion gate*.
+//! * A *synchronous rule* makes commits wait for `k` standbys out of the *synchronous set*.
+//! * The *feature level* is the protocol version that all agents understand.
 
 use super::{LeaseVoters, ManualFence, Replica, Settings, StonithProof, SyncRule};
 use crate::ids::{DataId, Epoch, NodeId, RequestId};
@@ -38,8 +45,8 @@ pub struct ClusterState {
     pub granted_at: Option<crate::pg::Position>,
     /// Set once the synchronous set has acknowledged a write of the current epoch.
     pub promotion: Option<Promotion>,
-    /// Every rule under which commits may have been acknowledged that no later rule covers yet, oldest first. The last
-    /// one is in effect.
+    /// The synchronous rules, oldest first. The last one is in effect. An earlier one stays until the commits
+    /// acknowledged under it also satisfy a later rule.
     pub sync: Vec<SyncRule>,
     /// The latest epochs, oldest first.
     pub history: VecDeque<EpochRecord>,
@@ -99,7 +106,8 @@ pub struct ClusterState {
     /// Tags set by an operator, which override those in `node.toml`. Requires feature level 2.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tags: BTreeMap<NodeId, BTreeMap<String, String>>,
-    /// The latest incarnation that each node's agent has recorded in the log. Requires feature level 2.
+    /// The latest start that each node's agent has recorded in the log, as the value of its start counter. Requires
+    /// feature level 2.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub present: BTreeMap<NodeId, u64>,
     /// When each member's maintenance ends automatically. Requires feature level 2.
@@ -293,7 +301,7 @@ pub struct Event {
     pub text: String,
 }
 
-/// The maximum lengths of `history`, `events` and `requests`.
+/// The maximum length of `history`. The next two constants limit `events` and `requests`.
 pub(super) const MAX_HISTORY: usize = 100;
 pub(super) const MAX_EVENTS: usize = 500;
 pub(super) const MAX_REQUESTS: usize = 100;
@@ -407,7 +415,7 @@ impl ClusterState {
         self.sync.last()
     }
 
-    /// Returns whether a change of the synchronous rule is in progress, or an older epoch's rule is not yet covered.
+    /// Returns whether a change of the synchronous rule is in progress, or an older epoch's rule is still needed.
     #[must_use]
     pub fn has_multiple_sync_rules(&self) -> bool {
         self.sync.len() > 1

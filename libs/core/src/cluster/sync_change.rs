@@ -1,10 +1,15 @@
-//! Applies `SyncBegin` and `SyncDone`, the two log entries of each change of the synchronous rule.
+//! Applies the two log entries that change the synchronous rule, which states how many of which standbys must confirm a
+//! commit.
+//!
+//! `SyncBegin` adds the new rule before the server uses it. `SyncDone` removes the old rules once their commits also
+//! satisfy the new one. In between, a failover must satisfy both. See "Changing the rule" in `docs/safety.md`.
 
 use super::apply::{Outcome, conflict};
 use super::{Applied, ClusterState, SyncRule, UPGRADE_LEVEL};
 use crate::time::WallTime;
 
 impl ClusterState {
+    /// Adds `rule`, provided that `after` is still the latest rule.
     pub(super) fn sync_begin(&mut self, rule: &SyncRule, after: &SyncRule, at: WallTime) -> Outcome {
         if rule.epoch != self.epoch || Some(rule.primary) != self.holder || self.sync.last() != Some(after) {
             return Err(conflict(
@@ -50,6 +55,7 @@ impl ClusterState {
         (self.level >= UPGRADE_LEVEL).then_some(self.walks)
     }
 
+    /// Makes `rule` the only rule, provided that it and `change_number` belong to the latest change.
     pub(super) fn sync_done(&mut self, rule: &SyncRule, change_number: Option<u64>, at: WallTime) -> Outcome {
         let is_latest_change = self
             .sync_change_number()

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A commit of `epoch` is acknowledged once `primary` and `k` of `members` have flushed it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncRule {
-    /// The epoch in which the rule applies.
+    /// The epoch (one term of a primary) in which the rule applies.
     pub epoch: Epoch,
-    /// The lease holder of that epoch.
+    /// The primary of that epoch.
     pub primary: NodeId,
     /// How many members must have a commit. Zero in asynchronous or degraded operation.
     pub k: u32,
@@ -29,7 +29,7 @@ impl SyncRule {
         !self.data.is_empty()
     }
 
-    /// Converts the rule to the form that the promotion gate checks.
+    /// Converts the rule to the form that is checked before a promotion.
     #[must_use]
     pub fn quorum(&self) -> Quorum {
         Quorum::from_rule(self)

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 /// The stored form of `sync_standbys = auto`, which derives the number from the number of data nodes.
 pub const AUTO: u32 = 0;
 
-/// Returns how many standbys commits wait for, given `data_nodes` promotable nodes. The primary and other nodes can
-/// then fail together, as long as a majority of the data nodes survives. With two nodes, the one standby must have
-/// every commit.
+/// Returns how many standbys commits wait for, given `data_nodes` promotable nodes. The number is chosen so that no
+/// commit is lost if the primary and other nodes fail together, as long as a majority of the data nodes survives. With
+/// two nodes, the one standby must have every commit.
 #[must_use]
 pub fn auto_standby_count(data_nodes: usize) -> u32 {
     let survived = data_nodes.saturating_sub(1) / 2;
@@ -55,8 +55,8 @@ impl ClusterState {
     }
 
     /// Returns whether a switchover may go to `node` although commits do not wait for it, because `sync_site` has left
-    /// only unpromotable nodes in the synchronous set. A clean shutdown sends all WAL to `node`, and the promotion gate
-    /// checks that.
+    /// only unpromotable nodes in the synchronous set. A clean shutdown sends all WAL to `node`, and the checks before
+    /// the promotion verify that.
     pub(crate) fn replaces_synchronous_target(&self, node: NodeId) -> bool {
         let rule = self.sync_rule().filter(|rule| rule.k > 0);
         self.settings.sync_site == SyncSite::Other
@@ -176,6 +176,8 @@ mod tests {
     use crate::cluster::{Member, MemberKind, SyncRule};
     use crate::ids::Epoch;
 
+    /// Returns a cluster of `data` data nodes and `witnesses` witnesses. Node 1 is the primary, and commits wait for
+    /// `k` of the other data nodes.
     fn cluster(data: u64, witnesses: u64, k: u32) -> ClusterState {
         let member = |id: u64| {
             let kind = if id > data {

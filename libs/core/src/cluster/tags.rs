@@ -1,7 +1,7 @@
 //! Node tags: those in `node.toml`, overridden by those that an operator has set in the replicated state.
 //!
-//! Tags select the nodes that may be promoted and that commits wait for. Safety does not depend on them; the promotion
-//! gate and the synchronous rules ensure it.
+//! Tags select the nodes that may be promoted and that commits wait for. They express preferences only: protection
+//! against split brain and lost commits does not depend on them.
 
 use super::apply::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind};
@@ -14,11 +14,13 @@ use std::collections::BTreeMap;
 const TAGS_LEVEL: u64 = 2;
 /// The maximum number of tags per node.
 const TAGS_MAX: usize = 50;
+/// The maximum length of a tag's name, and of its value.
 const TAG_BYTES_MAX: usize = 200;
 
 /// A tag that affects the agents' decisions. Other tags only filter health checks.
 pub struct KnownTag {
     pub name: &'static str,
+    /// The valid values, for display.
     pub allowed: &'static str,
     pub doc: &'static str,
     is_valid: fn(&str) -> bool,
@@ -334,7 +336,7 @@ mod tests {
         let mut state = cluster();
         state.members.get_mut(&NodeId(2)).expect("a member").nofailover = true;
         assert!(!state.is_auto_promotable(NodeId(2)));
-        set(&mut state, 2, "nofailover", Some("false")).expect("fits");
+        set(&mut state, 2, "nofailover", Some("false")).expect("the tag is valid");
         assert!(state.is_auto_promotable(NodeId(2)));
         set(&mut state, 2, "nofailover", None).expect("fits");
         assert!(!state.is_auto_promotable(NodeId(2)));
@@ -344,7 +346,7 @@ mod tests {
     #[test]
     fn delayed_standby_is_not_promoted_or_load_balanced() {
         let mut state = cluster();
-        set(&mut state, 3, "delay", Some("4h")).expect("fits");
+        set(&mut state, 3, "delay", Some("4h")).expect("the tag is valid");
         assert_eq!(state.delay_ms(NodeId(3)), 4 * 3_600_000);
         assert!(!state.is_auto_promotable(NodeId(3)) && !state.serves_reads(NodeId(3)));
         state.level = 0;
@@ -357,11 +359,11 @@ mod tests {
     #[test]
     fn rejects_replication_cycles() {
         let mut state = cluster();
-        set(&mut state, 2, "replicatefrom", Some("n3")).expect("fits");
+        set(&mut state, 2, "replicatefrom", Some("n3")).expect("the tag is valid");
         assert_eq!(state.streams_from(NodeId(2)), Some(NodeId(3)));
         for (node, source) in [(3, "n2"), (3, "n3"), (1, "n9")] {
             let refused = set(&mut state, node, "replicatefrom", Some(source));
-            assert!(refused.is_err(), "n{node} from {source}");
+            assert!(refused.is_err(), "n{node} was allowed to stream from {source}");
         }
         assert_eq!(state.streams_from(NodeId(3)), None);
     }

@@ -1,10 +1,13 @@
-//! The replicated state of a major upgrade. A new cluster runs next to this one and follows it by logical replication
-//! until the cutover, after which replication is reversed for a rollback. Only this cluster's state decides which of
-//! the two serves clients.
+//! The replicated state of a major upgrade of PostgreSQL.
 //!
-//! The new cluster's client admission is derived from it ([`Upgrade::new_cluster_admission`]). Each change has a sequence number, so
-//! that the new cluster rejects delayed messages. If `pg_upgrade` converts this cluster's files instead, this cluster
-//! is stopped: see [`super::upgrade_in_place`].
+//! A new cluster runs next to this one and follows it by logical replication until the *cutover*, which switches the
+//! clients. Replication is then reversed, so that a rollback is possible. The *executor*, a task of the primary's
+//! agent, performs the steps.
+//!
+//! Only this cluster's state decides which of the two accepts clients ([`Upgrade::new_cluster_admission`]). Each change
+//! of that decision has a sequence number (`turn`), so that the new cluster rejects delayed messages.
+//!
+//! If `pg_upgrade` converts this cluster's files instead, this cluster is stopped: see [`super::upgrade_in_place`].
 
 use super::apply::{Outcome, conflict};
 use super::{
@@ -81,7 +84,7 @@ pub enum UpgradeRequest {
     Rollback,
     Abort,
     Finish,
-    /// Takes effect immediately, as does `Resume`.
+    /// Pauses copying and replication. Like `Resume`, it takes effect immediately, without waiting for the executor.
     Pause,
     Resume,
 }
@@ -118,24 +121,24 @@ pub struct Upgrade {
     pub order: Option<UpgradeRequest>,
     /// Whether copying and replication are paused.
     pub paused: bool,
-    /// The sequence number of the new cluster's client admission.
+    /// The sequence number of the latest decision on whether the new cluster accepts clients.
     pub new_turn: u64,
     /// The current activity, the reason for a stall, or the reason why the last request failed.
     pub note: Option<String>,
     /// The write downtime of the last cutover or rollback.
     pub pause_ms: Option<u64>,
-    /// This and the following fields are set from level 3 on.
+    /// The options given at the start. This field and the following ones are set from feature level 3 on.
     #[serde(default, skip_serializing_if = "UpgradeOptions::is_empty")]
     pub options: UpgradeOptions,
-    /// See [`Upgrade::accepts`].
+    /// The names of the differences that the operator has accepted. See [`Upgrade::accepts`].
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub accepted: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<UpgradeHealth>,
-    /// The old ports lead to the new cluster while it accepts clients.
+    /// Whether the old cluster's ports are forwarded to the new cluster while that one accepts clients.
     #[serde(default, skip_serializing_if = "super::state::is_false")]
     pub forwards_ports: bool,
-    /// Counts the [`UpgradeUpdate`]s.
+    /// The number of [`UpgradeUpdate`]s applied so far.
     #[serde(default, skip_serializing_if = "super::state::is_zero")]
     pub updates: u64,
 }
@@ -154,7 +157,7 @@ impl std::fmt::Debug for Upgrade {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "act", rename_all = "kebab-case")]
 pub enum UpgradeCommand {
-    /// From an operator: starts an upgrade.
+    /// From an operator: starts an upgrade. The fields are those of `Upgrade`.
     Begin {
         to: u32,
         bin_dir: Option<String>,
@@ -187,15 +190,16 @@ pub enum UpgradeCommand {
     },
     /// From the executor: the aborted upgrade has been cleaned up on this cluster's servers.
     Gone { id: RequestId, epoch: Epoch },
-    /// From the coordinator: these voters have pledged to the next epoch, so no server of the old one can be writable.
+    /// From the coordinator on the Raft leader: the voters in `released` have durably withdrawn their support for the
+    /// current primary, so no server can be writable.
     Stopped {
         id: RequestId,
         released: BTreeSet<NodeId>,
     },
-    /// From a node: its agent and server of the new cluster have stopped, and its promise to the new cluster's lease
-    /// has expired.
+    /// From a node, during a rollback: its agent and server of the new cluster have stopped, and its last vote for that
+    /// cluster's lease has expired.
     Ended { id: RequestId, node: NodeId },
-    /// Requires feature level 3.
+    /// Changes the upgrade without affecting its phase. Requires feature level 3.
     Update { id: RequestId, update: UpgradeUpdate },
 }
 
@@ -469,7 +473,7 @@ impl ClusterState {
         let before = std::mem::replace(&mut upgrade.phase, phase);
         if served != upgrade.new_cluster_admission().refused.is_none() {
             upgrade.new_turn += 1;
-            // It described replication in the other direction.
+            // The recorded health described replication in the other direction.
             upgrade.health = None;
         }
         upgrade.phase_since = at;

@@ -89,8 +89,9 @@ impl ClusterState {
             })
     }
 
-    /// Applies an operator's request. With `pg_upgrade`, no writable server has work to do first, so only a cutover and
-    /// a finish that needs a backup are left to the executor.
+    /// Applies an operator's request. With `pg_upgrade`, most requests need no work on a writable server, so they
+    /// change the phase directly. Only a cutover, and a finish that needs a backup, are stored for the primary's agent
+    /// to execute.
     pub(super) fn request_in_place_upgrade_step(&mut self, request: UpgradeRequest, at: WallTime) -> Outcome {
         use UpgradePhase::{
             Aborting, Building, Converting, Finished, Ready, RollingBack, Stopping, Switched,

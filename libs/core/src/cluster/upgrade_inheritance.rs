@@ -14,7 +14,8 @@ use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Two clusters must not write to one WAL archive, so the operator sets these separately for the new version.
+/// The parameters that are not inherited. Two clusters must not write to one WAL archive, so the operator sets these
+/// separately for the new version.
 pub const ARCHIVE_PARAMETERS: [&str; 5] = [
     "archive_mode",
     "archive_command",
@@ -35,10 +36,11 @@ pub struct Inheritance {
     fenced: BTreeMap<String, ManualFence>,
     pause: Option<Pause>,
     switchover: Option<ScheduledSwitchover>,
+    /// The issued and revoked user credentials.
     accesses: CredentialRegistry,
 }
 
-/// Settings can contain passwords.
+/// Omits the contents, because settings can contain passwords.
 impl std::fmt::Debug for Inheritance {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Inheritance(..)")
@@ -59,16 +61,17 @@ pub struct Predecessor {
     /// Increases with every change in the old cluster, so that a lagging agent cannot undo one.
     pub sequence: u64,
     pub inheritance: Inheritance,
-    /// An earlier release started the upgrade, so the operator may have configured the new cluster. Only later changes
-    /// and revocations are then inherited.
+    /// Whether an earlier version of pgctl started the upgrade, so that the operator may have configured the new
+    /// cluster. Only later changes and revocations are then inherited.
     pub was_configured_manually: bool,
-    /// Whether the old ports lead to the new cluster while it accepts clients.
+    /// Whether the old cluster's ports are forwarded to the new cluster while that one accepts clients.
     pub forwards_ports: bool,
-    /// For the metrics, which clients of the old HTTP port read from the new cluster. `None` once the upgrade is finished.
+    /// The state of replication between the clusters. The new cluster needs it for its metrics, which clients of the
+    /// old HTTP port read. `None` once the upgrade is finished.
     pub health: Option<UpgradeHealth>,
 }
 
-/// The entries that were added, changed (`Some`) or removed (`None`).
+/// Returns the entries that were added or changed (`Some`), or removed (`None`).
 fn changes<'a, V: PartialEq>(
     before: &'a BTreeMap<String, V>,
     after: &'a BTreeMap<String, V>,
@@ -99,10 +102,10 @@ impl ClusterState {
             pause,
             planned_switchover,
             accesses,
-            // Passed in the new agents' configuration.
+            // Not inherited: passed in the new agents' configuration.
             name: _,
             members,
-            // Belong to one Raft group and its servers.
+            // Not inherited: specific to one Raft group and its servers.
             cluster_id: _,
             system_id: _,
             next_node: _,
@@ -126,7 +129,7 @@ impl ClusterState {
             pooler_pauses: _,
             requests: _,
             predecessor: _,
-            // Operations on one cluster's servers, which a cutover waits for or makes obsolete.
+            // Not inherited: operations on one cluster's servers, which a cutover waits for or makes obsolete.
             switchover: _,
             failover_order: _,
             restart: _,
@@ -136,7 +139,8 @@ impl ClusterState {
             following: _,
             upgrade: _,
             procedures: _,
-            // History, which describes the old servers. The ledger of rollouts moves with the databases.
+            // Not inherited: history, which describes the old servers. The record of schema rollouts is stored in the
+            // databases and moves with them.
             history: _,
             events: _,
             next_event: _,
@@ -261,7 +265,7 @@ impl ClusterState {
         self.change_settings(&settings, "upgrade", at)
     }
 
-    /// Nodes that only the other cluster has are skipped.
+    /// Merges the tags, maintenance and fences of nodes. Nodes that only the other cluster has are skipped.
     fn merge_nodes(&mut self, before: &Inheritance, after: &Inheritance, at: WallTime) -> Outcome {
         let no_tags = BTreeMap::new();
         for (name, tags) in changes(&before.tags, &after.tags) {

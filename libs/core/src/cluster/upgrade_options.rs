@@ -1,4 +1,5 @@
-//! The parts of a major upgrade that need feature level 3: its options, its replication health and port forwarding.
+//! The options, replication health and port forwarding of a major upgrade. All need feature level 3 (the protocol
+//! version that every agent supports).
 
 use super::apply::{Outcome, conflict};
 use super::{Applied, ClusterState, Inheritance, Upgrade, UpgradePhase};
@@ -10,16 +11,16 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The feature level from which every agent understands this module and [`super::Predecessor`].
 pub const UPGRADE_GATE_LEVEL: u64 = 3;
 
-/// The name with which an operator accepts finishing an upgrade without a backup.
+/// The entry in `Upgrade::accepted` with which an operator accepts finishing an upgrade without a backup.
 pub const NO_BACKUP: &str = "backup";
 
-/// Fixed when the upgrade starts.
+/// The options of an upgrade, which are fixed when it starts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UpgradeOptions {
-    /// The new cluster has the old one's name, and takes its ports when the upgrade is finished.
+    /// Whether the new cluster has the old one's name, and takes over its ports when the upgrade is finished.
     pub replaces: bool,
-    /// `finish` waits for a verified backup of the new cluster.
+    /// Whether `pgctl upgrade finish` waits for a verified backup of the new cluster.
     pub backs_up: bool,
     /// Minimum values for the new servers' parameters.
     pub parameters: BTreeMap<String, u64>,
@@ -46,7 +47,7 @@ pub struct UpgradeHealth {
     pub lag_bytes: Option<u64>,
     /// The error that stops replication, with its table if the server log names one.
     pub error: Option<String>,
-    /// `None` while the old cluster serves the clients.
+    /// Whether a rollback is still possible; `None` while the old cluster serves the clients.
     pub can_roll_back: Option<bool>,
 }
 
@@ -57,9 +58,10 @@ pub enum UpgradeUpdate {
     /// The differences that the operator accepts for the next cutover, rollback or finish.
     Accept(BTreeSet<String>),
     Health(UpgradeHealth),
-    /// Whether the old ports will lead to the new cluster after the next cutover.
+    /// Sets whether the old ports will be forwarded to the new cluster after the next cutover.
     ForwardPorts(bool),
-    /// Before a rollback: the new cluster's state as inherited, and as it is now.
+    /// Before a rollback, copies back the changes that were made on the new cluster. The values are that cluster's
+    /// state as it was inherited, and as it is now.
     Adopt(Box<Inheritance>, Box<Inheritance>),
 }
 

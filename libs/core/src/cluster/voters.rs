@@ -1,4 +1,7 @@
 //! The voter sets of the lease, which follow the Raft membership.
+//!
+//! The primary (the *lease holder*) may write only while a majority of the voters keeps renewing its lease. Another
+//! node may be promoted only after a majority has *released* that lease. See "Voter changes" in `docs/safety.md`.
 
 use crate::ids::NodeId;
 use serde::{Deserialize, Serialize};
@@ -91,7 +94,7 @@ mod tests {
         voters.install(3, &[set(&[3, 4, 5])], true);
         assert!(
             !voters.is_majority(&set(&[3, 4, 5])),
-            "the first set may still support the holder"
+            "the old voter set still needs a majority"
         );
         assert!(voters.is_majority(&set(&[2, 3, 4])));
         assert!(

@@ -1,4 +1,5 @@
-//! The order in which the nodes of a finished upgrade move to the old cluster's ports. Each move restarts an agent and a server.
+//! The order in which the new cluster's nodes take over the old cluster's ports, after a major upgrade has finished.
+//! Each such move restarts an agent and a server.
 
 /// A member of the new cluster, as that cluster reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,7 +31,8 @@ mod tests {
 
     #[test]
     fn nodes_move_one_at_a_time_while_others_are_healthy() {
-        // Every combination of primary, moved nodes and healthy nodes.
+        // Every combination for three nodes: bits 0 to 2 are `has_moved`, bits 3 to 5 are `is_healthy`, and the higher
+        // bits select the primary.
         for bits in 0..3 * 64 {
             let member = |at: usize| Candidate {
                 name: format!("n{at}"),

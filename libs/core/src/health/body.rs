@@ -1,5 +1,5 @@
-//! JSON response bodies. Fields use Patroni's names where Patroni has an equivalent; the others are under the `pgctl`
-//! key.
+//! The JSON bodies of the HTTP health endpoints. Fields use Patroni's names where Patroni has an equivalent; the others
+//! are under the `pgctl` key.
 
 use super::checks::RequestContext;
 use super::{HealthSnapshot, RequestTime, patroni_bodies};
@@ -9,7 +9,8 @@ use crate::reason::Reason;
 use crate::view::{PgObservation, PrimaryView, Server, StandbyView};
 use serde_json::{Map, Value, json};
 
-/// Even the times of these are not shown without authentication.
+/// The prefixes of the event kinds that concern credentials. These endpoints need no authentication, so they do not
+/// show even the times of such events.
 const PRIVATE_EVENTS: [&str; 3] = ["access-", "invitation-", "passwords-"];
 
 /// Describes this node. `failed_check` is the check that caused a 503, if any.

@@ -1,4 +1,5 @@
-//! The checks behind each status code. Each failed check is a [`Reason`] with its own ID.
+//! The checks that decide whether an HTTP health endpoint returns 200 or 503. Each failed check is a [`Reason`] with
+//! its own ID.
 
 use super::last_known::Streaming;
 use super::{Endpoint, HealthSnapshot, Query, RequestTime};
@@ -84,7 +85,7 @@ impl<'a> RequestContext<'a> {
             .map(|probe| self.now.mono.since(probe.at))
     }
 
-    /// Returns the time since the driver loop's latest iteration.
+    /// Returns the time since the latest iteration of the agent's main loop.
     pub(super) fn loop_age(&self) -> Duration {
         self.now.mono.since(self.snapshot.heartbeat)
     }
@@ -125,7 +126,8 @@ impl<'a> RequestContext<'a> {
         member.is_some_and(|member| member.kind == MemberKind::Witness)
     }
 
-    /// A removed node fails every check that routes clients. So does a standby whose agent has not checked yet.
+    /// Checks that this node is still a member. A removed node fails every check that routes clients. So does a standby
+    /// whose newly started agent has not verified its membership yet.
     fn member(&self, endpoint: Endpoint) -> Check {
         const ID: &str = "node-is-a-member";
         let HealthSnapshot {
@@ -243,7 +245,8 @@ impl<'a> RequestContext<'a> {
             .is_some_and(|probe| !probe.pg.vitals.postmaster.is_late())
     }
 
-    /// Returns the standby's last streaming state for as long as a change of primary can explain an interruption.
+    /// Returns the standby's last streaming state, if it may still serve readers although it has stopped streaming.
+    /// That lasts for `READER_GRACE`, and only while a change of primary can explain the interruption.
     fn reader_grace(&self) -> Option<Streaming> {
         let state = &self.snapshot.state;
         let last = self.snapshot.last_known.streaming?;
@@ -277,8 +280,9 @@ impl<'a> RequestContext<'a> {
         }
     }
 
-    /// Overload slows the status query on all standbys together, and rejecting them would leave readers no node. The
-    /// lag is unknown meanwhile.
+    /// Returns whether a standby that is slow to answer its probe still counts as a replica. Overload slows the probe
+    /// on all standbys together, and rejecting them would leave readers no node. The lag is unknown meanwhile, so a
+    /// request with a lag limit fails.
     fn tolerates_slow_standby(&self, query: &Query) -> bool {
         let last_known = self.snapshot.last_known;
         let last = if query.streaming && last_known.disconnected {

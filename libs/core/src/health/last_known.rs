@@ -9,11 +9,11 @@ use crate::view::Server;
 /// The server's state as of its latest responses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LastKnown {
-    /// The latest response came from a primary with `default_transaction_read_only` on.
+    /// Whether the latest response came from a primary with `default_transaction_read_only` on.
     pub(super) read_only: bool,
     /// `None` unless the server is a standby that has streamed since it started.
     pub(super) streaming: Option<Streaming>,
-    /// The latest response came from a standby that was not streaming.
+    /// Whether the latest response came from a standby that was not streaming.
     pub(super) disconnected: bool,
 }
 

@@ -1,5 +1,5 @@
-//! `/metrics`, in the Prometheus text format. Names end in their unit, and every series has the labels `scope` and
-//! `name`.
+//! Renders `/metrics` in the Prometheus text format. Metric names end in their unit, and every series has the labels
+//! `scope` (the cluster name) and `name` (the node name).
 
 use super::checks::RequestContext;
 use super::prometheus::{MetricsPage, count, from_bool, seconds};
@@ -105,7 +105,8 @@ fn procedures(page: &mut MetricsPage, facts: &RequestContext<'_>) {
     );
 }
 
-/// Both clusters report these series, because the old HTTP port leads to the new cluster after a cutover.
+/// Adds the series of a major upgrade. Both clusters report them, because the old HTTP port is forwarded to the new
+/// cluster after the cutover.
 fn upgrade(page: &mut MetricsPage, facts: &RequestContext<'_>) {
     let state = &facts.snapshot.state;
     let health = match (&state.upgrade, &state.predecessor) {

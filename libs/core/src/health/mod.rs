@@ -62,8 +62,8 @@ impl LogWriteLatency {
     }
 }
 
-/// All inputs of a node's HTTP responses. The driver publishes a new snapshot after every server probe, loop iteration
-/// and lease renewal. Cloning is cheap.
+/// All inputs of a node's HTTP responses. The agent publishes a new snapshot after every server probe, main loop
+/// iteration and lease renewal. Cloning is cheap.
 #[derive(Debug, Clone)]
 pub struct HealthSnapshot {
     /// This node's ID.
@@ -72,7 +72,8 @@ pub struct HealthSnapshot {
     pub name: String,
     /// The newest replicated state that this node has applied.
     pub state: Arc<ClusterState>,
-    /// A node that was down during its removal does not find it in `state`.
+    /// Whether this node is still a member. `state` is not enough, because a node that was down during its removal
+    /// never receives that change.
     pub membership: Membership,
     /// The latest probe of the local server; `None` on a witness and before the first probe.
     pub probe: Option<Probe>,
@@ -84,7 +85,7 @@ pub struct HealthSnapshot {
     pub gate_open: bool,
     /// Whether this node is killing its server because its lease has ended.
     pub fencing: bool,
-    /// The time of the driver loop's latest iteration.
+    /// The time of the latest iteration of the agent's main loop.
     pub heartbeat: MonoTime,
     /// The latest report received from each node.
     pub view: Arc<ClusterView>,
@@ -94,7 +95,7 @@ pub struct HealthSnapshot {
     pub log_writes: Option<LogWriteLatency>,
     /// The agent's version.
     pub agent_version: String,
-    /// `http.patroni_compatible`.
+    /// The setting `http.patroni_compatible`: use Patroni's formats for `/history` and `/config`, and add its metrics.
     pub patroni_compatible: bool,
     /// When this snapshot was taken.
     pub taken: WallTime,
@@ -116,14 +117,14 @@ pub struct Probe {
 pub struct HeldLease {
     /// The epoch that the lease belongs to.
     pub epoch: Epoch,
-    /// The lease expires when either clock reaches this deadline.
+    /// The lease's deadline on each of the two lease clocks. It expires when either clock reaches its value.
     pub deadline: ClockReading,
 }
 
 /// The time of a request, on each clock that a response depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestTime {
-    /// Compared with the lease deadline.
+    /// The two lease clocks, for comparison with the lease deadline.
     pub reading: ClockReading,
     /// Used for the age of the latest probe and loop iteration.
     pub mono: MonoTime,

@@ -1,4 +1,4 @@
-//! Patroni-format versions of the responses whose native format differs from Patroni's.
+//! The bodies of `/history` and `/config` in Patroni's format, which differs from pgctl's own.
 
 use super::HealthSnapshot;
 use crate::cluster::SyncMode;
@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 /// The Patroni release whose API the agent follows. Monitoring tools choose the expected fields by this version.
 pub(super) const VERSION: &str = "4.1.0";
+/// `VERSION` as Patroni's `patroni_version` metric shows it.
 pub(super) const VERSION_NUMBER: f64 = 40_100.0;
 
 pub(super) fn time(at: WallTime) -> String {

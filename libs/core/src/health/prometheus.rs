@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-/// One page of series, each with the labels `scope` and `name`.
+/// One page of series, each with the labels `scope` (the cluster name) and `name` (the node name).
 pub(super) struct MetricsPage {
     text: String,
     scope: String,

@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn tags_are_decoded() {
         let query =
-            Query::parse("tag_zone=eu%2Dwest&tag_note=a+b&&replication_state=streaming").expect("valid");
+            Query::parse("tag_zone=eu%2Dwest&tag_note=a+b&&replication_state=streaming").expect("the query is valid");
         assert_eq!(query.tags["zone"], "eu-west");
         assert_eq!(query.tags["note"], "a b");
         assert!(query.streaming);
@@ -159,8 +159,8 @@ mod tests {
 
     #[test]
     fn rejects_misspelled_parameters() {
-        assert_eq!(Query::parse("lga=1MB").expect_err("misspelt").parameter, "lga");
-        assert_eq!(Query::parse("tag_=1").expect_err("no tag").parameter, "tag_");
+        assert_eq!(Query::parse("lga=1MB").expect_err("the parameter name is misspelled").parameter, "lga");
+        assert_eq!(Query::parse("tag_=1").expect_err("the tag name is missing").parameter, "tag_");
         assert_eq!(Query::parse("mode=fast").expect_err("no such mode").value, "fast");
     }
 
@@ -202,7 +202,7 @@ mod tests {
         #[test]
         fn escaped_values_round_trip(value in mangled::any_text(0..40)) {
             let escaped: String = value.bytes().map(|byte| format!("%{byte:02x}")).collect();
-            let query = Query::parse(&format!("tag_x={escaped}")).expect("a tag");
+            let query = Query::parse(&format!("tag_x={escaped}")).expect("the escaped tag value is valid");
             prop_assert_eq!(&query.tags["x"], &value);
         }
 

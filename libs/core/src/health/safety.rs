@@ -16,19 +16,23 @@ const ARCHIVE_DELAY_MS: u64 = 300_000;
 /// The result of [`assess`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Safety {
-    /// Clients can write, or a standby cluster follows its source.
+    /// Whether clients can write. For a standby cluster, whether a node is streaming.
     pub available: bool,
     pub warnings: Vec<String>,
+    /// The predicted effect of losing each node or site.
     pub losses: Vec<Loss>,
+    /// The range that the backups and archived WAL can restore.
     pub recoverable: Option<Recoverable>,
+    /// When the last successful test restore ended.
     pub last_drill: Option<WallTime>,
 }
 
 /// The consequence of losing a node or a site.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Loss {
+    /// The name of the node or site.
     pub lost: String,
-    /// Writes continue without an operator.
+    /// Whether writes would continue without an operator.
     pub survived: bool,
     pub consequence: &'static str,
 }
@@ -76,7 +80,7 @@ pub fn assess<'a>(state: &'a ClusterState, recent: impl Fn(NodeId) -> Option<&'a
     });
     let losses: Vec<Loss> = losses.collect();
     let mut warnings = cluster.warnings();
-    // With two sites, one of them always has the majority.
+    // Warn only about single nodes. With two sites, losing the one that has the majority is always fatal.
     let fatal: Vec<&str> = losses
         .iter()
         .take(nodes)
@@ -125,6 +129,7 @@ impl Cluster<'_> {
         matches!(server, Some(Server::Standby(it)) if it.receiver.as_ref().is_some_and(|it| it.streaming))
     }
 
+    /// Predicts the consequence of losing the nodes in `lost`: `Ok` if the cluster survives it, `Err` if not.
     fn after_losing(&self, lost: &BTreeSet<NodeId>) -> Result<&'static str, &'static str> {
         let state = self.state;
         let remains = |node: &NodeId| self.reports.contains_key(node) && !lost.contains(node);

@@ -1,4 +1,7 @@
-//! The guard's state machine.
+//! The state machine of the guard: a separate process that kills or freezes the primary's server when its lease
+//! expires, even if the agent is hung.
+//!
+//! An *epoch* is one term of a primary. See "The guard" and "Suspension" in `docs/safety.md`.
 
 use crate::ids::Epoch;
 use crate::time::ClockReading;
@@ -6,12 +9,13 @@ use std::time::Duration;
 
 /// The guard's state: one deadline, and the latest epoch whose server has stopped.
 ///
-/// The guard is a separate process from the agent. The lease holder extends the deadline with each renewal, and relies
-/// on its lease only up to the deadline that the guard has confirmed. At the deadline the guard kills the server,
-/// regardless of the agent's state.
+/// The primary's agent extends the deadline with each lease renewal, and relies on its lease only up to the deadline
+/// that the guard has confirmed.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct GuardState {
+    /// The epoch whose server is being guarded, and its deadline.
     armed: Option<(Epoch, ClockReading)>,
+    /// The latest epoch whose server has stopped. The guard is never armed for it again.
     fenced: Epoch,
     /// Until this time, an expired lease freezes the server instead of killing it.
     kill_at: Option<ClockReading>,
@@ -107,6 +111,7 @@ impl GuardState {
 mod tests {
     use super::*;
 
+    /// Returns the reading of both clocks at `ms` milliseconds.
     fn at(ms: u64) -> ClockReading {
         ClockReading {
             boot_ns: ms * 1_000_000,

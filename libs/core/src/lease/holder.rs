@@ -1,4 +1,9 @@
-//! The lease holder's state machine.
+//! The state machine of the lease holder: the node that may be primary in an epoch, as long as a majority of the voters
+//! acknowledges its renewals.
+//!
+//! Each acknowledgment is a *promise* to support no other primary for a fixed time. If the lease expires, the server is
+//! either killed (*fenced*), or frozen so that the lease can still resume (*suspended*). See section 2 of
+//! `docs/safety.md`.
 
 use crate::cluster::LeaseVoters;
 use crate::ids::{Epoch, NodeId};
@@ -11,6 +16,7 @@ use std::time::Duration;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holder {
     epoch: Epoch,
+    /// How long each renewal is valid.
     lease: Duration,
     next_round: u64,
     /// Pending renewals by round number.
@@ -27,6 +33,7 @@ pub struct Holder {
     probe_answered: bool,
 }
 
+/// One renewal that is waiting for a majority of acknowledgments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Round {
     sent_at: ClockReading,
@@ -45,8 +52,8 @@ pub struct Renewal {
     pub is_probe: bool,
 }
 
-/// A holder that gets no majority within this many lease durations abandons the epoch. Over a one-way link, its
-/// renewals would otherwise bind the voters forever.
+/// A holder that gets no majority within this many lease durations abandons the epoch. If its renewals arrive but the
+/// replies are lost, it would otherwise block a failover forever.
 const ACQUIRE_TIMEOUT_LEASES: u32 = 2;
 
 /// The maximum number of renewals that await acknowledgments.
@@ -92,8 +99,8 @@ impl Holder {
         !self.has_ended && has_passed(self.deadline) && !has_passed(self.ends_at())
     }
 
-    /// Handles a voter's reply that it has pledged to a later epoch. A suspended lease ends, so that the failover gets
-    /// a fence receipt.
+    /// Handles a voter's reply that it has committed to a later epoch. A suspended lease then ends, so that the server
+    /// is killed and the failover gets a confirmation of that.
     pub fn on_refusal(&mut self, now: ClockReading) {
         self.has_ended |= self.is_suspended(now);
     }
@@ -109,7 +116,8 @@ impl Holder {
         }
         self.acquire_deadline
             .get_or_insert(now.plus(self.lease * ACQUIRE_TIMEOUT_LEASES));
-        // Over a one-way link, renewals would delay the failover without ever resuming the lease.
+        // While suspended, send probes until a majority answers one. If only the replies are lost, real renewals would
+        // delay the failover without ever resuming the lease.
         let is_probe = !std::mem::take(&mut self.probe_answered) && self.is_suspended(now);
         let round = self.next_round;
         self.next_round += 1;
@@ -175,7 +183,7 @@ impl Holder {
     }
 
     /// Returns whether the lease has ended or could not be acquired. This state is final: the caller must stop the
-    /// server and issue the fence receipt.
+    /// server and confirm that to the other nodes (the fence receipt).
     pub fn is_over(&mut self, now: ClockReading) -> bool {
         self.end_if_expired(now);
         self.has_ended
@@ -212,6 +220,7 @@ impl Holder {
 mod tests {
     use super::*;
 
+    /// Returns the reading of both clocks at `ms` milliseconds.
     fn at(ms: u64) -> ClockReading {
         ClockReading {
             boot_ns: ms * 1_000_000,
@@ -277,7 +286,7 @@ mod tests {
         assert!(holder.renew(at(310)).is_some_and(|it| !it.is_probe));
         assert!(
             renew_with_a_majority(&mut holder, 320).is_probe,
-            "that renewal was lost"
+            "an unacknowledged renewal is followed by another probe"
         );
         assert!(!renew_with_a_majority(&mut holder, 330).is_probe);
         assert!(holder.is_valid(at(429)) && !holder.is_valid(at(430)));
@@ -303,7 +312,7 @@ mod tests {
         assert!(!holder.is_valid(at(150)));
         assert!(
             holder.renew(at(151)).is_some(),
-            "it never held the lease, so it may still get it"
+            "a holder that never had the lease may still acquire it"
         );
     }
 
@@ -321,7 +330,7 @@ mod tests {
     #[test]
     fn acks_of_different_rounds_do_not_add_up() {
         let mut holder = Holder::new(Epoch(1), Duration::from_millis(100));
-        let first = holder.renew(at(0)).expect("renews");
+        let first = holder.renew(at(0)).expect("a fresh holder renews");
         let second = holder.renew(at(10)).expect("renews");
         holder.on_ack(first.round, NodeId(1), &three_voters(), at(11));
         assert!(!holder.on_ack(second.round, NodeId(2), &three_voters(), at(12)));
@@ -331,7 +340,7 @@ mod tests {
     #[test]
     fn longer_lease_applies_only_to_later_renewals() {
         let mut holder = Holder::new(Epoch(1), Duration::from_millis(100));
-        let renewal = holder.renew(at(0)).expect("renews");
+        let renewal = holder.renew(at(0)).expect("a fresh holder renews");
         holder.set_lease(Duration::from_millis(1_000));
         for node in [1, 2] {
             holder.on_ack(renewal.round, NodeId(node), &three_voters(), at(1));
@@ -346,7 +355,7 @@ mod tests {
     #[test]
     fn lease_expires_when_either_clock_does() {
         let mut holder = Holder::new(Epoch(1), Duration::from_millis(100));
-        let renewal = holder.renew(at(0)).expect("renews");
+        let renewal = holder.renew(at(0)).expect("a fresh holder renews");
         for node in [1, 2] {
             holder.on_ack(renewal.round, NodeId(node), &three_voters(), at(1));
         }
@@ -355,7 +364,7 @@ mod tests {
                 boot_ns: 100_000_000,
                 raw_ns: 0
             }),
-            "the host was suspended"
+            "the lease must expire while the host is suspended"
         );
     }
 }

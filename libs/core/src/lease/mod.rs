@@ -1,7 +1,12 @@
-//! The majority lease. Epochs are durable in Raft, while renewals exist only in the memory of a majority of the voters.
+//! The lease that permits one node to be primary, for as long as a majority of the voters renews it.
 //!
-//! The lease holder and the voter are pure state machines. The agent runs them on a dedicated thread, and the simulator
-//! on drifting clocks. `docs/safety.md` has the proof. These invariants hold for every grant of epoch E + 1:
+//! The *holder* (the primary's agent) sends renewals for its *epoch*, a numbered period that a Raft log entry, the
+//! *grant*, has assigned to it. A voter answers each with a *promise*: for a fixed time, it supports no later epoch.
+//! Afterward it may *release* the epoch by storing a *pledge* never to support it again. Epochs are durable in Raft,
+//! while renewals exist only in the voters' memory.
+//!
+//! The holder and the voter are pure state machines. The agent runs them on a dedicated thread, and the simulator on
+//! drifting clocks. `docs/safety.md` has the proof. These invariants hold for every grant:
 //!
 //! * **L-1** The holder measures its lease from *before* it sent the renewal ([`Holder`]). A voter measures its promise
 //!   from *after* the renewal arrived ([`Voter`]).
@@ -11,8 +16,8 @@
 //!   disk.
 //! * **L-4** A restarted voter has forgotten its promises, so it releases nothing for the duration of a promise.
 //! * **L-5** An expired lease resumes only if the server was frozen meanwhile. Otherwise the holder needs a new epoch.
-//! * **L-6** The holder relies on its lease only up to the deadline that its guard has confirmed ([`GuardState`]), so the
-//!   server is killed at the deadline even if the agent cannot kill it.
+//! * **L-6** The holder relies on its lease only up to the deadline that its guard, a separate process, has confirmed
+//!   ([`GuardState`]). So the server is killed at the deadline even if the agent cannot kill it.
 //! * **L-7** Former voters are dropped only when the new voters have given every deadline that may still be in use
 //!   ([`Support`]).
 //!

@@ -1,12 +1,14 @@
-//! Tracks when the old voter set can be dropped after a membership change.
+//! Tracks when the old voter set can be dropped after a membership change. The primary's lease is valid until a
+//! deadline that a majority of the voters has given it. See "Voter changes" in `docs/safety.md`.
 
 use crate::time::ClockReading;
 
-/// Tracks which voter set supports every deadline that this node may still rely on.
+/// Tracks which voter set supports every lease deadline that this node may still rely on.
 ///
 /// One renewal by a new voter set is not enough to drop the old set. If the lease was shortened at the same time, the
-/// old set's deadline is later than the new one and may still be in use, for example by a guard whose agent was stopped
-/// before notifying it. The old set is needed until the new set has given a later deadline.
+/// old set's deadline is later than the new one and may still be in use. For example, the guard process, which kills
+/// the server at the deadline, keeps the old one if the agent was stopped before notifying it. The old set is needed
+/// until the new set has given a later deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Support {
     /// The latest deadline that this node was ever given.
@@ -16,8 +18,8 @@ pub struct Support {
 }
 
 impl Support {
-    /// Creates the state after an agent start. The deadlines of earlier incarnations are unknown, but none is later
-    /// than `latest_deadline`.
+    /// Creates the state after an agent start. The deadlines from before the start are unknown, but none is later than
+    /// `latest_deadline`.
     #[must_use]
     pub fn unknown(latest_deadline: ClockReading) -> Support {
         Support {
@@ -47,6 +49,7 @@ impl Support {
 mod tests {
     use super::*;
 
+    /// Returns the reading of both clocks at `ms` milliseconds.
     fn at(ms: u64) -> ClockReading {
         ClockReading {
             boot_ns: ms * 1_000_000,

@@ -1,4 +1,13 @@
-//! The voter's state machine: promises, the pledge and the quarantine after a restart.
+//! The state machine of a voter: an agent that renews the lease of the primary (the *holder*).
+//!
+//! * Each renewal gets a *promise*: for a fixed time, the voter is *bound* to that *epoch* (one term of a primary), and
+//!   supports no later one.
+//! * When the promise has expired, the voter may *release* the epoch by making a durable *pledge* to the next one.
+//! * A *fence receipt*, the holder's confirmation that its server has stopped, ends the promise early.
+//! * A restarted voter has forgotten its promises, so it releases nothing during a *quarantine* as long as the longest
+//!   one.
+//!
+//! An `incarnation` is the start counter of the holder's agent. See section 2 of `docs/safety.md`.
 
 use crate::ids::Epoch;
 use crate::sabotage::Rule;
@@ -21,6 +30,7 @@ pub struct Voter {
     fenced: (Epoch, u64),
 }
 
+/// The latest promise that the voter has given: at time `at`, binding until `until`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Promise {
     epoch: Epoch,
@@ -98,7 +108,8 @@ impl Voter {
         {
             return RenewAnswer::Pledged { to: current.epoch };
         }
-        // A probe from a suspended holder does not bind the voter.
+        // A request for a promise of zero only tests the connection. A holder with an expired lease sends it, and it
+        // does not bind the voter.
         if promise.is_zero() {
             return RenewAnswer::Granted;
         }
@@ -180,6 +191,7 @@ mod tests {
 
     const PROMISE: Duration = Duration::from_millis(100);
 
+    /// Returns the reading of both clocks at `ms` milliseconds.
     fn at(ms: u64) -> ClockReading {
         ClockReading {
             boot_ns: ms * 1_000_000,
@@ -187,6 +199,7 @@ mod tests {
         }
     }
 
+    /// Returns a voter that started at 0 ms, so that its quarantine ends at 100 ms.
     fn new_voter() -> Voter {
         Voter::on_start(Epoch(1), PROMISE, at(0))
     }
@@ -305,7 +318,7 @@ mod tests {
         assert_eq!(
             voter.bound_for(Epoch(2), at(40)),
             Duration::from_millis(60),
-            "a later incarnation of the holder's agent may have got a promise before the restart"
+            "the holder's agent may have restarted and received a promise that this voter has forgotten"
         );
     }
 

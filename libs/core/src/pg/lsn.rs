@@ -70,7 +70,7 @@ mod tests {
     #[test]
     fn rejects_malformed_lsn() {
         for text in ["", "5", "0/", "/5", "0/XYZ", "100000000/0"] {
-            assert!(text.parse::<Lsn>().is_err(), "{text} was taken for an LSN");
+            assert!(text.parse::<Lsn>().is_err(), "{text} was accepted as an LSN");
         }
     }
 
@@ -96,7 +96,7 @@ mod tests {
             match text.parse::<Lsn>() {
                 Ok(lsn) => {
                     let read = lsn.to_string();
-                    let (high, low) = read.split_once('/').expect("two halves");
+                    let (high, low) = read.split_once('/').expect("a formatted LSN contains a slash");
                     prop_assert_eq!(Some((digits(high).unwrap(), digits(low).unwrap())), written, "{}", text);
                 }
                 Err(error) => {

@@ -1,6 +1,6 @@
 //! The PostgreSQL parameters that the agent manages, for tools that need the list without a running server.
 
-/// The agent always sets these.
+/// The parameters that the agent always sets itself.
 const MANAGED: [&str; 27] = [
     "allow_alter_system",
     "cluster_name",
@@ -30,6 +30,7 @@ const MANAGED: [&str; 27] = [
     "wal_keep_segments",
     "wal_log_hints",
 ];
+/// The parameters for which the agent enforces a minimum, with that minimum (in MB for `wal_keep_size`).
 const MINIMUMS: [(&str, u64); 5] = [
     ("max_replication_slots", 16),
     ("max_wal_senders", 16),

@@ -4,6 +4,7 @@ use super::{Lsn, relation_file};
 
 /// The default page size, in bytes. Pages of other sizes are not verified.
 pub const PAGE_SIZE: usize = 8192;
+/// The number of pages in one 1 GB segment file of a relation.
 pub const PAGES_PER_FILE: u32 = 131_072;
 
 /// Returns the block number of the first page in a relation file; `None` for any other file.
@@ -23,7 +24,9 @@ pub fn is_intact(page: &[u8], number: u32, backup_start: Lsn) -> Option<bool> {
     (read_u16(14) != 0 && page_lsn < backup_start).then(|| checksum(page, number) == read_u16(8))
 }
 
+/// The number of partial sums that PostgreSQL's checksum algorithm computes in parallel.
 const SUMS: usize = 32;
+/// The 32-bit FNV prime.
 const PRIME: u32 = 16_777_619;
 /// The initial values of the partial sums, from PostgreSQL's `checksum_impl.h`.
 const OFFSETS: [u32; SUMS] = [

@@ -8,7 +8,7 @@ use std::fmt;
 ///
 /// Positions are ordered by timeline first, so a high LSN on an abandoned timeline never wins over a lower one on its
 /// successor. This is sound only because timeline numbers are reserved in the replicated state before each promotion:
-/// within a cluster, each number is used once, and a higher number means a later epoch.
+/// within a cluster, each number is used once, and a higher number means a later primary.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Position {
     /// The timeline of the last record.

@@ -3,7 +3,7 @@
 /// A file with the pages of a relation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RelationFile {
-    /// A fork has one file per gigabyte.
+    /// The file's number within its fork, from 0. A fork has one file per gigabyte.
     pub segment: u32,
     pub is_main_fork: bool,
 }

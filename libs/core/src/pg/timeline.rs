@@ -34,8 +34,8 @@ pub struct TimelineHistory {
 }
 
 impl TimelineHistory {
-    /// The content of the history file for an unused timeline number. PostgreSQL probes history files consecutively and
-    /// stops at the first missing number.
+    /// The content of the history file for a timeline number that pgctl has skipped. The file must exist, because
+    /// PostgreSQL probes history files consecutively and stops at the first missing number.
     pub const PLACEHOLDER: &str =
         "# skipped: the cluster reserved a higher number for the promotion that made this file\n";
 
@@ -99,7 +99,7 @@ mod tests {
     #[test]
     fn earlier_switch_point_truncates_older_ancestors() {
         let content = "1\t0/10\tx\n2\t0/80\tx\n3\t0/71\tafter LSN 0/70\n";
-        let history = TimelineHistory::parse(TimelineId(4), content).expect("a history");
+        let history = TimelineHistory::parse(TimelineId(4), content).expect("the history file is valid");
         for (timeline, end) in [(1, Some(0x10)), (2, Some(0x71)), (3, Some(0x71)), (5, None)] {
             assert_eq!(history.end_of(TimelineId(timeline)), end.map(Lsn), "{timeline}");
         }
@@ -134,13 +134,13 @@ mod tests {
                 .filter(|line| !line.is_empty() && !line.starts_with('#'));
             if let Some(history) = TimelineHistory::parse(TimelineId(3), &content) {
                 let lines: Vec<&str> = lines.collect();
-                prop_assert_eq!(history.switches.len(), lines.len(), "a line was left out");
+                prop_assert_eq!(history.switches.len(), lines.len(), "the parser skipped a line");
                 let mut switch_point = Lsn(u64::MAX);
                 for (switch, line) in history.switches.iter().zip(lines).rev() {
                     let mut words = line.split_whitespace();
                     prop_assert_eq!(words.next().and_then(|word| word.parse().ok()), Some(switch.timeline.0));
                     let end = words.next().and_then(|word| word.parse().ok());
-                    switch_point = switch_point.min(end.expect("a line that was read has a position"));
+                    switch_point = switch_point.min(end.expect("a parsed line has an LSN"));
                     prop_assert_eq!(switch_point, switch.end);
                 }
             }

@@ -1,10 +1,12 @@
+//! Where the WAL in a data directory ends, and whether the WAL of one directory contains that of another.
+
 use super::{Lsn, Position, TimelineHistory};
 use serde::{Deserialize, Serialize};
 
 /// The end of the valid WAL in a data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WalEnd {
-    /// The timeline of the last record. It lists no ancestors if the history file is missing.
+    /// The timeline of the last record, with its ancestors. No ancestors are listed if the history file is missing.
     pub history: TimelineHistory,
     pub lsn: Lsn,
     /// The checksum of the last record; `None` if the position was not read from the WAL files.

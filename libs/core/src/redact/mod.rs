@@ -22,8 +22,8 @@ use std::path::Path;
 /// Replaces a secret in output.
 pub const MASK: &str = "<redacted>";
 
-/// The key of an extra assignment that clients send with placeholders. Older agents, which would store a placeholder
-/// literally, reject the request because they do not know this key.
+/// The key of an extra setting that clients send along with redacted values, to ask that the stored secrets be kept.
+/// Older agents would store the placeholders literally. They do not know this key, so they reject the request instead.
 pub const KEEP_SECRETS: &str = "keep_redacted_secrets";
 
 /// A password. It has no `Display`, and `Debug` hides it. Serialization keeps it, for the Raft log.

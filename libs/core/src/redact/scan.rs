@@ -1,4 +1,5 @@
-//! Finds the byte ranges of secrets. Ranges are in order and do not overlap.
+//! Finds the byte ranges of secrets in settings, SQL, shell commands and free text. The ranges are in order and do not
+//! overlap.
 
 use std::ops::Range;
 
@@ -50,6 +51,7 @@ pub(super) fn placeholder_len(input: &str) -> Option<usize> {
     Some(input.len() - rest.strip_prefix('>')?.len())
 }
 
+/// Replaces each of `spans` with `mask`, unless it is already a placeholder.
 pub(super) fn replace(input: &str, spans: Spans, mask: &str) -> String {
     let (mut output, mut at) = (String::new(), 0);
     for span in spans {
@@ -69,6 +71,7 @@ fn rest_from(start: usize, input: &str) -> Spans {
         .collect()
 }
 
+/// Finds the secrets in the `value` of the setting `name`.
 pub(super) fn setting(name: &str, value: &str) -> Spans {
     let name = name.to_ascii_lowercase();
     if matches!(value, "on" | "off" | "true" | "false") {
@@ -84,6 +87,7 @@ pub(super) fn setting(name: &str, value: &str) -> Spans {
     }
 }
 
+/// Returns the rest of an SQL text from its first string constant, if the text mentions a secret.
 pub(super) fn sql(input: &str) -> Spans {
     let lower = input.to_ascii_lowercase();
     let sensitive = ["crypt", "user mapping"].iter().any(|part| lower.contains(part))
@@ -142,6 +146,7 @@ pub(super) fn command(name: &str, input: &str) -> usize {
     end
 }
 
+/// Finds the values of secret options, and the passwords in URIs, in arbitrary text.
 pub(super) fn text(input: &str) -> Spans {
     let (mut spans, mut at) = (Spans::new(), 0);
     while let Some(skipped) = input[at..].find(is_name_char) {
@@ -209,7 +214,8 @@ fn assigned_value(rest: &str) -> Option<Range<usize>> {
     Some(start..start + placeholder_len(value).unwrap_or_else(|| value_len(value)))
 }
 
-/// A value ends at unquoted whitespace that does not follow a comma. With nested quoting, its end is unknown.
+/// Returns the length of the value at the start of `value`. It ends at unquoted whitespace that does not follow a
+/// comma. With nested quoting its end is unknown, so the whole text counts.
 fn value_len(value: &str) -> usize {
     if value.starts_with(['\\', '$']) || value.starts_with("''") {
         return value.len();

@@ -1,7 +1,7 @@
-//! Cluster settings with placeholders for their secrets, and the reverse.
+//! Replaces the secrets in cluster settings with placeholders, and restores them when a client sends the settings back.
 //!
-//! `<redacted:7.2>` refers to entry 2 of the same setting in version 7, the oldest retained version with that entry.
-//! A placeholder is not derived from the secret, but differs after a rotation. Clients can therefore compare, edit and
+//! `<redacted:7.2>` refers to entry 2 of the same setting in version 7, the oldest retained version with that entry. A
+//! placeholder is not derived from the secret, but differs after a rotation. Clients can therefore compare, edit and
 //! roll back settings without reading secrets.
 
 use super::MASK;
@@ -23,7 +23,7 @@ pub struct UnknownSecret {
 
 /// Converts between stored settings and the form that clients see.
 pub struct RedactedSettings {
-    /// Oldest first; the last one is in effect.
+    /// Each retained version's number and settings, oldest first. The last one is in effect.
     versions: Vec<(u64, BTreeMap<String, String>)>,
 }
 

@@ -1,8 +1,11 @@
+//! Tests that secrets are redacted from all output, and that placeholders are restored correctly.
+
 use super::*;
 use crate::cluster::Settings;
 use proptest::prelude::*;
 
 const HBA: &str = "postgres.hba";
+/// Settings whose values contain a secret. `MARKER` is part of each secret, and must never appear in the output.
 const SECRET_SETTINGS: [(&str, &str); 18] = [
     ("postgres.parameters.archive_command", "curl -u a:MARKER -T %p a"),
     (
@@ -57,6 +60,7 @@ fn version(version: u64, key: &str, value: &str) -> Settings {
     settings
 }
 
+/// Returns `value` with its placeholders replaced by the stored secrets; `None` if that is rejected.
 fn restored(view: &RedactedSettings, key: &str, value: &str) -> Option<String> {
     let mut settings = version(0, key, value);
     view.restore(&mut settings).ok()?;

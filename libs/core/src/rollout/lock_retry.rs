@@ -1,4 +1,5 @@
-//! Lock timeouts and retries. Timeouts are short because other sessions queue behind a waiting lock request.
+//! Lock timeouts and retries for schema changes. Timeouts are short because other sessions queue behind a waiting lock
+//! request.
 
 /// How a server error affects a rollout step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,6 +53,7 @@ pub fn retry_delay_ms(attempt: u32, jitter: u32) -> u64 {
 
 const MAX_RETRY_DELAY_MS: u64 = 10_000;
 
+/// PostgreSQL's table lock modes, weakest first.
 const MODES: [&str; 8] = [
     "AccessShareLock",
     "RowShareLock",

@@ -1,5 +1,5 @@
-//! Pure decisions for schema change rollouts: the executor's next action, lock timeouts and retries, and backfill
-//! throttling.
+//! Pure decisions for rollouts (schema changes in resumable steps): the next action, lock timeouts and retries, and the
+//! throttling of batched updates.
 
 mod lock_retry;
 mod next_step;

@@ -1,4 +1,7 @@
-//! Derives a rollout's next action from the replicated state.
+//! Derives the next action of a rollout (a schema change in resumable steps) from the replicated state.
+//!
+//! The *executor*, a task of the primary's agent, performs the action. Each completed step has a *progress row* in the
+//! database.
 
 use crate::cluster::{ClusterState, RolloutPhase};
 use crate::ids::{Epoch, NodeId};
@@ -8,7 +11,7 @@ use crate::ids::{Epoch, NodeId};
 pub enum RolloutAction {
     /// Wait until the state changes.
     Idle,
-    /// Check that this epoch's primary has the progress rows of all completed steps.
+    /// Check that the primary has the progress rows of all completed steps. A failover may have lost some.
     Verify,
     /// Record in the replicated state that the step is about to start.
     RecordIntent(u32),
@@ -24,7 +27,8 @@ pub enum RolloutAction {
     FinishAbort,
 }
 
-/// Returns the next action for node `me`. `writable` is the epoch in which this node's server currently accepts writes.
+/// Returns the next action for node `me`. `writable` is the epoch (term of a primary) in which this node's server
+/// currently accepts writes, if it does.
 #[must_use]
 pub fn next_move(state: &ClusterState, me: NodeId, writable: Option<Epoch>) -> RolloutAction {
     let Some(rollout) = &state.rollouts.current else {

@@ -1,4 +1,5 @@
-//! Throttling of backfills, so that they do not affect the application or replication.
+//! Throttles backfills (updates of existing rows in batches), so that they do not affect the application or
+//! replication.
 
 use crate::cluster::RolloutLimits;
 use crate::units::Size;

@@ -1,3 +1,5 @@
+//! Tests for parsing schedules and computing their due times.
+
 use super::*;
 use proptest::prelude::*;
 
@@ -118,7 +120,7 @@ proptest! {
         minute in 0..60_u64, hour in 0..24_u64, now in 0..4_102_444_800_000_u64,
     ) {
         let schedule = schedule(&format!("{minute} {hour} * * *"));
-        let next = schedule.next_after(now).expect("each day has one");
+        let next = schedule.next_after(now).expect("a daily schedule always has a next due time");
         prop_assert!(next > now && next - now <= DAY_MS);
         prop_assert_eq!(schedule.last_due(next, 0), Some(next));
         prop_assert_eq!(schedule.last_due(next - 1, 0).is_none_or(|last| last <= now), true);
@@ -192,12 +194,12 @@ fn daylight_saving_transitions_run_a_job_once() {
             ["10-31T03:00", "11-01T03:00", "11-02T04:00"],
         ),
     ] {
-        let zone = TimeZone::posix(zone).expect("a time zone");
+        let zone = TimeZone::posix(zone).expect("the POSIX time zone is valid");
         let Schedule::Cron(cron) = schedule(text) else {
             panic!("{text}")
         };
         let runs = runs.map(|run| {
-            let at: Timestamp = format!("2026-{run}Z").parse().expect("a timestamp");
+            let at: Timestamp = format!("2026-{run}Z").parse().expect("the timestamp is valid");
             at.as_millisecond().unsigned_abs()
         });
         for pair in runs.windows(2) {

@@ -53,7 +53,8 @@ impl World {
             || (renewal && self.net.has_learned_address(from, to))
     }
 
-    /// For the mutant that starts an epoch only when every name is resolved.
+    /// Returns whether `Mutant::EpochWaitsForNames` keeps `node` from starting an epoch, because a name is still
+    /// unresolved.
     pub fn waits_for_names(&self, node: usize) -> bool {
         let all = 0..self.nodes.len();
         self.mutant == Some(Mutant::EpochWaitsForNames)

@@ -1,4 +1,8 @@
-//! Invariants that are checked after every event.
+//! The simulator's safety invariants, and its definition of a healthy (converged) cluster.
+//!
+//! An epoch is a numbered period with at most one primary. A grant is the Raft log entry that starts an epoch and names
+//! its lease holder. A synchronous rule states which standbys, and how many, must confirm a commit. See
+//! `docs/safety.md`, sections 2 to 4.
 
 use crate::clock::{MS, Time};
 use crate::losses::Losses;
@@ -14,8 +18,10 @@ use agent_core::pg::Position;
 use agent_core::reason::Reason;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The history of a run that the invariant checks need.
 #[derive(Debug, Default)]
 pub struct Checks {
+    /// The first violation, which ends the run.
     pub violation: Option<String>,
     /// How many commits were acknowledged.
     pub acknowledged: u64,
@@ -26,7 +32,9 @@ pub struct Checks {
     pub newest: Option<(Epoch, usize)>,
     /// Data directories that were rewound, each with its position before the rewind.
     pub rewound: Vec<(Replica, WalPoint)>,
+    /// The positions of the acknowledged commits that agents wrote, such as the first commit of an epoch.
     first_commits: Vec<Position>,
+    /// The timeline numbers that grants have reserved.
     timelines: BTreeSet<u32>,
     /// For each node, the time since which its server has been writable without a lease.
     pub lease_expired_since: BTreeMap<usize, Time>,
@@ -34,7 +42,8 @@ pub struct Checks {
     pub commits_at_convergence: Option<u64>,
 }
 
-/// Decision rules that may produce neither an action nor a blocking reason.
+/// IDs of the decision rules that may wait with neither an action nor a blocking reason. `holder` means the lease
+/// holder, `holder-is-well` that it is healthy, and `not-founded` that the cluster is not bootstrapped.
 const IDLE_RULES: [&str; 13] = [
     "follows-the-other-site",
     "streaming",
@@ -57,6 +66,7 @@ pub fn manual_promotion_kill_timeout() -> Time {
 }
 
 impl World {
+    /// Records a violation, unless the run already has one.
     pub fn violation(&mut self, text: &str) {
         if self.checks.violation.is_none() {
             self.trace(|| format!("VIOLATION: {text}"));
@@ -116,6 +126,7 @@ impl World {
         }
     }
 
+    /// Checks that a promotion in `epoch` at `point` creates no second primary and loses no commit that must survive.
     pub fn check_promotion(&mut self, node: usize, epoch: Epoch, point: WalPoint) {
         let recently_started = self.now < self.nodes[node].agent_since + 1_000 * MS;
         let it = &self.nodes[node];
@@ -152,6 +163,7 @@ impl World {
         }
     }
 
+    /// Checks a Raft log entry that changed the state from `before` to `after`, or was rejected.
     pub fn check_entry(
         &mut self,
         before: &ClusterState,
@@ -271,7 +283,8 @@ impl World {
         }
     }
 
-    /// Checks that a decision that waits also reports a reason.
+    /// Checks that a decision that waits also reports a reason. `actions` is its number of actions, and `wakes` whether
+    /// it has set a timer.
     pub fn check_explained(
         &mut self,
         node: usize,
@@ -406,6 +419,7 @@ impl World {
             > *self.checks.commits_at_convergence.get_or_insert(acknowledged) + self.nodes.len() as u64
     }
 
+    /// Appends the blocking reasons of every running agent to `what`.
     fn with_reasons(&self, what: &str) -> String {
         let mut text = what.to_owned();
         for node in 0..self.nodes.len() {

@@ -1,4 +1,5 @@
-//! A node's two clocks: `RAW` has a constant rate error of up to rho, and `BOOT` can also be slewed, as by NTP.
+//! A node's two clocks. `RAW` (`CLOCK_MONOTONIC_RAW`) has a constant rate error. `BOOT` (`CLOCK_BOOTTIME`) can also be
+//! slewed, as by NTP. See "Clocks" in `docs/safety.md`.
 
 use agent_core::time::{ClockReading, MonoTime};
 
@@ -8,8 +9,10 @@ pub type Time = u64;
 /// A millisecond of real time.
 pub const MS: Time = 1_000;
 
+/// The readings of both clocks in nanoseconds, and their rate errors in parts per million.
 #[derive(Debug, Clone)]
 pub struct Clock {
+    /// The real time at which the clocks showed `raw_ns` and `boot_ns`.
     since: Time,
     raw_ns: u64,
     boot_ns: u64,
@@ -60,14 +63,17 @@ impl Clock {
     }
 }
 
+/// Returns the clock's ticks per million ticks of real time.
 fn rate(ppm: i64) -> u64 {
     u64::try_from(1_000_000 + ppm).expect("a clock runs forward")
 }
 
+/// Returns the nanoseconds by which a clock advances in `passed_us` microseconds of real time.
 fn advanced(passed_us: Time, ppm: i64) -> u64 {
     passed_us * rate(ppm) / 1_000
 }
 
+/// Returns the real time that a clock needs to advance by `ns` nanoseconds.
 fn real(ns: u64, ppm: i64) -> Time {
     (ns * 1_000).div_ceil(rate(ppm))
 }

@@ -1,4 +1,5 @@
-//! The end of a run: after the last fault, the cluster must converge to a healthy state.
+//! The last phase of a run: after the last fault, the cluster must converge to a healthy state. A simulated operator
+//! intervenes only where the cluster is right to wait for one.
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
@@ -39,6 +40,8 @@ impl World {
         }
     }
 
+    /// Runs periodically after the last fault. Ends pauses and maintenance, and ends the run once the cluster is
+    /// healthy and acknowledges commits.
     pub fn check_convergence(&mut self) {
         self.after(200 * MS, Event::CheckConvergence);
         if matches!(self.final_check, FinalCheck::Running { .. }) {
@@ -62,8 +65,8 @@ impl World {
         }
     }
 
-    /// The cluster waits for an operator if only nodes that their tags exclude could take over. The operator follows the
-    /// hints in `pgctl explain`.
+    /// Acts as the operator if tags exclude every node that could become primary. Following the hints in `pgctl
+    /// explain`, the operator makes nodes eligible or cancels a restart.
     fn override_tags(&mut self) {
         let state = self.raft.newest().clone();
         let Some(holder) = state
@@ -74,7 +77,7 @@ impl World {
             return;
         };
         let ineligible = self.ineligible_nodes();
-        // A node that could not replay the WAL of its grant is not promoted again.
+        // A node that could not replay the WAL that it had when it was chosen is not promoted again.
         let position = self
             .usable_data(holder)
             .map(|data| self.wal.position(data.position));
@@ -115,8 +118,8 @@ impl World {
         }
     }
 
-    /// If the remaining disks may lack acknowledged commits, the promotion gate correctly stays blocked, and the
-    /// operator accepts the loss. In all other cases the cluster must recover unaided.
+    /// Requests a failover with data loss if the remaining disks may lack acknowledged commits. The promotion gate (the
+    /// checks before a failover) is right to block then. In all other cases the cluster must recover unaided.
     fn accept_loss_if_stuck(&mut self) {
         let state = self.raft.newest().clone();
         let serves = |holder: usize| self.nodes[holder].server.run == RunState::Primary;

@@ -1,4 +1,8 @@
-//! Runs the coordinator's decisions and executes their actions, on every node that believes it is the Raft leader.
+//! Runs the coordinator, which makes the cluster-wide decisions, on every node that believes it is the Raft leader.
+//!
+//! Before a failover, the coordinator asks the voters how long they still support the old lease. It then asks each node
+//! for a release: a durable pledge never to support the old epoch again, with the node's WAL position. See
+//! `docs/safety.md`, sections 2 and 3.
 
 use crate::event::Msg;
 use crate::mutants::Mutant;
@@ -37,7 +41,7 @@ impl World {
             memory: std::mem::take(&mut agent.coordinator),
         };
         if !knows_lag {
-            // The mutant assumes that the highest pledged position is the primary's end of WAL.
+            // `Mutant::UnknownLagIsNone` assumes that the highest pledged position is the primary's end of WAL.
             let round = view.memory.round.as_ref();
             let positions = round.map(|round| round.released.values().filter_map(|release| release.position));
             view.memory.word = PrimaryWalEstimate {
@@ -103,6 +107,8 @@ impl World {
         }
     }
 
+    /// Tracks since when a node has been pledged to an epoch that never started, although the current lease holder is
+    /// healthy.
     fn track_orphaned_pledges(&mut self, node: usize) {
         let state = self.state(node);
         let now = self.nodes[node].clock.mono(self.now);
@@ -125,6 +131,7 @@ impl World {
         }
     }
 
+    /// Records that voter `by` must wait for another `bound` before it may support epoch `next`.
     pub fn on_bound(&mut self, node: usize, by: usize, next: Epoch, bound: Duration) {
         let state = self.state(node);
         let now = self.nodes[node].clock.mono(self.now);
@@ -134,6 +141,7 @@ impl World {
         }
     }
 
+    /// Records the reply of node `by` to a release request. `None` is a refusal.
     pub fn on_released(&mut self, node: usize, by: usize, epoch: Epoch, release: Option<Release>) {
         let Some(round) = self
             .agent(node)

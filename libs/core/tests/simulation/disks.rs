@@ -1,4 +1,8 @@
 //! Simulates lost data directories, replacement by older copies, and the backups from which nodes are restored.
+//!
+//! Each data directory has a data ID, which changes with every copy, restore or rewind. Synchronous rules list these
+//! IDs, so a replaced disk does not count for earlier commits. A grant is the log entry that names a new primary, and a
+//! node pledges its WAL position before a grant. See `docs/safety.md`, section 3.
 
 use crate::clock::MS;
 use crate::event::Event;
@@ -109,8 +113,11 @@ impl World {
                 .all(|quorum| quorum.covered_by(&pledged(quorum.epoch)) || proved(quorum.epoch))
     }
 
-    /// Sometimes a standby cannot replay the WAL that it pledged. Its agent kills it instead of promoting it, and it
-    /// restarts with less WAL under the same data ID. Another node still has that WAL, but may be down.
+    /// Occasionally makes a standby unable to replay all the WAL that it reported before its promotion, and returns
+    /// whether it did so.
+    ///
+    /// The agent kills the server instead of promoting it, and the server restarts with less WAL under the same data
+    /// ID. Another node still has that WAL, but may be down.
     pub fn damage_unreplayed_wal(&mut self, node: usize) -> bool {
         // The final check requires a failover after a single fault. With this second fault, only the failed primary
         // might have the WAL.

@@ -1,4 +1,8 @@
-//! Simulates the node loop: observe, decide, execute. Mirrors the agent's driver.
+//! Simulates the node loop, in which an agent observes its server, decides and executes. Mirrors the agent's driver.
+//!
+//! An epoch is a numbered period with at most one primary, the lease holder. A pledge is a node's durable commitment
+//! not to support an earlier epoch. To open the gate is to start accepting writes, once the epoch's first commit is
+//! acknowledged. See `docs/safety.md`, sections 2 and 3.
 
 use crate::clock::MS;
 use crate::event::Timer;
@@ -22,7 +26,9 @@ use agent_core::view::{ClusterView, PgObservation, Server};
 use std::borrow::Cow;
 use std::time::Duration;
 
+/// The interval of the node loop when no event wakes it.
 const TICK: u64 = 150 * MS;
+/// Decisions ignore reports that are older than this.
 const REPORT_FRESH: Duration = Duration::from_secs(3);
 
 impl World {
@@ -106,8 +112,8 @@ impl World {
             self.coverage.count("a copy was interrupted");
         }
         it.applied_floor = agent.applied;
-        // A guard that was stopped with its machine acts only now. A server that the agent had not killed yet keeps
-        // running until then.
+        // A guard (the process that kills the server when the lease expires) on a frozen machine acts only now. A
+        // server that the agent had not killed yet keeps running until then.
         let unprotected = it.unguarded || it.guard.is_none() || it.host_frozen;
         it.unguarded = it.server.writable() && unprotected;
         it.resumed = it.host_frozen.then_some(self.now).or(it.resumed);
@@ -127,6 +133,7 @@ impl World {
         self.wake_node_loop(node);
     }
 
+    /// Applies the Raft log on `node` up to index `to`.
     pub fn apply_up_to(&mut self, node: usize, to: usize) {
         let now = self.nodes[node].clock.mono(self.now);
         if self.nodes[node].frozen {
@@ -242,7 +249,7 @@ impl World {
                 let granted = state.sync_rule().and_then(|rule| rule.data.get(&id(node)));
                 view.pg.data = granted.copied().or(view.pg.data);
             }
-            // Posing as an unrecovered copy hides the divergence from the decision.
+            // Posing as an unrecovered copy hides the divergence from the decision code.
             Some(Mutant::DivergedDataCounts) => view.pg.unrecovered = true,
             Some(Mutant::DivergedByStaleState) if view.pg.server == Server::Down => {
                 view.pledge = view.pledge.min(state.epoch);
@@ -384,10 +391,12 @@ impl World {
         }
     }
 
+    /// Returns whether `conf` may be applied, which a pledge forbids if `conf` has an upstream.
     fn may_attach(&mut self, node: usize, conf: &Conf) -> bool {
         conf.upstream.is_none() || !self.pledge_forbids_upstream(node)
     }
 
+    /// Returns whether the node has pledged to an epoch that has not started yet, and so must not receive WAL.
     pub fn pledge_forbids_upstream(&mut self, node: usize) -> bool {
         let state = self.state(node);
         self.agent(node).voter.pledge() > state.epoch && !state.is_standby_cluster()
@@ -421,6 +430,8 @@ impl World {
         self.begin_job(node, NodeAction::Configure { conf, lineage });
     }
 
+    /// Writes the first commit of `epoch`. The node accepts client writes once that commit is acknowledged and
+    /// recorded.
     fn open_gate(&mut self, node: usize, epoch: Epoch) {
         if self.agent(node).opening == Some(epoch) {
             return;
@@ -454,8 +465,10 @@ impl World {
         self.propose(node, command);
     }
 
-    /// Writes the WAL marker once a new connection sees the rule. After a change from `k = 0`, also waits until commits
-    /// are synchronous.
+    /// Writes the WAL marker that completes a change of the synchronous rule, once a new connection sees the rule.
+    ///
+    /// `from_zero` means that commits waited for no standby before, so this also waits until they do. `life` is the
+    /// server's incarnation when the change began.
     pub fn write_sync_marker(&mut self, node: usize, rule: SyncRule, from_zero: bool, life: u64) {
         if self.agent(node).marking.as_ref() != Some(&rule) {
             return;
@@ -498,6 +511,7 @@ impl World {
         }
     }
 
+    /// Proposes `command` to the Raft leader, unless the same proposal is pending.
     pub fn propose(&mut self, node: usize, command: Command) {
         // Proposals that differ only in their time are duplicates.
         let command = command.at(WallTime(0));

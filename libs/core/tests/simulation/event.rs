@@ -15,40 +15,50 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::Duration;
 
-/// A message between agents.
+/// A message between agents. `docs/safety.md`, section 2, describes the lease protocol.
 #[derive(Debug, Clone)]
 pub enum Msg {
+    /// The lease holder asks a voter to support no later epoch for the duration `promise`. `round` numbers the renewal,
+    /// and `incarnation` counts the starts of the sender's agent.
     Renew {
         epoch: Epoch,
         round: u64,
         incarnation: u64,
         promise: Duration,
     },
+    /// A voter's reply to `Renew`.
     Renewed {
         epoch: Epoch,
         round: u64,
         incarnation: u64,
         answer: RenewAnswer,
     },
+    /// An agent confirms that its server has stopped.
     Receipt(FenceReceipt),
+    /// A node's status.
     Report(Shared<NodeReport>),
+    /// The coordinator asks how long a voter must wait before it may support epoch `next`.
     AskBound {
         next: Epoch,
         receipt: Option<FenceReceipt>,
     },
+    /// The reply to `AskBound`.
     Bound {
         next: Epoch,
         bound: Duration,
     },
+    /// The coordinator asks a node to commit durably to `epoch` and report its WAL position.
     AskRelease {
         epoch: Epoch,
         receipt: Option<FenceReceipt>,
         wait_for: Option<Lsn>,
     },
+    /// The reply to `AskRelease`. `release` is `None` if the node refuses.
     Released {
         epoch: Epoch,
         release: Option<Release>,
     },
+    /// A command for the Raft leader. `ticket` matches the reply to the request.
     Propose {
         ticket: u64,
         command: Box<Command>,
@@ -59,19 +69,23 @@ pub enum Msg {
     },
 }
 
-/// A release request that a node is processing.
+/// A `Msg::AskRelease` that a node is processing.
 #[derive(Debug, Clone)]
 pub struct ReleaseRequest {
     pub requester: usize,
     pub epoch: Epoch,
+    /// The old primary's confirmation that its server has stopped.
     pub receipt: Option<FenceReceipt>,
+    /// A standby first waits briefly to receive the WAL up to this LSN.
     pub wait_for: Option<Lsn>,
+    /// When the request arrived.
     pub since: Time,
 }
 
 /// An agent's timer.
 #[derive(Debug, Clone)]
 pub enum Timer {
+    /// Periodically wakes the node loop.
     Tick,
     NodeLoop,
     Coordinate,
@@ -80,19 +94,26 @@ pub enum Timer {
     Renew {
         epoch: Epoch,
     },
+    /// The lease may have expired.
     Deadline,
+    /// Fencing kills the server.
     Kill {
         epoch: Epoch,
     },
     JobDone {
         token: u64,
     },
+    /// Retries a release request that is waiting for WAL.
     Release(ReleaseRequest),
+    /// Second step of a release: the commitment to the new epoch is on disk.
     PledgeDurable(ReleaseRequest),
+    /// Last step of a release: the standby receives no more WAL, and the node replies.
     UpstreamDisconnected(ReleaseRequest),
+    /// A proposal times out.
     ProposalLost {
         ticket: u64,
     },
+    /// Writes the WAL marker for a new synchronous rule. `from_zero` means that the old rule waited for no standby.
     SyncMarker {
         rule: SyncRule,
         from_zero: bool,
@@ -109,33 +130,38 @@ pub enum Timer {
 
 #[derive(Debug, Clone)]
 pub enum Event {
+    /// A message arrives.
     Deliver {
         from: usize,
         to: usize,
         msg: Msg,
     },
+    /// An agent's timer fires. Ignored if the agent has restarted since `incarnation`.
     Agent {
         node: usize,
         incarnation: u64,
         timer: Timer,
     },
+    /// A server makes a step. Ignored if the server has started or exited since `incarnation`.
     Server {
         node: usize,
         incarnation: u64,
         step: Step,
     },
+    /// WAL up to `place` reaches a standby on replication connection `conn`.
     Wal {
         to: usize,
         conn: u64,
         place: WalPoint,
     },
+    /// A standby's flush position reaches its upstream.
     Flushed {
         to: usize,
         conn: u64,
         lsn: u64,
         sent: Time,
     },
-    /// A guard checks its deadline.
+    /// A guard (the process that kills the server when the lease expires) checks its deadline.
     Guard {
         node: usize,
     },
@@ -149,9 +175,11 @@ pub enum Event {
     Freeze {
         node: usize,
     },
+    /// A client commits on every writable server.
     Client,
     Fault(FaultEvent),
     CheckConvergence,
+    /// Polls the procedure test in progress.
     Scenario,
     /// Returns from `run_events`, so that a test can act.
     Yield,

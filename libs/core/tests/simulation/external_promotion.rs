@@ -1,4 +1,7 @@
 //! Simulates a manual `pg_promote()` on a standby, which bypasses the agents.
+//!
+//! A legitimate promotion follows a grant: the Raft log entry that names the new primary and reserves its timeline
+//! number. An agent must kill a server that was promoted without one.
 
 use crate::checks::manual_promotion_kill_timeout;
 use crate::clock::{MS, Time};
@@ -12,10 +15,12 @@ use crate::world::World;
 use agent_core::ids::Epoch;
 use agent_core::pg::ControlState;
 
+/// The size of the WAL record that a promotion writes.
 const RECORD_BYTES: u64 = 100;
 
 impl World {
-    /// Schedules the manual promotion of a random standby. Sometimes the standby lags far behind, or its agent is down.
+    /// Schedules the manual promotion of a random standby. Sometimes its agent is down, or it first receives no WAL for
+    /// the duration `soon`.
     pub fn schedule_manual_promotion(&mut self, soon: Time) {
         let state = self.raft.newest().clone();
         let standbys: Vec<usize> = (0..self.nodes.len())

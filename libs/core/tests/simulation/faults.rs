@@ -1,4 +1,4 @@
-//! Injects faults and their recovery.
+//! Injects faults, schedules the recovery from each, and generates the client's commits.
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
@@ -16,9 +16,11 @@ use std::collections::BTreeSet;
 /// A scheduled fault or recovery step.
 #[derive(Debug, Clone)]
 pub enum FaultEvent {
+    /// Injects a random fault and schedules the next one.
     Next,
     /// A fault injected at a critical moment, in addition to the regular ones.
     Extra,
+    /// Ends the fault phase of the run.
     HealAll,
     StartAgent {
         node: usize,
@@ -27,10 +29,12 @@ pub enum FaultEvent {
     Restart {
         node: usize,
     },
+    /// A frozen agent or machine resumes.
     Thaw {
         node: usize,
     },
     HealNet,
+    /// The operator ends a cluster pause.
     Resume,
     MaintenanceOff {
         node: usize,
@@ -60,6 +64,7 @@ pub enum FaultEvent {
         node: usize,
         downtime: Time,
     },
+    /// An agent is upgraded to the current version.
     Upgrade {
         node: usize,
     },
@@ -70,6 +75,7 @@ pub enum FaultEvent {
 }
 
 impl World {
+    /// Commits on every server that accepts clients, and checks the leases.
     pub fn on_client(&mut self) {
         self.after(self.plan.commit_every, Event::Client);
         self.check_leases();
@@ -301,6 +307,7 @@ impl World {
         self.after(downtime, Event::Fault(FaultEvent::StartAgent { node }));
     }
 
+    /// Freezes the agent, or with `server_too` the whole machine, for the duration `until`.
     fn freeze(&mut self, node: usize, server_too: bool, until: Time) {
         let it = &mut self.nodes[node];
         if it.agent.is_none() || it.frozen {
@@ -308,8 +315,8 @@ impl World {
         }
         it.frozen = true;
         it.host_frozen = server_too;
-        // A guard stops with its machine, but not with its agent. A stopped guard leaves the server unprotected until
-        // it resumes.
+        // The guard, which kills the server when the lease expires, freezes with its machine but not with its agent. A
+        // frozen guard leaves the server unprotected until it resumes.
         it.unguarded = it.server.writable() && (it.unguarded || it.guard.is_none() || server_too);
         self.after(until, Event::Fault(FaultEvent::Thaw { node }));
     }
@@ -363,7 +370,7 @@ impl World {
         self.after(delay, Event::Fault(die));
     }
 
-    /// Drops or delays the node's renewals and their replies. Other traffic is unaffected.
+    /// Drops or delays the node's lease renewals and their replies. Other traffic is unaffected.
     fn disturb_datagrams(&mut self, node: usize, duration: Time) {
         let mut pick_policy = || match self.rng.below(4) {
             0 => DatagramPolicy::Pass,
@@ -380,6 +387,7 @@ impl World {
         }
     }
 
+    /// Cuts network links as `fault` specifies, and restores them after `duration`.
     fn cut(&mut self, fault: Fault, node: usize, duration: Time) {
         let count = self.nodes.len();
         match fault {

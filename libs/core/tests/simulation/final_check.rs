@@ -1,5 +1,5 @@
-//! The final liveness check of many runs. The converged cluster loses its primary once more, and the fault persists
-//! until another node is primary. A protocol that never grants an epoch would pass every check but this one.
+//! The liveness check that ends many runs. The healthy cluster loses its primary once more, and the fault persists
+//! until another node is primary. A protocol that never fails over would pass every check but this one.
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
@@ -14,6 +14,7 @@ use agent_core::ids::Epoch;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FinalCheck {
     Pending,
+    /// The node `primary`, which was the primary in `epoch`, has been made to fail.
     Running { primary: usize, epoch: Epoch },
     Finished,
 }
@@ -21,8 +22,11 @@ pub enum FinalCheck {
 /// A way for the primary to fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PrimaryFailure {
+    /// The machine loses power.
     Node,
+    /// Only PostgreSQL crashes.
     Server,
+    /// Only the agent crashes.
     Agent,
     AgentFrozen,
     Isolated,
@@ -30,7 +34,7 @@ enum PrimaryFailure {
     InboundCut,
     /// The primary can receive but not send.
     OutboundCut,
-    /// The primary's renewals arrive, but the replies are dropped.
+    /// The primary's lease renewals arrive, but the replies are dropped.
     RepliesDropped,
 }
 
@@ -51,7 +55,8 @@ impl World {
     pub fn begin_final_check(&mut self) -> bool {
         let state = self.raft.newest().clone();
         let Some(holder) = state.holder else { return false };
-        // The seeds that catch the mutants were found with the final check in quorum mode only.
+        // The seeds that catch the mutants (deliberately broken protocol variants) were found with the final check in
+        // quorum mode only.
         let skipped = self.mutant.is_some() && state.settings.sync_mode != SyncMode::Quorum;
         if self.final_check != FinalCheck::Pending || skipped || !self.rng.chance(300) {
             return false;
@@ -149,7 +154,8 @@ impl World {
                 SyncMode::Strict => "the examination ended with a new primary in strict mode",
             });
         }
-        // A standby that was passed over, or pledged late, can be ahead. It confirms commits only after a rewind.
+        // A standby that was not chosen, or reported its position late, can be ahead of the new primary. It confirms
+        // commits only after a rewind.
         let why = self.convergence_blocker();
         let rewinds =
             state.epoch > epoch && (why.contains("standby-is-on-the-line") || why.contains(": rewind"));

@@ -1,4 +1,5 @@
-//! Simulates a node's guard, which kills the server at its latest deadline whether or not the agent is alive.
+//! Simulates a node's guard: a separate process that kills the server when the lease expires, whether or not the agent
+//! is alive. See "The guard" in `docs/safety.md`.
 
 use crate::clock::MS;
 use crate::event::Event;

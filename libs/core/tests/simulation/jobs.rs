@@ -18,11 +18,12 @@ use agent_core::view::Upstream;
 /// A long operation that excludes all others on its node.
 #[derive(Debug)]
 pub struct Job {
+    /// Matches the job with its `Timer::JobDone`.
     pub token: u64,
     pub action: NodeAction,
-    /// The server's incarnation when the job started. `source` has the node and server incarnation that the job copies
-    /// from.
+    /// The server's incarnation (its count of starts and exits) when the job started.
     incarnation: u64,
+    /// The node that the job copies from, and the incarnation of that node's server.
     source: Option<(usize, u64)>,
 }
 
@@ -33,6 +34,7 @@ impl Job {
     }
 }
 
+/// The end of WAL after `initdb`.
 const START_LSN: u64 = 1 << 24;
 
 impl World {
@@ -244,6 +246,8 @@ impl World {
         self.wake_node_loop(node);
     }
 
+    /// Completes a clean shutdown of the primary of `epoch`. Its agent then confirms the stop, or fences the server if
+    /// processes remain.
     pub fn shut_down(&mut self, node: usize, epoch: Epoch) {
         // WAL senders send all remaining WAL before they exit.
         self.nodes[node].server.run = RunState::Primary;
@@ -285,6 +289,7 @@ impl World {
         (from, self.nodes[from].server.incarnation)
     }
 
+    /// Returns the data of a copy's source, if the same server is still running and `node` can log in to it.
     fn source_data(&self, node: usize, source: Option<(usize, u64)>) -> Option<Data> {
         let (from, incarnation) = source?;
         if from == SOURCE {
@@ -297,6 +302,7 @@ impl World {
         server.data.filter(|_| serves && logs_in)
     }
 
+    /// Records that the node's data is in the timeline history of the primary of `epoch`.
     fn record_lineage(&mut self, node: usize, epoch: Epoch) {
         self.mark_data_intact(node);
         self.agent(node).memory.lineage = Some(epoch);
@@ -318,6 +324,6 @@ fn upstream_node(upstream: &Upstream) -> usize {
         .host
         .trim_start_matches('n')
         .parse()
-        .expect("a node's host name");
+        .expect("a host name of the form nN");
     index(agent_core::ids::NodeId(number))
 }

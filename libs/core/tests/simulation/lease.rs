@@ -1,4 +1,12 @@
-//! Simulates the agent's lease thread: renewals, the deadline, fencing and the voter role.
+//! Simulates the agent's lease thread: renewals, the deadline, fencing and the voter role. `docs/safety.md`, section 2,
+//! describes the protocol. Its terms are:
+//!
+//! * Promise: after a renewal, a voter supports no later epoch for a fixed time. It is bound meanwhile.
+//! * Quarantine: a restarted voter has forgotten its promises, so it waits as long as the longest could last.
+//! * Receipt: an agent's confirmation that its server has stopped, which ends promises early.
+//! * Pledge: a node's durable commitment never to support an earlier epoch.
+//! * Release: a node's reply that it has pledged to the next epoch.
+//! * Incarnation: the number of an agent's current start.
 
 use crate::clock::MS;
 use crate::event::{Event, Msg, ReleaseRequest, Timer};
@@ -15,6 +23,7 @@ use agent_core::pg::{Position, TimelineId};
 use agent_core::view::FenceReceipt;
 use std::time::Duration;
 
+/// The interval of probes, which are the renewals without a promise that an agent sends while its server is suspended.
 const PROBE_EVERY: Duration = Duration::from_millis(50);
 
 impl World {
@@ -121,7 +130,8 @@ impl World {
         self.send(node, from, answer);
     }
 
-    /// For a mutant: forgets a promise that lasts longer than `promise`, but never a quarantine.
+    /// Implements `Mutant::PromiseShortened`: forgets a promise that lasts longer than `promise`, but never a
+    /// quarantine.
     fn shorten_promise(&mut self, node: usize, promise: Duration) {
         let reading = self.reading(node);
         let uptime = Duration::from_micros(self.now - self.nodes[node].agent_since);
@@ -280,6 +290,7 @@ impl World {
         self.issue_receipt(node, epoch, None);
     }
 
+    /// Broadcasts that the server of `epoch` has stopped. `clean_end` is its end of WAL after a clean shutdown.
     pub fn issue_receipt(&mut self, node: usize, epoch: Epoch, clean_end: Option<Position>) {
         if self.nodes[node].server.run != RunState::Down && self.mutant != Some(Mutant::ReceiptBeforeExit) {
             self.violation(&format!(
@@ -336,6 +347,7 @@ impl World {
         self.coordinate_soon(node);
     }
 
+    /// Replies with the time that this voter must wait before it may support epoch `next`.
     pub fn on_ask_bound(&mut self, node: usize, from: usize, next: Epoch, receipt: Option<FenceReceipt>) {
         if let Some(receipt) = receipt {
             self.on_receipt(node, receipt);
@@ -345,7 +357,8 @@ impl World {
         self.send(node, from, Msg::Bound { next, bound });
     }
 
-    /// Handles a request to pledge to `epoch`: support no earlier epoch, and receive no more WAL from its lease holder.
+    /// Handles a request to pledge to `request.epoch`: to support no earlier epoch, and to receive no more WAL from the
+    /// old primary.
     pub fn on_ask_release(&mut self, node: usize, request: ReleaseRequest) {
         let next = request.epoch;
         let state = self.state(node);
@@ -408,6 +421,7 @@ impl World {
         self.agent_after(node, delay + 1, Timer::UpstreamDisconnected(request));
     }
 
+    /// Sends the release, with the node's WAL position if that position can no longer change.
     pub fn answer_release(&mut self, node: usize, request: &ReleaseRequest) {
         self.agent(node).releasing = false;
         let job = self.agent(node).job.is_some() || !self.may_report_position(node);

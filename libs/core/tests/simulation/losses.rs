@@ -1,7 +1,8 @@
 //! Tracks acknowledged commits and checks which of them a new primary may lack.
 //!
-//! None may be lost unless the grant allows it. In `async` mode, the loss that the cluster could have known about must
-//! be within the bound. If an operator accepts data loss, there is no limit.
+//! None may be lost unless the grant (the log entry that names the new primary) allows it. In `async` mode, the loss
+//! that the cluster could have known about must not exceed `max_lag_bytes`. If an operator accepts data loss, there is
+//! no limit.
 
 use crate::clock::{MS, Time};
 use crate::wal::WalPoint;
@@ -43,6 +44,7 @@ impl Losses {
         self.kept.push(Acknowledged { point, at });
     }
 
+    /// Records the loss that the grant `change` allows.
     pub fn granted(&mut self, before: &ClusterState, change: &EpochChange) {
         let epoch = before.epoch.next();
         let operator_accepted = change.cause == Cause::ManualFailover && change.may_lose_bytes.is_some();
@@ -72,6 +74,7 @@ impl World {
         losses.require(target, self.now);
     }
 
+    /// Checks that `node` has every commit that must survive. `reader` names the program that reads its data.
     pub fn check_has_every_commit(&mut self, node: usize, reader: &str) {
         let end = self.nodes[node].server.position();
         let has = |commit: &Acknowledged| end.is_some_and(|end| self.wal.contains(end, commit.point));

@@ -1,6 +1,10 @@
 //! A deterministic simulator that runs the production decision code of whole clusters against faulty networks, clocks,
 //! disks and servers.
 //!
+//! A run injects random faults, checks the safety invariants throughout, then ends the faults and requires the cluster
+//! to recover. `docs/safety.md` describes the protocol, and `docs/glossary.md` defines its terms. Start reading at the
+//! `world` module.
+//!
 //! The seed determines the entire run. Environment variables:
 //!
 //! * `PGCTL_SIM_SEEDS`: the number of seeds to run (default 5,000).
@@ -85,7 +89,7 @@ fn sweep(
             scope.spawn(|| {
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
-                    let enough = failures.lock().expect("no panic holds it").len() >= limit;
+                    let enough = failures.lock().expect("the mutex is not poisoned").len() >= limit;
                     if seed >= first + seeds || enough {
                         break;
                     }
@@ -101,7 +105,7 @@ fn sweep(
     });
     let mut failures = failures.into_inner().expect("no panic holds it");
     failures.sort_by_key(|(seed, _)| *seed);
-    let total = total.into_inner().expect("no panic holds it");
+    let total = total.into_inner().expect("the mutex is not poisoned");
     (failures, completed.load(Ordering::Relaxed), total)
 }
 
@@ -140,7 +144,7 @@ fn replay_one_seed() {
             .chain(&Mutant::DEEP)
             .chain(&Mutant::RARE)
             .find(|mutant| format!("{mutant:?}") == name)
-            .expect("a mutant of that name")
+            .expect("PGCTL_SIM_MUTANT names a mutant")
     });
     let world = World::new(seed, mutant, true);
     let world = match std::env::var_os("PGCTL_SIM_STONITH") {
@@ -195,7 +199,7 @@ fn every_mutant_is_caught() {
     assert!(survivors.is_empty(), "not caught: {survivors:?}");
 }
 
-/// Runs seeds with STONITH required, and returns the violations.
+/// Runs seeds with STONITH (powering off the old primary before a failover) required, and returns the violations.
 fn sweep_with_stonith(seeds: u64, mutant: Option<Mutant>) -> Vec<(u64, String)> {
     let next = AtomicU64::new(0);
     let violations = std::sync::Mutex::new(Vec::new());
@@ -211,7 +215,7 @@ fn sweep_with_stonith(seeds: u64, mutant: Option<Mutant>) -> Vec<(u64, String)> 
                     if let Some(violation) = outcome.violation {
                         violations
                             .lock()
-                            .expect("no panic holds it")
+                            .expect("the mutex is not poisoned")
                             .push((seed, violation));
                     }
                 }
@@ -230,8 +234,7 @@ fn no_seed_violates_anything_with_stonith() {
     assert!(violations.is_empty(), "{violations:?}");
 }
 
-/// The second half of the argument for `stonith = required`: it prevents two writable servers even if the lease timing
-/// constraint is violated.
+/// `stonith = required` prevents two writable servers even if the lease timing constraint is violated.
 #[test]
 fn stonith_compensates_for_unsafe_lease_timing() {
     let seeds = env_number("PGCTL_SIM_STONITH_SEEDS").unwrap_or(1_000);
@@ -239,7 +242,7 @@ fn stonith_compensates_for_unsafe_lease_timing() {
     let caught = (0..seeds).any(|seed| run(seed, mutant).violation.is_some());
     assert!(
         caught,
-        "these seeds show nothing: the lease alone would have done"
+        "the test proves nothing: no seed fails without STONITH"
     );
     let violations = sweep_with_stonith(seeds, mutant);
     assert!(violations.is_empty(), "{violations:?}");

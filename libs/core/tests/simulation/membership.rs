@@ -1,8 +1,9 @@
-//! Every sequence of additions and removals between one and five nodes, also with a node down.
+//! Tests every short sequence of member additions and removals in clusters of one to five nodes, with and without a
+//! node failure.
 //!
-//! Clients commit throughout, under all safety checks. A removal must succeed exactly if the running nodes keep a
-//! majority, the cluster must acknowledge commits after every step, and it must be healthy at the end.
-//! `PGCTL_SIM_MEMBER_STEPS` sets the length of the sequences (default: 3), and `PGCTL_SIM_CASE` replays one by its name.
+//! Clients commit throughout, under all safety checks. A removal must succeed if and only if the running nodes keep a
+//! majority. The cluster must acknowledge commits after every step, and be healthy at the end. `PGCTL_SIM_MEMBER_STEPS`
+//! sets the length of the sequences (default: 3), and `PGCTL_SIM_CASE` replays one by its name.
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
@@ -24,19 +25,22 @@ const REMOVAL_TIMEOUT: Time = 15_000 * MS;
 enum Change {
     AddData,
     AddWitness,
-    /// The running member with the lowest ID, other than the primary.
+    /// Removes the running member with the lowest ID, other than the primary.
     RemoveOldest,
+    /// Removes the running member with the highest ID, other than the primary.
     RemoveNewest,
     RemoveRaftLeader,
+    /// Removes the member that the case's `Outage` has powered off.
     RemoveFailed,
 }
 
-/// A machine fails at the step with that number.
+/// A failure during a sequence. The number is the index of the step at which it happens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outage {
     None,
-    /// It stays down until the end of the sequence.
+    /// A member other than the primary loses power before the step, and stays down until the end of the sequence.
     StandbyBefore(usize),
+    /// The same, for the primary.
     PrimaryBefore(usize),
     /// The primary's agent dies for a moment, right after a vote is revoked.
     PrimaryDuring(usize),
@@ -44,18 +48,21 @@ enum Outage {
 
 #[derive(Debug, Clone)]
 struct Case {
+    /// The initial number of nodes.
     nodes: usize,
     mode: SyncMode,
     changes: Vec<Change>,
     outage: Outage,
-    /// The defect of version 0.3.0.
+    /// Deletes a member while the lease still needs its vote, as version 0.3.0 did.
     deletes_early: bool,
 }
 
 struct Run {
     world: World,
+    /// The node that is powered off.
     failed: Option<usize>,
     removed: u64,
+    /// The number of removals that were refused.
     refused: u64,
 }
 
@@ -134,7 +141,7 @@ impl Run {
             .collect()
     }
 
-    /// Lets a moment pass; false after a violation.
+    /// Advances the simulation by `POLL`. Returns false after a violation.
     fn advance(&mut self) -> bool {
         if self.world.checks.violation.is_none() {
             self.world.after(POLL, Event::Yield);
@@ -144,7 +151,8 @@ impl Run {
         self.world.checks.violation.is_none()
     }
 
-    /// Waits while the Raft leader gives each responding member a vote.
+    /// Runs until `done` holds, and meanwhile makes each responding member a voter, as the Raft leader does. A timeout
+    /// is a violation.
     fn expect(&mut self, what: &str, done: impl Fn(&Run) -> bool) {
         let deadline = self.world.now + TIMEOUT;
         while self.advance() {
@@ -168,7 +176,7 @@ impl Run {
         self.expect("settled voters", |run| {
             !run.world.raft.newest().voters.has_old_sets()
         });
-        // An earlier lease must not be what keeps the primary running.
+        // Wait until earlier leases have expired, so that the commits below depend on the new voters.
         let lease_over = self.world.now + self.world.plan.settings.timing.promise_ms * MS;
         self.expect("the end of the lease", |run| run.world.now > lease_over);
         let before = self.world.checks.acknowledged;
@@ -188,7 +196,7 @@ impl Run {
         self.world.stop_agent(node);
     }
 
-    /// Does nothing if the cluster could not survive the failure.
+    /// Powers off the primary or another member. Does nothing if the cluster could not survive the failure.
     fn fail(&mut self, primary: bool) {
         self.expect_healthy();
         let state = self.world.raft.newest().clone();
@@ -245,6 +253,7 @@ impl Run {
         self.world.append(&command).expect("the node is a member");
     }
 
+    /// Removes `node` as an operator would. With `crashes`, the primary's agent crashes after the vote is revoked.
     fn remove(&mut self, node: NodeId, crashes: bool, deletes_early: bool) {
         if self.failed != Some(index(node)) {
             self.set_maintenance(node, true);
@@ -270,7 +279,8 @@ impl Run {
         }
     }
 
-    /// The Raft leader's part, as in `agent/consensus/src/removal.rs`.
+    /// Performs the Raft leader's part of a removal, as in `agent/consensus/src/removal.rs`. Returns whether the member
+    /// was deleted.
     fn lead_removal(&mut self, node: NodeId, mut crashes: bool, deletes_early: bool) -> bool {
         let command = Command::RemoveMember {
             request: self.world.next_request_id(),

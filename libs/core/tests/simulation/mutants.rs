@@ -1,5 +1,14 @@
 //! Mutants: variants of the protocol that each break one safety rule. The simulator must catch each within a bounded
 //! number of runs.
+//!
+//! `docs/safety.md`, sections 2 to 4, describes the rules. Their terms are:
+//!
+//! * Grant: the Raft log entry that starts an epoch and names its primary, the lease holder.
+//! * Gate: the checks that must pass before a grant.
+//! * Promise: after a lease renewal, a voter supports no later epoch for a fixed time.
+//! * Pledge, release: a node's durable commitment never to support an earlier epoch, and the reply that confirms it.
+//! * Receipt: an agent's confirmation that its server has stopped.
+//! * Synchronous rule: which standbys, and how many, must confirm a commit.
 
 use crate::plan::Fault;
 use crate::world::World;
@@ -8,38 +17,69 @@ use agent_core::pg::TimelineId;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
+    /// A promise lasts only as long as the lease, with no margin for clock error or fencing.
     PromiseAsShortAsLease,
+    /// A shorter promise replaces a longer one that has not expired.
     PromiseShortened,
+    /// The lease counts from the arrival of the replies instead of from the sending of the renewal.
     DeadlineFromReply,
+    /// An expired lease is renewed, and the server is not fenced.
     ExtendedAfterExpiry,
+    /// The agent does nothing when its lease expires.
     NoFenceAtLeaseEnd,
+    /// A restarted voter does not wait for its forgotten promises to expire.
     NoQuarantine,
+    /// A pledge is not written to disk.
     ReleaseNotDurable,
+    /// A voter releases before its promise has expired.
     ReleaseWhileBound,
+    /// The lease holder keeps sending renewals after its lease has ended.
     RenewAfterFence,
+    /// A receipt ends a restarted voter's wait for its forgotten promises.
     ReceiptEndsQuarantine,
+    /// A receipt also cancels promises that were made to its issuer after that agent restarted.
     ReceiptCoversLaterIncarnations,
+    /// A voter change drops the old voters before the lease holder has stopped relying on them.
     OldVotersDroppedEarly,
+    /// A grant is applied even if it was decided in an earlier epoch.
     EpochWithoutCompare,
+    /// A node promotes its server without a valid lease.
     PromoteWithoutLease,
+    /// The gate ignores all synchronous rules.
     GateWithoutQuorum,
+    /// The gate ignores rules under which commits waited for no standby.
     DegradedCountsAsCovered,
+    /// The server uses a new synchronous rule before that rule is in the Raft log.
     RulePublishedAfterApply,
+    /// A rule change completes without a WAL marker to prove that the new standbys have the earlier commits.
     SyncDoneWithoutMarker,
+    /// A grant discards the synchronous rules of earlier epochs.
     OldRulesDroppedAtGrant,
+    /// A new primary takes the number after its own timeline, which may already be in use.
     TimelineNotReserved,
+    /// Pledged positions are compared by LSN alone.
     PositionWithoutTimeline,
+    /// A standby keeps streaming from the old primary after its pledge.
     UpstreamKeptOnPledge,
+    /// Standby names omit the epoch, so a standby can confirm the commits of an old primary.
     NameWithoutEpoch,
+    /// A primary starts accepting writes before its first commit is acknowledged.
     GateBeforeFirstCommit,
+    /// Fencing kills the postmaster and leaves the sessions running.
     OnlyPostmasterKilled,
+    /// A standby has an empty `synchronous_standby_names` instead of one that cannot be satisfied.
     StandbyWithoutRule,
+    /// A voter keeps renewing the old lease after its pledge.
     PledgedVoterRenews,
+    /// A lease holder that never obtained its lease keeps trying instead of fencing itself.
     HolderNeverReleases,
+    /// The coordinator does not repair a pledge to an epoch that was never granted.
     NoPledgeRepair,
+    /// A rule change discards the old synchronous rule when it begins instead of when it completes.
     RuleReplacedAtBegin,
+    /// The guard process does not kill the server when the lease expires.
     GuardSleeps,
-    /// An answer to a probe, which binds no voter, resumes the server.
+    /// A suspended server resumes after a reply to a probe, which is a renewal without a promise.
     ThawedByAProbe,
     /// A server that could not be frozen is not killed either.
     FailedFreezeIgnored,
@@ -54,10 +94,13 @@ pub enum Mutant {
     GrantsProveNothing,
     /// If the primary's end of WAL is unknown, no loss is assumed.
     UnknownLagIsNone,
+    /// An agent issues a receipt while server processes remain.
     ReceiptBeforeExit,
     /// Agents are assumed to support the latest feature level, whatever they have reported.
     LevelRaisedWithoutSupport,
+    /// A lease holder starts renewing only when every member's name is resolved.
     EpochWaitsForNames,
+    /// Renewals go to the addresses that were valid when the agent started.
     AddressesLookedUpOnce,
     /// The lease holder's server is promoted even if its data directory has changed since the grant.
     PromotesReplacedData,
@@ -71,10 +114,9 @@ impl Mutant {
     /// Mutants that random runs trigger too rarely. Unit tests of the voter and of `apply` cover each of these rules
     /// instead.
     ///
-    /// The first two need a receipt from one incarnation of the agent and a lease of the next in the same epoch. A
-    /// server that was promoted in an epoch is fenced before it is promoted again. So the first incarnation must be
-    /// fenced between its grant and its promotion, and the second must obtain its lease before any node acts on the
-    /// receipt.
+    /// The first two need an agent to issue a receipt, restart, and obtain a lease in the same epoch. A server that was
+    /// promoted in an epoch is fenced before it is promoted again. So the agent must fence between its grant and its
+    /// promotion, and after the restart it must obtain its lease before any node acts on the receipt.
     ///
     /// The third needs two concurrent grants, both to nodes that pass every other check of the gate.
     pub const RARE: [Mutant; 3] = [
@@ -83,8 +125,8 @@ impl Mutant {
         Mutant::EpochWithoutCompare,
     ];
 
-    /// Mutants that must be caught by faults that do not affect disks, timelines or addresses. Their runs have no other
-    /// faults, which would only make the triggering sequences rarer.
+    /// Mutants that must be caught without the faults in `Fault::DEEP`, which affect disks, timelines and addresses.
+    /// Their runs omit those faults, which would only make the triggering sequences rarer.
     pub const PLAIN: [Mutant; 31] = [
         Mutant::PromiseAsShortAsLease,
         Mutant::PromiseShortened,
@@ -119,7 +161,7 @@ impl Mutant {
         Mutant::CommitIndexSavedLate,
     ];
 
-    /// Mutants that must be caught by faults that destroy or change the basis of the gate's evidence.
+    /// Mutants whose runs include the faults in `Fault::DEEP`.
     pub const DEEP: [Mutant; 11] = [
         Mutant::DataIdentifiedByNode,
         Mutant::DivergedDataCounts,
@@ -163,7 +205,7 @@ impl Mutant {
         }
     }
 
-    /// Returns the state that the coordinator sees under a mutant of the gate.
+    /// Returns the altered state that the coordinator sees under a mutant of the gate, or `None` for any other mutant.
     pub fn coordinators_state(mutant: Option<Mutant>, state: &ClusterState) -> Option<ClusterState> {
         let mut state = match mutant? {
             Mutant::GateWithoutQuorum | Mutant::DegradedCountsAsCovered => state.clone(),
@@ -245,7 +287,7 @@ fn forget_rules(mutant: Option<Mutant>, rules: &mut Vec<SyncRule>) {
 }
 
 impl World {
-    /// Returns the command as the mutants of `apply` process it.
+    /// Returns `command` as altered by the mutants of `ClusterState::apply`, some of which also alter `state`.
     pub fn mutated(&self, command: &Command, state: &mut ClusterState) -> Command {
         let mut command = command.clone();
         if let Command::ChangeEpoch(change) = &mut command {

@@ -4,7 +4,7 @@
 use crate::clock::{MS, Time};
 use crate::rng::Rng;
 
-/// How a firewall or a full queue treats UDP datagrams.
+/// How a firewall or a full queue treats the UDP datagrams that carry lease renewals and their replies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DatagramPolicy {
     Pass,
@@ -12,6 +12,7 @@ pub enum DatagramPolicy {
     Delay(Time),
 }
 
+/// The links between all nodes. Vectors with one entry per directed link are indexed by `from * nodes + to`.
 #[derive(Debug, Clone)]
 pub struct Network {
     nodes: usize,
@@ -25,7 +26,7 @@ pub struct Network {
     learned_address: Vec<bool>,
     /// When each node got its current address.
     moved: Vec<Time>,
-    /// Datagrams lost, per thousand.
+    /// The number of datagrams lost per thousand. Other messages are lost at a quarter of this rate.
     pub loss: u64,
     /// The maximum delay of a delivered message.
     pub max_delay: Time,
@@ -117,6 +118,7 @@ impl Network {
         self.max_delay = 20 * MS;
     }
 
+    /// Draws the latency of one message: usually under a millisecond, occasionally up to `max_delay`.
     pub fn delay(&self, rng: &mut Rng) -> Time {
         if rng.chance(950) {
             rng.between(100, 900)

@@ -1,4 +1,5 @@
-//! The state of a simulated node: its agent and its server, on disk and in memory.
+//! The state of a simulated node: its agent and its server, on disk and in memory. `docs/safety.md`, section 2,
+//! describes the lease state.
 
 use crate::clock::{Clock, Time};
 use crate::event::Event;
@@ -18,45 +19,62 @@ use std::time::Duration;
 /// An agent's persistent state.
 #[derive(Debug, Clone, Default)]
 pub struct AgentDisk {
+    /// The node has committed never to support an epoch before this one.
     pub pledge: Epoch,
+    /// The longest time for which this voter may have promised to support a lease. It waits this long after a restart.
     pub promise_limit: Duration,
+    /// The data is known to be in the timeline history of this epoch's primary.
     pub lineage: Option<Epoch>,
+    /// A rewind was started and has not succeeded, so the server must not be started.
     pub broken: bool,
+    /// The in-place restore in progress on this node.
     pub restore: Option<RestoreMark>,
+    /// The progress of `pg_upgrade` on this node.
     pub conversion: Conversion,
 }
 
 /// An agent's in-memory state.
 #[derive(Debug)]
 pub struct Agent {
-    /// Index of the newest applied entry.
+    /// The index of the latest Raft log entry that the agent has applied.
     pub applied: usize,
     pub voter: Voter,
+    /// The lease of the latest epoch that this agent has held.
     pub holder: Option<Holder>,
     /// The previous epoch's deadline, while the same node holds a new epoch that no majority has confirmed yet.
     pub old_deadline: Option<ClockReading>,
+    /// Tracks which voter set the lease deadlines still depend on.
     pub support: Support,
+    /// The latest epoch whose server this agent has confirmed as stopped.
     pub fenced: Epoch,
+    /// The epoch whose server is being killed.
     pub fencing: Option<Epoch>,
+    /// The agent's latest confirmation that its server has stopped.
     pub receipt: Option<FenceReceipt>,
     pub memory: NodeMemory,
     pub conf: Option<Conf>,
     pub reports: ClusterView,
     pub coordinator: CoordinatorMemory,
+    /// The switchover in the last applied state, and whether its old primary is stopping.
     pub switchover_seen: Option<(RequestId, bool)>,
     pub job: Option<Job>,
     /// The highest timeline known on this node when its data diverged.
     pub diverged_timeline: u32,
+    /// The epoch whose first commit is being written, acknowledged or recorded.
     pub opening: Option<Epoch>,
+    /// The synchronous rule whose WAL marker is about to be written.
     pub marking: Option<SyncRule>,
     pub checkpointing: bool,
+    /// The proposals that await a reply, each with its ticket number.
     pub proposals: Vec<(u64, Command)>,
+    /// The agent is making a commitment to the next epoch durable, and has not replied to the coordinator yet.
     pub releasing: bool,
     pub node_loop_pending: bool,
     pub coordinate_pending: bool,
+    /// The reasons of the node loop's last decision.
     pub explain: Vec<Reason>,
     pub coordinator_reasons: Vec<Reason>,
-    /// For the mutant that measures its lease from the reply: the renewal round and the voter of each reply.
+    /// For `Mutant::DeadlineFromReply`: the renewal round and the voter of each reply.
     pub renewal_replies: Vec<(u64, NodeId)>,
     pub tasks: Tasks,
 }
@@ -77,6 +95,7 @@ pub struct Node {
     pub host_frozen: bool,
     /// When the machine last resumed. Its clocks kept running, and it needs a moment to notice.
     pub resumed: Option<Time>,
+    /// The events that arrived while the agent or the machine was frozen.
     pub deferred_events: Vec<Event>,
     /// The server is running with nothing to enforce its lease.
     pub unguarded: bool,
@@ -86,15 +105,17 @@ pub struct Node {
     pub runs_old_version: bool,
     /// When the agent was last downgraded.
     pub downgraded_at: Option<Time>,
+    /// The node's disk is slow until this time.
     pub slow_until: Time,
     /// The node receives no WAL until this time.
     pub starved_until: Time,
     /// Until this time, the server's processes do not exit when killed.
     pub unkillable_until: Time,
+    /// The node receives no Raft log entries until this time.
     pub lag_until: Time,
     /// The guard, which kills the server when the lease expires. `None` in runs without guards.
     pub guard: Option<GuardState>,
-    /// The guard has frozen the server. Holds the server's events until it continues.
+    /// Set while the guard has frozen the server. Holds the server's events until it resumes.
     pub halted: Option<Vec<Event>>,
     pub server: Server,
 }

@@ -121,8 +121,8 @@ impl World {
         }
     }
 
-    /// Builds a row of `pg_stat_replication`. The mutant whose standby names lack the epoch sees the names that it
-    /// expects.
+    /// Builds a row of `pg_stat_replication`. Under `Mutant::NameWithoutEpoch`, the epoch is added to the standby's
+    /// name, because the decision code expects it.
     fn replication_row(&self, node: usize, sender: &Sender) -> StandbyConnection {
         let mut application_name = sender.name.clone();
         if self.mutant == Some(Mutant::NameWithoutEpoch) {

@@ -11,6 +11,7 @@ use agent_core::ids::RequestId;
 use agent_core::time::WallTime;
 
 impl World {
+    /// Submits the command that `fault` stands for. A pause or maintenance ends after `duration`.
     pub fn issue_operator_command(&mut self, fault: Fault, duration: Time) {
         let request = self.next_request_id();
         let at = WallTime(0);
@@ -100,6 +101,7 @@ impl World {
         RequestId(format!("r{}", self.requests))
     }
 
+    /// Submits `command` directly to the Raft leader. The command is lost if there is no leader.
     pub fn submit_as_operator(&mut self, command: Command) {
         if let Some(leader) = self.raft.leader {
             self.tickets += 1;

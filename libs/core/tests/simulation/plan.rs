@@ -12,27 +12,42 @@ use std::collections::BTreeMap;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     AgentCrash,
+    /// The agent stops running for a while, but its server continues.
     AgentFreeze,
+    /// The whole machine stops running for a while.
     NodeFreeze,
     ServerCrash,
+    /// A machine loses power and restarts.
     NodeCrash,
+    /// Every machine loses power.
     CrashAll,
+    /// A node can neither send nor receive.
     Isolate,
+    /// A node can only send, or only receive.
     OneWay,
+    /// The link between two nodes fails in one or both directions.
     CutLink,
+    /// The network is partitioned into two random groups.
     Split,
+    /// The network loses and delays messages.
     Lossy,
+    /// A node's boot clock changes its rate, as under NTP.
     Slew,
+    /// Raft holds an election.
     LeaderChange,
     SlowDisk,
+    /// A node receives Raft log entries late.
     ApplyLag,
     ServerHang,
     Switchover,
     ManualFailover,
     Pause,
     Maintenance,
+    /// The operator changes the replication mode and the lease timing.
     Settings,
+    /// The set of voters changes.
     Voters,
+    /// A node's lease renewals or their replies are dropped or delayed.
     Datagrams,
     /// All agents except the primary's restart, as during an upgrade.
     RestartOthers,
@@ -42,7 +57,7 @@ pub enum Fault {
     DiskLoss,
     /// A standby is promoted manually, bypassing the agents.
     ManualPromotion,
-    /// The next lease holder crashes after its grant.
+    /// The next primary crashes just before or after its promotion.
     NewHolderCrash,
     /// The primary's machine fails and stays down for a long time.
     PrimaryHostDown,
@@ -57,12 +72,14 @@ pub enum Fault {
     /// The operator excludes a node from automatic promotion, or makes it eligible again.
     Retag,
     RotatePasswords,
+    /// The operator starts a schema change.
     Rollout,
     /// One transaction writes so much WAL that the replay backlog affects the choice of a primary.
     BulkLoad,
 }
 
 impl Fault {
+    /// The basic faults, from which every run draws.
     const ALL: [Fault; 26] = [
         Fault::AgentCrash,
         Fault::AgentFreeze,
@@ -92,6 +109,7 @@ impl Fault {
         Fault::RollingRestart,
     ];
 
+    /// The additional faults of runs in which `Plan::tasks` is set.
     const WITH_TASKS: [Fault; 5] = [
         Fault::Retag,
         Fault::RotatePasswords,
@@ -100,7 +118,7 @@ impl Fault {
         Fault::Switchover,
     ];
 
-    /// Faults that affect the basis of the gate's evidence: disks, timelines, processes and names.
+    /// Faults that undermine the evidence on which a failover is decided: disks, timelines, processes and names.
     const DEEP: [Fault; 7] = [
         Fault::DiskLoss,
         Fault::ManualPromotion,
@@ -111,6 +129,7 @@ impl Fault {
         Fault::WalStarvation,
     ];
 
+    /// Fault mixes that each focus on some of the `DEEP` faults.
     const DEEP_THEMES: [&'static [Fault]; 7] = [
         &[
             Fault::DiskLoss,
@@ -215,6 +234,7 @@ impl Fault {
 
 #[derive(Debug, Clone)]
 pub struct Plan {
+    /// For each node, whether it is a data node or a witness.
     pub kinds: Vec<MemberKind>,
     /// The number of initial voters. The other nodes are spares.
     pub voters: usize,
@@ -226,7 +246,7 @@ pub struct Plan {
     pub faults_until: Time,
     /// The mean interval between faults.
     pub fault_interval: Time,
-    /// Each node has a guard, which keeps working if its agent fails.
+    /// Each node has a guard: a process that kills the server when the lease expires, even if the agent has failed.
     pub guards: bool,
     /// Guards freeze a server before they kill it.
     pub suspends: bool,
@@ -234,6 +254,7 @@ pub struct Plan {
     pub quick: bool,
     /// The probability that an epoch change triggers an extra fault, per thousand.
     pub grant_fault_permille: u64,
+    /// The rate error of each node's clock, in parts per million.
     pub raw_ppm: Vec<i64>,
     /// Time between two commits.
     pub commit_every: Time,
@@ -241,6 +262,7 @@ pub struct Plan {
     pub old_version: Vec<bool>,
     /// The cluster has a repository, from which nodes restore their data.
     pub repository: bool,
+    /// The maximum duration of a copy, rewind or restore.
     pub longest_copy: Time,
     /// The tags of each node.
     pub tags: Vec<BTreeMap<String, String>>,
@@ -250,10 +272,12 @@ pub struct Plan {
     pub tasks: bool,
     /// The maximum duration of the checkpoint that prepares a switchover.
     pub longest_checkpoint: Time,
+    /// A deliberate bug that a procedure test must find.
     pub defect: Option<Defect>,
 }
 
 impl Plan {
+    /// Draws a plan, adjusted to the faults that can catch `mutant` (a deliberately broken protocol variant).
     pub fn draw(rng: &mut Rng, mutant: Option<Mutant>) -> Plan {
         let (data, witnesses, voters) = match rng.below(10) {
             0..=5 => (3, 0, 3),
@@ -390,7 +414,7 @@ impl Plan {
         }
     }
 
-    /// The data nodes come before the witnesses.
+    /// Returns the number of data nodes, which have the lowest indexes.
     pub fn data_nodes(&self) -> usize {
         self.kinds
             .iter()
@@ -406,6 +430,7 @@ pub fn timing(rng: &mut Rng) -> Timing {
     tightest_timing(lease_ms, fence_ms)
 }
 
+/// Returns the timing with the shortest promise that the timing constraint allows (`docs/safety.md`, section 2).
 fn tightest_timing(lease_ms: u64, fence_ms: u64) -> Timing {
     let mut timing = Timing {
         renew_ms: lease_ms / 4,

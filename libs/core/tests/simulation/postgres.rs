@@ -34,6 +34,7 @@ pub enum RunState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyncNames {
     pub text: String,
+    /// The number of listed standbys that must confirm a commit.
     pub k: usize,
     pub names: Vec<String>,
 }
@@ -50,7 +51,7 @@ impl SyncNames {
     }
 }
 
-/// The include file's upstream and `synchronous_standby_names`.
+/// The upstream (with its node index) and `synchronous_standby_names` in the configuration file that the agent writes.
 type IncludeFile = (Option<(usize, Upstream)>, Rc<SyncNames>);
 
 /// The other settings in the include file.
@@ -68,11 +69,16 @@ pub struct Options {
 /// A WAL sender on the upstream server.
 #[derive(Debug)]
 pub struct Sender {
+    /// The ID of the replication connection.
     pub conn: u64,
+    /// The standby.
     pub node: usize,
+    /// The standby's `application_name`.
     pub name: String,
+    /// The LSN that the standby has confirmed.
     pub flush: u64,
     pub sent: u64,
+    /// When the last WAL message arrives at the standby. Later messages cannot overtake it.
     pub last_arrival: Time,
     pub conf: Rc<SyncNames>,
     /// A configuration reload that was signaled but not yet processed.
@@ -80,6 +86,7 @@ pub struct Sender {
 }
 
 impl Sender {
+    /// Returns whether this standby is in the `synchronous_standby_names` that the WAL sender has loaded.
     pub fn listed(&self) -> bool {
         self.conf.names.contains(&self.name)
     }
@@ -92,6 +99,7 @@ pub struct Receiver {
     pub upstream: usize,
     pub upstream_incarnation: u64,
     pub name: String,
+    /// Since when the upstream has been unreachable or restarted. The receiver notices after a timeout.
     pub broken_since: Option<Time>,
 }
 
@@ -108,17 +116,19 @@ pub struct Commit {
     pub origin: CommitOrigin,
 }
 
+/// A data directory.
 #[derive(Debug, Clone, Copy)]
 pub struct Data {
     pub id: DataId,
     pub position: WalPoint,
+    /// The timeline in the control file, which can trail that of `position` until the next checkpoint.
     pub control_timeline: u32,
     pub state: ControlState,
     /// The highest timeline known to this data directory, whichever server created it.
     pub newest_timeline: u32,
     /// A copy that no server has recovered yet.
     pub unrecovered: bool,
-    /// The directory is marked as diverged, because it was written without a grant.
+    /// The directory is marked as diverged, because it was written by a primary that the cluster had not chosen.
     pub diverged: bool,
 }
 
@@ -135,16 +145,19 @@ pub struct Server {
     file_options: Options,
     pub options: Options,
     pub backlog: Backlog,
+    /// The server streams from another cluster, which this one follows as a standby cluster.
     pub streams_from_source: bool,
     /// Whether commits wait for standbys, as the checkpointer has published to the backends.
     pub commits_wait: bool,
     pub receiver: Option<Receiver>,
     pub senders: Vec<Sender>,
+    /// Commits up to this LSN have been confirmed by enough standbys.
     pub released: u64,
+    /// The commits that wait for synchronous standbys.
     pub waiting: VecDeque<Commit>,
     /// The epoch in which the server was promoted.
     pub epoch: Epoch,
-    /// When the server was promoted manually, without a grant.
+    /// When the server was promoted manually, bypassing the agents.
     pub manually_promoted_at: Option<Time>,
     /// The server was killed but keeps serving, at most until this clock reading.
     pub serves_until: Option<ClockReading>,
@@ -163,6 +176,7 @@ pub enum Step {
         timeline: TimelineId,
     },
     Checkpointed,
+    /// Runs the periodic replication work.
     Tick,
     /// The postmaster has reloaded its configuration.
     Reloaded,
@@ -170,6 +184,7 @@ pub enum Step {
         conn: u64,
     },
     CheckpointerReloads,
+    /// The sessions that outlived their postmaster exit.
     OrphansExit,
     /// The lease of a server that survived a kill may have expired.
     StopsResponding,
@@ -183,6 +198,7 @@ pub enum Step {
 
 /// The system identifier used in every run.
 pub const SYSTEM: SystemId = SystemId(7_000_000_000_000_000_001);
+/// The size of a WAL record that the server or the agent writes.
 const RECORD_BYTES: u64 = 100;
 
 impl Server {
@@ -450,7 +466,8 @@ impl World {
         self.server_after(node, delay, Step::CheckpointerReloads);
     }
 
-    /// Writes one commit. Its session waits for standbys if the synchronous rule requires that.
+    /// Writes one commit of `size` bytes, unless the server cannot write. Its session waits for standbys if
+    /// `synchronous_standby_names` requires that.
     pub fn commit(&mut self, node: usize, size: u64, origin: CommitOrigin) -> Option<WalPoint> {
         let now = self.now;
         if self.nodes[node].host_frozen || self.nodes[node].halted.is_some() {

@@ -18,7 +18,7 @@ const MAX_STALE_LEADERSHIP: Time = 500 * MS;
 pub struct Raft {
     /// The state after each entry; the first is the empty one.
     pub states: Vec<Arc<ClusterState>>,
-    /// The indexes of the entries that the previous version cannot read.
+    /// The indexes of the entries that agents of the previous version cannot read.
     pub new_entries: Vec<usize>,
     /// The current voters: one set, or two during joint consensus.
     pub membership: Vec<BTreeSet<NodeId>>,
@@ -47,7 +47,7 @@ impl Raft {
     }
 
     pub fn newest(&self) -> &Arc<ClusterState> {
-        self.states.last().expect("the empty state is always there")
+        self.states.last().expect("the log starts with the empty state")
     }
 
     pub fn last_index(&self) -> usize {
@@ -66,10 +66,12 @@ pub enum RaftEvent {
         ticket: u64,
         command: Box<Command>,
     },
+    /// Completes a voter change, if the leader of `term` still leads.
     Membership {
         term: u64,
         sets: Vec<BTreeSet<NodeId>>,
     },
+    /// A node applies the log up to `index`.
     Apply {
         node: usize,
         index: usize,
@@ -246,6 +248,7 @@ impl World {
         }
     }
 
+    /// Commits `command`, applies it to the latest state and checks the result.
     pub fn append(&mut self, command: &Command) -> Result<Applied, Rejected> {
         let before = self.raft.newest().clone();
         let mut state = (*before).clone();
@@ -335,7 +338,7 @@ impl World {
         let voters = self.raft.membership.clone();
         self.append_membership(&voters);
         let outcome = self.append(command);
-        assert!(outcome.is_ok(), "the founding entry is accepted");
+        assert!(outcome.is_ok(), "the bootstrap entry must be accepted");
     }
 }
 
@@ -349,10 +352,12 @@ fn requires_new_version(command: &Command) -> bool {
     }
 }
 
+/// Converts a node's index, which starts at 0, to its ID, which starts at 1.
 pub fn id(node: usize) -> NodeId {
     NodeId(node as u64 + 1)
 }
 
+/// Converts a node's ID to its index.
 pub fn index(id: NodeId) -> usize {
-    usize::try_from(id.0).expect("a small number") - 1
+    usize::try_from(id.0).expect("the node ID fits in usize") - 1
 }

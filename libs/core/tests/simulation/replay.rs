@@ -9,8 +9,9 @@ use std::collections::VecDeque;
 /// The WAL that a standby has received and not replayed.
 #[derive(Debug, Default)]
 pub struct Backlog {
+    /// The data directory that the backlog belongs to.
     data: Option<DataId>,
-    /// When each piece arrived, and where it begins.
+    /// The arrival time and starting LSN of each piece of WAL.
     pieces: VecDeque<(Time, u64)>,
 }
 

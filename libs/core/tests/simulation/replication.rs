@@ -6,6 +6,7 @@ use crate::postgres::{Data, Receiver, RunState, Sender, Step};
 use crate::wal::WalPoint;
 use crate::world::World;
 
+/// Either end drops a replication connection that has been broken for this long.
 const CONNECTION_TIMEOUT: Time = 1_500 * MS;
 
 impl World {
@@ -59,7 +60,7 @@ impl World {
                 .server
                 .receiver
                 .as_mut()
-                .expect("looked at above");
+                .expect("the receiver was checked above");
             if open && same_incarnation {
                 receiver.broken_since = None;
             } else {
@@ -256,6 +257,8 @@ impl World {
         );
     }
 
+    /// Handles a standby's flush position on upstream `to`, and acknowledges the commits that enough standbys have
+    /// confirmed. `sent` is when the standby sent it.
     pub fn on_flushed(&mut self, to: usize, conn: u64, lsn: u64, sent: Time) {
         let server = &mut self.nodes[to].server;
         let Some(at) = server.senders.iter().position(|sender| sender.conn == conn) else {

@@ -18,7 +18,7 @@ impl World {
 
     fn build_report(&self, node: usize) -> NodeReport {
         let it = &self.nodes[node];
-        let agent = it.agent.as_ref().expect("only a living agent reports");
+        let agent = it.agent.as_ref().expect("only a running agent reports");
         let state = self.state(node);
         let reading = self.reading(node);
         let is_holder = state.holder == Some(id(node));
@@ -66,6 +66,8 @@ impl World {
         }
     }
 
+    /// Stores a received report. A primary's report may include its fence receipt, which confirms that its server has
+    /// stopped.
     pub fn on_report(&mut self, node: usize, mut report: Shared<NodeReport>) {
         if self.mutant == Some(Mutant::LevelRaisedWithoutSupport) {
             report.level = FEATURE_LEVEL;

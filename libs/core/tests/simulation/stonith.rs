@@ -1,5 +1,5 @@
-//! Simulates STONITH. In some runs, the coordinator powers off a lost primary's machine through a slow and sometimes
-//! broken fence device.
+//! Simulates STONITH: in some runs, the coordinator powers off a failed primary's machine before a failover. The fence
+//! device that does so is slow and sometimes broken.
 
 use crate::clock::MS;
 use crate::event::Event;

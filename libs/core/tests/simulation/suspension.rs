@@ -1,4 +1,5 @@
-//! Simulates suspension: when the lease expires, the guard freezes the server, which can later resume.
+//! Simulates suspension. When the lease expires, the guard process freezes the server instead of killing it, and a
+//! later renewal resumes the server. See "Suspension" in `docs/safety.md`.
 
 use crate::clock::MS;
 use crate::event::Event;
@@ -10,6 +11,7 @@ use agent_core::ids::Epoch;
 use agent_core::lease::RenewAnswer;
 use std::time::Duration;
 
+/// How long a server may stay frozen before it is killed.
 const SUSPENSION: Duration = Duration::from_secs(10);
 
 impl World {
@@ -53,7 +55,8 @@ impl World {
         self.after(delay, Event::Freeze { node });
     }
 
-    /// A freeze can fail, for example because a process is outside the control group.
+    /// Freezes the server, or kills it if the freeze fails. A freeze can fail, for example, because a process is
+    /// outside the control group.
     pub fn guard_freezes(&mut self, node: usize) {
         let reading = self.reading(node);
         let succeeds = !self.rng.chance(100) && self.nodes[node].server.run == RunState::Primary;
@@ -91,6 +94,8 @@ impl World {
         }
     }
 
+    /// Handles a voter's reply while the server is frozen. If the voter has committed to a later epoch, the server is
+    /// killed.
     pub fn answer_while_suspended(&mut self, node: usize, epoch: Epoch, answer: RenewAnswer) {
         let (reading, mutant) = (self.reading(node), self.mutant);
         let holder = self.agent(node).holder.as_mut();

@@ -1,4 +1,5 @@
-//! Node tags: drawn at the start of a run, and changed by the operator during it.
+//! Simulates node tags, such as `nofailover`. They are drawn at the start of a run, and the operator changes them
+//! during it.
 
 use crate::plan::Plan;
 use crate::raft::id;
@@ -8,10 +9,10 @@ use agent_core::cluster::{Command, KNOWN_TAGS, SyncMode, SyncSite};
 use agent_core::time::WallTime;
 use std::collections::BTreeSet;
 
-/// The longest delay outlasts the time that a failover may take.
+/// Values of the `delay` tag. The longest exceeds the time that a failover may take.
 const DELAYS: [&str; 3] = ["400ms", "3s", "15s"];
 
-/// A tag that excludes a node from automatic promotion.
+/// Draws a tag that excludes a node from automatic promotion.
 fn exclusion(rng: &mut Rng) -> (&'static str, &'static str) {
     match rng.below(5) {
         0 | 1 => ("delay", *rng.pick(&DELAYS)),

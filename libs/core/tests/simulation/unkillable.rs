@@ -1,8 +1,8 @@
 //! Simulates servers that survive a kill, because the signal does not reach all of their processes or these are in
 //! uninterruptible sleep.
 //!
-//! Such a server stops responding no later than the lease's expiration, as the timing constraint assumes. While any
-//! process remains, no receipt is issued and no other server starts on the same data.
+//! Such a server stops responding no later than the lease's expiration, as the lease timing assumes. While any process
+//! remains, the agent does not confirm the stop with a fence receipt, and no other server starts on the same data.
 
 use crate::clock::MS;
 use crate::postgres::{RunState, Step};

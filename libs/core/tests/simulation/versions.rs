@@ -1,5 +1,8 @@
-//! Simulates clusters with two agent versions. Some agents start on the previous version, which supports no data IDs,
-//! feature levels or level-dependent commands. They are upgraded one by one, and sometimes downgraded again.
+//! Simulates clusters with two agent versions. Some agents start on the previous version. They are upgraded one by one,
+//! and sometimes downgraded again.
+//!
+//! The previous version knows neither data directory IDs nor feature levels (the protocol version that all agents
+//! understand), and cannot read the commands that depend on them.
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
@@ -92,7 +95,8 @@ impl World {
         observation
     }
 
-    /// Completes a node's release with the fields that its agent version reports.
+    /// Adapts a node's release (its reply to the coordinator before a failover) to the fields that its agent version
+    /// reports.
     pub fn release_for_version(&self, node: usize, release: Release) -> Release {
         let diverged = self.nodes[node]
             .agent

@@ -1,7 +1,7 @@
 //! Models WAL as a tree. Each timeline is a branch that forks from its parent.
 //!
-//! Two branches can share a timeline number after a manual promotion, or under a mutant. Servers compare numbers,
-//! whereas the invariant checks compare branches.
+//! Two branches can share a timeline number after a manual promotion, or under a mutant (a deliberately broken protocol
+//! variant). Servers compare numbers, whereas the invariant checks compare branches.
 
 use agent_core::pg::{Lsn, Position, TimelineHistory, TimelineId, TimelineSwitch};
 
@@ -16,6 +16,7 @@ pub struct WalPoint {
 struct Branch {
     timeline: u32,
     parent: Option<WalPoint>,
+    /// The branch began with a manual promotion, which no grant (the log entry that names a new primary) authorized.
     manual: bool,
 }
 
@@ -25,6 +26,7 @@ pub struct Wal {
 }
 
 impl Wal {
+    /// Starts a branch that forks at `parent`, and returns its index.
     pub fn begin(&mut self, timeline: u32, parent: Option<WalPoint>) -> usize {
         self.branches.push(Branch {
             timeline,

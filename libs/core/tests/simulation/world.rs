@@ -1,4 +1,6 @@
 //! The state of one simulation run: the nodes with their agents and servers, and the event queue.
+//!
+//! The other modules add methods to `World`. They identify a node by its index in `World::nodes`, so index 0 is `n1`.
 
 use crate::checks::Checks;
 use crate::clock::{Clock, MS, Time};
@@ -28,15 +30,20 @@ pub struct World {
     queue: Queue,
     pub rng: Rng,
     pub plan: Plan,
+    /// The deliberately broken protocol variant under test, if any.
     pub mutant: Option<Mutant>,
     pub net: Network,
     pub raft: Raft,
     pub wal: Wal,
     pub nodes: Vec<Node>,
     pub checks: Checks,
+    /// Until this time, a standby's connection may reach any running primary.
     pub misrouted_until: Time,
+    /// The last ID given to a replication connection.
     pub connections: u64,
+    /// The last ID given to a proposal or a job.
     pub tickets: u64,
+    /// The last ID given to an operator's request.
     pub requests: u64,
     /// The number of data directories created so far.
     pub directories: u32,
@@ -49,14 +56,18 @@ pub struct World {
     /// Since when the cluster has needed an operator to accept data loss.
     pub operator_needed_since: Option<Time>,
     pub effects: Effects,
+    /// The procedure test in progress, if this run is one.
     pub scenario: Option<Scenario>,
     pub coverage: Coverage,
+    /// The fault phase is over.
     pub healed: bool,
     pub final_check: FinalCheck,
     /// The deadline by which the cluster must converge.
     pub convergence_deadline: Time,
     pub done: bool,
+    /// The number of events processed.
     pub events: u64,
+    /// A hash of the events processed, which shows whether two runs were identical.
     pub hash: u64,
     pub verbose: bool,
 }
@@ -67,8 +78,10 @@ pub struct Outcome {
     pub violation: Option<String>,
     pub hash: u64,
     pub events: u64,
+    /// The number of acknowledged commits.
     pub acknowledged: u64,
     pub epochs: u64,
+    /// The simulated duration of the run.
     pub simulated: Time,
     pub coverage: Coverage,
 }
@@ -237,6 +250,7 @@ impl World {
         self.queue.push(self.now + delay, event);
     }
 
+    /// Schedules an agent's timer, which is discarded if the agent restarts first.
     pub fn agent_after(&mut self, node: usize, delay: Time, timer: Timer) {
         let incarnation = self.nodes[node].incarnation;
         self.after(
@@ -249,6 +263,7 @@ impl World {
         );
     }
 
+    /// Schedules a server's step, which is discarded if the server exits or restarts first.
     pub fn server_after(&mut self, node: usize, delay: Time, step: Step) {
         let incarnation = self.nodes[node].server.incarnation;
         self.after(
@@ -464,6 +479,7 @@ impl World {
         WallTime(self.now / MS)
     }
 
+    /// Reads the node's clocks.
     pub fn reading(&self, node: usize) -> ClockReading {
         self.nodes[node].clock.read(self.now)
     }

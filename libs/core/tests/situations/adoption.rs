@@ -1,4 +1,8 @@
-//! Tests bootstrapping from a server that is already running.
+//! Tests bootstrapping from a server that is already running. The creator is the node chosen to supply the cluster's
+//! first data.
+//!
+//! In the fixtures, `at(timeline, lsn)` is a WAL position, and `primary` takes a position, the LSN at which its
+//! timeline forked, an epoch and its standbys.
 
 use crate::fixtures::*;
 use agent_core::cluster::{Cause, ClusterState, Command, SyncMode};
@@ -12,7 +16,7 @@ fn with_creator() -> ClusterState {
         node: N1,
         at: WallTime(0),
     };
-    state.apply(&choose).expect("it is a data node");
+    state.apply(&choose).expect("choose n1 as the creator");
     state
 }
 
@@ -38,19 +42,19 @@ fn adoption_grants_epoch_on_current_timeline() {
         system_id: SYSTEM,
         at: WallTime(0),
     };
-    state.apply(&adopt).expect("it is the chosen one");
+    state.apply(&adopt).expect("the creator adopts its data directory");
     let runs = || vec![report(N1, primary(at(5, 300), 100, 0, &[]))];
     let early = decide_for_all(&coordinator_view(N1, &state, runs()));
     assert!(
         early.actions.is_empty(),
-        "an older agent knows no such grant: {early:?}"
+        "adoption must wait until all agents support it: {early:?}"
     );
     state.level = 2;
     let decision = decide_for_all(&coordinator_view(N1, &state, runs()));
     let Some(ClusterAction::Propose(grant)) = decision.actions.first() else {
         panic!("{decision:?}")
     };
-    state.apply(grant).expect("the gate is open");
+    state.apply(grant).expect("the grant is accepted");
     assert_eq!((state.holder, state.timeline), (Some(N1), at(5, 0).timeline));
     assert_eq!(state.history[0].cause, Cause::Adoption);
     // With a lease, the adopted server is managed like any other primary.

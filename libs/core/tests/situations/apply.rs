@@ -1,4 +1,8 @@
 //! Tests the effect of commands on the replicated state.
+//!
+//! A grant is the command that starts an epoch and names its primary. In the fixtures, `rule(epoch, primary, k,
+//! members)` makes commits wait for `k` of `members`, and `pledged_at(timeline, lsn)` is a node's WAL position before a
+//! grant. In serialized names, a `walk` is a change of that rule.
 
 use crate::fixtures::{N1, N2, N3, bootstrapped, member, nodes, pledged_at, request, rule, serving};
 use agent_core::cluster::{
@@ -11,6 +15,7 @@ use agent_core::time::WallTime;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
+/// Returns a failover to `to` that ends epoch `from`, with every node at `lsn`.
 fn grant(to: NodeId, from: u64, lsn: u64) -> Command {
     let followers: Vec<NodeId> = [N1, N2, N3].into_iter().filter(|node| *node != to).collect();
     Command::ChangeEpoch(Box::new(EpochChange {
@@ -32,13 +37,14 @@ fn grant(to: NodeId, from: u64, lsn: u64) -> Command {
     }))
 }
 
+/// Returns the ID of the conflict with which a command was rejected.
 fn conflict(outcome: Result<Applied, Rejected>) -> String {
     match outcome {
         Err(Rejected::Conflict { id, message }) => {
             assert!(!message.is_empty());
             id
         }
-        other => panic!("no conflict: {other:?}"),
+        other => panic!("expected a conflict, got {other:?}"),
     }
 }
 
@@ -54,14 +60,14 @@ fn grant_increments_epoch_and_reserves_new_timeline() {
     assert_eq!(
         state.sync.len(),
         2,
-        "the old rule counts until its commits are under the new one"
+        "the old rule must remain until its commits satisfy the new one"
     );
 }
 
 #[test]
 fn only_one_concurrent_grant_wins() {
     let mut state = serving(SyncMode::Quorum);
-    state.apply(&grant(N2, 1, 300)).expect("the first");
+    state.apply(&grant(N2, 1, 300)).expect("the first grant is accepted");
     let before = state.clone();
     assert!(matches!(
         state.apply(&grant(N3, 1, 300)),
@@ -174,7 +180,7 @@ fn node_ids_are_never_reused() {
     assert_eq!(
         state.apply(&add("a")),
         Ok(Applied::Member { node: NodeId(4) }),
-        "the same request again"
+        "a retry must return the same node ID"
     );
     let remove = Command::RemoveMember {
         request: request("b"),
@@ -190,7 +196,7 @@ fn rejects_timeline_and_node_id_overflow() {
     let mut state = serving(SyncMode::Quorum);
     let before = state.clone();
     let Command::ChangeEpoch(mut change) = grant(N2, 1, 300) else {
-        unreachable!("a grant")
+        unreachable!("`grant` returns a ChangeEpoch")
     };
     change.released.insert(N2, pledged_at(u32::MAX, 300));
     change.released.remove(&N3);
@@ -452,7 +458,7 @@ proptest! {
             if outcome.is_err() {
                 let mut same = state.clone();
                 same.requests.clone_from(&before.requests);
-                prop_assert_eq!(&same, &before, "a refused command changes something: {:?}", command);
+                prop_assert_eq!(&same, &before, "a rejected command changed the state: {:?}", command);
             }
             let mut again = state.clone();
             let second = again.apply(command);
@@ -483,7 +489,7 @@ proptest! {
         commands in proptest::collection::vec(any_command(), 1..6).prop_flat_map(|commands| {
             let mangled: Vec<_> = commands
                 .iter()
-                .map(|command| mangled::text(&serde_json::to_string(command).expect("plain data")))
+                .map(|command| mangled::text(&serde_json::to_string(command).expect("serialize the command")))
                 .collect();
             mangled
         }),
@@ -494,7 +500,7 @@ proptest! {
             // Any result is acceptable.
             let _ = state.apply(&command);
             prop_assert!(invariants_hold(&before, &state), "{command:?}: {before:?} -> {state:?}");
-            let text = serde_json::to_string(&state).expect("plain data");
+            let text = serde_json::to_string(&state).expect("serialize the state");
             prop_assert_eq!(serde_json::from_str::<ClusterState>(&text).expect("read back"), state.clone());
         }
     }

@@ -1,4 +1,4 @@
-//! Bootstrap over several existing data directories.
+//! Tests which of several existing data directories is chosen at bootstrap. Positions are `(timeline, lsn)` pairs.
 
 use crate::fixtures::*;
 use agent_core::cluster::{Command, SyncMode};
@@ -7,7 +7,7 @@ use agent_core::ids::NodeId;
 use agent_core::pg::{ControlState, Lsn, TimelineHistory, TimelineId, TimelineSwitch, WalEnd, WalScan};
 use agent_core::view::{PgObservation, Server};
 
-/// A stopped server whose WAL left each timeline at the given position, and ends at the last one.
+/// Returns a stopped server. `path` lists where its WAL left each timeline, and the last entry is its end of WAL.
 fn stopped(state: ControlState, path: &[(u32, u64)]) -> PgObservation {
     let (&(timeline, lsn), ancestors) = path.split_last().expect("a position");
     let switches = ancestors.iter().map(|&(timeline, end)| TimelineSwitch {
@@ -23,10 +23,12 @@ fn stopped(state: ControlState, path: &[(u32, u64)]) -> PgObservation {
     pg
 }
 
+/// Returns a stopped standby.
 fn follower(path: &[(u32, u64)]) -> PgObservation {
     stopped(ControlState::InArchiveRecovery, path)
 }
 
+/// Returns a stopped primary.
 fn writer(path: &[(u32, u64)]) -> PgObservation {
     stopped(ControlState::InProduction, path)
 }
@@ -111,7 +113,7 @@ fn nothing_is_chosen_until_every_directory_has_been_read() {
     }
     assert!(
         choice([empty(), unreadable, empty()]).is_err(),
-        "no initdb either"
+        "an unreadable directory must also prevent initdb"
     );
 }
 

@@ -1,4 +1,5 @@
-//! Tests the choice among failover candidates.
+//! Tests the choice among failover candidates. A candidate's backlog of WAL to archive or replay matters only if
+//! choosing another loses no commit.
 
 use crate::fixtures::{N1, N2, N3, at, coordinator_view, pledged_at, report, round, rule, serving, standby};
 use agent_core::cluster::{Command, Release, SyncMode};
@@ -9,13 +10,16 @@ use agent_core::probe_results::Disk;
 use agent_core::time::MonoTime;
 use agent_core::view::{ArchiveReport, FenceReceipt, NodeReport, Server};
 
+/// The LSN that an up-to-date standby has received.
 const END: u64 = 1 << 30;
 
 #[derive(Clone, Copy)]
 struct Standby {
+    /// The LSN up to which the standby has received WAL.
     received: u64,
+    /// The bytes of WAL that are received but not replayed.
     unreplayed: u64,
-    /// Segments, on a volume with free space for 6,400.
+    /// The number of WAL segments waiting to be archived. The volume has free space for 6,400.
     unarchived: u64,
 }
 
@@ -28,6 +32,7 @@ const BEHIND: Standby = Standby {
     received: END - 1,
     ..HEALTHY
 };
+/// A standby whose archive backlog would fill its disk.
 const FILLING: Standby = Standby {
     unarchived: 7_000,
     ..HEALTHY

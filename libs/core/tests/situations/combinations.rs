@@ -1,4 +1,8 @@
-//! Tests combinations of procedures, tags and pauses.
+//! Tests combinations of procedures (such as switchovers and restarts), node tags and pauses.
+//!
+//! In the fixtures, `at(timeline, lsn)` is a WAL position, and `rule(epoch, primary, k, members)` makes commits wait
+//! for `k` of `members`. `primary` takes a position, the LSN at which its timeline forked, an epoch and each standby's
+//! flush LSN.
 
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, down, healthy_holder, node_view, pledged_at, primary, report, request,
@@ -18,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 const AT: WallTime = WallTime(0);
+/// The scheduled time of a procedure, in Unix milliseconds.
 const DUE: u64 = 1_000_000;
 const HOUR: u64 = 3_600_000;
 
@@ -79,7 +84,8 @@ fn healthy(state: &ClusterState) -> CoordinatorView<'_> {
     coordinator_view(N1, state, reports)
 }
 
-/// The grant after n1 has died and these standbys have pledged these positions.
+/// Returns the failover that the coordinator proposes after n1 has died and the nodes in `pledged` have reported these
+/// LSNs.
 fn failover(state: &ClusterState, pledged: &[(NodeId, u64)]) -> EpochChange {
     let reports = [N2, N3].map(|node| report(node, standby(at(2, 300), false)));
     let mut view = coordinator_view(N2, state, reports.to_vec());
@@ -91,7 +97,7 @@ fn failover(state: &ClusterState, pledged: &[(NodeId, u64)]) -> EpochChange {
         data: None,
     });
     let release = |(node, lsn): &(NodeId, u64)| {
-        let data = Some(DataId(u32::try_from(node.0).expect("small")));
+        let data = Some(DataId(u32::try_from(node.0).expect("the node ID fits in u32")));
         (
             *node,
             Release {
@@ -226,7 +232,7 @@ fn a_scheduled_procedure_that_missed_its_window_does_not_run() {
             view.wall = WallTime(DUE);
             assert_eq!(proposal(&view).is_none(), paused);
             view.wall = WallTime(DUE + HOUR);
-            let end = proposal(&view).expect("an end");
+            let end = proposal(&view).expect("the coordinator ends the procedure");
             state.apply(&end).expect("accepted");
             assert!(
                 state.planned_switchover.is_none() && state.switchover.is_none() && state.restart.is_none()
@@ -287,7 +293,7 @@ fn a_scheduled_switchover_is_dropped_once_its_start_was_rejected() {
     state.planned_switchover = Some(planned);
     let mut view = healthy(&state);
     view.wall = WallTime(DUE);
-    let end = proposal(&view).expect("an end");
+    let end = proposal(&view).expect("the coordinator ends the procedure");
     state.apply(&end).expect("accepted");
     assert!(state.planned_switchover.is_none() && state.switchover.is_none());
 }

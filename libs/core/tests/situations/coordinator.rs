@@ -1,4 +1,11 @@
-//! Tests the coordinator's decisions.
+//! Tests the coordinator's decisions about bootstrap, failover and switchover.
+//!
+//! Before a failover, each voter's promise to the old primary must expire, or a fence receipt must confirm that its
+//! server has stopped. The nodes then release the old epoch and pledge their WAL positions, and a grant names the new
+//! primary if the promotion gate's checks pass. See `docs/safety.md`, sections 2 to 4.
+//!
+//! In the fixtures, `at` and `pledged_at` take a timeline and an LSN. `primary` takes a position, the LSN at which its
+//! timeline forked, an epoch and each standby's flush LSN.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, SYSTEM, at, bootstrapped, coordinator_view, down, healthy_holder, observed, pledged_at,
@@ -12,6 +19,7 @@ use agent_core::time::{MonoTime, WallTime};
 use agent_core::view::{FenceReceipt, NodeReport, Server};
 use std::time::Duration;
 
+/// Asserts that the decision rule with the ID `rule` fires, and returns its actions.
 #[track_caller]
 fn assert_rule(view: &CoordinatorView<'_>, rule: &str) -> Vec<ClusterAction> {
     let decision = decide(view);
@@ -174,12 +182,12 @@ fn failed_primary_is_skipped_if_standbys_have_commits() {
     );
     let change = granted(assert_rule(&view, "grant-epoch"));
     assert_eq!(change.to, N2);
-    assert!(change.released.contains_key(&N1), "its vote still counts");
+    assert!(change.released.contains_key(&N1), "the old primary's release must still count");
     let view = after_the_fence(&state, &[(N1, pledged_at(2, 900)), (N2, pledged_at(2, 300))]);
     assert_eq!(
         granted(assert_rule(&view, "grant-epoch")).to,
         N1,
-        "without it a commit could be lost"
+        "n1 must be chosen, because n2 alone may lack a commit"
     );
 }
 
@@ -238,7 +246,7 @@ fn consecutive_failovers_back_off() {
     assert_ne!(
         decide(&view).rule,
         "no-flapping",
-        "one failure after a stable epoch is answered at once"
+        "the first failover after a stable epoch must not be delayed"
     );
     view.memory.short_epochs = 4;
     let decision = decide(&view);
@@ -339,7 +347,7 @@ fn switchover_aborts_when_the_target_lags() {
 #[test]
 fn switchover_prefers_target_unless_it_lacks_commits() {
     let mut state = switching(SyncMode::Quorum);
-    state.switchover.as_mut().expect("under way").phase = SwitchoverPhase::Stopping;
+    state.switchover.as_mut().expect("a switchover is in progress").phase = SwitchoverPhase::Stopping;
     let view = after_the_fence(
         &state,
         &[
@@ -366,7 +374,7 @@ fn switchover_prefers_target_unless_it_lacks_commits() {
 #[test]
 fn in_place_restart_waits_only_after_clean_shutdown() {
     let mut state = switching(SyncMode::Quorum);
-    let running = state.switchover.as_mut().expect("under way");
+    let running = state.switchover.as_mut().expect("a switchover is in progress");
     (running.phase, running.to) = (SwitchoverPhase::Stopping, N1);
     let mut view = after_the_fence(&state, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
     let change = granted(assert_rule(&view, "grant-epoch"));
@@ -386,7 +394,7 @@ fn drops_failover_request_blocked_by_gate() {
         accept_data_loss: false,
         at: WallTime(0),
     };
-    state.apply(&failover).expect("an order");
+    state.apply(&failover).expect("request a failover");
     let mut view = after_the_fence(&state, &[(N2, pledged_at(2, 200)), (N3, pledged_at(2, 300))]);
     assert_rule(&view, "wait-for-the-gate");
     view.memory.round.as_mut().expect("a round").started = MonoTime(NOW.0 - 30_000);
@@ -406,7 +414,7 @@ fn accepts_data_loss_only_if_unavoidable() {
         accept_data_loss: true,
         at: WallTime(0),
     };
-    state.apply(&failover).expect("an order");
+    state.apply(&failover).expect("request a failover");
     let may_lose = |pledges: &[_]| {
         let view = after_the_fence(&state, pledges);
         let change = granted(assert_rule(&view, "grant-epoch"));
@@ -432,7 +440,7 @@ fn repairs_orphaned_pledge_without_changing_primary() {
     let mut after = state.clone();
     after
         .apply(&Command::ChangeEpoch(Box::new(change)))
-        .expect("its gate is open");
+        .expect("the grant is accepted");
     assert_eq!(
         (after.epoch, after.holder, after.timeline),
         (Epoch(2), Some(N1), state.timeline)

@@ -1,4 +1,7 @@
-//! Tests the choice of a copy source for a node without data.
+//! Tests the choice of a copy source for a node without data: a backup, else a standby, else the primary.
+//!
+//! `failed_rungs` holds the kinds of source that have failed. In the fixtures, `at(timeline, lsn)` is a WAL position,
+//! and the primary's timeline forked at LSN 100.
 
 use crate::fixtures::{N1, N2, N3, NOW, at, node_view, observed, primary, report, serving, standby};
 use agent_core::cluster::{ClusterState, SyncMode};
@@ -46,6 +49,7 @@ fn empty(state: &ClusterState, end: u64) -> NodeView<'_> {
     view
 }
 
+/// Returns the chosen backup or host, or the ID of the rule that waits instead.
 #[track_caller]
 fn source(view: &NodeView<'_>) -> String {
     let decision = decide(view);
@@ -76,32 +80,32 @@ fn copies_standby_without_suitable_backup() {
     let state = serving(SyncMode::Quorum);
     let mut view = empty(&state, 300);
     view.backup = Some(None);
-    assert_eq!(source(&view), "n3", "there is none");
+    assert_eq!(source(&view), "n3", "there is no backup");
     view.backup = Some(Some(RestorableBackup {
         timeline: TimelineId(1),
         stop: Lsn(101),
         ..backup()
     }));
-    assert_eq!(source(&view), "n3", "it was taken beyond the fork");
+    assert_eq!(source(&view), "n3", "the backup ends after the timeline fork");
     view.backup = Some(Some(RestorableBackup {
         timeline: TimelineId(1),
         start: Lsn(50),
         stop: Lsn(100),
         ..backup()
     }));
-    assert_eq!(source(&view), "backup b1", "it was taken before the fork");
+    assert_eq!(source(&view), "backup b1", "the backup ends before the timeline fork");
     let far = empty(&state, 300 * MIB);
     assert_eq!(
         source(&far),
         "n3",
-        "there is more WAL to replay than a copy has bytes"
+        "the WAL to replay is larger than a copy"
     );
     let mut far = empty(&state, 300 * MIB);
     far.backup = Some(Some(RestorableBackup {
         bytes: 400 * MIB,
         ..backup()
     }));
-    assert_eq!(source(&far), "backup b1", "a copy would cost more");
+    assert_eq!(source(&far), "backup b1", "a copy is larger than the WAL to replay");
     let mut failed = empty(&state, 300);
     failed.memory.failed_rungs.insert(CopySource::Repository);
     assert_eq!(source(&failed), "n3");
@@ -132,12 +136,12 @@ fn copies_primary_without_suitable_standby() {
     assert_eq!(
         source_with_peers(vec![following(0)]),
         "n1",
-        "it follows under the name of an older epoch"
+        "n3 streams with the application name of an older epoch"
     );
     assert_eq!(
         source_with_peers(vec![report(N3, standby(at(2, 300), false))]),
         "n1",
-        "it does not stream"
+        "n3 is not streaming"
     );
     let mut unhealthy = following(1);
     unhealthy.pg.as_mut().expect("has a server").vitals.crashes = 5;

@@ -1,4 +1,9 @@
-//! Tests what counts as evidence for the promotion gate: data directory IDs, granted timelines and earlier grants.
+//! Tests what the promotion gate (the checks before a failover) accepts as evidence that no acknowledged commit is
+//! lost: data directory IDs, reserved timelines and earlier grants.
+//!
+//! A grant is the command that names a new primary, based on the WAL positions that the nodes have pledged. See
+//! `docs/safety.md`, section 3. In the fixtures, `at` and `pledged_at` take a timeline and an LSN, and `rule(epoch,
+//! primary, k, members)` makes commits wait for `k` of `members`.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, coordinator_view, down, healthy_holder, node_view, nodes, pledged_at, report, round,
@@ -13,6 +18,7 @@ use agent_core::ids::{DataId, Epoch, NodeId};
 use agent_core::pg::{ControlState, TimelineId};
 use agent_core::time::{MonoTime, WallTime};
 
+/// Raises the feature level to 1, from which rules may list data IDs.
 const LEVEL: Command = Command::RaiseLevel {
     level: 1,
     at: WallTime(0),
@@ -35,7 +41,7 @@ fn with_data_ids(rule: SyncRule) -> SyncRule {
 /// Returns a cluster in which n1 holds epoch 1, commits wait for n2 or n3, and rules list data IDs.
 fn cluster_with_data_ids(mode: SyncMode) -> ClusterState {
     let mut state = serving(mode);
-    state.apply(&LEVEL).expect("a higher level");
+    state.apply(&LEVEL).expect("raise the feature level");
     state.sync = vec![with_data_ids(rule(1, N1, 1, &[N2, N3]))];
     state
 }
@@ -76,7 +82,7 @@ fn commit(state: &mut ClusterState, change: EpochChange) {
     let change = change.with_gate_decision(state, &gates);
     state
         .apply(&Command::ChangeEpoch(Box::new(change)))
-        .expect("it was decided in this state");
+        .expect("the grant is accepted");
 }
 
 #[test]
@@ -231,7 +237,7 @@ fn notes_do_not_invalidate_pending_grant() {
 #[test]
 fn level_0_state_keeps_previous_format() {
     let state = serving(SyncMode::Quorum);
-    let text = serde_json::to_string(&state).expect("plain data");
+    let text = serde_json::to_string(&state).expect("serialize the state");
     for new in ["\"level\":", "\"revision\":", "\"data\":", "\"decided\":"] {
         assert!(!text.contains(new), "{new}");
     }
@@ -280,7 +286,7 @@ fn later_grant_does_not_legitimize_manual_timeline() {
     let change = grant(&state, N2, &released);
     commit(&mut state, change);
     assert_eq!(state.timeline, TimelineId(6));
-    let mut control = down().control.expect("it has data");
+    let mut control = down().control.expect("the server has a control file");
     for (timeline, diverged) in [(2, false), (3, true), (5, true), (6, false)] {
         control.state = ControlState::InProduction;
         control.timeline = TimelineId(timeline);
@@ -355,7 +361,7 @@ fn level_rises_only_with_simultaneous_support() {
     view.memory.understands = [(N1, ago(9_000)), (N2, ago(9_000)), (N3, ago(500))].into();
     assert_eq!(cluster::decide(&view).rule, "raise-feature-level");
     // n2's last report predates n3's upgrade, so n2 may have been downgraded since.
-    view.reports.reports.get_mut(&N2).expect("it has reported").0 = ago(1_000);
+    view.reports.reports.get_mut(&N2).expect("n2 has a report").0 = ago(1_000);
     assert_ne!(cluster::decide(&view).rule, "raise-feature-level");
 }
 
@@ -426,7 +432,7 @@ fn wal_beyond_fork_does_not_reduce_lag() {
     assert_eq!(
         state.missing_bytes(at(1, 9_000), end),
         Some(4_900),
-        "further, and not nearer"
+        "WAL beyond the fork must not reduce the lag"
     );
     assert_eq!(state.missing_bytes(at(3, 10), end), Some(0));
     let mut forgetful = state;

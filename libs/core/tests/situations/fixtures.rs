@@ -1,4 +1,4 @@
-//! Fixtures: a cluster of three data nodes, and observations of it.
+//! Fixtures: a cluster of three data nodes, and observations of it. `docs/glossary.md` defines the protocol terms.
 
 use agent_core::cluster::{
     Cause, ClusterState, Command, EpochChange, Member, MemberKind, Release, Secrets, Settings, SyncMode,
@@ -28,6 +28,7 @@ pub fn nodes(ids: &[NodeId]) -> BTreeSet<NodeId> {
     ids.iter().copied().collect()
 }
 
+/// Returns the WAL position at `lsn` on `timeline`.
 pub fn at(timeline: u32, lsn: u64) -> Position {
     Position {
         timeline: TimelineId(timeline),
@@ -72,11 +73,12 @@ pub fn bootstrapped(mode: SyncMode) -> ClusterState {
         awaits_data: false,
         follows: None,
     };
-    state.apply(&command).expect("a cluster is founded once");
+    state.apply(&command).expect("bootstrap the cluster");
     state.apply_voters(1, &[nodes(&[N1, N2, N3])]);
     state
 }
 
+/// Returns the synchronous rule under which the commits of `primary` in `epoch` wait for `k` of `members`.
 pub fn rule(epoch: u64, primary: NodeId, k: u32, members: &[NodeId]) -> SyncRule {
     SyncRule {
         epoch: Epoch(epoch),
@@ -123,10 +125,12 @@ pub fn serving(mode: SyncMode) -> ClusterState {
     state
 }
 
+/// Returns the reply of a node that has given up the old epoch before a failover, and whose WAL ends at this position.
 pub fn pledged_at(timeline: u32, lsn: u64) -> Release {
     Release::at(Some(at(timeline, lsn)))
 }
 
+/// Returns an observation of `server`, whose control file has the state `control` and `timeline`.
 pub fn observed(server: Server, control: ControlState, timeline: u32) -> PgObservation {
     let has_data = !matches!(server, Server::NoData);
     PgObservation {
@@ -181,8 +185,8 @@ pub fn standby(position: Position, streaming: bool) -> PgObservation {
     )
 }
 
-/// Returns a primary whose timeline forked from the previous one at `fork`. `standbys` stream with the application
-/// names of `epoch`.
+/// Returns a primary at `position`, whose timeline forked from the previous one at the LSN `fork`. `standbys` lists
+/// each standby with its flush LSN. They stream with the application names of `epoch`.
 pub fn primary(position: Position, fork: u64, epoch: u64, standbys: &[(NodeId, u64)]) -> PgObservation {
     let parent = position.timeline.0 - 1;
     let view = PrimaryView {
@@ -214,11 +218,12 @@ pub fn primary(position: Position, fork: u64, epoch: u64, standbys: &[(NodeId, u
     )
 }
 
+/// Returns a primary on timeline 2 that has crashed.
 pub fn down() -> PgObservation {
     observed(Server::Down, ControlState::InProduction, 2)
 }
 
-/// Sets the server's include file and marks it as loaded.
+/// Sets the configuration that the agent has written for the server, and marks it as loaded.
 pub fn configured(view: &mut NodeView<'_>, conf: Conf) {
     if let Server::Primary(primary) = &mut view.pg.server {
         primary
@@ -333,7 +338,8 @@ pub fn coordinator_view<'a>(
     }
 }
 
-/// Returns a release round that started a second ago and has received `released`, with no reply pending.
+/// Returns the coordinator's collection of replies before it starts `epoch`. It began a second ago and has received
+/// `released`, with no reply pending.
 pub fn round(epoch: u64, released: &[(NodeId, Release)]) -> ReleaseRound {
     ReleaseRound {
         epoch: Epoch(epoch),

@@ -1,4 +1,9 @@
-//! Tests the promotion gate.
+//! Tests the promotion gate: the checks that must pass before a grant, the command that names a new primary
+//! (`docs/safety.md`, section 4).
+//!
+//! Each voter first releases the old epoch, and `pledged_at(timeline, lsn)` is a release with that node's WAL position.
+//! `rule(epoch, primary, k, members)` makes commits wait for `k` of `members`. The check `old-holder-is-fenced`
+//! requires releases from a majority, and `target-can-hold` a node that may be promoted.
 
 use crate::fixtures::{N1, N2, N3, at, nodes, pledged_at, rule, serving};
 use agent_core::cluster::{
@@ -8,6 +13,7 @@ use agent_core::ids::{Epoch, NodeId};
 use agent_core::pg::TimelineId;
 use agent_core::time::WallTime;
 
+/// Returns a failover from epoch 1 to the node `to`, based on the releases in `released`.
 pub fn change(to: NodeId, released: &[(NodeId, Release)]) -> EpochChange {
     let followers: Vec<NodeId> = released
         .iter()
@@ -36,7 +42,7 @@ fn blocked_checks(state: &ClusterState, change: &EpochChange) -> Vec<String> {
         .inspect(|gate| {
             assert!(
                 !gate.next.is_empty(),
-                "{} does not say what would open it",
+                "blocked check {} has no hint",
                 gate.id
             )
         })
@@ -180,7 +186,7 @@ fn drops_rule_of_unpromoted_holder() {
     let (mut state, change) = unused_grant();
     assert_eq!(blocked_checks(&state, &change), NONE);
     let grant = Command::ChangeEpoch(Box::new(change));
-    state.apply(&grant).expect("every gate stands open");
+    state.apply(&grant).expect("the grant is accepted");
     let epochs: Vec<Epoch> = state.sync.iter().map(|rule| rule.epoch).collect();
     assert_eq!(epochs, [Epoch(1), Epoch(3)]);
 }

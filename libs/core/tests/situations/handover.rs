@@ -1,4 +1,5 @@
-//! Tests that writes move between sites only on evidence from the other site's servers.
+//! Tests the checks that allow writes to move between two clusters (sites). They rely on probes of the other site's
+//! servers. `at(timeline, lsn)` is a WAL position.
 
 use crate::fixtures::{SYSTEM, at};
 use agent_core::pg::SystemId;
@@ -14,6 +15,7 @@ fn server(address: &str, state: RemoteState) -> RemoteServer {
     }
 }
 
+/// Returns a remote standby. `may_fail_over` means that its own cluster could still promote it.
 fn standby(timeline: u32, lsn: u64, may_fail_over: bool) -> RemoteState {
     RemoteState::Standby {
         system_id: SYSTEM,

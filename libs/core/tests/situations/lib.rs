@@ -1,5 +1,7 @@
-//! Table-driven tests of the core: node decisions, coordinator decisions, the promotion gate, and the effect of
-//! commands on the replicated state.
+//! Table-driven tests of the core: node decisions, coordinator decisions, the promotion gate (the checks before a new
+//! primary is chosen), and the effect of commands on the replicated state.
+//!
+//! `docs/glossary.md` defines the protocol terms, and `fixtures` the helpers that most tests use.
 #![cfg(test)]
 
 mod adoption;

@@ -18,7 +18,7 @@ fn mangled() -> impl Strategy<Value = Vec<NodeReport>> {
         report(N3, standby(at(2, 300), false)),
     ]
     .iter()
-    .map(|report| mangled::text(&serde_json::to_string(report).expect("plain data")))
+    .map(|report| mangled::text(&serde_json::to_string(report).expect("serialize the report")))
     .collect();
     texts.prop_map(|texts| {
         texts
@@ -29,7 +29,8 @@ fn mangled() -> impl Strategy<Value = Vec<NodeReport>> {
 }
 
 proptest! {
-    /// A grant also requires releases, which are requested from each node separately.
+    /// A grant (the command that names a new primary) also requires a reply from each of several voters, which reports
+    /// cannot replace.
     #[test]
     fn reports_alone_never_cause_a_grant(reports in mangled(), me in 0..2_usize) {
         let state = serving(SyncMode::Quorum);

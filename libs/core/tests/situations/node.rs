@@ -1,4 +1,11 @@
-//! Tests a node's decisions about its server.
+//! Tests a node's decisions about its server. Each assertion names the decision rule that must fire, and its actions.
+//!
+//! A grant makes a node the lease holder of a new epoch. A pledge is a node's commitment to the next epoch, after which
+//! it must not stream from the old primary. To fence is to kill the server. `strayed` marks diverged data, and `gate`
+//! is the epoch in which the primary accepts writes. See `docs/safety.md`, sections 2 and 3.
+//!
+//! In the fixtures, `at(timeline, lsn)` is a WAL position. `primary` takes a position, the LSN at which its timeline
+//! forked, an epoch and each standby's flush LSN.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, bootstrapped, configured, down, node_view, observed, primary, report, request, rule,
@@ -97,12 +104,12 @@ fn rule_is_unsatisfiable_until_promotion() {
     state.promotion = None;
     let mut view = node_view(N1, &state, standby(at(1, 100), false));
     let NodeAction::Configure { conf, .. } = decide(&view).actions.remove(0) else {
-        panic!("its configuration is not known");
+        panic!("expected a Configure action");
     };
     assert_eq!(conf.synchronous_standby_names, SyncRule::unsatisfiable());
     view.conf = Some(conf);
     let NodeAction::Promote { conf, .. } = decide(&view).actions.remove(0) else {
-        panic!("it is ready");
+        panic!("expected a Promote action");
     };
     assert_ne!(conf.synchronous_standby_names, SyncRule::unsatisfiable());
 }
@@ -171,7 +178,7 @@ fn fences_writable_server_without_epoch() {
 fn ungranted_writes_are_marked_then_rewound() {
     let state = serving(SyncMode::Quorum);
     let mut view = node_view(N2, &state, down());
-    let control = view.pg.control.as_mut().expect("it has data");
+    let control = view.pg.control.as_mut().expect("the server has a control file");
     (control.state, control.timeline) = (ControlState::InProduction, TimelineId(3));
     assert_decides(&view, "written-without-a-grant", &["MarkStrayed"]);
     view.pg.strayed = Some("pg_promote".to_owned());
@@ -189,14 +196,14 @@ fn ungranted_writes_on_granted_timeline_force_reinit() {
     state.history.push_back(next);
     let mut view = node_view(N2, &state, down());
     // An operator removed `standby.signal` and started the server, which then wrote on the cluster's own timeline.
-    let control = view.pg.control.as_mut().expect("it has data");
+    let control = view.pg.control.as_mut().expect("the server has a control file");
     (control.state, control.timeline) = (ControlState::InProduction, state.timeline);
     view.pg.strayed = Some("it was writable".to_owned());
     view.holder = Some(report(N1, primary(at(2, 400), 150, 1, &[])).into());
     assert_decides(&view, "set-data-aside", &["SetDataAside"]);
-    // After two manual promotions, the first of which took the number that was granted next.
+    // The server was promoted manually twice, and the first promotion took the timeline number that was granted next.
     view.memory.lineage = Some(Epoch(1));
-    view.pg.control.as_mut().expect("it has data").timeline = TimelineId(4);
+    view.pg.control.as_mut().expect("the server has a control file").timeline = TimelineId(4);
     assert_decides(&view, "set-data-aside", &["SetDataAside"]);
 }
 
@@ -204,7 +211,7 @@ fn ungranted_writes_on_granted_timeline_force_reinit() {
 fn waits_for_unknown_grant_before_marking_diverged() {
     let state = serving(SyncMode::Quorum);
     let mut view = node_view(N2, &state, down());
-    view.pg.control.as_mut().expect("it has data").state = ControlState::InProduction;
+    view.pg.control.as_mut().expect("the server has a control file").state = ControlState::InProduction;
     // The node pledged to epoch 2, was granted it, and restarted with the state of epoch 1.
     view.pledge = Epoch(2);
     assert_decides(&view, "wait-for-the-newest-epoch", &[]);
@@ -216,7 +223,7 @@ fn waits_for_unknown_grant_before_marking_diverged() {
 fn unstarted_copy_is_not_diverged() {
     let state = serving(SyncMode::Quorum);
     let mut view = node_view(N2, &state, down());
-    view.pg.control.as_mut().expect("it has data").state = ControlState::InProduction;
+    view.pg.control.as_mut().expect("the server has a control file").state = ControlState::InProduction;
     view.pg.unrecovered = true;
     assert_decides(&view, "start-to-compare", &["Start"]);
 }
@@ -225,7 +232,7 @@ fn unstarted_copy_is_not_diverged() {
 fn crash_before_first_checkpoint_is_not_divergence() {
     let state = serving(SyncMode::Quorum);
     let mut pg = down();
-    pg.control.as_mut().expect("it has data").timeline = TimelineId(1);
+    pg.control.as_mut().expect("the server has a control file").timeline = TimelineId(1);
     assert_decides(&node_view(N1, &state, pg), "server-died", &["Fence"]);
 }
 
@@ -432,7 +439,7 @@ fn switchover_checkpoints_then_stops_primary() {
         request: request("r"),
         at: WallTime(0),
     };
-    state.apply(&stop).expect("it is under way");
+    state.apply(&stop).expect("the switchover is in progress");
     assert_decides(
         &steady(&state, BOTH, &standbys),
         "stop-for-switchover",
@@ -449,7 +456,7 @@ fn manual_failover_fences_primary_once_target_is_ready() {
         accept_data_loss: false,
         at: WallTime(0),
     };
-    state.apply(&failover).expect("an order");
+    state.apply(&failover).expect("request a failover");
     let mut view = steady(&state, BOTH, &[(N2, 300)]);
     assert_decides(&view, "primary-serves", &[]);
     view.peers = vec![report(N2, down()).into()];

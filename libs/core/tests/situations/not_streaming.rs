@@ -1,4 +1,11 @@
 //! Tests standbys that do not stream. Each cause has its own remedy, and only one requires a new copy.
+//!
+//! Some reason IDs need a gloss: `wal-is-to-be-had` means that the WAL is available, `standby-is-on-the-line` that the
+//! timelines are compatible, `server-runs-its-programs` that the binaries are current, and `last-attempt-came-off` that
+//! the last attempt succeeded.
+//!
+//! In the fixtures, `at(timeline, lsn)` is a WAL position. The primary is at LSN 300 on timeline 2, which forked at LSN
+//! 100.
 
 use crate::fixtures::{N1, N2, NOW, at, down, node_view, observed, primary, report, serving, standby};
 use agent_core::cluster::{ClusterState, SyncMode};
@@ -23,7 +30,7 @@ fn not_streaming_for<'a>(
     view.memory.lineage = Some(Epoch(1));
     let follow = decide(&view).actions;
     let [NodeAction::Configure { conf, .. }] = follow.as_slice() else {
-        panic!("it is to follow first: {follow:?}");
+        panic!("expected a Configure action first: {follow:?}");
     };
     view.conf = Some(conf.clone());
     view.memory.not_streaming_since = Some(MonoTime(NOW.0 - seconds * 1_000));
@@ -44,6 +51,7 @@ fn refused(sqlstate: &str) -> StreamingDiagnosis {
     answer(UpstreamAnswer::Refused { sqlstate, why })
 }
 
+/// Returns a diagnosis in which replay is blocked on the wait event `event`.
 fn waits(event: &str) -> StreamingDiagnosis {
     StreamingDiagnosis {
         replay_waits: Some(event.to_owned()),
@@ -58,6 +66,8 @@ fn slot(slot: UpstreamSlotState) -> StreamingDiagnosis {
     }
 }
 
+/// Returns a diagnosis in which the primary has removed required WAL. `elsewhere` is whether the archive has it, if
+/// known.
 fn removed(elsewhere: Option<bool>) -> StreamingDiagnosis {
     let file = "000000020000000000000003".to_owned();
     answer(UpstreamAnswer::WalRemoved { file, elsewhere })
@@ -282,7 +292,7 @@ fn starting_server_reports_what_blocks_it() {
         view
     };
     let replaying = decide(&starting(1, removed(Some(false))));
-    assert_eq!(outcome(&replaying), ("server-has-replayed", "wait"), "it goes on");
+    assert_eq!(outcome(&replaying), ("server-has-replayed", "wait"), "replay is making progress");
     assert!(
         replaying.reasons[0].found.contains("consistent state"),
         "{replaying:?}"
@@ -299,13 +309,13 @@ fn starting_server_reports_what_blocks_it() {
     );
     let mut lost = starting(90, removed(Some(false)));
     assert_eq!(outcome(&decide(&lost)), ("wal-is-to-be-had", "copy"));
-    // The data backs the position that the node has pledged, so it must be kept.
+    // The node has reported this data's position for a failover (pledged it), so the data must be kept.
     lost.pledge = Epoch(2);
     assert_eq!(outcome(&decide(&lost)).1, "wait");
     lost.pg.not_streaming = None;
     assert!(
         decide(&lost).reasons.is_empty(),
-        "an ordinary start is nothing to tell of"
+        "a normal start must report no reason"
     );
 }
 

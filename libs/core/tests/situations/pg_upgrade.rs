@@ -1,5 +1,8 @@
-//! Tests upgrades with `pg_upgrade`, which builds the new cluster from the old one's files. Both versions never accept
-//! writes at the same time, and a rollback is possible.
+//! Tests upgrades with `pg_upgrade`, which builds the new cluster from the old one's files. The two versions never
+//! accept writes at the same time, and a rollback is possible.
+//!
+//! In the fixtures, `at` and `pledged_at` take a timeline and an LSN. In serialized names, an `order` is an operator's
+//! request.
 
 use crate::fixtures::*;
 use agent_core::cluster::{
@@ -25,6 +28,7 @@ fn apply_upgrade(state: &mut ClusterState, upgrade_command: UpgradeCommand) -> R
     state.apply(&command).map(drop).map_err(|error| error.to_string())
 }
 
+/// Moves the upgrade to `phase`.
 fn reach(state: &mut ClusterState, phase: UpgradePhase) -> Result<(), String> {
     let upgrade_command = UpgradeCommand::Reach {
         id: request("u"),
@@ -39,15 +43,17 @@ fn request_action(state: &mut ClusterState, action: UpgradeRequest) -> Result<()
     apply_upgrade(state, UpgradeCommand::Order { order: action })
 }
 
+/// Reports that the voters `nodes` no longer support the old primary's lease.
 fn report_stopped(state: &mut ClusterState, nodes: &[NodeId]) -> Result<(), String> {
     let released = crate::fixtures::nodes(nodes);
     let id = request("u");
     apply_upgrade(state, UpgradeCommand::Stopped { id, released })
 }
 
+/// Reports that the new cluster's agent on `node` has stopped.
 fn report_ended(state: &mut ClusterState, node: NodeId) {
     let id = request("u");
-    apply_upgrade(state, UpgradeCommand::Ended { id, node }).expect("an upgrade is there");
+    apply_upgrade(state, UpgradeCommand::Ended { id, node }).expect("an upgrade is in progress");
 }
 
 fn phase(state: &ClusterState) -> UpgradePhase {
@@ -66,16 +72,16 @@ fn ready() -> ClusterState {
         copies_files: false,
         options: Default::default(),
     };
-    apply_upgrade(&mut state, begin).expect("nothing is in the way");
-    reach(&mut state, UpgradePhase::Ready).expect("pg_upgrade found nothing");
+    apply_upgrade(&mut state, begin).expect("start the upgrade");
+    reach(&mut state, UpgradePhase::Ready).expect("enter the Ready phase");
     state
 }
 
 fn converting() -> ClusterState {
     let mut state = ready();
-    request_action(&mut state, UpgradeRequest::Cutover).expect("it is ready");
-    reach(&mut state, UpgradePhase::Stopping).expect("it was ordered");
-    report_stopped(&mut state, &[N1, N3]).expect("a majority");
+    request_action(&mut state, UpgradeRequest::Cutover).expect("request the cutover");
+    reach(&mut state, UpgradePhase::Stopping).expect("enter the Stopping phase");
+    report_stopped(&mut state, &[N1, N3]).expect("a majority suffices to stop");
     state
 }
 
@@ -93,26 +99,26 @@ fn at_most_one_cluster_accepts_writes() {
     let mut state = ready();
     assert!(
         reach(&mut state, UpgradePhase::Stopping).is_err(),
-        "nobody has ordered it"
+        "no cutover was requested"
     );
-    request_action(&mut state, UpgradeRequest::Cutover).expect("it is ready");
+    request_action(&mut state, UpgradeRequest::Cutover).expect("request the cutover");
     assert!(may_be_granted(&state));
-    reach(&mut state, UpgradePhase::Stopping).expect("it was ordered");
-    assert!(report_stopped(&mut state, &[N3]).is_err(), "one of three voters");
+    reach(&mut state, UpgradePhase::Stopping).expect("enter the Stopping phase");
+    assert!(report_stopped(&mut state, &[N3]).is_err(), "one of three voters is not a majority");
     assert!(
         reach(&mut state, UpgradePhase::Switched).is_err(),
         "the old primary may still write"
     );
-    report_stopped(&mut state, &[N1, N3]).expect("a majority");
+    report_stopped(&mut state, &[N1, N3]).expect("a majority suffices to stop");
     assert!(!may_be_granted(&state));
 
     reach(&mut state, UpgradePhase::Switched).expect("pg_upgrade is done");
     assert!(!may_be_granted(&state) && state.clients.refused.is_some());
     assert!(
         request_action(&mut state, UpgradeRequest::Abort).is_err(),
-        "only a rollback says what is lost"
+        "after the cutover, only a rollback may discard writes"
     );
-    request_action(&mut state, UpgradeRequest::Rollback).expect("the new version serves");
+    request_action(&mut state, UpgradeRequest::Rollback).expect("request the rollback");
     report_ended(&mut state, N1);
     report_ended(&mut state, N1);
     assert!(!may_be_granted(&state), "two of the new agents may have a lease");
@@ -151,22 +157,22 @@ fn reverted_upgrade_keeps_old_version_and_reason() {
         order_dropped: false,
         pause_ms: None,
     };
-    apply_upgrade(&mut state, note).expect("an upgrade is there");
+    apply_upgrade(&mut state, note).expect("an upgrade is in progress");
     reach(&mut state, UpgradePhase::Building).expect("the upgrade is reverted");
     assert!(may_be_granted(&state));
     let upgrade = state.upgrade.as_ref().expect("an upgrade");
     assert_eq!((upgrade.note.as_deref(), upgrade.order), (Some("no room"), None));
 
     let mut state = converting();
-    request_action(&mut state, UpgradeRequest::Abort).expect("nothing of the new version serves yet");
+    request_action(&mut state, UpgradeRequest::Abort).expect("an abort is allowed before the new version accepts clients");
     assert!(may_be_granted(&state));
 }
 
 #[test]
 fn primary_shuts_down_before_standbys_stop() {
     let mut state = ready();
-    request_action(&mut state, UpgradeRequest::Cutover).expect("it is ready");
-    reach(&mut state, UpgradePhase::Stopping).expect("it was ordered");
+    request_action(&mut state, UpgradeRequest::Cutover).expect("request the cutover");
+    reach(&mut state, UpgradePhase::Stopping).expect("enter the Stopping phase");
     let serving = || primary(at(2, 300), 100, 1, &[(N2, 300)]);
     let first =
         |state: &ClusterState, node, pg| decide(&node_view(node, state, pg)).actions.into_iter().next();
@@ -183,7 +189,7 @@ fn primary_shuts_down_before_standbys_stop() {
     assert_eq!(stops, Some(NodeAction::Stop));
     let mut down = node_view(N1, &state, observed(Server::Down, ControlState::ShutDown, 2));
     down.lease.fenced = state.epoch;
-    assert!(decide(&down).actions.is_empty(), "pg_upgrade has the files");
+    assert!(decide(&down).actions.is_empty(), "the server must stay down while pg_upgrade uses its files");
 }
 
 #[test]
@@ -203,7 +209,7 @@ fn upgrade_is_reverted_if_converting_node_dies() {
         panic!("{late:?}");
     };
     let mut state = state.clone();
-    state.apply(revert).expect("nothing has changed since");
+    state.apply(revert).expect("the revert is accepted");
     assert_eq!(phase(&state), UpgradePhase::Building);
     assert!(may_be_granted(&state));
 }

@@ -1,4 +1,4 @@
-//! Tests how the coordinator records the errors of the procedures that it executes.
+//! Tests how the coordinator records the errors of the procedures (long operations, such as restarts) that it executes.
 
 use crate::fixtures::{N1, N2, N3, at, down, healthy_holder, node_view, observed, primary, report};
 use crate::procedures::{AT, control, first_state, healthy, proposal, started};
@@ -12,7 +12,8 @@ use agent_core::pg::ControlState;
 use agent_core::time::WallTime;
 use agent_core::view::{PgObservation, Server};
 
-/// The view `seconds` after the start, in which both standbys are as `pg` describes.
+/// Returns the coordinator's view `seconds` after the procedure started, in which both standbys report the observation
+/// `pg`.
 fn view_with<'a>(state: &'a ClusterState, seconds: u64, pg: &PgObservation) -> CoordinatorView<'a> {
     let mut view = healthy(state);
     view.wall = WallTime(AT.0 + seconds * 1_000);
@@ -24,6 +25,7 @@ fn view_with<'a>(state: &'a ClusterState, seconds: u64, pg: &PgObservation) -> C
     view
 }
 
+/// Returns a stopped server whose agent reports the error `message`.
 fn failing(message: &str) -> PgObservation {
     PgObservation {
         trouble: Some(message.to_owned()),
@@ -31,7 +33,8 @@ fn failing(message: &str) -> PgObservation {
     }
 }
 
-/// Applies proposals until there is none, and returns how many there were.
+/// Applies the coordinator's proposals at `seconds` after the start until there is none, and returns how many there
+/// were.
 fn settle(state: &mut ClusterState, seconds: u64, pg: &PgObservation) -> usize {
     for count in 0..5 {
         match proposal(&view_with(state, seconds, pg)) {

@@ -1,4 +1,5 @@
-//! Tests procedure records, and the controls that apply to every kind.
+//! Tests the records of procedures (long operations, such as switchovers), and the pause, resume and cancel controls
+//! that apply to every kind.
 
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, down, healthy_holder, nodes, pledged_at, primary, request, rule,
@@ -25,7 +26,8 @@ use std::collections::BTreeMap;
 
 pub const AT: WallTime = WallTime(1_000);
 
-/// Each kind that can start on a primary cluster, and whether it can be paused and canceled in its first step.
+/// Each kind that can start on a primary cluster, whether it can be paused in its first step, and whether it can be
+/// canceled then.
 const KINDS: [(&str, bool, bool); 11] = [
     ("switchover", false, true),
     ("scheduled", true, true),
@@ -40,6 +42,7 @@ const KINDS: [(&str, bool, bool); 11] = [
     ("backup", false, true),
 ];
 
+/// Returns the command that starts a procedure of `kind` with the request ID `id`.
 pub fn start(kind: &str, id: &str) -> Command {
     let (id, at) = (request(id), AT);
     let request = Some(id.clone());
@@ -179,6 +182,7 @@ fn apply_procedure(state: &mut ClusterState, command: ProcedureCommand) -> Resul
     })
 }
 
+/// Pauses, resumes or cancels the first procedure. An error is the ID of the conflict.
 pub fn control(state: &mut ClusterState, control: ProcedureControl) -> Result<Applied, String> {
     apply_procedure(state, ProcedureCommand::Control { id: 1, control }).map_err(|rejected| match rejected {
         Rejected::Conflict { id, .. } => id,
@@ -190,6 +194,7 @@ pub fn first_state(state: &ClusterState) -> ProcedureState {
     state.procedure_status(&state.procedures.records[0]).state
 }
 
+/// Starts a new epoch with `to` as its primary.
 fn grant(state: &mut ClusterState, cause: Cause, to: NodeId) {
     let change = EpochChange {
         from: state.epoch,
@@ -210,6 +215,7 @@ fn grant(state: &mut ClusterState, cause: Cause, to: NodeId) {
         .unwrap();
 }
 
+/// Records that the new primary accepts writes.
 fn open_gate(state: &mut ClusterState) {
     state
         .apply(&Command::OpenGate {
@@ -240,7 +246,7 @@ pub fn proposal(view: &CoordinatorView<'_>) -> Option<Command> {
     })
 }
 
-/// Below the feature level, the list is derived from the procedures themselves.
+/// Asserts that the stored records match those that are derived from the procedures' own state below `PROCEDURE_LEVEL`.
 fn assert_records_match(state: &ClusterState, context: &str) {
     let derived = ClusterState {
         level: agent_core::cluster::PROCEDURE_LEVEL - 1,
@@ -291,7 +297,7 @@ fn every_kind_supports_or_rejects_pause_and_cancel() {
             Err("cannot-cancel".to_owned())
         };
         assert_eq!(control(&mut state, Cancel), expected, "{kind}");
-        // These two have to clean up first.
+        // A rollout and an upgrade must clean up before they count as canceled.
         if cancels && !["rollout", "upgrade"].contains(&kind) {
             assert_eq!(first_state(&state), Canceled, "{kind}");
             assert_eq!(

@@ -1,4 +1,5 @@
-//! Tests a standby that stays in startup because it lacks the WAL to become consistent.
+//! Tests a standby that stays in startup because it lacks the WAL to become consistent. It is restarted to stream under
+//! a name that cannot confirm synchronous commits.
 
 use crate::fixtures::*;
 use agent_core::cluster::SyncMode;
@@ -12,10 +13,13 @@ use agent_core::view::Server;
 #[derive(Clone, Copy)]
 struct Situation {
     control: ControlState,
+    /// The time between the two observations of the starting server.
     waited_ms: u64,
-    /// The minimum recovery point after that time. It was 200.
+    /// The minimum recovery point at the second observation. At the first, it is LSN 200.
     needs: u64,
+    /// The LSN at which the primary's timeline forked from the standby's.
     fork: u64,
+    /// The epoch to which the node has committed. Above 1, a failover is in progress.
     pledge: u64,
 }
 

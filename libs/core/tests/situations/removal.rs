@@ -1,10 +1,11 @@
-//! The removal of a member. The simulator covers the sequences that succeed.
+//! Tests the steps and refusals of a member's removal. The simulator covers the sequences that succeed.
 
 use crate::fixtures::*;
 use agent_core::cluster::{ClusterState, Rejected, RemovalStep, SyncMode};
 use agent_core::decide::node::{NodeAction, decide};
 use agent_core::ids::NodeId;
 
+/// Returns the next step in removing `node` if the agents in `responding` are reachable, or the ID of the conflict.
 fn step(state: &ClusterState, node: NodeId, responding: &[NodeId]) -> Result<RemovalStep, String> {
     state
         .next_removal_step(node, &nodes(responding))

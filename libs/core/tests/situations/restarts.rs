@@ -1,4 +1,7 @@
 //! Tests rolling restarts, which restart one server at a time while commits continue.
+//!
+//! In serialized names, `order` is the restart request, `act` a command, and `held` the error that kept a server from
+//! restarting. `at(timeline, lsn)` is a WAL position.
 
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, healthy_holder, node_view, primary, report, request, serving, standby,
@@ -10,6 +13,8 @@ use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::WallTime;
 use agent_core::view::{NodeReport, RestartReport};
 
+/// Returns a cluster with a request to restart `nodes`, scheduled for `due` (Unix milliseconds). With `in_place`, the
+/// primary keeps its role.
 fn restart_requested(nodes: &[NodeId], in_place: bool, due: Option<u64>) -> ClusterState {
     let mut state = serving(SyncMode::Quorum);
     let restart_command = RestartCommand::Order {
@@ -31,6 +36,7 @@ fn apply_restart(state: &mut ClusterState, restart_command: RestartCommand) {
     state.apply(&command).expect("accepted");
 }
 
+/// Returns the reports of a healthy cluster, whose primary lists the standbys in `streaming` with their flush LSNs.
 fn reports(streaming: &[(NodeId, u64)]) -> Vec<NodeReport> {
     vec![
         healthy_holder(N1, 1, primary(at(2, 300), 100, 1, streaming)),
@@ -78,7 +84,7 @@ fn standbys_restart_first_without_blocking_commits() {
     assert_eq!(
         next_restart_command(&coordinator_view(N1, &state, node_reports.clone())),
         None,
-        "it is not back"
+        "n3 is not streaming again yet"
     );
     node_reports[2] = healthy_holder(N3, 1, standby(at(2, 300), true));
     node_reports[2].restarted = restarted;
@@ -179,7 +185,7 @@ fn a_node_restarts_its_server_once_in_its_turn() {
         view.memory.restarted_for = restarted.then(|| request("order"));
         node::decide(&view).actions.contains(&NodeAction::Restart)
     };
-    assert!(!restarts(&state, false), "it is not its turn");
+    assert!(!restarts(&state, false), "n2 must wait for its turn");
     apply_restart(&mut state, RestartCommand::Begin { node: N2 });
     assert!(restarts(&state, false));
     assert!(!restarts(&state, true));
@@ -211,7 +217,7 @@ fn restart_schedule_applies_pending_restarts_once() {
         None,
         "the window has passed"
     );
-    let restart_request = proposal_at(&state, &node_reports, 121).expect("it is due");
+    let restart_request = proposal_at(&state, &node_reports, 121).expect("the restart is due");
     let Command::Restart {
         act: RestartCommand::Order { nodes, in_place, .. },
         ..
@@ -230,7 +236,7 @@ fn restart_schedule_applies_pending_restarts_once() {
     assert_eq!(
         proposal_at(&state, &node_reports, 122),
         None,
-        "not again before the next night"
+        "the restart must not be retried before the next scheduled time"
     );
 }
 

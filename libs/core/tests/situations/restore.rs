@@ -1,4 +1,8 @@
 //! Tests in-place restores in the replicated state: which node may be promoted, and which data counts afterward.
+//!
+//! A grant is the command that names a new primary. It needs releases, in which a majority of the voters give up the
+//! old epoch. `pledged_at(timeline, lsn)` is a release with that node's WAL position, and `at(timeline, lsn)` a
+//! position. `restores.line` identifies the restored timeline history.
 
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, nodes, pledged_at, report, request, round, rule, serving, standby,
@@ -35,6 +39,7 @@ pub fn apply_restore(
     })
 }
 
+/// Returns the request ID of the restore under test.
 pub fn id() -> RequestId {
     request("back")
 }
@@ -80,7 +85,7 @@ pub fn restoring(phase: RestorePhase) -> ClusterState {
         if running(&state).is_some_and(|running| running.phase == phase) {
             break;
         }
-        apply_restore(&mut state, by, step).expect("the way there");
+        apply_restore(&mut state, by, step).expect("advance the restore to the requested phase");
     }
     assert_eq!(running(&state).map(|running| running.phase), Some(phase));
     state
@@ -105,6 +110,7 @@ fn grant(cause: Cause, to: NodeId, released: &[(NodeId, Release)]) -> EpochChang
     }
 }
 
+/// Marks a release whose position the coordinator does not count.
 fn left_out(release: Release) -> Release {
     Release {
         left_out: true,
@@ -112,6 +118,7 @@ fn left_out(release: Release) -> Release {
     }
 }
 
+/// Returns a cluster in which n2's restore is committed, and n2 is the lease holder of epoch 2.
 pub fn committed() -> ClusterState {
     let mut state = restoring(RestorePhase::Committing);
     let change = grant(
@@ -238,7 +245,7 @@ fn restore_grant_needs_inspected_position_and_release() {
     .expect("aborted");
     assert!(
         !promotion_gate::all_passed(&promotion_gate::check(&aborted, &late)),
-        "it was aborted meanwhile"
+        "an aborted restore must not be granted an epoch"
     );
 }
 
@@ -296,12 +303,12 @@ fn only_restored_history_is_promoted_after_commit() {
     accepted.may_lose_bytes = Some(150);
     assert!(
         promotion_gate::all_passed(&promotion_gate::check(&state, &accepted)),
-        "there is a way out, by hand"
+        "a manual failover that accepts data loss must remain possible"
     );
     state
         .apply(&Command::ChangeEpoch(Box::new(accepted)))
         .expect("granted");
-    assert_eq!(state.restores.line, None, "the old line counts again");
+    assert_eq!(state.restores.line, None, "the old timeline history must count again");
 }
 
 #[test]
@@ -374,7 +381,7 @@ fn the_coordinator_ends_the_epoch_waits_and_grants() {
     assert_eq!(
         with(&committing, Some(&two)).rule,
         "wait-for-pledges",
-        "n2 has not told where it stands"
+        "n2 has not reported its position"
     );
     let decision = with(
         &committing,
@@ -394,10 +401,10 @@ fn rejects_invalid_restore_requests() {
         target: target_lsn(150),
     };
     let mut state = serving(SyncMode::Quorum);
-    apply_restore(&mut state, Some("a"), begin(NodeId(9))).expect_err("no member");
-    apply_restore(&mut state, None, begin(N2)).expect_err("nobody's request");
+    apply_restore(&mut state, Some("a"), begin(NodeId(9))).expect_err("the node is not a member");
+    apply_restore(&mut state, None, begin(N2)).expect_err("a restore needs a request ID");
     apply_restore(&mut state, Some("b"), begin(N2)).expect("begun");
-    apply_restore(&mut state, Some("c"), begin(N3)).expect_err("one at a time");
+    apply_restore(&mut state, Some("c"), begin(N3)).expect_err("another restore is in progress");
     let other = Command::StartSwitchover {
         request: request("s"),
         to: N2,
@@ -405,15 +412,15 @@ fn rejects_invalid_restore_requests() {
     };
     state
         .apply(&other)
-        .expect_err("nothing else is ordered meanwhile");
+        .expect_err("a switchover is rejected during a restore");
     let remove = Command::RemoveMember {
         request: request("r"),
         node: N2,
         at: WallTime(0),
     };
-    state.apply(&remove).expect_err("it restores");
+    state.apply(&remove).expect_err("the restoring node cannot be removed");
     apply_restore(&mut state, Some("d"), RestoreCommand::Commit { round: 1 })
-        .expect_err("nothing was reached");
+        .expect_err("the recovery target has not been reached");
 }
 
 /// Generates arbitrary restore commands, mostly for the restore that `restoring` starts.

@@ -1,4 +1,7 @@
-//! Tests a node's decisions during an in-place restore.
+//! Tests a node's decisions during an in-place restore, which is a point-in-time recovery of the running cluster.
+//!
+//! n1 is the old primary, and n2 restores. `at(timeline, lsn)` is a WAL position. To "put back" is to return to the
+//! data directory from before the restore.
 
 use crate::fixtures::{N1, N2, N3, NOW, at, down, node_view, observed, primary, serving, standby};
 use crate::restore::{apply_restore, committed, id, reached, restoring, running, target_lsn};
@@ -9,6 +12,8 @@ use agent_core::pg::{ControlState, Position};
 use agent_core::time::MonoTime;
 use agent_core::view::{PgObservation, Server};
 
+/// Returns the marker of a restored data directory. `round` increases with each new target, and `ready` means that all
+/// files are restored.
 fn data(round: u32, ready: bool) -> RestoredData {
     RestoredData {
         id: id(),
@@ -18,6 +23,7 @@ fn data(round: u32, ready: bool) -> RestoredData {
     }
 }
 
+/// Returns a standby whose replay is paused at `position`.
 fn paused(position: Position) -> PgObservation {
     let mut pg = standby(position, false);
     if let Server::Standby(view) = &mut pg.server {
@@ -26,6 +32,7 @@ fn paused(position: Position) -> PgObservation {
     pg
 }
 
+/// Asserts that `rule` fires and that the first action's name starts with `action`. An empty `action` means none.
 #[track_caller]
 fn assert_decides(case: &str, view: &NodeView<'_>, rule: &str, action: &str) {
     let decision = decide(view);
@@ -204,7 +211,7 @@ fn node_restores_recovers_and_reports() {
     let mut view = node_view(N2, &inspecting, paused(at(2, 150)));
     view.memory.restored = Some(data(1, true));
     assert_decides("it has told", &view, "restore-under-way", "");
-    // The agent pledged when the epoch ended, which does not affect the decision.
+    // The agent committed to the next epoch when the old one ended, which does not affect the decision.
     view.pledge = Epoch(2);
     assert_decides("it has pledged", &view, "restore-under-way", "");
 }
@@ -246,7 +253,7 @@ fn step_forward_continues_and_step_back_restarts() {
             },
         )
         .expect("a step");
-        assert!(!running(&state).expect("it runs").continues_replay());
+        assert!(!running(&state).expect("the restore is in progress").continues_replay());
     }
     let mut state = restoring(RestorePhase::Inspecting);
     apply_restore(

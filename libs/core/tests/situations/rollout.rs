@@ -1,4 +1,9 @@
-//! Tests a rollout's replicated state: which commands are accepted from which node, and the executor's next step.
+//! Tests the replicated state of a rollout (a schema change in resumable steps): which commands are accepted from which
+//! node, and the executor's next action.
+//!
+//! Before each step, the primary records its intent in the Raft log. After a failover, the new primary verifies the
+//! steps: `kept` is how many of them its database has, and `taken_back` means that the others were reverted rather than
+//! lost.
 
 use crate::fixtures::{N1, N2, request, serving};
 use agent_core::cluster::{
@@ -59,6 +64,7 @@ fn started(steps: usize) -> ClusterState {
     state
 }
 
+/// Returns the command with which `node` records that it is about to execute `step`.
 fn intend(step: u32, epoch: Epoch, node: NodeId) -> RolloutCommand {
     RolloutCommand::Intend {
         id: rollout(),
@@ -88,7 +94,7 @@ fn next_on_primary(state: &ClusterState) -> RolloutAction {
 fn conflict_id(outcome: Result<Applied, Rejected>) -> String {
     match outcome {
         Err(Rejected::Conflict { id, .. }) => id,
-        other => panic!("no conflict: {other:?}"),
+        other => panic!("expected a conflict, got {other:?}"),
     }
 }
 
@@ -165,14 +171,14 @@ fn failover_verifies_steps_and_restarts_current_one() {
         taken_back: false,
     };
     let mut intact = state.clone();
-    apply_rollout(&mut intact, verified(1)).expect("all there");
+    apply_rollout(&mut intact, verified(1)).expect("record that no step was lost");
     assert_eq!(
         next(&intact),
         RolloutAction::RecordIntent(1),
-        "the intent is another node's"
+        "the recorded intent belongs to the old primary"
     );
     // A step that an asynchronous failover lost is executed again.
-    apply_rollout(&mut state, verified(0)).expect("lost");
+    apply_rollout(&mut state, verified(0)).expect("record the lost step");
     assert_eq!(next(&state), RolloutAction::RecordIntent(0));
     assert!(
         state
@@ -196,7 +202,7 @@ fn reverted_steps_no_longer_count_as_done() {
         kept: 1,
         taken_back: true,
     };
-    apply_rollout(&mut state, verified).expect("taken back");
+    apply_rollout(&mut state, verified).expect("record the reverted step");
     let failed = RolloutCommand::Failed {
         id: rollout(),
         step: 1,
@@ -237,7 +243,7 @@ fn finished_rollout_reopens_if_failover_lost_it() {
         kept: 0,
         taken_back: false,
     };
-    apply_rollout(&mut state, verified).expect("lost");
+    apply_rollout(&mut state, verified).expect("record the lost step");
     assert_eq!(phase(&state), RolloutPhase::Running);
     assert_eq!(
         next_move(&state, N1, Some(Epoch(2))),
@@ -269,7 +275,7 @@ fn runs_one_rollout_at_a_time_and_keeps_history() {
         message: String::new(),
     };
     apply_rollout(&mut state, aborted).expect("aborted");
-    state.apply(&second).expect("the second");
+    state.apply(&second).expect("start the second rollout");
     assert_eq!(state.rollouts.past.len(), 1);
     assert_eq!(state.rollouts.past[0].phase, RolloutPhase::Aborted);
 }
@@ -420,7 +426,7 @@ fn pause_finishes_current_step_and_starts_none() {
     apply_rollout(&mut state, intend(0, E1, N1)).expect("intended");
     apply_rollout(&mut state, RolloutCommand::Pause { id: rollout() }).expect("paused");
     assert_eq!(next_on_primary(&state), RolloutAction::Idle);
-    apply_rollout(&mut state, done(0, E1)).expect("it was under way");
+    apply_rollout(&mut state, done(0, E1)).expect("a step that has started may finish during a pause");
     assert_eq!(
         (phase(&state), next_on_primary(&state)),
         (RolloutPhase::Paused, RolloutAction::Idle)

@@ -1,4 +1,7 @@
-//! Tests how a rollout yields to other sessions' locks, server load and replication lag.
+//! Tests how a rollout (a schema change) yields to other sessions' locks, server load and replication lag.
+//!
+//! `next_batch_size` takes the current number of rows, the duration of that batch, and the duration of a one-row
+//! statement, both in milliseconds.
 
 use agent_core::cluster::{CancelFilter, RolloutLimits};
 use agent_core::rollout::{
@@ -17,7 +20,7 @@ fn classifies_errors_and_bounds_lock_waits() {
     assert_eq!(
         classify_sqlstate(Some("57014")),
         SqlErrorClass::Permanent,
-        "somebody has cancelled it"
+        "a canceled statement is not retried"
     );
     for number in 0..40 {
         assert!(
@@ -135,7 +138,7 @@ fn backfill_throttles_on_load_and_adapts_batch_size() {
     assert_eq!(
         throttle_reason(&idle, &limits),
         None,
-        "nothing was written for a minute"
+        "an idle primary must not count as replication lag"
     );
     let small = ServerLoad {
         live_rows: 1_000,
@@ -147,7 +150,7 @@ fn backfill_throttles_on_load_and_adapts_batch_size() {
     assert_eq!(
         throttle_reason(&small, &limits),
         None,
-        "a small table, and a fifth of a small volume"
+        "a small table, or a small volume that is 20% free, must not throttle"
     );
     assert_eq!(next_batch_size(1000, 500, 0, &limits), 1000);
     assert_eq!(
@@ -164,19 +167,19 @@ fn backfill_throttles_on_load_and_adapts_batch_size() {
     assert_eq!(
         next_batch_size(10, 900, 850, &limits),
         20,
-        "a machine that is slow with one row is not slow for the number of rows"
+        "a fixed cost per statement must not limit the batch size"
     );
     assert_eq!(next_batch_size(1000, 600, 100, &limits), 1000);
     assert_eq!(
         next_batch_size(1000, 100, 600, &limits),
         2000,
-        "the one row took longer"
+        "a one-row statement that is slower than the batch must not limit the batch size"
     );
     for (update_ms, trip_ms, expected) in [(600, 550, 1000), (450, 400, 1111), (450, 0, 1111)] {
         assert_eq!(
             next_batch_size(1000, update_ms, trip_ms, &limits),
             expected,
-            "a disk that delays both statements is no reason for twice as many rows: {update_ms} {trip_ms}"
+            "a disk that delays both statements must not double the batch size: {update_ms} {trip_ms}"
         );
     }
 }

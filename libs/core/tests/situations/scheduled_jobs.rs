@@ -1,4 +1,7 @@
 //! Tests scheduled jobs: when they are due, which node runs them, and that none runs twice.
+//!
+//! The coordinator assigns a job to a node with a claim. The node seals the claim before it publishes its result. In
+//! serialized names, a `duty` is a job and an `order` a request to run one. `at(timeline, lsn)` is a WAL position.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, coordinator_view, healthy_holder, primary, report, request, serving, standby,
@@ -17,6 +20,7 @@ const HOUR: u64 = 3_600_000;
 const DUE: WallTime = WallTime(20_000 * 24 * HOUR + 2 * HOUR);
 const MINUTE: u64 = 60_000;
 
+/// Returns the time `ms` milliseconds after `DUE`.
 fn after(ms: u64) -> WallTime {
     WallTime(DUE.0 + ms)
 }
@@ -39,6 +43,7 @@ fn scheduled(change: impl FnOnce(&mut Settings)) -> ClusterState {
     state
 }
 
+/// Marks the report as that of a node with a backup repository.
 fn archiving(mut report: NodeReport) -> NodeReport {
     report.archive = Some(ArchiveReport::default());
     report
@@ -62,6 +67,7 @@ fn view_at<'a>(state: &'a ClusterState, reports: Vec<NodeReport>, wall: WallTime
     view
 }
 
+/// Returns the job commands that the coordinator proposes.
 fn changes(view: &CoordinatorView<'_>) -> Vec<JobCommand> {
     let decided = decide(view).actions;
     let changes = decided.into_iter().filter_map(|action| match action {
@@ -144,12 +150,12 @@ fn job_is_claimed_and_run_only_once() {
     assert!(apply(&mut state, JobCommand::Claim { duty: other.clone() }).is_err());
     assert!(
         changes(&view_at(&state, reports(), after(2 * MINUTE))).is_empty(),
-        "it runs"
+        "a running job must not be claimed again"
     );
     apply(&mut state, ended(&job, JobOutcome::Done, after(3 * MINUTE))).expect("ends");
     assert!(
         changes(&view_at(&state, reports(), after(4 * MINUTE))).is_empty(),
-        "it is done"
+        "a completed job must not be claimed again"
     );
     assert!(
         apply(&mut state, JobCommand::Claim { duty: other }).is_err(),
@@ -179,18 +185,18 @@ fn reassigns_job_of_lost_node() {
             .insert(JobKind::Backup, MonoTime(NOW.0 - since));
         view
     };
-    assert!(changes(&silent(29_000)).is_empty(), "it may come back");
+    assert!(changes(&silent(29_000)).is_empty(), "the node may still return");
     let lost = changes(&silent(30_000));
     assert!(
         matches!(&lost[..], [JobCommand::End { record }] if record.outcome == JobOutcome::Lost && record.id == job.id),
         "{lost:?}"
     );
     for change in lost {
-        apply(&mut state, change).expect("taken away");
+        apply(&mut state, change).expect("end the lost job");
     }
     assert!(
         changes(&view_at(&state, without(), after(2 * MINUTE + 1))).is_empty(),
-        "not at once"
+        "the retry must be delayed"
     );
     let second = claim(&view_at(&state, without(), after(4 * MINUTE)));
     assert_eq!((second.node, second.attempt, second.due), (N3, 2, DUE));
@@ -237,14 +243,14 @@ fn failed_job_retries_elsewhere_up_to_limit() {
         apply(&mut state, ended(&job, JobOutcome::Failed, wall)).expect("ended");
         wall = WallTime(wall.0 + 5 * MINUTE);
     }
-    assert_eq!(nodes[..2], [N2, N3], "another node is asked first");
+    assert_eq!(nodes[..2], [N2, N3], "the first retry must use another node");
     let skipped = changes(&view_at(&state, reports(), wall));
     assert!(
         matches!(&skipped[..], [JobCommand::Skip { why, .. }] if why.contains("a test")),
-        "it says why the last one failed: {skipped:?}"
+        "the reason must include the last error: {skipped:?}"
     );
     for change in skipped {
-        apply(&mut state, change).expect("given up");
+        apply(&mut state, change).expect("skip the job");
     }
     assert!(changes(&view_at(&state, reports(), wall)).is_empty());
 }
@@ -282,7 +288,7 @@ fn backup_uses_primary_only_if_allowed() {
     assert_eq!(claim(&view_at(&state, bad(N2, "behind"), after(MINUTE))).node, N3);
     let early = view_at(&state, bad(N1, "behind"), after(MINUTE));
     assert!(changes(&early).is_empty());
-    let reason = decide(&early).reasons.pop().expect("says why");
+    let reason = decide(&early).reasons.pop().expect("the decision has a reason");
     assert!(
         reason.found.contains("\"n2\" is 899 B behind"),
         "{}",
@@ -322,9 +328,9 @@ fn skips_maintenance_node_and_only_sync_standby() {
 fn start_respects_jitter_and_window() {
     let state = scheduled(|settings| settings.backup_jitter_minutes = 30);
     let begins = |minute: u64| !changes(&view_at(&state, reports(), after(minute * MINUTE))).is_empty();
-    assert!(begins(30), "by half an hour at most");
-    let first = (0..=30).find(|minute| begins(*minute)).expect("it begins");
-    assert!((first..=30).all(begins), "and stays due");
+    assert!(begins(30), "the jitter is at most 30 minutes");
+    let first = (0..=30).find(|minute| begins(*minute)).expect("the job starts");
+    assert!((first..=30).all(begins), "the job must stay due");
     let narrow = scheduled(|settings| settings.backup_window_minutes = 10);
     let late = changes(&view_at(&narrow, reports(), after(10 * MINUTE)));
     assert!(
@@ -404,7 +410,7 @@ fn verify_job_runs_on_any_node_with_repository() {
     assert_eq!(
         claim(&view_at(&state, primary_only, after(MINUTE))).node,
         N1,
-        "the primary, if need be"
+        "the primary runs the job if no standby can"
     );
     let mut without = reports();
     for report in &mut without {
@@ -442,7 +448,7 @@ fn alarm_is_recorded_and_not_retried() {
     assert!(changes(&view_at(&state, reports(), after(HOUR))).is_empty());
     assert!(
         !state.duties.last_done.contains_key(&JobKind::Verify),
-        "it is no success"
+        "an alarm must not count as a success"
     );
     assert!(state.events.iter().any(|event| event.kind == "verify-alarm"));
 }
@@ -459,7 +465,7 @@ fn requested_job_retries_until_it_succeeds() {
     assert_eq!(
         apply(&mut state, job_request(after(1))),
         Ok(Applied::Unchanged),
-        "once"
+        "a second request must change nothing"
     );
     let mut wall = after(MINUTE);
     for attempt in 1..=8 {
@@ -503,7 +509,7 @@ fn earlier_backup_does_not_satisfy_request() {
         why: "a hole".to_owned(),
         at: after(2 * MINUTE),
     };
-    apply(&mut state, job_request).expect("ordered");
+    apply(&mut state, job_request).expect("request a backup");
     apply(&mut state, ended(&job, JobOutcome::Done, after(3 * MINUTE))).expect("ended");
     assert_eq!(
         claim(&view_at(&state, reports(), after(4 * MINUTE))).due,

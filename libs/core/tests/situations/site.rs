@@ -1,4 +1,7 @@
-//! Tests standby clusters, which follow a source cluster.
+//! Tests standby clusters, which follow a source cluster at another site.
+//!
+//! One node, called the lead or `creator`, streams from the source. `TakeOver` promotes the standby cluster.
+//! `at(timeline, lsn)` is a WAL position.
 
 use crate::fixtures::*;
 use agent_core::cluster::{ClusterState, Command, SiteCommand, SourceSite, SyncMode};
@@ -34,6 +37,7 @@ fn follow() -> SiteCommand {
     SiteCommand::Follow { site: source_site() }
 }
 
+/// Returns the report that the voters `nodes` no longer support the old primary's lease.
 fn stopped(nodes: &[NodeId]) -> SiteCommand {
     SiteCommand::Stopped {
         epoch: Epoch(1),
@@ -45,8 +49,8 @@ fn stopped(nodes: &[NodeId]) -> SiteCommand {
 fn following() -> ClusterState {
     let mut state = serving(SyncMode::Quorum);
     state.level = 2;
-    apply_site(&mut state, follow()).expect("it serves");
-    apply_site(&mut state, stopped(&[N1, N2])).expect("a majority");
+    apply_site(&mut state, follow()).expect("start following the source");
+    apply_site(&mut state, stopped(&[N1, N2])).expect("a majority suffices to stop");
     state
 }
 
@@ -55,23 +59,23 @@ fn follows_only_after_own_primary_has_stopped() {
     let mut state = serving(SyncMode::Quorum);
     assert!(
         apply_site(&mut state, follow()).is_err(),
-        "an older agent knows nothing of it"
+        "older agents do not support standby clusters"
     );
     state.level = 2;
-    apply_site(&mut state, follow()).expect("it serves");
+    apply_site(&mut state, follow()).expect("start following the source");
     assert!(!state.is_standby_cluster() && state.holder == Some(N1));
     assert!(
         apply_site(&mut state, stopped(&[N1])).is_err(),
-        "one of three voters"
+        "one of three voters is not a majority"
     );
     assert!(
         apply_site(&mut state, SiteCommand::TakeOver).is_err(),
-        "it has not stopped"
+        "the primary has not stopped yet"
     );
-    apply_site(&mut state, stopped(&[N2, N3])).expect("a majority");
+    apply_site(&mut state, stopped(&[N2, N3])).expect("a majority suffices to stop");
     assert!(state.is_standby_cluster() && state.holder.is_none() && state.sync.is_empty());
-    assert_eq!(state.creator, Some(N1), "it has everything");
-    assert!(!format!("{state:?}").contains("secret\""), "the password shows");
+    assert_eq!(state.creator, Some(N1), "the former primary has all WAL, so it must be the lead");
+    assert!(!format!("{state:?}").contains("secret\""), "the debug output contains the password");
 }
 
 #[test]
@@ -82,7 +86,7 @@ fn one_node_streams_from_source_and_cascades() {
         let decision = decide(&node_view(node, &state, pg));
         match decision.actions.first() {
             Some(NodeAction::Start { conf }) => {
-                let upstream = conf.upstream.clone().expect("it follows");
+                let upstream = conf.upstream.clone().expect("the server has an upstream");
                 (upstream.host, upstream.outside, conf.slot.clone())
             }
             other => panic!("{other:?}"),
@@ -110,7 +114,7 @@ fn promotes_most_advanced_node_after_streaming_stops() {
         (decision.rule.to_string(), decision.actions.first().cloned())
     };
     assert_eq!(rule(&state, 400).0, "follows-the-other-site");
-    apply_site(&mut state, SiteCommand::TakeOver).expect("it follows");
+    apply_site(&mut state, SiteCommand::TakeOver).expect("request the promotion");
     let (found, action) = rule(&state, 400);
     assert_eq!(found, "lead-the-site");
     assert!(matches!(
@@ -125,7 +129,7 @@ fn promotes_most_advanced_node_after_streaming_stops() {
     let Some(ClusterAction::Propose(grant)) = action else {
         panic!("{action:?}")
     };
-    state.apply(&grant).expect("the gate is open");
+    state.apply(&grant).expect("the grant is accepted");
     assert_eq!((state.holder, state.epoch), (Some(N1), Epoch(2)));
     assert!(state.following.is_none() && state.timeline > at(7, 0).timeline);
     // The standbys may still be on the source cluster's timeline.

@@ -1,5 +1,7 @@
-//! Tests logical replication slot copies: a standby restarts to load its copies, so that consumers can continue after
-//! its promotion.
+//! Tests the copies of logical replication slots on standbys. A standby restarts to load its copies, so that consumers
+//! can continue after its promotion.
+//!
+//! Pairs such as `(N2, 300)` are a streaming standby and its flush LSN.
 
 use crate::fixtures::{N1, N2, N3, at, node_view, primary, report, serving, standby};
 use agent_core::cluster::{ClusterState, SyncMode};
@@ -8,6 +10,7 @@ use agent_core::decide::node::{NodeAction, NodeView, decide};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::view::{MissingSlots, PgObservation};
 
+/// Returns a standby that lacks the slot `reader`. With `at_start`, a restart would load it.
 fn missing_slot(at_start: bool) -> PgObservation {
     PgObservation {
         missing_slots: MissingSlots {
@@ -31,7 +34,7 @@ fn following<'a>(
     view.memory.lineage = Some(Epoch(1));
     let follow = decide(&view).actions;
     let [NodeAction::Configure { conf, .. }] = follow.as_slice() else {
-        panic!("it is to follow first: {follow:?}");
+        panic!("expected a Configure action first: {follow:?}");
     };
     view.conf = Some(conf.clone());
     view

@@ -8,17 +8,21 @@ use agent_core::time::MonoTime;
 use agent_core::view::{ClusterView, Server};
 use std::time::Duration;
 
-/// The primary and N3 are at position 300. By default, N2 and its agent are silent for a second. Times are milliseconds.
+/// What the primary observes about N2. The primary and N3 are at LSN 300. Times are in milliseconds.
 #[derive(Clone, Copy)]
 struct Situation {
+    /// The times at which the primary observes its standbys.
     observations: &'static [u64],
-    /// N2's flush position, while it is connected.
+    /// N2's flush LSN at a given time, or `None` if it is disconnected.
     flush: fn(u64) -> Option<u64>,
+    /// The standbys whose agents send reports.
     reporting: &'static [NodeId],
+    /// The primary's remaining lease at a given time. It shrinks while the primary is cut off from the majority.
     lease_left: fn(u64) -> u64,
     site: SyncSite,
 }
 
+/// N2 is connected, but confirms nothing and sends no report for a second.
 const SILENT: Situation = Situation {
     observations: &[0, 250, 500, 750, 1_000],
     flush: |_| Some(200),
@@ -27,6 +31,7 @@ const SILENT: Situation = Situation {
     site: SyncSite::Any,
 };
 
+/// Returns the primary's memory after the situation `SILENT`, as altered by `change`.
 fn observe(change: fn(&mut Situation)) -> NodeMemory {
     let mut it = SILENT;
     change(&mut it);

@@ -1,4 +1,8 @@
-//! Tests STONITH, manual fencing and watchdog requirements.
+//! Tests STONITH (powering off a failed primary's machine), manual fencing and watchdog requirements.
+//!
+//! The holder is the old primary. A proof records that its machine was powered off, and a receipt is its own agent's
+//! confirmation that the server has stopped. A grant names the new primary. `pledged_at(timeline, lsn)` is the reply of
+//! a node that has given up the old epoch, with its WAL position. See "STONITH" in `docs/safety.md`.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, coordinator_view, down, node_view, nodes, pledged_at, primary, report, request, round,
@@ -37,7 +41,7 @@ fn record(state: &mut ClusterState, proof: StonithProof) {
     let proof = Box::new(proof);
     state
         .apply(&Command::RecordStonith { request: None, proof })
-        .expect("that node held that epoch");
+        .expect("the proof matches the epoch and its lease holder");
 }
 
 fn change(to: NodeId, released: &[(NodeId, Release)]) -> EpochChange {
@@ -82,7 +86,7 @@ fn blocked_checks(state: &ClusterState, change: &EpochChange) -> Vec<String> {
         .inspect(|gate| {
             assert!(
                 !gate.next.is_empty(),
-                "{} does not say what would open it",
+                "blocked check {} has no hint",
                 gate.id
             )
         })
@@ -112,7 +116,7 @@ fn proof_must_match_epoch_and_holder() {
     for wrong_proof in mismatched {
         let proof = Box::new(wrong_proof.clone());
         let refused = state.apply(&Command::RecordStonith { request: None, proof });
-        assert!(refused.is_err(), "{wrong_proof:?} was taken");
+        assert!(refused.is_err(), "{wrong_proof:?} was accepted");
     }
     assert_eq!(blocked_checks(&state, &to_n2()), ["old-holder-is-off"]);
     record(&mut state, proof(1, N1));
@@ -133,11 +137,11 @@ fn proof_does_not_apply_to_next_epoch() {
     record(&mut state, proof(1, N1));
     state
         .apply(&Command::ChangeEpoch(Box::new(to_n2())))
-        .expect("open");
+        .expect("the grant is accepted");
     assert_eq!(
         state.history[0].stonith,
         [proof(1, N1)],
-        "it stays in the history"
+        "the proof must stay in the history"
     );
     let mut next = change(N3, &[(N1, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
     next.from = Epoch(2);
@@ -150,7 +154,7 @@ fn holders_receipt_or_pledge_replaces_proof() {
     let state = stonith_required();
     let mut with_receipt = to_n2();
     with_receipt.receipt = Some(receipt(1, N1));
-    assert_eq!(blocked_checks(&state, &with_receipt), NONE, "its receipt");
+    assert_eq!(blocked_checks(&state, &with_receipt), NONE, "the old primary's receipt must replace the proof");
     for other in [receipt(0, N1), receipt(1, N3)] {
         with_receipt.receipt = Some(other);
         assert_eq!(
@@ -163,7 +167,7 @@ fn holders_receipt_or_pledge_replaces_proof() {
     assert_eq!(
         blocked_checks(&state, &pledged),
         NONE,
-        "its pledge, with its server in recovery"
+        "the old primary's pledge with a standby position must replace the proof"
     );
     let voter_only = change(
         N2,
@@ -176,7 +180,7 @@ fn holders_receipt_or_pledge_replaces_proof() {
     assert_eq!(
         blocked_checks(&state, &voter_only),
         ["old-holder-is-off"],
-        "its vote alone says nothing of its server"
+        "a release without a position does not show that the server has stopped"
     );
 }
 
@@ -191,6 +195,7 @@ fn manual_failover_also_requires_proof() {
     );
 }
 
+/// Returns the coordinator's view after n1 has gone silent, and n2 and n3 have given up its epoch.
 fn lost_holder(state: &ClusterState) -> CoordinatorView<'_> {
     let reports: Vec<NodeReport> = vec![
         report(N2, standby(at_300(), false)),
@@ -266,7 +271,8 @@ fn ignores_receipt_of_previous_incarnation() {
     let mut later = report(N1, down());
     later.incarnation = 2;
     view.reports.reports.insert(N1, (MonoTime(0), later.into()));
-    // The later incarnation may have been promoted. The old receipt allows no grant, so the machine is powered off.
+    // The restarted agent may have promoted its server again. The old receipt allows no grant, so the machine is
+    // powered off.
     assert!(!grants(&view) && turns_off(&view), "{:?}", decide(&view));
 }
 
@@ -287,7 +293,7 @@ fn attempts_are_serialized_and_retried_after_pause() {
         ..StonithProgress::default()
     };
     view.memory.stonith = Some(attempt.clone());
-    assert!(!turns_off(&view), "one is under way");
+    assert!(!turns_off(&view), "an attempt is already in progress");
     let failed = |ended: MonoTime| StonithProgress {
         tries: 7,
         ended: Some(ended),
@@ -295,7 +301,7 @@ fn attempts_are_serialized_and_retried_after_pause() {
         ..attempt.clone()
     };
     view.memory.stonith = Some(failed(NOW));
-    assert!(!turns_off(&view), "the pause has only begun");
+    assert!(!turns_off(&view), "the retry delay has not passed");
     let explained = decide(&view).reasons;
     assert!(
         explained.iter().any(
@@ -304,7 +310,7 @@ fn attempts_are_serialized_and_retried_after_pause() {
         "{explained:?}"
     );
     view.memory.stonith = Some(failed(MonoTime(NOW.0 - state.settings.stonith_pause_ms)));
-    assert!(turns_off(&view), "required never gives up");
+    assert!(turns_off(&view), "required STONITH must keep retrying");
     let mut best_effort = state.clone();
     best_effort.settings.stonith = StonithMode::BestEffort;
     let mut exhausted = lost_holder(&best_effort);
@@ -417,7 +423,7 @@ fn replaced_member_stays_fenced() {
         at: WallTime(7),
     };
     let Ok(Applied::Member { node }) = state.apply(&replace) else {
-        panic!("it is replaced");
+        panic!("the member was not replaced");
     };
     assert_eq!(state.fenced.keys().copied().collect::<Vec<_>>(), [node]);
 }
@@ -455,7 +461,7 @@ fn node_missing_required_watchdog_is_not_granted() {
     let mut view = lost_holder(&state);
     view.memory.receipt = Some(receipt(1, N1));
     let without = |view: &mut CoordinatorView<'_>, node: NodeId| {
-        let (_, report) = view.reports.reports.get_mut(&node).expect("it has reported");
+        let (_, report) = view.reports.reports.get_mut(&node).expect("the node has a report");
         report.watchdog = watchdog(WatchdogState::Absent, true);
     };
     without(&mut view, N2);

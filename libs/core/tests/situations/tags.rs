@@ -1,4 +1,7 @@
 //! Tests node tags (failover priority, synchronous membership, cascading replication) and timed pauses.
+//!
+//! In the fixtures, `at(timeline, lsn)` is a WAL position. `primary` takes a position, the LSN at which its timeline
+//! forked, an epoch and each standby's flush LSN.
 
 use crate::fixtures::{
     N1, N2, N3, SYSTEM, at, bootstrapped, coordinator_view, down, healthy_holder, node_view, pledged_at,
@@ -31,9 +34,10 @@ fn tagged(tags: &[(NodeId, &str, &str)]) -> ClusterState {
     state
 }
 
+/// Returns the reply in which `node` gives up the old epoch before a failover, with its WAL ending at `lsn`.
 fn pledge(node: NodeId, lsn: u64) -> (NodeId, Release) {
     let release = Release {
-        data: Some(DataId(u32::try_from(node.0).expect("small"))),
+        data: Some(DataId(u32::try_from(node.0).expect("the node ID fits in u32"))),
         ..pledged_at(2, lsn)
     };
     (node, release)
@@ -72,14 +76,14 @@ fn priority_wins_only_without_commit_loss() {
     assert_eq!(
         successor(&preferred, &[pledge(N2, 301), pledge(N3, 300)]),
         N2,
-        "the last commit may be on that one alone"
+        "only n2 may have the last commit"
     );
     let mut asynchronous = preferred;
     asynchronous.settings.sync_mode = SyncMode::Async;
     assert_eq!(
         successor(&asynchronous, &[pledge(N2, 301), pledge(N3, 300)]),
         N2,
-        "a loss within the bound is still one"
+        "priority must not cause a loss, even within max_lag_bytes"
     );
     assert_eq!(successor(&tagged(&[]), &[pledge(N2, 300), pledge(N3, 300)]), N2);
 }
@@ -99,7 +103,7 @@ fn logical_slots_outrank_priority_but_not_commits() {
     assert_eq!(
         successor_among(&preferred, &[pledge(N2, 300), pledge(N3, 301)], n3_lacks_slot()),
         N3,
-        "the last commit may be on that one alone"
+        "only n3 may have the last commit"
     );
 }
 
@@ -138,7 +142,7 @@ fn sync_set_respects_nosync_and_site_tags() {
     assert_eq!(
         chosen_sync_set(&one_site),
         both,
-        "with nobody elsewhere, those who are there"
+        "local standbys are used if no other site has one"
     );
 }
 
@@ -150,7 +154,7 @@ fn source_of_n3(state: &ClusterState, second: NodeReport) -> (String, u64) {
     let decision = agent_core::decide::node::decide(&view);
     match decision.actions.first() {
         Some(NodeAction::Configure { conf, .. }) => {
-            let upstream = conf.upstream.as_ref().expect("it follows somebody");
+            let upstream = conf.upstream.as_ref().expect("the server has an upstream");
             (upstream.host.clone(), conf.apply_delay_ms)
         }
         other => panic!("{other:?}"),
@@ -205,7 +209,7 @@ fn a_pause_ends_at_its_time_even_without_a_primary() {
             until,
         },
     ] {
-        state.apply(&command).expect("fits");
+        state.apply(&command).expect("the command is accepted");
     }
     let due = |state: &ClusterState, now: u64| {
         let mut view = coordinator_view(N3, state, Vec::new());
@@ -217,8 +221,8 @@ fn a_pause_ends_at_its_time_even_without_a_primary() {
     };
     assert_eq!(due(&state, 4_999), None);
     for _ in 0..2 {
-        let command = due(&state, 5_000).expect("something ends");
-        state.apply(&command).expect("it ends");
+        let command = due(&state, 5_000).expect("the pause or the maintenance expires");
+        state.apply(&command).expect("the command is accepted");
     }
     assert!(state.pause.is_none() && state.maintenance.is_empty() && state.maintenance_until.is_empty());
     assert!(!matches!(
@@ -230,7 +234,7 @@ fn a_pause_ends_at_its_time_even_without_a_primary() {
 #[test]
 fn rewinds_standby_that_followed_manual_promotion() {
     let state = tagged(&[(N3, "replicatefrom", "n2")]);
-    // Timeline 3 was never granted.
+    // No epoch reserved timeline 3, so it stems from a manual promotion.
     let mut view = node_view(N3, &state, standby(at(3, 350), false));
     view.memory.lineage = Some(state.epoch);
     view.holder = Some(healthy_holder(N1, 1, primary(at(2, 300), 100, 1, &[])).into());

@@ -1,4 +1,8 @@
-//! Tests decisions about servers that are running but unhealthy.
+//! Tests decisions about servers that are running but unhealthy. To fence a primary is to kill its server, so that
+//! another node can take over.
+//!
+//! `vitals` holds the probe results: `fresh` is a probe on a new connection, `kept` one on a persistent connection, and
+//! `pulse` a disk probe. `at(timeline, lsn)` is a WAL position.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, configured, coordinator_view, down, node_view, observed, pledged_at, primary,
@@ -16,6 +20,7 @@ use agent_core::view::{FenceReceipt, NodeReport, Server};
 
 const GIB: u64 = 1 << 30;
 
+/// Returns a probe that has had no response for `ms` milliseconds.
 fn no_response(ms: u64) -> ProbeStatus {
     ProbeStatus {
         silent_ms: ms,
@@ -62,6 +67,7 @@ fn primary_view(state: &ClusterState, probes: ProbeResults) -> NodeView<'_> {
     view
 }
 
+/// Returns the probes of a server that has not responded for `ms` milliseconds.
 fn hung(ms: u64) -> ProbeResults {
     ProbeResults {
         fresh: no_response(ms),
@@ -70,6 +76,7 @@ fn hung(ms: u64) -> ProbeResults {
     }
 }
 
+/// Returns the probes of a server whose disk has stalled for `ms` milliseconds.
 fn stalled(ms: u64) -> ProbeResults {
     ProbeResults {
         // A commit that waits for the disk does not return either.
@@ -115,7 +122,7 @@ fn assert_only_reported(view: &NodeView<'_>, id: &str, words: &[&str]) {
     assert!(!reason.open);
     let text = format!("{} | {}", reason.found, reason.next);
     for word in words {
-        assert!(text.contains(word), "{word:?} is not in: {text}");
+        assert!(text.contains(word), "{word:?} is missing from: {text}");
     }
 }
 
@@ -491,8 +498,8 @@ fn fences_hung_writable_server_without_epoch() {
     ));
 }
 
-/// Returns the target of the next grant and the size of its synchronous set, given that n1 was fenced, these nodes have
-/// pledged, and these are their probe results.
+/// Returns the next primary and the size of its synchronous set after n1 was fenced. `released` has the WAL positions
+/// that the nodes reported for the failover, and `probes` the probe results of n1, n2 and n3.
 fn granted_to(released: &[(NodeId, Release)], probes: [ProbeResults; 3]) -> (NodeId, usize) {
     let state = serving(SyncMode::Quorum);
     let mut reports = Vec::new();

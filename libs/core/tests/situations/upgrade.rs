@@ -1,5 +1,7 @@
 //! Tests the cutover between the two clusters of a major upgrade. Despite delayed or duplicated messages and executor
 //! crashes, clients never write to a cluster that lacks an acknowledged commit.
+//!
+//! In serialized names, an `order` is an operator's request, and `turn` numbers the changes of client access.
 
 use crate::fixtures::{request, serving};
 use agent_core::cluster::{
@@ -35,12 +37,12 @@ fn upgrade_started() -> ClusterState {
         }),
         at: AT,
     };
-    old.apply(&begin).expect("nothing is in the way");
+    old.apply(&begin).expect("start the upgrade");
     old
 }
 
 fn upgrade_of(state: &ClusterState) -> &Upgrade {
-    state.upgrade.as_ref().expect("it is under way")
+    state.upgrade.as_ref().expect("an upgrade is in progress")
 }
 
 fn reach(state: &ClusterState, phase: UpgradePhase) -> Command {
@@ -55,6 +57,7 @@ fn reach(state: &ClusterState, phase: UpgradePhase) -> Command {
 /// An event of the model.
 #[derive(Debug, Clone, Copy)]
 enum ModelEvent {
+    /// A client writes to the new or the old cluster.
     Write {
         new: bool,
     },
@@ -86,10 +89,13 @@ fn any_event() -> impl Strategy<Value = ModelEvent> {
 struct World {
     old: ClusterState,
     new: ClusterState,
-    /// The number of acknowledged rows, followed by how many of them each cluster has.
+    /// The number of acknowledged rows.
     acknowledged: u32,
+    /// How many of the rows the old cluster has.
     old_has: u32,
+    /// How many of the rows the new cluster has.
     new_has: u32,
+    /// The messages in flight to the old cluster.
     to_old: Vec<Command>,
     to_new: Vec<Command>,
     /// The number of the attempt that this executor started, and may therefore complete.
@@ -105,7 +111,7 @@ impl World {
         if cluster.clients.refused.is_none() {
             assert_eq!(
                 *has, self.acknowledged,
-                "clients write to a side that lacks rows (new: {new})"
+                "clients write to a cluster that lacks rows (new: {new})"
             );
             self.acknowledged += 1;
             *has = self.acknowledged;
@@ -156,7 +162,7 @@ impl World {
             }
             (UpgradePhase::RollingBack, _) => UpgradePhase::Switched,
             (UpgradePhase::Following, _) => return,
-            (other, _) => panic!("nobody has ordered {other:?}"),
+            (other, _) => panic!("unexpected phase {other:?}"),
         };
         self.to_old.push(reach(&self.old, next));
     }
@@ -210,7 +216,7 @@ proptest! {
                 }
             }
             let both = world.old.clients.refused.is_none() && world.new.clients.refused.is_none();
-            prop_assert!(!both, "both sides let clients in");
+            prop_assert!(!both, "both clusters accept clients");
         }
     }
 }
@@ -223,7 +229,7 @@ fn upgrade_needs_feature_level_and_controls_admission() {
     });
     state
         .apply(&order)
-        .expect_err("not every agent knows what that is");
+        .expect_err("the feature level is too low for upgrades");
     let mut state = upgrade_started();
     let admit = Command::AdmitClients {
         request: None,
@@ -233,8 +239,8 @@ fn upgrade_needs_feature_level_and_controls_admission() {
         },
         at: AT,
     };
-    state.apply(&admit).expect_err("the upgrade decides");
-    state.apply(&order).expect_err("nothing is copied yet");
+    state.apply(&admit).expect_err("only the upgrade may change client access");
+    state.apply(&order).expect_err("a cutover is rejected before the data is copied");
 }
 
 #[test]
@@ -243,14 +249,14 @@ fn aborted_upgrade_is_remembered() {
     let abort = upgrade(UpgradeCommand::Order {
         order: UpgradeRequest::Abort,
     });
-    state.apply(&abort).expect("it has not led anywhere yet");
+    state.apply(&abort).expect("an abort is allowed before the cutover");
     let aborting = reach(&state, UpgradePhase::Aborting);
-    state.apply(&aborting).expect("it was ordered");
+    state.apply(&aborting).expect("enter the Aborting phase");
     let gone = upgrade(UpgradeCommand::Gone {
         id: request("u"),
         epoch: state.epoch,
     });
-    state.apply(&gone).expect("it was aborting");
+    state.apply(&gone).expect("complete the abort");
     assert_eq!(
         (state.upgrade, state.upgrades_given_up),
         (None, vec![request("u")])

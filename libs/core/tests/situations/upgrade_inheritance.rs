@@ -24,6 +24,7 @@ fn apply_upgrade(state: &mut ClusterState, upgrade_command: UpgradeCommand) {
     apply(state, &command);
 }
 
+/// Submits the operator's request `order`, if any, then moves the upgrade through `phases`.
 fn reach(state: &mut ClusterState, order: Option<UpgradeRequest>, phases: &[UpgradePhase]) {
     if let Some(order) = order {
         apply_upgrade(state, UpgradeCommand::Order { order });
@@ -52,7 +53,7 @@ fn cut_over(old: &mut ClusterState) {
     );
 }
 
-/// The old cluster in phase `following`, and the new one.
+/// Returns the old cluster, whose upgrade is in phase `following`, and the new cluster.
 fn clusters() -> (ClusterState, ClusterState) {
     let mut new = serving(SyncMode::Quorum);
     new.level = FEATURE_LEVEL;
@@ -96,6 +97,7 @@ fn revoke(state: &mut ClusterState, name: &str) {
     apply(state, &command);
 }
 
+/// Returns the message in which the old cluster passes its settings, tags and credentials to the new one.
 fn message(old: &ClusterState) -> Predecessor {
     old.as_predecessor().expect("an upgrade")
 }

@@ -13,10 +13,12 @@ use std::path::{Path, PathBuf};
 pub enum Origin {
     /// The connection string.
     String,
+    /// The connection service file at this path.
     Service(PathBuf),
+    /// The environment variable with this name.
     Variable(&'static str),
     BuiltIn,
-    /// The operating system's user.
+    /// The name of the operating system user.
     User,
 }
 
@@ -173,7 +175,7 @@ mod tests {
         let home = tempfile::tempdir().expect("a temporary directory");
         let file = home.path().join(".pg_service.conf");
         let text = "# mine\n[other]\nhost=x\n[app]\nhost=db1\n port=6000\nuser=app\n\n[more]\nhost=y\n";
-        std::fs::write(&file, text).expect("writable");
+        std::fs::write(&file, text).expect("the file should be written");
         let environment = environment(
             &[
                 ("PGSERVICE", "app"),
@@ -183,7 +185,7 @@ mod tests {
             ],
             home.path(),
         );
-        let given = Options::parse("user=bob").expect("valid");
+        let given = Options::parse("user=bob").expect("the connection string should be valid");
         let found = effective_options(&given, &environment).expect("valid options");
         let service = Origin::Service(file);
         assert_eq!(lookup(&found, "user"), Some(("bob", &Origin::String)));
@@ -202,7 +204,7 @@ mod tests {
             Some(("any", &Origin::BuiltIn))
         );
         assert_eq!(lookup(&found, "passfile"), None);
-        let missing = Options::parse("service=nobody").expect("valid");
+        let missing = Options::parse("service=nobody").expect("the connection string should be valid");
         assert_eq!(
             effective_options(&missing, &environment),
             Err(ConninfoError::NoService("nobody".to_owned()))
@@ -214,7 +216,7 @@ mod tests {
         let nowhere = environment(&[], Path::new("/nowhere"));
         let mode = |text: &str| {
             let found =
-                effective_options(&Options::parse(text).expect("valid"), &nowhere).expect("valid options");
+                effective_options(&Options::parse(text).expect("the connection string should be valid"), &nowhere).expect("valid options");
             lookup(&found, "sslmode").map(|(value, _)| value.to_owned())
         };
         assert_eq!(mode("sslrootcert=system").as_deref(), Some("verify-full"));
@@ -229,12 +231,12 @@ mod tests {
     fn invalid_service_file_error_names_the_line() {
         let home = tempfile::tempdir().expect("a temporary directory");
         let file = home.path().join("services");
-        let environment = environment(&[("PGSERVICEFILE", file.to_str().expect("text"))], home.path());
-        let given = Options::parse("service=app").expect("valid");
+        let environment = environment(&[("PGSERVICEFILE", file.to_str().expect("the path should be UTF-8"))], home.path());
+        let given = Options::parse("service=app").expect("the connection string should be valid");
         let refused = |text: &str| {
-            std::fs::write(&file, text).expect("writable");
+            std::fs::write(&file, text).expect("the file should be written");
             effective_options(&given, &environment)
-                .expect_err("refused")
+                .expect_err("the attempt should be rejected")
                 .to_string()
         };
         for (text, expected) in [
@@ -247,9 +249,9 @@ mod tests {
             let why = refused(text);
             assert!(why.contains(expected), "{text:?}: {why}");
         }
-        std::fs::remove_file(&file).expect("removed");
+        std::fs::remove_file(&file).expect("the file should be removed");
         let why = effective_options(&given, &environment)
-            .expect_err("refused")
+            .expect_err("the attempt should be rejected")
             .to_string();
         assert!(why.contains("not found"), "{why}");
     }

@@ -118,7 +118,7 @@ mod tests {
     }
 
     fn described(text: &str) -> Vec<String> {
-        let hosts = parse_hosts(text).expect("hosts");
+        let hosts = parse_hosts(text).expect("the host list should be valid");
         let show = |host: Host| match host.location {
             HostLocation::Address(address) => format!("{} at {address}:{}", host.name, host.port),
             HostLocation::Socket(dir) => format!("{}:{}", dir.display(), host.port),
@@ -155,7 +155,7 @@ mod tests {
             ("host=a port=x", "invalid port number"),
             ("host=a port=65536", "invalid port number"),
         ] {
-            let why = parse_hosts(text).expect_err("refused").to_string();
+            let why = parse_hosts(text).expect_err("the attempt should be rejected").to_string();
             assert!(why.contains(expected), "{text}: {why}");
         }
     }

@@ -12,6 +12,7 @@ pub struct Keyword {
     pub secret: bool,
 }
 
+/// Defines an option that is not secret, from its name, environment variable and built-in default.
 const fn plain(name: &'static str, variable: Option<&'static str>, default: Option<&'static str>) -> Keyword {
     Keyword {
         name,

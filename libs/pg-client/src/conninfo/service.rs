@@ -6,7 +6,7 @@ use crate::conninfo::key_value::is_blank;
 use crate::conninfo::keywords::{Keyword, keyword};
 use std::path::{Path, PathBuf};
 
-/// A line and its terminator must fit into libpq's buffer of 1,024 bytes.
+/// The maximum line length in bytes. A line and its terminator must fit into libpq's buffer of 1,024 bytes.
 const LINE_MAX: usize = 1_022;
 
 /// The options that a service sets.

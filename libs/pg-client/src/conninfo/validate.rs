@@ -43,7 +43,7 @@ const INTEGER_OPTIONS: [&str; 6] = [
     "tcp_user_timeout",
 ];
 
-/// Oldest first.
+/// The TLS versions, oldest first.
 const TLS_VERSIONS: [&str; 4] = ["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"];
 const PROTOCOL_VERSIONS: [&str; 3] = ["3.0", "3.2", "latest"];
 

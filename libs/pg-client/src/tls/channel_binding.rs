@@ -23,7 +23,8 @@ const HASHES: [(&[u8], &Algorithm); 9] = [
 
 /// Hashes a DER certificate with the hash function of its signature algorithm.
 pub(crate) fn server_end_point_hash(certificate: &[u8]) -> Option<Vec<u8>> {
-    // The server has not proved that it owns such a certificate.
+    // The handshake signature of an unsupported key is not checked, so the server has not proved that it owns the
+    // certificate.
     if has_unsupported_key(certificate) {
         return None;
     }
@@ -43,6 +44,7 @@ fn signature_algorithm(certificate: &[u8]) -> Option<&[u8]> {
 
 /// Splits DER input into the content of its first element and the remaining bytes.
 pub(crate) fn element(der: &[u8]) -> Option<(&[u8], &[u8])> {
+    /// Marks a DER length in long form, whose low bits give the number of length bytes.
     const LONG: u8 = 0x80;
     let (first, rest) = der.get(1..)?.split_first()?;
     let (length, rest) = match first & LONG {
@@ -65,9 +67,9 @@ mod tests {
     #[test]
     fn uses_hash_of_signature_algorithm() {
         let signed = |algorithm| {
-            let key = rcgen::KeyPair::generate_for(algorithm).expect("a key");
-            let params = rcgen::CertificateParams::new(vec!["db".to_owned()]).expect("a name");
-            params.self_signed(&key).expect("signed").der().to_vec()
+            let key = rcgen::KeyPair::generate_for(algorithm).expect("a private key should be available");
+            let params = rcgen::CertificateParams::new(vec!["db".to_owned()]).expect("the certificate name should be valid");
+            params.self_signed(&key).expect("signing should succeed").der().to_vec()
         };
         for (algorithm, hash) in [
             (&rcgen::PKCS_ECDSA_P256_SHA256, Some(&SHA256)),

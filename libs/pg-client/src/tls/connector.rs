@@ -33,6 +33,7 @@ pub(crate) struct TlsParams {
     pub verification: Verification,
     /// The trusted CA certificates, in PEM format.
     pub root_pem: Vec<u8>,
+    /// The certificate revocation lists.
     pub revoked: Vec<CertRevocationList<'static>>,
     pub client_cert: Option<ClientIdentity>,
     pub versions: Vec<&'static SupportedProtocolVersion>,
@@ -69,7 +70,8 @@ impl Tls {
         let roots = CertificateDer::pem_slice_iter(&params.root_pem).collect::<Result<Vec<_>, _>>();
         let roots = roots.map_err(|error| TlsError::Unusable(error.to_string()))?;
         let mut store = RootCertStore::empty();
-        // Of many authorities some may be of a kind that is not known here; what they have signed is not believed.
+        // A CA bundle may contain certificates of unsupported kinds. They are skipped, so certificates that they signed
+        // are not trusted.
         let (known, _) = store.add_parsable_certificates(roots.iter().cloned());
         if known == 0 && params.verification != Verification::Disabled {
             return Err(TlsError::Unusable(
@@ -148,8 +150,9 @@ impl Tls {
 /// The results of a handshake that authentication depends on. The default describes a connection without TLS.
 #[derive(Default)]
 pub(crate) struct Handshake {
-    /// The channel binding data.
+    /// The hash of the server's certificate, for channel binding.
     pub end_point: Option<Vec<u8>>,
+    /// Whether the client sent its certificate.
     pub sent_certificate: bool,
 }
 

@@ -100,6 +100,7 @@ impl TlsOptions {
         Some(self.home.as_ref()?.join(".postgresql").join(name))
     }
 
+    /// Returns the path of the root certificate file, or else a name for it to show in errors.
     fn root_file(&self) -> (Option<PathBuf>, &'static str) {
         match self.sslrootcert.as_deref() {
             Some("system") => {
@@ -244,7 +245,7 @@ mod tests {
 
     fn home() -> (tempfile::TempDir, TlsOptions) {
         let home = tempfile::tempdir().expect("a temporary directory");
-        fs::create_dir(home.path().join(".postgresql")).expect("made");
+        fs::create_dir(home.path().join(".postgresql")).expect("the directory should be created");
         let files = TlsOptions {
             home: Some(home.path().to_owned()),
             ..TlsOptions::default()
@@ -253,9 +254,9 @@ mod tests {
     }
 
     fn ca_certificate() -> String {
-        let key = rcgen::KeyPair::generate().expect("a key");
-        let params = rcgen::CertificateParams::new(vec!["db".to_owned()]).expect("a name");
-        params.self_signed(&key).expect("signed").pem()
+        let key = rcgen::KeyPair::generate().expect("a private key should be available");
+        let params = rcgen::CertificateParams::new(vec!["db".to_owned()]).expect("the certificate name should be valid");
+        params.self_signed(&key).expect("signing should succeed").pem()
     }
 
     #[test]
@@ -269,10 +270,10 @@ mod tests {
         ] {
             assert_eq!(files.tls(mode).is_ok(), works, "{mode}");
         }
-        let why = files.tls("verify-full").err().expect("refused").to_string();
+        let why = files.tls("verify-full").err().expect("the attempt should be rejected").to_string();
         assert!(why.contains(".postgresql/root.crt"), "{why}");
         let root = home.path().join(".postgresql/root.crt");
-        fs::write(&root, "nothing of use").expect("written");
+        fs::write(&root, "nothing of use").expect("the file should be written");
         let why = files
             .tls("require")
             .err()
@@ -286,15 +287,15 @@ mod tests {
     #[test]
     fn rejects_key_readable_by_others() {
         let (home, files) = home();
-        let key = rcgen::KeyPair::generate().expect("a key");
-        let params = rcgen::CertificateParams::new(vec!["ann".to_owned()]).expect("a name");
+        let key = rcgen::KeyPair::generate().expect("a private key should be available");
+        let params = rcgen::CertificateParams::new(vec!["ann".to_owned()]).expect("the certificate name should be valid");
         let certificate = home.path().join(".postgresql/postgresql.crt");
-        fs::write(certificate, params.self_signed(&key).expect("signed").pem()).expect("written");
+        fs::write(certificate, params.self_signed(&key).expect("signing should succeed").pem()).expect("the file should be written");
         let file = home.path().join(".postgresql/postgresql.key");
-        assert!(files.tls("require").is_err(), "it has no key");
-        fs::write(&file, key.serialize_pem()).expect("written");
+        assert!(files.tls("require").is_err(), "a client certificate without a key must be rejected");
+        fs::write(&file, key.serialize_pem()).expect("the file should be written");
         for (mode, works) in [(0o644, false), (0o600, true)] {
-            fs::set_permissions(&file, fs::Permissions::from_mode(mode)).expect("set");
+            fs::set_permissions(&file, fs::Permissions::from_mode(mode)).expect("the permissions should be set");
             assert_eq!(files.tls("require").is_ok(), works, "{mode:o}");
         }
     }

@@ -12,35 +12,38 @@ use std::path::Path;
 use std::sync::Arc;
 use tokio_rustls::TlsAcceptor;
 
+/// The serial number of the server's certificate.
 const SERIAL: u64 = 7;
 
 struct TestCa(Issuer<'static, KeyPair>);
 
 impl TestCa {
     fn new(dir: &Path) -> TestCa {
-        let mut params = CertificateParams::new(Vec::new()).expect("no names");
+        let mut params = CertificateParams::new(Vec::new()).expect("an empty name list should be valid");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let key = KeyPair::generate().expect("a key");
-        let certificate = params.self_signed(&key).expect("signed");
-        std::fs::write(dir.join("ca.crt"), certificate.pem()).expect("written");
+        let key = KeyPair::generate().expect("a private key should be available");
+        let certificate = params.self_signed(&key).expect("signing should succeed");
+        std::fs::write(dir.join("ca.crt"), certificate.pem()).expect("the file should be written");
         TestCa(Issuer::new(params, key))
     }
 
     fn server(&self) -> TlsAcceptor {
-        let mut params = CertificateParams::new(vec!["db".to_owned()]).expect("a name");
+        let mut params = CertificateParams::new(vec!["db".to_owned()]).expect("the certificate name should be valid");
         params.serial_number = Some(SerialNumber::from(SERIAL));
-        let key = KeyPair::generate().expect("a key");
-        let signed = params.signed_by(&key, &self.0).expect("signed");
+        let key = KeyPair::generate().expect("a private key should be available");
+        let signed = params.signed_by(&key, &self.0).expect("signing should succeed");
         let key = PrivateKeyDer::try_from(key.serialize_der()).expect("a key");
         let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
             .with_safe_default_protocol_versions()
-            .expect("versions")
+            .expect("the default TLS versions should be supported")
             .with_no_client_auth()
             .with_single_cert(vec![signed.der().clone()], key);
-        TlsAcceptor::from(Arc::new(config.expect("a certificate")))
+        TlsAcceptor::from(Arc::new(config.expect("the server certificate should be accepted")))
     }
 
+    /// Returns a revocation list in PEM format that revokes the serial number `revoked` and expires on January 1 of the
+    /// year `until`.
     fn list(&self, revoked: u64, until: i32) -> String {
         let revoked = RevokedCertParams {
             serial_number: SerialNumber::from(revoked),
@@ -56,7 +59,7 @@ impl TestCa {
             revoked_certs: vec![revoked],
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        list.signed_by(&self.0).expect("signed").pem().expect("PEM")
+        list.signed_by(&self.0).expect("signing should succeed").pem().expect("the list should encode as PEM")
     }
 }
 
@@ -66,13 +69,13 @@ async fn rejects_revoked_server_certificate() {
     let ca = TestCa::new(dir.path());
     let list = dir.path().join("revoked.crl");
     let lists = dir.path().join("lists");
-    std::fs::create_dir(&lists).expect("made");
+    std::fs::create_dir(&lists).expect("the directory should be created");
     let text = |path: &Path| Some(path.display().to_string());
     let handshake = async |options: &TlsOptions| {
         let (client, server) = tokio::io::duplex(20_000);
         let acceptor = ca.server();
         tokio::spawn(async move { acceptor.accept(server).await.map(drop) });
-        let tls = options.tls("verify-full").expect("usable");
+        let tls = options.tls("verify-full").expect("the TLS options should be valid");
         tls.connect("db", client)
             .await
             .map(drop)
@@ -89,7 +92,7 @@ async fn rejects_revoked_server_certificate() {
         (SERIAL, 2200, Some("Revoked")),
         (SERIAL + 1, 2025, Some("expired")),
     ] {
-        std::fs::write(&list, ca.list(revoked, until)).expect("written");
+        std::fs::write(&list, ca.list(revoked, until)).expect("the file should be written");
         let refused = handshake(&options).await.err().unwrap_or_default();
         assert!(refused.contains(why.unwrap_or_default()), "{refused}");
         assert_eq!(refused.is_empty(), why.is_none(), "{refused}");

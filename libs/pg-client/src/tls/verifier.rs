@@ -28,8 +28,8 @@ pub(crate) struct Verifier {
 
 impl Verifier {
     /// Returns whether to skip the handshake signature check. Without certificate verification, that signature matters
-    /// only for channel binding. A key that cannot be checked gets no channel binding (see `binding::end_point`), but
-    /// the connection is still encrypted.
+    /// only for channel binding. A key that cannot be checked gets no channel binding (see
+    /// `channel_binding::server_end_point_hash`), but the connection is still encrypted.
     fn only_encrypts(&self, certificate: &[u8]) -> bool {
         self.verification == Verification::Disabled && has_unsupported_key(certificate)
     }
@@ -105,7 +105,8 @@ impl ServerCertVerifier for Verifier {
             now,
             &algorithms,
         );
-        // A certificate that is itself in the root file needs no chain, but it still expires. webpki checks that first.
+        // A certificate that is itself in the root file needs no chain, but must be within its validity period. webpki
+        // checks the dates before the chain, so their error is never hidden.
         let out_of_date = matches!(
             chain,
             Err(Error::InvalidCertificate(

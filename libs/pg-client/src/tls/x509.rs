@@ -1,5 +1,8 @@
-//! Certificates that libpq accepts and webpki does not: version 1, and host names in the common name. The commands in
-//! PostgreSQL's manual produce both.
+//! Supports certificates that libpq accepts and the webpki crate does not: X.509 version 1, and host names in the
+//! common name. The commands in PostgreSQL's manual produce both.
+//!
+//! The `u8` constants are DER tags. `VERSION_3` is an encoded version field, and the other byte strings are object
+//! identifiers.
 
 use crate::tls::channel_binding::element;
 use rustls::pki_types::{
@@ -55,8 +58,8 @@ impl SignatureVerificationAlgorithm for OriginalSignature<'_> {
     }
 }
 
-/// libpq's textual comparison of `host` with a version 3 certificate. The common name counts only if no subject
-/// alternative name has the type of `host`.
+/// Returns whether a version 3 certificate names `host`, comparing the text as libpq does. The common name counts only
+/// if no subject alternative name has the type of `host`.
 pub(crate) fn names_host(certificate: &[u8], host: &str) -> bool {
     let Some(names) = alternative_names(certificate) else {
         return false;
@@ -159,7 +162,7 @@ fn fields(certificate: &[u8]) -> Option<Elements<'_>> {
     elements(element(signed_part(certificate)?)?.0)
 }
 
-/// The `TBSCertificate`, with its header.
+/// Returns the part of the certificate that its issuer signed (`TBSCertificate`), with its DER header.
 fn signed_part(certificate: &[u8]) -> Option<&[u8]> {
     let (parts, _) = element(certificate)?;
     parts.strip_suffix(element(parts)?.1)

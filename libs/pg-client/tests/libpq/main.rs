@@ -25,6 +25,7 @@ struct ConninfoOption {
 type GetNumber = unsafe extern "C" fn(*const c_void) -> c_int;
 type GetText = unsafe extern "C" fn(*const c_void) -> *const c_char;
 
+/// Function pointers into a dynamically loaded libpq, and its version number.
 struct Libpq {
     parse: unsafe extern "C" fn(*const c_char, *mut *mut c_char) -> *mut ConninfoOption,
     free: unsafe extern "C" fn(*mut ConninfoOption),
@@ -38,7 +39,7 @@ struct Libpq {
     version: c_int,
 }
 
-/// The library that `PGCTL_TEST_LIBPQ` names, then the system's.
+/// Returns the libraries to try: the one that `PGCTL_TEST_LIBPQ` names, then the system's.
 fn candidates() -> Vec<PathBuf> {
     let named = std::env::var_os("PGCTL_TEST_LIBPQ").map(PathBuf::from);
     named.into_iter().chain(["libpq.so.5".into()]).collect()
@@ -103,7 +104,7 @@ fn load(file: &Path) -> Option<Libpq> {
 type Parsed = Result<BTreeMap<String, Vec<u8>>, String>;
 
 fn parse_with_libpq(libpq: &Libpq, text: &str) -> Parsed {
-    let text = CString::new(text).expect("without NUL");
+    let text = CString::new(text).expect("the string should contain no NUL");
     let mut why = std::ptr::null_mut();
     let mut found = BTreeMap::new();
     // SAFETY: the array ends with an entry whose keyword is null. All strings are NUL-terminated, and are copied before
@@ -226,7 +227,7 @@ fn every_keyword_of_the_newest_libpq_is_known() {
     let Some(libpq) = libpq_18() else {
         return;
     };
-    let empty = CString::new("").expect("no NUL");
+    let empty = CString::new("").expect("the string should contain no NUL");
     let mut names = Vec::new();
     // SAFETY: as in `parse_with_libpq`.
     unsafe {
@@ -238,7 +239,7 @@ fn every_keyword_of_the_newest_libpq_is_known() {
                 false => Some(CStr::from_ptr(text).to_string_lossy().into_owned()),
             };
             names.push((
-                text((*at).keyword).expect("a name"),
+                text((*at).keyword).expect("the keyword should not be null"),
                 text((*at).variable),
                 text((*at).compiled),
             ));
@@ -258,7 +259,7 @@ fn every_keyword_of_the_newest_libpq_is_known() {
 
 /// Returns the error with which libpq rejects the options before connecting, or `None` if it attempts to connect.
 fn libpq_validation_error(libpq: &Libpq, text: &str) -> Option<String> {
-    let text = CString::new(text).expect("without NUL");
+    let text = CString::new(text).expect("the string should contain no NUL");
     // SAFETY: the message is copied before its connection is freed.
     let message = unsafe {
         let connection = (libpq.connect)(text.as_ptr());
@@ -325,7 +326,7 @@ fn validates_option_values_like_libpq() {
     ] {
         let text = format!("host=/nowhere {text}");
         let options =
-            effective_options(&Options::parse(&text).expect("valid"), &environment).expect("valid options");
+            effective_options(&Options::parse(&text).expect("the connection string should be valid"), &environment).expect("valid options");
         let ours = check(&options).err().map(|error| error.to_string());
         let theirs = libpq_validation_error(libpq, &text);
         if text.ends_with("sslmode=''") {

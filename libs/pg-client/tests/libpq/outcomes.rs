@@ -1,4 +1,5 @@
-//! Compares connections to real servers: whether they succeed, to which host, and whether they are encrypted.
+//! Compares connections that pgctl and libpq make to real servers: whether they succeed, to which host, and whether
+//! they are encrypted.
 
 use crate::{Libpq, libpq_18};
 use nix::sys::signal::{Signal, kill};
@@ -12,7 +13,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// The primary has TLS and the standby has none. `+` expects a connection, `-` a failure.
+/// One connection string per line, appended to `DEFAULTS`. `+` expects a connection, `-` a failure.
+///
+/// The primary has TLS and the standby has none. `$P521` is the port of a server with a P-521 key, and `$CLOSED` a port
+/// without a listener. `servers.sh` creates the users and files.
 const CASES: &str = "\
 + sslmode=disable
 + sslmode=allow
@@ -69,7 +73,7 @@ const CASES: &str = "\
 - target_session_attrs=standby
 - target_session_attrs=read-write options=-cdefault_transaction_read_only=on";
 
-/// Names missing files, so that libpq reads none from the home directory.
+/// The options that all cases share. They name missing TLS files, so that libpq reads none from the home directory.
 const DEFAULTS: &str = "host=db.test hostaddr=127.0.0.1 port=$PRIMARY user=postgres dbname=postgres password=p \
     gssencmode=disable sslrootcert=$DIR/none sslcert=$DIR/none sslcrl=$DIR/none";
 
@@ -77,7 +81,7 @@ const DEFAULTS: &str = "host=db.test hostaddr=127.0.0.1 port=$PRIMARY user=postg
 type Outcome = Result<(String, bool), String>;
 
 fn by_libpq(libpq: &Libpq, text: &str) -> Outcome {
-    let text = CString::new(text).expect("without NUL");
+    let text = CString::new(text).expect("the string should contain no NUL");
     // SAFETY: the strings are copied before their connection is freed.
     unsafe {
         let connection = (libpq.connect)(text.as_ptr());
@@ -101,7 +105,7 @@ async fn by_pgctl(text: &str) -> Outcome {
     let client = Client::new(connection).await.expect(text);
     let sql = "SELECT inet_server_port(), ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
     let row = client.rows(sql).await.expect(text).concat();
-    Ok((row[0].clone().expect("a port"), row[1].as_deref() == Some("t")))
+    Ok((row[0].clone().expect("the server should report its port"), row[1].as_deref() == Some("t")))
 }
 
 struct Server {
@@ -111,7 +115,7 @@ struct Server {
 
 impl Server {
     async fn start(mut postgres: Command, data: &str) -> Server {
-        let port = lab::free_port().expect("a port");
+        let port = lab::free_port().expect("a free port should be found");
         postgres.args([
             "-F",
             "-D",
@@ -124,12 +128,12 @@ impl Server {
             &port.to_string(),
         ]);
         let server = Server {
-            process: postgres.stdout(Stdio::null()).spawn().expect("postgres"),
+            process: postgres.stdout(Stdio::null()).spawn().expect("postgres should start"),
             port,
         };
         let begun = Instant::now();
         while Target::tcp("127.0.0.1", port, "postgres").ping().await != Ping::Accepting {
-            assert!(begun.elapsed() < lab::DEADLINE, "the {data} did not start");
+            assert!(begun.elapsed() < lab::DEADLINE, "the {data} server did not start");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         server
@@ -146,12 +150,12 @@ impl Drop for Server {
 #[tokio::test]
 async fn connections_have_the_same_outcome_as_with_libpq() {
     let Some(libpq) = libpq_18() else { return };
-    let bin_dir = lab::binaries::newest_postgres().expect("PostgreSQL");
-    let user = lab::OsUser::for_servers().expect("an account");
-    let parent = tempfile::tempdir().expect("a directory");
+    let bin_dir = lab::binaries::newest_postgres().expect("the PostgreSQL binaries should be found");
+    let user = lab::OsUser::for_servers().expect("an operating system user for the server should exist");
+    let parent = tempfile::tempdir().expect("the directory should be created");
     std::fs::set_permissions(parent.path(), std::fs::Permissions::from_mode(0o755)).expect("chmod");
     let directory = parent.path().join("servers");
-    user.make_dir(&directory).expect("a directory");
+    user.make_dir(&directory).expect("the directory should be created");
     let command = |program: &Path| {
         let mut command = Command::new(program);
         command
@@ -164,16 +168,16 @@ async fn connections_have_the_same_outcome_as_with_libpq() {
         .args(["-c", include_str!("servers.sh"), "sh"])
         .arg(&bin_dir)
         .output()
-        .expect("a shell");
+        .expect("servers.sh should run");
     assert!(setup.status.success(), "{setup:?}");
     let primary = Server::start(command(&bin_dir.join("postgres")), "primary").await;
     let standby = Server::start(command(&bin_dir.join("postgres")), "standby").await;
     let p521 = Server::start(command(&bin_dir.join("postgres")), "p521").await;
     // A bound socket that does not listen rejects connections.
-    let closed = tokio::net::TcpSocket::new_v4().expect("a socket");
+    let closed = tokio::net::TcpSocket::new_v4().expect("the socket should be created");
     closed
         .bind(std::net::SocketAddr::from(([127, 0, 0, 1], 0)))
-        .expect("a port");
+        .expect("the socket should be bound");
 
     let mut differences = Vec::new();
     for case in CASES.lines() {
@@ -183,7 +187,7 @@ async fn connections_have_the_same_outcome_as_with_libpq() {
             .replace("$PRIMARY", &primary.port.to_string())
             .replace("$STANDBY", &standby.port.to_string())
             .replace("$P521", &p521.port.to_string())
-            .replace("$CLOSED", &closed.local_addr().expect("bound").port().to_string())
+            .replace("$CLOSED", &closed.local_addr().expect("the socket should have an address").port().to_string())
             .replace("$DIR", &directory.to_string_lossy());
         let (ours, theirs) = (by_pgctl(&text).await, by_libpq(libpq, &text));
         if ours.as_ref().ok() != theirs.as_ref().ok() || ours.is_ok() != case.starts_with('+') {

@@ -15,6 +15,7 @@ pub struct BackupMetadata {
     /// For example `20261121T072319Z-n2`.
     pub id: String,
     pub cluster: String,
+    /// The directory name that distinguishes this database cluster from others with the same cluster name.
     pub incarnation: String,
     pub system_id: SystemId,
     /// The node whose server was copied.
@@ -49,7 +50,8 @@ pub struct BackupMetadata {
     /// The tablespaces outside the data directory.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tablespaces: Vec<Tablespace>,
-    /// The server found incorrect page checksums. No standby and no incremental backup is based on it.
+    /// The server found incorrect page checksums. Such a backup is never the basis of a standby or an incremental
+    /// backup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub damaged_pages: bool,
     /// Absent in backups by pgctl 0.2.0 and earlier, and in the incremental backups based on those.
@@ -57,7 +59,7 @@ pub struct BackupMetadata {
     pub blocks: Option<BlockIndexInfo>,
 }
 
-/// Describes a backup whose parts have block indexes.
+/// Describes a backup whose parts have block indexes, which list the hash of each stored block.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockIndexInfo {
     /// BLAKE3 of the file list.
@@ -76,7 +78,7 @@ pub struct BlockIndexInfo {
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Part {
     pub bytes: u64,
-    /// Empty for a number that a resumed backup skips.
+    /// BLAKE3 of the part's content. Empty for a part number that a resumed backup skips.
     pub hash: String,
     /// BLAKE3 of the part's block index.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -95,7 +97,7 @@ pub(crate) fn combined_hash(parts: &[Part]) -> String {
     crate::format::envelope::hash(all.as_bytes())
 }
 
-/// Lists every finished base backup of an incarnation, oldest first.
+/// Lists every finished base backup of an incarnation (one cluster name and system identifier), oldest first.
 ///
 /// # Errors
 /// Fails if the listing fails or any metadata is damaged, because a caller that deletes or builds on backups must see
@@ -291,6 +293,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::wal::inventory::tests::{MIB, inventory_with};
 
+    /// Returns a full backup on `timeline` that needs the WAL from LSN `start` to LSN `stop`.
     pub(crate) fn entry(id: &str, timeline: u32, start: u64, stop: u64, ended_ms: i64) -> BackupMetadata {
         BackupMetadata {
             id: id.to_owned(),
@@ -407,7 +410,7 @@ pub(crate) mod tests {
         let gap_count = |stop| entry("b", 1, 4 * MIB + 40, stop, 0).missing_wal(&inventory).len();
         assert_eq!(gap_count(5 * MIB + 9), 0);
         assert_eq!(gap_count(5 * MIB + 10), 1, "the backup ends after the fork");
-        assert_eq!(gap_count(7 * MIB), 1, "far more");
+        assert_eq!(gap_count(7 * MIB), 1, "the backup ends long after the fork");
         let incomplete = inventory_with(&[(2, 5..=5)], &[(2, history)]);
         assert_eq!(
             entry("b", 1, 4 * MIB + 40, 5 * MIB + 1, 0)

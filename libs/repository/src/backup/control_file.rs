@@ -35,7 +35,8 @@ impl ControlCheck {
 pub(crate) mod tests {
     use super::*;
 
-    /// A valid control file of database cluster 77.
+    /// Returns a valid control file with system identifier 77. `version` is its `pg_control_version`, and `crc_at` is
+    /// the offset of its CRC.
     pub(crate) fn control_file(version: u32, crc_at: usize) -> Vec<u8> {
         let mut content = vec![0; 8192];
         content[..8].copy_from_slice(&77_u64.to_le_bytes());

@@ -1,4 +1,4 @@
-//! Stores the results of restore drills in the repository, with the backups that they tested.
+//! Stores the results of restore drills (test restores) in the repository that holds the tested backups.
 
 use crate::error::Error;
 use crate::format::envelope::Kind;

@@ -1,6 +1,6 @@
 //! Finishes a backup whose writer crashed after writing the metadata to only some repositories.
 //!
-//! All content is in every repository before the first metadata is written, so only the metadata needs copying.
+//! The writer stores all content in every repository before it writes any metadata, so only the metadata needs copying.
 
 use crate::backup::backup_metadata::{BackupMetadata, backups};
 use crate::error::Error;
@@ -83,7 +83,8 @@ pub(crate) async fn publish_metadata(
     writer
         .create_json(key.clone(), Kind::Backup, &entry.id, entry)
         .await?;
-    // Retention creates its marker before it checks for the metadata, so at least one of the two sees the other.
+    // Retention creates a deletion marker before it checks for the metadata. So either retention sees the metadata, or
+    // this check sees the deletion.
     if writer.exists(&incarnation.deletion_marker(&entry.id)).await?
         || !has_content(writer, incarnation, entry).await?
     {

@@ -1,7 +1,8 @@
-//! Incremental backups as PostgreSQL 17 and newer make them: of each file of a relation the pages that changed, in a file
-//! `INCREMENTAL.name`; every other file whole; and nothing of what was dropped.
+//! Restores incremental backups in the format of PostgreSQL 17 and later. Only pgctl 0.3.0 and earlier stored such
+//! backups.
 //!
-//! Only pgctl 0.3.0 and earlier stored such backups. This module restores them.
+//! In this format, a file `INCREMENTAL.name` holds the changed pages of the relation file `name`. All other files are
+//! included in full. Dropped files are simply absent.
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::restore::tablespaces::LOST_AND_FOUND;
@@ -33,6 +34,7 @@ pub(crate) fn target_path(path: &str) -> Option<String> {
 /// The header of an `INCREMENTAL.` file.
 #[derive(Debug)]
 struct Header {
+    /// The numbers of the pages that the file contains, in ascending order.
     pages: Vec<u32>,
     /// Pages below this number that are not listed come from the parent.
     truncation: u32,
@@ -338,6 +340,8 @@ fn serialize_manifest(manifest: &Manifest) -> serde_json::Result<String> {
 mod tests {
     use super::*;
 
+    /// Encodes an `INCREMENTAL.` file from pairs of a page number and the byte that fills the page. `length` is the
+    /// truncation length in pages.
     fn incremental_file(pages: &[(u32, u8)], length: u32) -> Vec<u8> {
         let mut bytes = Vec::new();
         let words = [MAGIC, pages.len() as u32, length];
@@ -353,20 +357,22 @@ mod tests {
         bytes
     }
 
+    /// Applies `incremental`, in chunks of `step` bytes, to a file with one page per fill byte in `before`. Returns the
+    /// fill byte of each resulting page.
     fn applied(before: &[u8], incremental: &[u8], step: usize) -> Result<Vec<u8>, String> {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
         let path = dir.path().join("1259");
         let pages: Vec<u8> = before
             .iter()
             .flat_map(|fill| vec![*fill; PAGE_BYTES as usize])
             .collect();
-        fs::write(&path, pages).expect("is written");
+        fs::write(&path, pages).expect("write the parent's file");
         let mut file = IncrementalFile::open(&path, 0o600)?;
         for piece in incremental.chunks(step) {
             file.feed(piece)?;
         }
         file.finish()?;
-        let after = fs::read(&path).expect("is there");
+        let after = fs::read(&path).expect("read the combined file");
         assert!(
             after
                 .chunks(PAGE_BYTES as usize)
@@ -432,16 +438,16 @@ mod tests {
 
     #[test]
     fn removes_only_dropped_files() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("create a directory");
         let at = |name: &str| dir.path().join(name);
         for name in ["base/5", "base/6", "empty"] {
             fs::create_dir_all(at(name)).expect("a folder");
         }
         for name in ["base/5/1", "base/5/2", "base/6/1", "PG_VERSION"] {
-            fs::write(at(name), "x").expect("is written");
+            fs::write(at(name), "x").expect("write the file");
         }
         let listed = ["base", "base/5", "base/5/1", "PG_VERSION", "empty"].map(at);
-        remove_all_but(dir.path(), &BTreeSet::from(listed)).expect("removes");
+        remove_all_but(dir.path(), &BTreeSet::from(listed)).expect("remove the dropped files");
         assert!(at("base/5/1").exists() && at("PG_VERSION").exists() && at("empty").exists());
         assert!(!at("base/5/2").exists() && !at("base/6").exists());
     }

@@ -52,23 +52,23 @@ pub struct BackupIdentity {
 pub struct Progress {
     /// Bytes of the archive that are durable in every repository.
     pub bytes: u64,
-    /// Their stored size in the first repository.
+    /// The size of those bytes as stored in the first repository.
     pub stored_bytes: u64,
 }
 
-/// The stored blocks that a backup builds on.
+/// The already stored blocks that a new backup can reuse.
 #[derive(Debug, Clone, Default)]
 pub struct BlockReuse {
     /// The parent with its ancestors, oldest first. They must have block indexes.
     pub chain: Vec<BackupMetadata>,
-    /// This backup's ID must be that one's.
+    /// An interrupted backup to resume. The new backup must have the same ID.
     pub interrupted: Option<InterruptedBackup>,
-    /// The chain is in this server's timeline history, and this backup ends after all of it. A page that another node
-    /// stored with the same LSN then differs only in hint bits that are valid here too.
+    /// Whether `chain` is in this server's timeline history, and the new backup ends after every backup in it. If so, a
+    /// page that another node stored with the same LSN differs only in hint bits, which are valid on this server too.
     pub follows_chain: bool,
     /// Whether the server has data checksums.
     pub checksums: Option<bool>,
-    /// A directory with free space for 0.3% of the database.
+    /// A directory for the temporary table of block hashes. It needs free space for 0.3% of the database.
     pub temp_dir: PathBuf,
 }
 
@@ -79,7 +79,7 @@ pub struct BackupWriter {
     uploads: Uploads,
     walker: TarParser,
     visitors: ArchiveVisitors,
-    /// `None` if the parent's block indexes are not known, so that this backup's would be incomplete.
+    /// `None` if the parent's block indexes are not known, because this backup's indexes would then be incomplete.
     blocks: Option<BlockIndexInfo>,
     bytes: u64,
     damaged_pages: bool,
@@ -97,7 +97,7 @@ impl BackupWriter {
     /// Begins a backup that stores only the blocks that `reuse` does not have.
     ///
     /// # Errors
-    /// A data key cannot be written, or a block index cannot be read.
+    /// Fails if a data key cannot be written, or a block index cannot be read.
     pub async fn begin_with_reuse(
         repositories: &[Repository],
         identity: BackupIdentity,
@@ -219,7 +219,7 @@ impl BackupWriter {
     /// Stores the remaining parts without finishing the backup, so that another attempt can reuse them.
     ///
     /// # Errors
-    /// A part could not be written.
+    /// Fails if a part cannot be written.
     pub async fn interrupt(mut self) -> Result<InterruptedBackup, Error> {
         self.flush().await?;
         Ok(InterruptedBackup {
@@ -305,9 +305,9 @@ impl BackupWriter {
         Ok(entry)
     }
 
-    /// Returns an error message if retention has begun to delete this backup or its parent. Retention creates its
-    /// marker before it checks for this backup's metadata, and removes the marker only after the deletion. So at least
-    /// one of the two sees the other.
+    /// Returns an error message if retention has begun to delete this backup or its parent. Retention creates a
+    /// deletion marker before it checks for this backup's metadata, and removes the marker only after the deletion. So
+    /// either retention sees the metadata, or this check sees the deletion.
     async fn check_concurrent_deletion(
         &self,
         repository: &Repository,
@@ -464,7 +464,7 @@ mod tests {
             manifest: text.to_vec(),
             ..ManifestCollector::default()
         };
-        let (range, _) = collector.range().expect("is read");
+        let (range, _) = collector.range().expect("the manifest should parse");
         let expected = WalRange {
             timeline: TimelineId(2),
             start: Lsn(0x300_0028),

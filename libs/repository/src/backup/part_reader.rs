@@ -1,4 +1,5 @@
-//! Reads ranges of a backup part, without fetching or decompressing the frames that they do not touch.
+//! Reads ranges of a backup part. A part is compressed in independent frames, and only the frames that overlap the
+//! ranges are fetched and decompressed.
 //!
 //! The content is not checked against the object's hash. The caller checks each block against the part's index.
 
@@ -24,7 +25,8 @@ pub(crate) struct FetchedPart {
     pieces: Vec<(u64, Bytes)>,
 }
 
-/// Fetches the frames that contain `ranges`, which are in ascending order. If that is most of them, it fetches all.
+/// Fetches the frames that contain `ranges`, which are in ascending order. If more than half of the frames are needed,
+/// fetches the whole part.
 pub(crate) async fn fetch(
     repository: &Repository,
     key: &str,
@@ -108,6 +110,7 @@ fn frame_offsets(header: &Header) -> Option<Vec<u64>> {
     }
 }
 
+/// Converts ranges of frame numbers to the byte ranges of the stored payload that hold those frames.
 fn stored_ranges(header: &Header, frames: &[Range<u64>]) -> Vec<Range<u64>> {
     let Some(offsets) = frame_offsets(header) else {
         return std::iter::once(0..header.stored).collect();

@@ -37,8 +37,11 @@ pub(crate) trait Visitor {
 pub(crate) struct TarParser {
     header: Vec<u8>,
     current: Option<Entry>,
+    /// The content bytes of `current` that are still to come.
     remaining: u64,
+    /// The padding bytes to skip before the next header.
     padding: u64,
+    /// Whether the archive's end marker was seen.
     ended: bool,
 }
 
@@ -196,7 +199,7 @@ fn parse_number(field: &[u8]) -> Option<u64> {
 pub(crate) mod tests {
     use super::*;
 
-    /// Encodes an entry as PostgreSQL does.
+    /// Encodes an entry as PostgreSQL does. `kind` is the tar type flag: `b'0'` for a file, `b'5'` for a directory.
     pub(crate) fn entry(path: &str, kind: u8, content: &[u8]) -> Vec<u8> {
         encode_entry(path, kind, "", content)
     }
@@ -230,7 +233,7 @@ pub(crate) mod tests {
             Ok(())
         }
         fn content(&mut self, _: &Entry, piece: &[u8]) -> Result<(), String> {
-            self.0.last_mut().expect("an entry").1.extend_from_slice(piece);
+            self.0.last_mut().expect("an entry should have begun").1.extend_from_slice(piece);
             Ok(())
         }
         fn end(&mut self, _: &Entry) -> Result<(), String> {
@@ -259,7 +262,7 @@ pub(crate) mod tests {
         ]
         .concat();
         for step in [1, 7, 512, 513, archive.len()] {
-            let found = parse_in_chunks(&archive, step).expect("parses");
+            let found = parse_in_chunks(&archive, step).expect("parse the archive");
             let names: Vec<&str> = found.iter().map(|(path, _)| path.as_str()).collect();
             assert_eq!(
                 names,
@@ -271,15 +274,15 @@ pub(crate) mod tests {
         }
         assert!(
             parse_in_chunks(&archive[..archive.len() - 1024], 512).is_err(),
-            "no end"
+            "an archive without an end marker must be rejected"
         );
         assert!(
             parse_in_chunks(&archive[..1500], 512).is_err(),
-            "cut off in a file"
+            "an archive that ends within a file must be rejected"
         );
         let mut bad = archive.clone();
         bad[520] ^= 1;
-        assert!(parse_in_chunks(&bad, 512).is_err(), "a bad byte in a header");
+        assert!(parse_in_chunks(&bad, 512).is_err(), "a corrupted header must be rejected");
     }
 
     #[test]
@@ -289,15 +292,15 @@ pub(crate) mod tests {
             archive.truncate(BLOCK_BYTES + length);
             archive.extend([0; 2 * BLOCK_BYTES]);
             assert_eq!(
-                parse_in_chunks(&archive, 100).expect("complete")[0].1.len(),
+                parse_in_chunks(&archive, 100).expect("parse the complete archive")[0].1.len(),
                 length
             );
             assert!(
                 parse_in_chunks(&archive[..BLOCK_BYTES + length + 511], 100).is_err(),
-                "truncated"
+                "a truncated archive must be rejected"
             );
             archive.push(1);
-            assert!(parse_in_chunks(&archive, 100).is_err(), "data after the trailer");
+            assert!(parse_in_chunks(&archive, 100).is_err(), "data after the end marker must be rejected");
         }
     }
 
@@ -318,7 +321,7 @@ pub(crate) mod tests {
         }
         let mut longest = Longest(0);
         let file = entry("base/1", b'0', &vec![7; WRITE_MAX * 2]);
-        TarParser::default().feed(&file, &mut longest).expect("parses");
+        TarParser::default().feed(&file, &mut longest).expect("parse the archive");
         assert_eq!(longest.0, WRITE_MAX);
     }
 

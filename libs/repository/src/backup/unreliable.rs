@@ -9,7 +9,7 @@ use std::ops::Range;
 /// The server versions whose WAL summaries are known to be correct. Every other version counts as defective.
 const CORRECT_SUMMARIES: Range<u32> = 170_012..180_000;
 
-/// A backup that may restore wrong rows. No standby and no new incremental backup is based on it.
+/// A backup that may restore wrong rows. It is never the basis of a standby or a new incremental backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unreliable {
     pub backup: String,
@@ -59,8 +59,9 @@ mod tests {
     use crate::backup::backup_metadata::BlockIndexInfo;
     use crate::backup::backup_metadata::tests::entry;
 
-    /// A chain with the IDs "0", "1" and so on. Each link has its server version and whether it is packed, or `None`
-    /// for a backup without block indexes.
+    /// Returns a chain of backups with the IDs "0", "1" and so on. Each element of `links` gives a backup's server
+    /// version and whether it is packed (made by pgctl's own block comparison), or `None` for a backup without block
+    /// indexes.
     fn chain_of(links: &[(u32, Option<bool>)]) -> Vec<BackupMetadata> {
         let link = |(number, &(server_version, packed)): (usize, &(u32, Option<bool>))| BackupMetadata {
             server_version,
@@ -92,11 +93,11 @@ mod tests {
         ] {
             for indexed in [None, Some(false)] {
                 let all = chain_of(&[(parent, indexed), (child, indexed)]);
-                assert_eq!(unreliable(&all, "0"), None, "a full backup");
+                assert_eq!(unreliable(&all, "0"), None, "a full backup is never unreliable");
                 assert_eq!(unreliable(&all, "1").is_some(), is_affected, "{parent} {child}");
             }
             let compared = chain_of(&[(parent, Some(false)), (child, Some(true))]);
-            assert_eq!(unreliable(&compared, "1"), None, "pgctl compared the blocks");
+            assert_eq!(unreliable(&compared, "1"), None, "a backup from pgctl's block comparison must be reliable");
         }
     }
 
@@ -105,7 +106,7 @@ mod tests {
         let all = chain_of(&[false, true, false, true, false].map(|packed| (180_006, Some(packed))));
         assert_eq!(unreliable(&all, "1"), None);
         for id in ["2", "3", "4"] {
-            let found = unreliable(&all, id).expect("affected");
+            let found = unreliable(&all, id).expect("the backup should be reported as unreliable");
             assert_eq!([found.backup, found.cause, found.alternative], [id, "2", "1"]);
         }
     }

@@ -17,6 +17,7 @@ use tokio::task::JoinHandle;
 const MAX_UNCOMPRESSED_PARTS: usize = 3;
 /// The maximum number of concurrent uploads, as long as they fit into `UPLOAD_BYTES`.
 const MAX_UPLOADS: usize = 16;
+/// The memory budget for encoded parts that are being uploaded.
 const UPLOAD_BYTES: u32 = 64 << 20;
 const RETRY_AFTER: Duration = Duration::from_secs(3);
 
@@ -86,7 +87,8 @@ impl UploadTargets {
     }
 }
 
-/// Repeats `create` during an outage. The errors of a directory, such as a failing disk, are not temporary.
+/// Repeats `create` for up to `outage_timeout` while an object store is unavailable. A directory repository is not
+/// retried, because its errors, such as a failing disk, are not temporary.
 pub(crate) async fn retry_during_outage<T, F: Future<Output = Result<T, Error>>>(
     repository: &Repository,
     outage_timeout: Duration,
@@ -107,11 +109,13 @@ pub(crate) async fn retry_during_outage<T, F: Future<Output = Result<T, Error>>>
     }
 }
 
+/// The queue of one backup's running uploads, and the parts that are finished.
 pub(crate) struct Uploads {
     /// The parts that are durable in every repository.
     pub parts: Vec<Part>,
     pub stored_bytes: u64,
     in_flight: VecDeque<JoinHandle<Result<(Part, u64), Error>>>,
+    /// Limits the number of uncompressed parts in memory.
     compressing: Arc<Semaphore>,
     shared: Arc<Shared>,
 }

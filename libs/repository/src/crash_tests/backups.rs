@@ -12,8 +12,8 @@ const DAY: i64 = 86_400_000;
 fn days_from_now(days: i64) -> i64 {
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
-        .expect("after 1970");
-    i64::try_from(now.as_millis()).expect("fits") + days * DAY
+        .expect("the clock should be after 1970");
+    i64::try_from(now.as_millis()).expect("the time should fit into an i64") + days * DAY
 }
 
 /// Runs retention so that only the newest backup remains, without leftovers of interrupted ones.
@@ -24,7 +24,7 @@ async fn expire_all_but_newest(repositories: &[Repository]) {
         ..RetentionPolicy::default()
     };
     for repository in repositories {
-        // The first run evaluates WAL without the backups that it has just deleted. The second has nothing to do.
+        // The first run deletes the backups, and evaluates the WAL without them. The second run has nothing to do.
         for days in [3, 6] {
             expire(
                 repository,
@@ -35,7 +35,7 @@ async fn expire_all_but_newest(repositories: &[Repository]) {
                 false,
             )
             .await
-            .expect("runs");
+            .expect("run retention");
         }
     }
 }
@@ -47,7 +47,7 @@ async fn crash_during_backup(content: &[u8], stride: usize) -> u64 {
     let repositories = clean.open().await;
     back_up(&repositories, "b1", 1_000, content)
         .await
-        .expect("is made");
+        .expect("take the backup");
     back_up(&repositories, "b2", 2_000, content)
         .await
         .expect("is made");
@@ -64,12 +64,12 @@ async fn crash_during_backup(content: &[u8], stride: usize) -> u64 {
         let only_backup = vec!["b1".to_owned()];
         let finished = finish_backup(&repositories, &incarnation(), &only_backup)
             .await
-            .expect("answers");
+            .expect("try to finish the backup");
         let is_listed_anywhere = listed_ids.contains(&only_backup);
         assert_eq!(
             finished.is_some(),
             is_listed_anywhere,
-            "{case}: all its content was everywhere"
+            "{case}: the backup must be finished exactly if a repository lists it"
         );
         for repository in &repositories {
             let now = assert_intact(case, repository, content).await;
@@ -86,7 +86,7 @@ async fn crash_during_backup(content: &[u8], stride: usize) -> u64 {
         // Leftovers must not block the next backup, and retention must remove them.
         back_up(&repositories, "b2", 2_000, content)
             .await
-            .expect("is made");
+            .expect("take the backup");
         expire_all_but_newest(&repositories).await;
         for repository in &repositories {
             assert_eq!(assert_intact(case, repository, content).await, ["b2"], "{case}");
@@ -114,11 +114,11 @@ async fn finishing_a_backup_survives_any_crash() {
     let base = Fixture::new().await;
     let backup = back_up(&base.open().await, "b1", 1_000, content)
         .await
-        .expect("is made");
+        .expect("take the backup");
     let far = base.open().await.remove(1);
     far.delete(&incarnation().backup(&backup.id))
         .await
-        .expect("is deleted");
+        .expect("delete the metadata");
     let ids = vec![backup.id.clone()];
     let operation = async |repositories: &[Repository]| {
         let finished = finish_backup(repositories, &incarnation(), &ids).await?;
@@ -132,7 +132,7 @@ async fn finishing_a_backup_survives_any_crash() {
         }
         let finished = finish_backup(&repositories, &incarnation(), &ids)
             .await
-            .expect("answers");
+            .expect("try to finish the backup");
         assert_eq!(finished.as_ref(), Some(&backup), "{case}");
         for repository in &repositories {
             assert_eq!(assert_intact(case, repository, content).await, ids, "{case}");

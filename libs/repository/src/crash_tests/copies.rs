@@ -14,7 +14,7 @@ async fn with_empty_destination() -> Fixture {
     let near = fixture.open().await.remove(0);
     let near = std::slice::from_ref(&near);
     for (id, ended_ms) in [("b1", 1_000), ("b2", 2_000)] {
-        back_up(near, id, ended_ms, CONTENT).await.expect("is made");
+        back_up(near, id, ended_ms, CONTENT).await.expect("create the backup or dump");
     }
     dump(near, "by-hand", 1_500).await.expect("is made");
     let hold = Pin {
@@ -24,7 +24,7 @@ async fn with_empty_destination() -> Fixture {
         reason: String::new(),
         at_ms: 1,
     };
-    pin(&near[0], &incarnation(), &hold).await.expect("is pinned");
+    pin(&near[0], &incarnation(), &hold).await.expect("pin the backup");
     Fixture {
         stores: vec![Arc::clone(&fixture.stores[0]), Arc::default()],
         ..fixture
@@ -35,10 +35,10 @@ async fn with_empty_destination() -> Fixture {
 async fn assert_intact_and_pinned(case: &str, repository: &Repository) -> Vec<String> {
     let ids = assert_intact(case, repository, CONTENT).await;
     if ids.contains(&"b1".to_owned()) {
-        let pins = pins(repository, &incarnation()).await.expect("lists");
+        let pins = pins(repository, &incarnation()).await.expect("list the pins");
         assert!(
             pins.iter().any(|pin| pin.backup == "b1" && pin.hold),
-            "{case}: its pin is lost"
+            "{case}: backup b1 has lost its pin"
         );
     }
     ids
@@ -57,18 +57,18 @@ async fn copy_resumes_after_any_crash() {
         let (near, far) = (&repositories[0], &repositories[1]);
         let partial = verify(far, &incarnation(), None, None, |_, _| {})
             .await
-            .expect("is read");
+            .expect("verify the destination");
         // WAL is copied in any order, but a backup's required WAL must arrive before the backup.
         let is_unexpected =
             |finding: &&Finding| finding.wrong != DefectKind::Missing || finding.why.contains("backup");
         assert_eq!(partial.findings.iter().find(is_unexpected), None, "{case}");
-        let copied = copy(near, far, &incarnation(), |_, _| {}).await.expect("resumes");
+        let copied = copy(near, far, &incarnation(), |_, _| {}).await.expect("resume the copy");
         assert_eq!(copied.left_out, [], "{case}");
         assert_eq!(assert_intact_and_pinned(case, far).await, ["b1", "b2"], "{case}");
         assert_eq!(verified_dump_ids(case, far).await, ["by-hand"], "{case}");
         let again = copy(near, far, &incarnation(), |_, _| {})
             .await
-            .expect("has nothing to do");
+            .expect("repeat the finished copy");
         assert_eq!(again, crate::CopyReport::default(), "{case}");
         for key in keys(&fixture.stores[1]).await {
             let object = far.header(&key).await;
@@ -93,13 +93,13 @@ async fn reports_damaged_objects_and_copies_the_rest() {
         near.store
             .replace(&key, bytes::Bytes::from_static(b"torn"))
             .await
-            .expect("is damaged");
+            .expect("damage the object");
     }
     let far = fixture.open().await.remove(1);
     let mut progress = (0, 0);
     let copied = copy(&near, &far, &incarnation(), |done, all| progress = (done, all))
         .await
-        .expect("is copied");
+        .expect("copy the repository");
     let skipped_keys: Vec<&str> = copied
         .left_out
         .iter()

@@ -20,7 +20,7 @@ pub(super) async fn dump(repositories: &[Repository], id: &str, ended_ms: i64) -
 /// Asserts that each listed dump has its original content, and returns the IDs.
 pub(super) async fn verified_dump_ids(case: &str, repository: &Repository) -> Vec<String> {
     let mut ids = Vec::new();
-    for entry in dumps(repository, &incarnation()).await.expect("lists") {
+    for entry in dumps(repository, &incarnation()).await.expect("list the dumps") {
         let mut content = Vec::new();
         let read = read_dump(repository, &entry, |piece| {
             content.extend_from_slice(piece);
@@ -51,7 +51,7 @@ async fn crashed_dump_is_atomic_and_its_leftovers_are_deleted() {
     let clean = base.fork();
     dump(&clean.open().await, "dump-2-1-shop-0", 2_000)
         .await
-        .expect("is made");
+        .expect("write the dump");
     let expected = clean.normalized_keys().await;
     let operation = async |repositories: &[Repository]| dump(repositories, "dump-1-1-shop-0", 1_000).await;
     let check = async |case: &str, fixture: &Fixture| {
@@ -61,8 +61,8 @@ async fn crashed_dump_is_atomic_and_its_leftovers_are_deleted() {
         }
         dump(&repositories, "dump-2-1-shop-0", 2_000)
             .await
-            .expect("is made");
-        delete_old_dumps(&repositories, 1).await.expect("forgets");
+            .expect("write the dump");
+        delete_old_dumps(&repositories, 1).await.expect("delete the old dumps");
         for repository in &repositories {
             assert_eq!(
                 verified_dump_ids(case, repository).await,
@@ -83,11 +83,11 @@ async fn deleting_dumps_survives_any_crash() {
         .iter()
         .enumerate()
     {
-        let ended_ms = 1_000 * i64::try_from(number).expect("small");
-        dump(&base.open().await, id, ended_ms + 1).await.expect("is made");
+        let ended_ms = 1_000 * i64::try_from(number).expect("the number should fit into an i64");
+        dump(&base.open().await, id, ended_ms + 1).await.expect("write the dump");
     }
     let clean = base.fork();
-    delete_old_dumps(&clean.open().await, 1).await.expect("forgets");
+    delete_old_dumps(&clean.open().await, 1).await.expect("delete the old dumps");
     let expected = clean.normalized_keys().await;
     let check = async |case: &str, fixture: &Fixture| {
         let repositories = fixture.open().await;
@@ -98,7 +98,7 @@ async fn deleting_dumps_survives_any_crash() {
                 "{case}: {remaining:?}"
             );
         }
-        delete_old_dumps(&repositories, 1).await.expect("resumes");
+        delete_old_dumps(&repositories, 1).await.expect("resume deleting the old dumps");
         assert_eq!(fixture.normalized_keys().await, expected, "{case}");
     };
     let crashes = base

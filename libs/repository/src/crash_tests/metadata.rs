@@ -19,14 +19,14 @@ async fn with_a_backup() -> Fixture {
     let fixture = Fixture::new().await;
     back_up(&fixture.open().await, "b1", 1_000, CONTENT)
         .await
-        .expect("is made");
+        .expect("take the backup");
     fixture
 }
 
 #[tokio::test]
 async fn data_keys_stay_readable_during_rekey() {
     let base = with_a_backup().await;
-    let old = Secret::parse(&"0f".repeat(32)).expect("a key");
+    let old = Secret::parse(&"0f".repeat(32)).expect("prepare the key");
     let file = base.key.path().join("new");
     fs::write(&file, "1f".repeat(32)).expect("a key");
     let new = RepositoryConfig {
@@ -54,7 +54,7 @@ async fn data_keys_stay_readable_during_rekey() {
             "far",
             Arc::clone(&rekeyed.stores[1]) as Arc<dyn object_store::ObjectStore>,
         );
-        rekey_in(&store, &new, &old, |_| {}).await.expect("resumes");
+        rekey_in(&store, &new, &old, |_| {}).await.expect("resume the key rotation");
         let far = rekeyed.open().await.remove(1);
         assert_eq!(assert_intact(case, &far, CONTENT).await, ["b1"], "{case}");
     };
@@ -77,13 +77,13 @@ async fn repair_never_deletes_without_replacing() {
         let base = base.fork();
         for key in &damaged {
             let key = Key::from(key.as_str());
-            let got = base.stores[index].get(&key).await.expect("is there");
-            let object: Bytes = got.bytes().await.expect("is read");
+            let got = base.stores[index].get(&key).await.expect("the object should exist");
+            let object: Bytes = got.bytes().await.expect("read the object");
             let mut object = object.to_vec();
             let at = object.len() - 2;
             object[at] ^= 1;
             let put = base.stores[index].put(&key, PutPayload::from(object));
-            put.await.expect("is damaged");
+            put.await.expect("damage the object");
         }
         let run_repair = async |repositories: &[Repository]| {
             // The first pass repairs the metadata, which the second needs to check the parts.
@@ -100,7 +100,7 @@ async fn repair_never_deletes_without_replacing() {
                 assert!(present.contains(key), "{case}: {key} is gone");
             }
             let repositories = fixture.open().await;
-            run_repair(&repositories).await.expect("resumes");
+            run_repair(&repositories).await.expect("resume the repair");
             assert_eq!(
                 assert_intact(case, &repositories[index], CONTENT).await,
                 ["b1"],
@@ -140,22 +140,22 @@ async fn acknowledged_pins_survive_and_leftovers_are_removable() {
     let operation = async |repositories: &[Repository]| {
         for repository in repositories {
             pin(repository, &incarnation(), &new_pin).await?;
-            *granted.lock().expect("no panic") += 1;
+            *granted.lock().expect("the lock should not be poisoned") += 1;
         }
         Ok(())
     };
     let check = async |case: &str, fixture: &Fixture| {
         let repositories = fixture.open().await;
-        let granted = std::mem::take(&mut *granted.lock().expect("no panic"));
+        let granted = std::mem::take(&mut *granted.lock().expect("the lock should not be poisoned"));
         for (index, repository) in repositories.iter().enumerate() {
-            let present = pins(repository, &incarnation()).await.expect("lists").len();
+            let present = pins(repository, &incarnation()).await.expect("list the pins").len();
             assert!(present >= usize::from(index < granted), "{case}");
             pin(repository, &incarnation(), &new_pin)
                 .await
-                .expect("may be tried again");
+                .expect("pinning again should succeed");
             unpin(repository, &incarnation(), "b1", false)
                 .await
-                .expect("lists");
+                .expect("remove and list the pins");
             assert_eq!(
                 pins(repository, &incarnation()).await.expect("lists"),
                 [],
@@ -182,12 +182,12 @@ async fn incarnation_has_one_owner_after_any_crash() {
     };
     let check = async |case: &str, fixture: &Fixture| {
         let near = fixture.open().await.remove(0);
-        let found = owner(&near, &incarnation()).await.expect("is read");
+        let found = owner(&near, &incarnation()).await.expect("read the owner");
         let current = found.map_or("a".to_owned(), |(_, owner)| owner.cluster_id);
         let other = if current == "a" { "b" } else { "a" };
         claim(&near, &incarnation(), &owner_of(&current))
             .await
-            .expect("it is theirs");
+            .expect("the current owner's claim should succeed");
         assert!(
             claim(&near, &incarnation(), &owner_of(other)).await.is_err(),
             "{case}: two owners"
@@ -195,12 +195,12 @@ async fn incarnation_has_one_owner_after_any_crash() {
         assert!(
             take_over(&near, &incarnation(), &owner_of(other))
                 .await
-                .expect("may be repeated"),
+                .expect("repeating the takeover should succeed"),
             "{case}"
         );
         claim(&near, &incarnation(), &owner_of(other))
             .await
-            .expect("it is theirs now");
+            .expect("the new owner's claim should succeed");
     };
     let crashes = base.crash_at_each_call(1, operation, check).await;
     assert!(crashes > 8, "only {crashes} crash points");
@@ -225,10 +225,10 @@ async fn discarded_wal_is_recorded_once_despite_retries() {
         for repository in fixture.open().await {
             record_discarded_wal(&repository, &incarnation(), &discarded)
                 .await
-                .expect("may be repeated");
+                .expect("repeating the record should succeed");
             let (recorded, damaged) = discarded_wal_records(&repository, &incarnation())
                 .await
-                .expect("lists");
+                .expect("list the records of discarded WAL");
             assert_eq!(recorded, std::slice::from_ref(&discarded), "{case}");
             assert!(damaged.is_empty(), "{case}: {damaged:?}");
         }
@@ -241,11 +241,11 @@ async fn discarded_wal_is_recorded_once_despite_retries() {
 async fn writer_recreates_deleted_data_key_and_detects_emptied_repository() {
     let fixture = Fixture::new().await;
     let writer = fixture.open().await.remove(1);
-    let writer = writer.with_wal_data_key(&incarnation()).await.expect("has a key");
-    for listed in writer.list(&incarnation().keys()).await.expect("lists") {
-        writer.delete(&listed.key).await.expect("is deleted");
+    let writer = writer.with_wal_data_key(&incarnation()).await.expect("create the WAL data key");
+    for listed in writer.list(&incarnation().keys()).await.expect("list the data keys") {
+        writer.delete(&listed.key).await.expect("delete the data key");
     }
-    put(&writer, &segment(7, 1), "n1").await.expect("is put");
+    put(&writer, &segment(7, 1), "n1").await.expect("archive the segment");
     let reads = async || {
         let reader = fixture.open().await.remove(1);
         reader.get_wal(&incarnation(), segment(7, 1).name).await.is_ok()
@@ -255,20 +255,20 @@ async fn writer_recreates_deleted_data_key_and_detects_emptied_repository() {
         writer
             .ensure_data_key(&incarnation())
             .await
-            .expect("is looked at")
+            .expect("check the data key")
     );
-    assert!(reads().await, "nothing is lost");
+    assert!(reads().await, "the segment must be readable once its key is restored");
     assert!(
         !writer
             .ensure_data_key(&incarnation())
             .await
             .expect("is looked at"),
-        "it is there"
+        "an existing key must not be restored again"
     );
     writer
         .delete(crate::format::layout::MARKER)
         .await
-        .expect("is deleted");
+        .expect("delete the repository marker");
     let emptied = writer.ensure_data_key(&incarnation()).await;
     assert!(
         matches!(emptied, Err(Error::WrongRepository { .. })),

@@ -41,7 +41,7 @@ fn incarnation() -> IncarnationKey {
     IncarnationKey::new("demo", SYSTEM)
 }
 
-/// Two repositories, the second one encrypted.
+/// Two in-memory repositories, `near` and `far`. `far` is encrypted.
 struct Fixture {
     stores: Vec<Arc<InMemory>>,
     configs: Vec<RepositoryConfig>,
@@ -50,9 +50,9 @@ struct Fixture {
 
 impl Fixture {
     async fn new() -> Fixture {
-        let key = tempfile::tempdir().expect("a folder");
+        let key = tempfile::tempdir().expect("create a temporary directory");
         let file = key.path().join("key");
-        fs::write(&file, "0f".repeat(32)).expect("a key");
+        fs::write(&file, "0f".repeat(32)).expect("write the key file");
         let near = RepositoryConfig::directory("near", "/");
         let far = RepositoryConfig {
             key_file: Some(file),
@@ -65,12 +65,13 @@ impl Fixture {
         };
         for repository in fixture.open().await {
             for number in 3..=6 {
-                put(&repository, &segment(number, 1), "n1").await.expect("is put");
+                put(&repository, &segment(number, 1), "n1").await.expect("archive the segment");
             }
         }
         fixture
     }
 
+    /// Returns an independent copy of both repositories.
     fn fork(&self) -> Fixture {
         Fixture {
             stores: self.stores.iter().map(|store| Arc::new(store.fork())).collect(),
@@ -86,7 +87,7 @@ impl Fixture {
             opened.push(
                 Repository::from_store_with_config(config, store)
                     .await
-                    .expect("opens"),
+                    .expect("open the repository"),
             );
         }
         opened
@@ -135,7 +136,7 @@ impl Fixture {
             for key in &mut found {
                 let random = ["/expired/", "/pins/"].iter().any(|dir| key.contains(dir));
                 if random {
-                    key.truncate(key.rfind('/').expect("a folder"));
+                    key.truncate(key.rfind('/').expect("the key should contain a directory"));
                 }
             }
             // A data key is created first, and an unused one is harmless.
@@ -147,6 +148,7 @@ impl Fixture {
     }
 }
 
+/// Returns segment `number` of timeline 1, filled with the byte `fill`.
 fn segment(number: u64, fill: u8) -> WalFileContent {
     let name = Segment::numbered(TimelineId(1), number, MIB);
     file(WalName::Segment(name), segment_file(name, SYSTEM.0, fill))
@@ -171,7 +173,8 @@ async fn put(repository: &Repository, file: &WalFileContent, node: &str) -> Resu
     archiver.put_wal(file, &source(node)).await.map(drop)
 }
 
-/// Returns a tar archive of a data directory whose recovery needs segments 4 and 5.
+/// Returns a tar archive of a data directory whose recovery needs segments 4 and 5. `base` is the content of the file
+/// `base/1`.
 fn archive(base: &[u8]) -> Vec<u8> {
     let sum: String = crc32c::crc32c(base)
         .to_le_bytes()
@@ -228,7 +231,7 @@ fn fast_temp_dir() -> TempDir {
         true => tempfile::tempdir_in(memory),
         false => tempfile::tempdir(),
     };
-    created.expect("a folder")
+    created.expect("create a temporary directory")
 }
 
 fn write_recovery_signal(into: &Path) -> Result<(), String> {
@@ -242,25 +245,25 @@ fn is_startable(case: &str, into: &Path, base: &[u8]) -> bool {
     }
     assert!(
         into.join(RECOVERY_SIGNAL).exists(),
-        "{case}: it starts without its WAL"
+        "{case}: the server could start without recovery.signal"
     );
     let found = fs::read(into.join("base/1")).unwrap_or_default();
-    assert!(found == base, "{case}: it starts with other content");
+    assert!(found == base, "{case}: the server could start with the wrong content");
     true
 }
 
 /// Asserts that all objects verify and that every listed backup restores and has its WAL. Returns the backup IDs.
 async fn assert_intact(case: &str, repository: &Repository, base: &[u8]) -> Vec<String> {
     let verified = verify(repository, &incarnation(), None, None, |_, _| {}).await;
-    let verified = verified.expect("is read");
+    let verified = verified.expect("verify the repository");
     assert_eq!(verified.findings, [], "{case}: {}", repository.name());
-    let archived = crate::inventory(repository, &incarnation()).await.expect("lists");
+    let archived = crate::inventory(repository, &incarnation()).await.expect("list the repository");
     let mut ids = Vec::new();
     for entry in list_backups(repository, &incarnation()).await.expect("lists") {
         assert_eq!(entry.missing_wal(&archived), [], "{case}: {} lacks WAL", entry.id);
         let dir = fast_temp_dir();
         let into = dir.path().join("data");
-        fs::create_dir(&into).expect("a folder");
+        fs::create_dir(&into).expect("create the destination");
         let restored = restore_into(repository, &entry, &into, &[], |_| {}, write_recovery_signal).await;
         assert!(restored.is_ok(), "{case}: {}: {restored:?}", entry.id);
         assert!(is_startable(case, &into, base), "{case}: {}", entry.id);

@@ -6,40 +6,40 @@ use std::sync::Mutex;
 
 #[tokio::test]
 async fn crashed_restore_is_unstartable_and_can_be_repeated() {
-    // More than one part.
+    // The content is large enough for more than one part.
     let content = vec![7; 17 << 20];
     let base = Fixture::new().await;
     let backup = back_up(&base.open().await, "b1", 1_000, &content)
         .await
-        .expect("is made");
+        .expect("take the backup");
     for index in [0, 1] {
         for is_delta in [false, true] {
             let dir: Mutex<TempDir> = Mutex::new(fast_temp_dir());
             let into = || {
-                let dir = dir.lock().expect("no panic");
+                let dir = dir.lock().expect("the lock should not be poisoned");
                 dir.path().join("data")
             };
             let operation = async |repositories: &[Repository]| {
                 *dir.lock().expect("no panic") = fast_temp_dir();
                 let into = into();
-                fs::create_dir_all(into.join("global")).expect("folders");
+                fs::create_dir_all(into.join("global")).expect("create the destination");
                 let source = &repositories[index];
                 if is_delta {
                     let mut control = vec![9; 512];
                     control[..8].copy_from_slice(&SYSTEM.0.to_le_bytes());
-                    fs::write(into.join("global/pg_control"), control).expect("an older one");
+                    fs::write(into.join("global/pg_control"), control).expect("write an old control file");
                     return restore_delta(source, &backup, &into, &[], |_| {}, write_recovery_signal)
                         .await
                         .map(drop);
                 }
-                fs::remove_dir(into.join("global")).expect("gone");
+                fs::remove_dir(into.join("global")).expect("remove the directory");
                 restore_into(source, &backup, &into, &[], |_| {}, write_recovery_signal)
                     .await
                     .map(drop)
             };
             let check = async |case: &str, fixture: &Fixture| {
                 let into = into();
-                let begun = into.exists() && fs::read_dir(&into).expect("lists").next().is_some();
+                let begun = into.exists() && fs::read_dir(&into).expect("list the destination").next().is_some();
                 if !begun {
                     return;
                 }
@@ -61,7 +61,7 @@ async fn crashed_restore_is_unstartable_and_can_be_repeated() {
                 assert_eq!(
                     plain_restore.is_err(),
                     has_old_control_file,
-                    "{case}: only an interrupted restore continues: {plain_restore:?}"
+                    "{case}: a plain restore must resume an interrupted restore, but refuse an old data directory: {plain_restore:?}"
                 );
                 if has_old_control_file {
                     let again = restore_delta(

@@ -5,7 +5,7 @@ use crate::wal::PutOutcome;
 use std::sync::Mutex;
 
 /// Returns one WAL file of each kind, with its source. The second to last conflicts with an archived segment, and the
-/// last is past a fork.
+/// last is past the point where the cluster left its timeline.
 fn files() -> Vec<(WalFileContent, WalSource)> {
     let six = Segment::numbered(TimelineId(1), 6, MIB);
     let seven = Segment::numbered(TimelineId(1), 7, MIB);
@@ -33,7 +33,8 @@ fn is_conflict(error: &Error) -> bool {
     matches!(error, Error::Conflict { .. })
 }
 
-/// Archives all files, and records the acknowledged ones in `acknowledged`.
+/// Archives all files into every repository. Adds the repository index and the file index of each acknowledged write to
+/// `acknowledged`.
 async fn archive_all(
     repositories: &[Repository],
     files: &[(WalFileContent, WalSource)],
@@ -44,9 +45,9 @@ async fn archive_all(
         for (number, (file, source)) in files.iter().enumerate() {
             match repository.put_wal(file, source).await {
                 Ok(PutOutcome::Written(_) | PutOutcome::AlreadyStored | PutOutcome::Repaired(_)) => {
-                    acknowledged.lock().expect("no panic").push((index, number));
+                    acknowledged.lock().expect("the lock should not be poisoned").push((index, number));
                 }
-                Ok(PutOutcome::Superseded(damage)) => panic!("an intact segment is reported: {damage}"),
+                Ok(PutOutcome::Superseded(damage)) => panic!("an intact segment was reported as damaged: {damage}"),
                 Err(error) if is_conflict(&error) => {}
                 Err(error) => return Err(error),
             }
@@ -62,21 +63,21 @@ async fn acknowledged_wal_survives_and_the_rest_can_be_archived() {
     let all = Mutex::default();
     archive_all(&clean.open().await, &files, &all)
         .await
-        .expect("brings all");
-    assert_eq!(all.lock().expect("no panic").len(), 10, "all but what differs");
+        .expect("archive all files");
+    assert_eq!(all.lock().expect("the lock should not be poisoned").len(), 10, "all files but the conflicting one must be acknowledged");
     let expected = clean.normalized_keys().await;
     let acknowledged: Mutex<Vec<(usize, usize)>> = Mutex::default();
     let operation =
         async |repositories: &[Repository]| archive_all(repositories, &files, &acknowledged).await;
     let check = async |case: &str, fixture: &Fixture| {
         let repositories = fixture.open().await;
-        let answered: Vec<(usize, usize)> = acknowledged.lock().expect("no panic").drain(..).collect();
+        let answered: Vec<(usize, usize)> = acknowledged.lock().expect("the lock should not be poisoned").drain(..).collect();
         for (index, number) in answered {
             let (file, source) = &files[number];
             let is_archived = repositories[index].has_wal(file, source).await;
             assert!(
                 is_archived.as_ref().is_ok_and(|is_archived| *is_archived),
-                "{case}: {} is said to be archived: {is_archived:?}",
+                "{case}: {} was acknowledged but is not archived: {is_archived:?}",
                 file.name
             );
         }
@@ -84,19 +85,19 @@ async fn acknowledged_wal_survives_and_the_rest_can_be_archived() {
         let again = Mutex::default();
         archive_all(&repositories, &files, &again)
             .await
-            .expect("brings all");
-        assert_eq!(again.lock().expect("no panic").len(), 10, "{case}");
+            .expect("archive all files");
+        assert_eq!(again.lock().expect("the lock should not be poisoned").len(), 10, "{case}");
         assert_eq!(fixture.normalized_keys().await, expected, "{case}");
         for repository in &repositories {
             assert_intact(case, repository, b"").await;
             let kept = repository
                 .get_wal(&incarnation(), segment(6, 1).name)
                 .await
-                .expect("is there");
+                .expect("read the original segment");
             assert_eq!(
                 kept.header.hash,
                 segment(6, 1).hash(),
-                "{case}: it was overwritten"
+                "{case}: the conflicting segment overwrote the archived one"
             );
         }
     };

@@ -159,7 +159,7 @@ mod tests {
     async fn store_directory(dir: &Path) -> (Repository, Result<Dump, Error>) {
         let repository = Repository::from_store(Arc::new(InMemory::new()))
             .await
-            .expect("opens");
+            .expect("open the repository");
         let incarnation = IncarnationKey::new("demo", SystemId(77));
         let metadata = Dump {
             format: Format::Directory,
@@ -167,7 +167,7 @@ mod tests {
         };
         let mut writer = DumpWriter::begin(std::slice::from_ref(&repository), &incarnation, metadata)
             .await
-            .expect("begins");
+            .expect("begin the dump");
         let kept = match write_directory_dump(dir, &mut writer, |_| ()).await {
             Ok(()) => writer.finish(1).await,
             Err(error) => Err(error),
@@ -177,7 +177,7 @@ mod tests {
 
     #[tokio::test]
     async fn directory_dump_round_trips() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
         let sizes = [
             ("toc.dat", 700),
             ("3001.dat", 0),
@@ -186,27 +186,27 @@ mod tests {
         ];
         for (name, size) in sizes {
             let content: Vec<u8> = (0..size).map(|at: u32| (at % 251) as u8).collect();
-            fs::write(dir.path().join(name), content).expect("written");
+            fs::write(dir.path().join(name), content).expect("write the file");
         }
         let (repository, dump) = store_directory(dir.path()).await;
-        let dump = dump.expect("is kept");
-        let out = tempfile::tempdir().expect("a folder");
+        let dump = dump.expect("store the dump");
+        let out = tempfile::tempdir().expect("create a temporary directory");
         extract_directory_dump(&repository, &dump, out.path())
             .await
-            .expect("comes out");
+            .expect("extract the dump");
         for (name, size) in sizes {
-            let read = |dir: &tempfile::TempDir| fs::read(dir.path().join(name)).expect("there");
+            let read = |dir: &tempfile::TempDir| fs::read(dir.path().join(name)).expect("read the file");
             assert_eq!(read(&out).len(), size as usize, "{name}");
             assert_eq!(read(&out), read(&dir), "{name}");
         }
-        assert_eq!(fs::read_dir(out.path()).expect("lists").count(), sizes.len());
+        assert_eq!(fs::read_dir(out.path()).expect("list the extracted files").count(), sizes.len());
         let again = extract_directory_dump(&repository, &dump, out.path()).await;
         assert!(again.is_err(), "existing files must not be overwritten");
     }
 
     #[tokio::test]
     async fn rejects_subdirectory_in_dump() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("create a directory");
         fs::create_dir(dir.path().join("inside")).expect("a folder");
         let (_, kept) = store_directory(dir.path()).await;
         assert!(matches!(kept, Err(Error::Refused { .. })), "{kept:?}");
@@ -231,7 +231,7 @@ mod tests {
             let mut seen = EntryRecorder(Vec::new());
             TarParser::default()
                 .feed(&tar_header("3001.dat", bytes), &mut seen)
-                .expect("is read");
+                .expect("parse the header");
             assert_eq!(seen.0, [("3001.dat".to_owned(), bytes)]);
         }
     }

@@ -22,7 +22,7 @@ pub enum Format {
     /// The custom format of `pg_dump`, or plain SQL for global objects.
     #[default]
     Custom,
-    /// A tar archive of pg_dump's directory format.
+    /// A tar archive of `pg_dump`'s directory format.
     Directory,
 }
 
@@ -312,16 +312,16 @@ mod tests {
     async fn keeps_newest_scheduled_runs_and_manual_dumps() {
         let repository = Repository::from_store(Arc::new(InMemory::new()))
             .await
-            .expect("opens");
+            .expect("open the repository");
         let incarnation = IncarnationKey::new("demo", SystemId(77));
         let run = async |id: &str, ended_ms: i64, finishes: bool| {
             let metadata = Dump::new(id, &incarnation);
             let mut writer = DumpWriter::begin(std::slice::from_ref(&repository), &incarnation, metadata)
                 .await
-                .expect("begins");
-            writer.write(&vec![7; PART_BYTES]).await.expect("takes it");
+                .expect("begin the dump");
+            writer.write(&vec![7; PART_BYTES]).await.expect("write the dump");
             if finishes {
-                writer.finish(ended_ms).await.expect("ends");
+                writer.finish(ended_ms).await.expect("finish the dump");
             }
         };
         for (number, id) in [
@@ -338,7 +338,7 @@ mod tests {
         }
         run("dump-3-1-shop-0", 0, false).await;
         let remaining = async || -> Vec<String> {
-            let remaining = dumps(&repository, &incarnation).await.expect("lists").into_iter();
+            let remaining = dumps(&repository, &incarnation).await.expect("list the dumps").into_iter();
             remaining.map(|dump| dump.id).collect()
         };
         for id in ["dump-1-1-shop-0", "dump-2-1-shop-0", "wal"] {
@@ -351,13 +351,13 @@ mod tests {
                 std::collections::BTreeMap::new(),
                 b"{}".to_vec(),
             );
-            made.await.expect("is created");
+            made.await.expect("create the data key");
         }
         let deleted = expire_dumps(&repository, &incarnation, "dump-", 2, 0)
             .await
-            .expect("deletes");
+            .expect("expire the dumps");
         assert_eq!(deleted, 2);
-        let keys = repository.list(&incarnation.keys()).await.expect("lists");
+        let keys = repository.list(&incarnation.keys()).await.expect("list the data keys");
         assert_eq!(
             keys.len(),
             2,
@@ -369,10 +369,10 @@ mod tests {
         );
         let deleted = expire_dumps(&repository, &incarnation, "dump-", 1, i64::MAX)
             .await
-            .expect("deletes");
-        assert_eq!(deleted, 2, "an older dump and an unfinished one");
+            .expect("expire the dumps");
+        assert_eq!(deleted, 2, "an older dump and an unfinished one must be deleted");
         assert_eq!(remaining().await, ["by-hand", "dump-3-2-a-b-0"]);
-        let dumps_prefix = repository.list(&incarnation.dumps()).await.expect("lists");
+        let dumps_prefix = repository.list(&incarnation.dumps()).await.expect("list the dump objects");
         assert_eq!(dumps_prefix.len(), 4, "{dumps_prefix:?}");
     }
 }

@@ -1,8 +1,9 @@
 //! Encrypts objects with AES-256-GCM in chunks, using a separate key for each object.
 //!
-//! A data key is wrapped with the repository key and stored in the repository. An object's key is derived from its data
-//! key and a random salt in its header, so counter-based nonces are never reused. Each chunk's tag covers the header,
-//! the chunk's position and whether it is the last, so chunks cannot be reordered or omitted.
+//! The operator provides the repository key. A random data key is wrapped (encrypted) with it and stored in the
+//! repository. An object's key is derived from its data key and a random salt in its header, so counter-based nonces
+//! are never reused. Each chunk's tag covers the header, the chunk's position and whether it is the last, so chunks
+//! cannot be reordered or omitted.
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -186,7 +187,7 @@ mod tests {
 
     #[test]
     fn encryption_round_trips_and_detects_tampering() {
-        let key = Secret::random().expect("random");
+        let key = Secret::random().expect("generate random bytes");
         let salt = salt().expect("random");
         for length in [
             0,
@@ -197,36 +198,36 @@ mod tests {
             3 * CHUNK_BYTES,
         ] {
             let plain: Vec<u8> = (0..length).map(|n| (n % 251) as u8).collect();
-            let sealed = seal(&key, &salt, b"header", &plain).expect("encrypts");
+            let sealed = seal(&key, &salt, b"header", &plain).expect("encrypt the content");
             assert_eq!(sealed.len(), sealed_length(length));
             assert_eq!(open(&key, &salt, b"header", &sealed), Some(plain));
-            assert_eq!(open(&key, &salt, b"heeder", &sealed), None, "another header");
+            assert_eq!(open(&key, &salt, b"heeder", &sealed), None, "a different header must be rejected");
             let mut bad = sealed.clone();
             bad[length / 2] ^= 1;
-            assert_eq!(open(&key, &salt, b"header", &bad), None, "a bad byte");
+            assert_eq!(open(&key, &salt, b"header", &bad), None, "a corrupted byte must be rejected");
             assert_eq!(
                 open(&key, &salt, b"header", &sealed[..sealed.len() - 1]),
                 None,
-                "truncated"
+                "a truncated payload must be rejected"
             );
         }
-        let sealed = seal(&key, &salt, b"", &vec![7; 3 * CHUNK_BYTES]).expect("encrypts");
+        let sealed = seal(&key, &salt, b"", &vec![7; 3 * CHUNK_BYTES]).expect("encrypt the content");
         assert_eq!(
             open(&key, &salt, b"", &sealed[..2 * (CHUNK_BYTES + TAG_BYTES)]),
             None,
-            "the last chunk is left out"
+            "a payload without its last chunk must be rejected"
         );
         let mut swapped = sealed[CHUNK_BYTES + TAG_BYTES..2 * (CHUNK_BYTES + TAG_BYTES)].to_vec();
         swapped.extend_from_slice(&sealed[..CHUNK_BYTES + TAG_BYTES]);
         swapped.extend_from_slice(&sealed[2 * (CHUNK_BYTES + TAG_BYTES)..]);
-        assert_eq!(open(&key, &salt, b"", &swapped), None, "chunks are exchanged");
+        assert_eq!(open(&key, &salt, b"", &swapped), None, "reordered chunks must be rejected");
     }
 
     #[test]
     fn unwrapping_requires_matching_key_and_name() {
         let (ours, theirs) = (Secret([1; 32]), Secret([2; 32]));
         let data = Secret([3; 32]);
-        let wrapped = ours.wrap(&data, "wal-1").expect("wraps");
+        let wrapped = ours.wrap(&data, "wal-1").expect("wrap the data key");
         assert_eq!(ours.unwrap_key(&wrapped, "wal-1"), Some(data));
         assert_eq!(theirs.unwrap_key(&wrapped, "wal-1"), None);
         assert_eq!(ours.unwrap_key(&wrapped, "wal-2"), None);

@@ -7,9 +7,10 @@ use zstd::bulk::{Compressor, Decompressor};
 use zstd::zstd_safe::CParameter;
 
 /// The log2 of the window size for fast compression levels. Repetitions in WAL and data pages are close together: for
-/// pgbench WAL, the default of 2 MiB takes a seventh longer and compresses no better. It does help for text with
-/// distant repetitions; see `docs/benchmarks.md`.
+/// pgbench WAL, Zstandard's default of 2 MiB takes a seventh longer and compresses no better. The larger window does
+/// help for text with distant repetitions; see `docs/benchmarks.md`.
 const FAST_WINDOW_LOG: u32 = 19;
+/// The highest Zstandard level that uses `FAST_WINDOW_LOG`.
 const MAX_FAST_LEVEL: i32 = 3;
 /// The level whose match tables are reduced to 2^`DEFAULT_TABLE_LOG` entries. With the short window, the default of
 /// 2^17 compresses pgbench WAL no better, and does not fit into a core's cache together with the data.
@@ -68,7 +69,8 @@ impl Codec {
         }
     }
 
-    /// Like [`Codec::compress`], with the compressed length of each [`FRAME_BYTES`] if the codec is Zstandard.
+    /// Like [`Codec::compress`], but Zstandard compresses each [`FRAME_BYTES`] as a separate frame. Also returns the
+    /// compressed length of each frame, or no lengths for other codecs.
     pub(crate) fn compress_frames(self, content: &[u8], level: i32) -> std::io::Result<(Vec<u8>, Vec<u32>)> {
         if self != Codec::Zstd || content.is_empty() {
             return Ok((self.compress(content, level)?, Vec::new()));
@@ -136,15 +138,15 @@ mod tests {
         let content: Vec<u8> = (0..300_000_u32).flat_map(|n| (n / 7).to_le_bytes()).collect();
         for codec in [Codec::None, Codec::Zstd, Codec::Lz4] {
             for content in [&content[..], &[]] {
-                let payload = codec.compress(content, 1).expect("compresses");
-                let decompressed = codec.decompress(&payload, content.len()).expect("comes back");
+                let payload = codec.compress(content, 1).expect("compress the content");
+                let decompressed = codec.decompress(&payload, content.len()).expect("decompress the content");
                 assert!(decompressed == content, "{codec:?}");
                 assert!(
                     codec.decompress(&payload, content.len() + 1).is_err(),
                     "{codec:?}"
                 );
             }
-            let payload = codec.compress(&content, 1).expect("compresses");
+            let payload = codec.compress(&content, 1).expect("compress the content");
             assert!(
                 codec.decompress(&payload, content.len() - 1).is_err(),
                 "{codec:?}"

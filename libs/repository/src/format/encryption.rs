@@ -1,7 +1,8 @@
-//! Records that an incarnation is encrypted and with which key, and checks writers against that record.
+//! Records that an incarnation (the backups and WAL of one cluster name and system identifier) is encrypted and with
+//! which key, and checks writers against that record.
 //!
-//! The record belongs to an incarnation because clusters can share a repository and rotate their keys independently.
-//! Versions up to 0.3.0 wrote no record, so data keys also prove encryption.
+//! Each incarnation has its own record, because clusters can share a repository and rotate their keys independently.
+//! Versions up to 0.3.0 wrote no record, so the existence of data keys also proves encryption.
 
 use crate::error::Error;
 use crate::format::envelope::{self, Encoding, Kind};
@@ -57,7 +58,8 @@ pub(crate) async fn read_plain<T: DeserializeOwned>(store: &Store, key: &str) ->
     Ok(opened.and_then(|(_, json)| serde_json::from_slice(&json).ok()))
 }
 
-/// The ID of the current key. Without an intact record, the data keys decide.
+/// Returns the ID of the current key, or `None` without an intact record. In that case, the data keys show which keys
+/// are in use.
 pub(crate) async fn recorded_key(
     store: &Store,
     incarnation: &IncarnationKey,
@@ -66,7 +68,7 @@ pub(crate) async fn recorded_key(
     Ok(record.map(|record| record.key))
 }
 
-/// Every data key by its object name; `None` for a damaged one.
+/// Returns the object name and content of every data key. The content is `None` if the object is damaged.
 pub(crate) async fn data_keys(
     store: &Store,
     incarnation: &IncarnationKey,
@@ -79,6 +81,7 @@ pub(crate) async fn data_keys(
     stream::iter(reads).buffered(CONCURRENCY).try_collect().await
 }
 
+/// Encodes the record that names `key_id` as the current key. The record itself is not encrypted.
 pub(crate) fn seal_record(key_id: &str) -> Result<Bytes, Error> {
     let to_error = |why| Error::Refused {
         name: "encryption record".to_owned(),
@@ -97,7 +100,7 @@ impl Repository {
     /// Checks that the configured key, or the lack of one, permits writing to `incarnation`. Changes nothing.
     ///
     /// # Errors
-    /// [`Error::KeyRejected`], or the store does not answer.
+    /// Fails with [`Error::KeyRejected`] if it does not, or if the store does not respond.
     pub async fn check_key(&self, incarnation: &IncarnationKey) -> Result<(), Error> {
         match self.key_id() {
             Some(configured) => {
@@ -134,7 +137,8 @@ impl Repository {
         }
     }
 
-    /// Runs before every object is stored, because the key and the owner can change while a repository is open.
+    /// Checks that this writer may store `object` under `key`. Runs before every write, because the encryption key and
+    /// the owning cluster can change while a repository is open.
     pub(crate) async fn check_write(&self, key: &str, object: &[u8]) -> Result<(), Error> {
         let (header, _) = envelope::header(object).map_err(|why| self.damaged(key, why))?;
         let incarnation = IncarnationKey::from_object_key(key);
@@ -145,11 +149,12 @@ impl Repository {
                 (Some(incarnation), _) => self.check_current_key(incarnation, header.cipher.is_some()).await,
             }
         };
-        // On the heap, because every writer's future would contain them.
+        // Box both futures, because they would otherwise enlarge every writer's future.
         tokio::try_join!(Box::pin(self.check_owner()), Box::pin(check_key)).map(drop)
     }
 
-    /// The part of [`Repository::check_key`] that can change later. `encrypts`: the writer uses the configured key.
+    /// Repeats the part of [`Repository::check_key`] whose result can change while the repository is open. `encrypts`
+    /// specifies whether the writer uses the configured key.
     pub(crate) async fn check_current_key(
         &self,
         incarnation: &IncarnationKey,
@@ -202,8 +207,9 @@ impl Repository {
         Ok((keys.filter_map(|(_, key)| Some(key?.by)).collect(), false))
     }
 
-    /// A new incarnation must be encrypted if another one of its cluster is. For a new cluster, the whole repository
-    /// counts. An existing unencrypted incarnation continues next to encrypted ones.
+    /// Returns whether a new incarnation must be encrypted, which it must if another incarnation of its cluster is. For
+    /// a new cluster, any encryption in the repository counts. An existing unencrypted incarnation may stay
+    /// unencrypted.
     async fn inherits_encryption(&self, incarnation: &IncarnationKey) -> Result<bool, Error> {
         let mut others = self.incarnations(incarnation.cluster()).await?;
         if others.contains(incarnation) {

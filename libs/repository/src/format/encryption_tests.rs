@@ -1,4 +1,7 @@
-//! Writers with a missing, wrong or outdated key, and writers whose incarnation was taken over.
+//! Tests writers with a missing, wrong or outdated encryption key, and writers whose backup area (incarnation) another
+//! cluster has taken over.
+//!
+//! The helpers identify a key by a small number, which is the byte that fills the key.
 
 use crate::format::envelope::{Kind, hash};
 use crate::wal::page_header::tests::segment_file;
@@ -8,7 +11,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
+/// The key number that stands for a configuration without a key.
 const NO_KEY: u8 = 0;
+/// Recognizable dump content, which must not appear in an encrypted object.
 const ROWS: &[u8] = b"CARD-4111-1111";
 
 fn incarnation() -> IncarnationKey {
@@ -23,7 +28,7 @@ struct Fixture(tempfile::TempDir);
 
 impl Fixture {
     fn new() -> Fixture {
-        let fixture = Fixture(tempfile::tempdir().expect("a directory"));
+        let fixture = Fixture(tempfile::tempdir().expect("create a directory"));
         fs::create_dir(fixture.path("")).expect("a directory");
         fixture
     }
@@ -34,7 +39,7 @@ impl Fixture {
 
     fn config(&self, key: u8) -> RepositoryConfig {
         let file = self.0.path().join(format!("key-{key}"));
-        fs::write(&file, format!("{key:02x}").repeat(32)).expect("is written");
+        fs::write(&file, format!("{key:02x}").repeat(32)).expect("write the key file");
         RepositoryConfig {
             key_file: (key != NO_KEY).then_some(file),
             compression: Codec::None,
@@ -45,22 +50,23 @@ impl Fixture {
     async fn open(&self, key: u8) -> Repository {
         Repository::open_to_write(&self.config(key), None)
             .await
-            .expect("opens")
+            .expect("open the repository")
     }
 
     async fn archiver(&self, key: u8) -> Result<Repository, Error> {
         self.open(key).await.with_wal_data_key(&incarnation()).await
     }
 
-    /// Leaves the repository as 0.3.0 would have written it.
+    /// Removes the encryption record, which leaves the repository as pgctl 0.3.0 would have written it.
     fn remove_record(&self) {
-        fs::remove_file(self.path(&incarnation().encryption())).expect("exists");
+        fs::remove_file(self.path(&incarnation().encryption())).expect("remove the encryption record");
     }
 
+    /// Counts the objects that contain `ROWS` in plaintext.
     async fn readable_objects(&self) -> usize {
-        let all = self.open(NO_KEY).await.list("").await.expect("lists");
+        let all = self.open(NO_KEY).await.list("").await.expect("list the repository");
         let is_readable = |key: &str| {
-            let object = fs::read(self.path(key)).expect("is read");
+            let object = fs::read(self.path(key)).expect("read the object");
             object.windows(ROWS.len()).any(|window| window == ROWS)
         };
         all.iter().filter(|it| is_readable(&it.key)).count()
@@ -69,10 +75,11 @@ impl Fixture {
     async fn findings(&self, key: u8) -> Vec<Finding> {
         let repository = self.open(key).await;
         let verified = verify(&repository, &incarnation(), None, None, |_, _| {}).await;
-        verified.expect("is read").findings
+        verified.expect("verify the repository").findings
     }
 }
 
+/// Archives the WAL segment with this number.
 async fn archive(repository: &Repository, number: u64) -> Result<PutOutcome, Error> {
     let segment = Segment::numbered(TimelineId(1), number, 1 << 20);
     let file = WalFileContent::check(
@@ -121,17 +128,17 @@ async fn only_the_current_key_writes_whether_the_record_is_intact_missing_or_dam
     let source = Fixture::new();
     dump(&source.open(NO_KEY).await, "copied")
         .await
-        .expect("is stored");
+        .expect("store the dump");
     let source = source.open(NO_KEY).await;
     for record in ["intact", "missing", "damaged"] {
         let fixture = Fixture::new();
-        fixture.archiver(1).await.expect("the first key");
+        fixture.archiver(1).await.expect("the first key should be accepted");
         match record {
             "missing" => fixture.remove_record(),
-            "damaged" => fs::write(fixture.path(&incarnation().encryption()), "rot").expect("is written"),
+            "damaged" => fs::write(fixture.path(&incarnation().encryption()), "rot").expect("damage the encryption record"),
             _ => {}
         }
-        let before = fixture.open(1).await.list("").await.expect("lists");
+        let before = fixture.open(1).await.list("").await.expect("list the repository");
         for (key, expected) in [(NO_KEY, KeyProblem::Missing), (2, different(1, 2))] {
             let writer = fixture.open(key).await;
             let problems = [
@@ -151,11 +158,11 @@ async fn only_the_current_key_writes_whether_the_record_is_intact_missing_or_dam
             );
         }
         assert_eq!(
-            fixture.open(1).await.list("").await.expect("lists"),
+            fixture.open(1).await.list("").await.expect("list the repository"),
             before,
             "{record}"
         );
-        dump(&fixture.open(1).await, "d").await.expect("the current key");
+        dump(&fixture.open(1).await, "d").await.expect("the current key should be accepted");
         let found = inspect(&fixture.config(NO_KEY)).await.expect("lists");
         assert_eq!(found.lines[0].current_key, Some(secret(1).id()), "{record}");
         assert_eq!(fixture.readable_objects().await, 0);
@@ -166,10 +173,10 @@ async fn only_the_current_key_writes_whether_the_record_is_intact_missing_or_dam
 async fn open_writers_stop_when_the_repository_becomes_encrypted() {
     for by_released_version in [false, true] {
         let fixture = Fixture::new();
-        let keyless = fixture.archiver(NO_KEY).await.expect("not encrypted yet");
-        archive(&keyless, 3).await.expect("is stored");
-        let running = begin_dump(&keyless, "d").await.expect("begins");
-        fixture.archiver(1).await.expect("a key is added");
+        let keyless = fixture.archiver(NO_KEY).await.expect("an unencrypted repository should accept a writer without a key");
+        archive(&keyless, 3).await.expect("archive the segment");
+        let running = begin_dump(&keyless, "d").await.expect("begin the dump");
+        fixture.archiver(1).await.expect("adding a key should succeed");
         if by_released_version {
             fixture.remove_record();
         }
@@ -183,31 +190,31 @@ async fn open_writers_stop_when_the_repository_becomes_encrypted() {
 #[tokio::test]
 async fn a_rotation_stops_writers_with_the_old_key() {
     let fixture = Fixture::new();
-    let outdated = fixture.archiver(1).await.expect("opens");
-    archive(&outdated, 3).await.expect("is stored");
-    let running = begin_dump(&outdated, "d").await.expect("begins");
+    let outdated = fixture.archiver(1).await.expect("open the repository");
+    archive(&outdated, 3).await.expect("archive the segment");
+    let running = begin_dump(&outdated, "d").await.expect("begin the dump");
     rekey(&fixture.config(2), &secret(3), |_| {})
         .await
-        .expect_err("a wrong old key");
-    archive(&outdated, 4).await.expect("nothing has changed");
+        .expect_err("a rotation with the wrong old key must fail");
+    archive(&outdated, 4).await.expect("a failed rotation should leave the old key valid");
     rekey(&fixture.config(2), &secret(1), |_| {})
         .await
-        .expect("rotates");
+        .expect("rotate the key");
     assert_eq!(problem(archive(&outdated, 5).await), different(2, 1));
     assert_eq!(problem(running.finish(1).await), different(2, 1));
     assert_eq!(problem(fixture.archiver(1).await), different(2, 1));
-    archive(&fixture.archiver(2).await.expect("opens"), 5)
+    archive(&fixture.archiver(2).await.expect("open the repository"), 5)
         .await
-        .expect("is stored");
+        .expect("archive the segment");
     assert_eq!(fixture.findings(2).await, []);
 }
 
 #[tokio::test]
 async fn several_keys_of_a_released_version_stay_valid_until_a_rotation() {
     let fixture = Fixture::new();
-    dump(&fixture.open(1).await, "first").await.expect("is stored");
+    dump(&fixture.open(1).await, "first").await.expect("store the dump");
     fixture.remove_record();
-    let wrapped = crate::format::keys::wrap(&secret(2), &secret(9), "wal-0").expect("wraps");
+    let wrapped = crate::format::keys::wrap(&secret(2), &secret(9), "wal-0").expect("wrap the data key");
     let second = fixture.open(2).await;
     let stored = second.create(
         incarnation().key("wal-0"),
@@ -216,7 +223,7 @@ async fn several_keys_of_a_released_version_stay_valid_until_a_rotation() {
         BTreeMap::new(),
         wrapped,
     );
-    stored.await.expect("is stored");
+    stored.await.expect("store the data key");
     for key in [1, 2, 1] {
         fixture
             .archiver(key)
@@ -229,7 +236,7 @@ async fn several_keys_of_a_released_version_stay_valid_until_a_rotation() {
     ));
     rekey(&fixture.config(2), &secret(1), |_| {})
         .await
-        .expect("rotates");
+        .expect("rotate the key");
     assert_eq!(problem(fixture.archiver(1).await), different(2, 1));
     assert_eq!(fixture.findings(2).await, []);
 }
@@ -244,10 +251,10 @@ async fn new_incarnations_need_a_key_and_existing_unencrypted_clusters_continue(
     keyless
         .put_drill_result(&older, "drill", Vec::new())
         .await
-        .expect("is stored");
-    fixture.archiver(1).await.expect("opens");
+        .expect("store the drill result");
+    fixture.archiver(1).await.expect("open the repository");
     for accepted in [older, IncarnationKey::from_parts("older", "2")] {
-        keyless.check_key(&accepted).await.expect("was never encrypted");
+        keyless.check_key(&accepted).await.expect("a cluster that was never encrypted should need no key");
     }
     for new in [
         IncarnationKey::from_parts("prod", "8"),
@@ -259,34 +266,34 @@ async fn new_incarnations_need_a_key_and_existing_unencrypted_clusters_continue(
             .await
             .check_key(&new)
             .await
-            .expect("may have its own key");
+            .expect("a new incarnation may have its own key");
     }
 
     let emptied = Fixture::new();
     reinitialize(&emptied.config(1), &[])
         .await
-        .expect("is initialized");
+        .expect("reinitialize the repository");
     assert_eq!(problem(emptied.archiver(NO_KEY).await), KeyProblem::Missing);
 }
 
 #[tokio::test]
 async fn verification_reports_plaintext_and_a_repair_encrypts_it() {
     let fixture = Fixture::new();
-    let keyless = fixture.archiver(NO_KEY).await.expect("opens");
-    archive(&keyless, 3).await.expect("is stored");
+    let keyless = fixture.archiver(NO_KEY).await.expect("open the repository");
+    archive(&keyless, 3).await.expect("store the segment or dump");
     dump(&keyless, "d").await.expect("is stored");
     let part = incarnation().dump_part("d", 0);
-    let object = fs::read(fixture.path(&part)).expect("is read");
+    let object = fs::read(fixture.path(&part)).expect("read the part");
     crate::wal::wal_repair::copy_to_quarantine(&keyless, &incarnation(), "n1", &part, object.into())
         .await
-        .expect("is stored");
+        .expect("quarantine the part");
     assert_eq!(fixture.findings(NO_KEY).await, []);
-    let keyed = fixture.archiver(1).await.expect("a key is added");
+    let keyed = fixture.archiver(1).await.expect("adding a key should succeed");
     for key in [NO_KEY, 1] {
         let kinds: Vec<DefectKind> = fixture.findings(key).await.iter().map(|it| it.wrong).collect();
         assert_eq!(kinds, [DefectKind::Unencrypted; 4]);
     }
-    let header = keyed.header(&part).await.expect("is read");
+    let header = keyed.header(&part).await.expect("inspect the part");
     assert!(!keyed.can_reuse(&part, &header).await.expect("is read"));
     assert_eq!(fixture.readable_objects().await, 2);
 
@@ -295,11 +302,11 @@ async fn verification_reports_plaintext_and_a_repair_encrypts_it() {
     assert_eq!(problem(without_key), KeyProblem::Missing);
     encrypt_in_place(&keyed, &incarnation(), &mut findings)
         .await
-        .expect("encrypts");
+        .expect("encrypt the plaintext objects");
     assert!(findings.iter().all(|it| it.mended_from.is_some()));
     assert_eq!(fixture.findings(1).await, []);
     assert_eq!(fixture.readable_objects().await, 0);
-    let (header, rows) = fixture.open(1).await.read(&part).await.expect("is read");
+    let (header, rows) = fixture.open(1).await.read(&part).await.expect("read the part");
     assert_eq!((header.hash, rows), (hash(ROWS), ROWS.to_vec()));
 }
 
@@ -314,12 +321,12 @@ async fn an_open_repository_neither_writes_nor_deletes_after_a_takeover() {
     let former = shared
         .owned_by(&incarnation(), &cluster("a"))
         .await
-        .expect("claims");
-    dump(&former, "dump-1").await.expect("is stored");
+        .expect("claim the incarnation");
+    dump(&former, "dump-1").await.expect("store the dump");
     take_over(&shared, &incarnation(), &cluster("b"))
         .await
-        .expect("takes over");
-    let before = shared.list("").await.expect("lists");
+        .expect("take over the incarnation");
+    let before = shared.list("").await.expect("list the repository");
     let attempts = [
         archive(&former, 3).await.err(),
         dump(&former, "dump-2").await.err(),

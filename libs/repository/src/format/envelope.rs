@@ -31,7 +31,7 @@ pub enum Kind {
     Label,
     /// A part of a base backup.
     Part,
-    /// PostgreSQL's backup manifest.
+    /// PostgreSQL's backup manifest. Also used for a backup's block indexes and file list.
     Manifest,
     /// The metadata of a base backup or dump.
     Backup,
@@ -235,8 +235,8 @@ mod tests {
         for encoding in encodings() {
             let key = encoding.key.as_ref().map(|(_, key)| key);
             let about = BTreeMap::from([("node".to_owned(), "n1".to_owned())]);
-            let object = seal(Kind::Segment, "name", about, &content, None, &encoding).expect("seals");
-            let (header, decoded) = open(&object, key).expect("opens");
+            let object = seal(Kind::Segment, "name", about, &content, None, &encoding).expect("encode the object");
+            let (header, decoded) = open(&object, key).expect("decode the object");
             assert!(decoded == content && header.name == "name");
             for at in 0..object.len() {
                 let mut bad = object.clone();
@@ -255,7 +255,7 @@ mod tests {
                 );
             }
             let longer = [&object[..], b"x"].concat();
-            assert!(open(&longer, key).is_err(), "a byte more {encoding:?}");
+            assert!(open(&longer, key).is_err(), "a trailing byte must be rejected: {encoding:?}");
         }
     }
 
@@ -270,7 +270,7 @@ mod tests {
             None,
             &encoding,
         )
-        .expect("seals");
+        .expect("encode the object");
         assert!(!object.windows(6).any(|window| window == b"secret"));
         assert!(open(&object, None).is_err());
         assert!(open(&object, Some(&Secret([8; 32]))).is_err());

@@ -1,4 +1,5 @@
-//! Loads the repository key, which the operator provides, and wraps data keys with it.
+//! Loads the repository key, which the operator provides, and wraps (encrypts) data keys with it. Data keys are the
+//! random keys under which objects are encrypted.
 
 use crate::config::RepositoryConfig;
 use crate::format::cipher::Secret;
@@ -17,7 +18,7 @@ const KEY_COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// A data key as stored in the repository.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct WrappedKey {
-    /// The ID of the repository key that wraps it.
+    /// The ID of the repository key that wraps this data key.
     pub by: String,
     /// Nonce, key and tag, in hexadecimal.
     pub wrapped: String,
@@ -121,7 +122,7 @@ mod tests {
     async fn endless_output_is_refused() {
         let error = key_command_output("yes", &[], KEY_COMMAND_TIMEOUT)
             .await
-            .expect_err("too large");
+            .expect_err("endless output must be rejected");
         assert!(error.contains("size limit"), "{error}");
     }
 
@@ -139,7 +140,7 @@ mod tests {
         };
         let ((output, ended), other) = tokio::join!(hangs, other);
         assert!(other < ended, "the command blocked the runtime");
-        let why = output.expect_err("the command times out");
+        let why = output.expect_err("the command must time out");
         assert!(why.contains("reachable"), "{why}");
         let echo = key_command_output("echo", &["0f".to_owned()], Duration::from_secs(60)).await;
         assert_eq!(echo.as_deref(), Ok("0f\n"));

@@ -1,4 +1,4 @@
-//! Builds object keys, as specified in `docs/repository.md`.
+//! Builds object keys, the paths of objects in a repository, as specified in `docs/repository.md`.
 
 use crate::wal::wal_name::Segment;
 use agent_core::pg::{SystemId, TimelineId};
@@ -7,8 +7,8 @@ use std::fmt;
 /// The key of the object that marks a store as a repository and holds its ID.
 pub(crate) const MARKER: &str = "repository.json";
 
-/// Identifies one incarnation of a cluster, and builds the keys of its objects. Each incarnation has its own key
-/// prefix, so WAL of different incarnations never mixes.
+/// Identifies an incarnation, that is, the backups and WAL of one cluster name and system identifier, and builds the
+/// keys of its objects. Each incarnation has its own key prefix, so WAL of different incarnations never mixes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct IncarnationKey {
     cluster: String,
@@ -73,7 +73,7 @@ impl IncarnationKey {
         )
     }
 
-    /// The directory for the segments of 4 GiB of WAL.
+    /// The directory for one 4 GiB range of WAL. `log` is the upper half of the range's LSNs.
     pub(crate) fn wal_directory(&self, timeline: TimelineId, log: u64) -> String {
         format!("{self}/wal/{:08X}/{log:08X}", timeline.0)
     }
@@ -131,7 +131,8 @@ impl IncarnationKey {
         format!("{self}/expiring/beside")
     }
 
-    /// The key of the marker that schedules an auxiliary item for deletion.
+    /// The key of the marker that schedules the deletion of an auxiliary item, which is stored next to the backups and
+    /// WAL. `beside` in the path is a frozen name.
     pub(crate) fn auxiliary_marker(&self, name: &str) -> String {
         format!("{self}/expiring/beside/{name}")
     }
@@ -140,7 +141,8 @@ impl IncarnationKey {
         format!("{self}/mended")
     }
 
-    /// The key of the record of which content replaced the damaged object `key`.
+    /// The key of the record that notes which content replaced the damaged object `key`. `mended` in the path means
+    /// repaired.
     pub(crate) fn repair_record(&self, key: &str) -> String {
         let prefix = format!("{self}/");
         format!("{self}/mended/{}", key.strip_prefix(&prefix).unwrap_or(key))
@@ -167,6 +169,7 @@ impl IncarnationKey {
         format!("{self}/backups/{id}/index/{number:06}")
     }
 
+    /// The key of a backup's file list.
     pub(crate) fn files(&self, id: &str) -> String {
         format!("{self}/backups/{id}/files")
     }
@@ -176,6 +179,7 @@ impl IncarnationKey {
         format!("{self}/backups/{id}")
     }
 
+    /// The directory of the wrapped data keys.
     pub(crate) fn keys(&self) -> String {
         format!("{self}/keys")
     }
@@ -210,6 +214,7 @@ impl IncarnationKey {
         format!("{self}/expiring/wal")
     }
 
+    /// The key of a marker that schedules WAL for deletion.
     pub(crate) fn wal_mark(&self, name: &str) -> String {
         format!("{self}/expiring/wal/{name}")
     }
@@ -227,7 +232,7 @@ impl IncarnationKey {
         format!("{self}/given-up")
     }
 
-    /// The key of a record of WAL that a node discarded.
+    /// The key of a record of WAL that a node discarded without archiving it.
     pub(crate) fn discarded_record(&self, name: &str) -> String {
         format!("{self}/given-up/{name}")
     }
@@ -257,7 +262,7 @@ impl IncarnationKey {
         format!("{self}/successor")
     }
 
-    /// Identifies the current encryption key.
+    /// The key of the record that identifies the current encryption key.
     pub(crate) fn encryption(&self) -> String {
         format!("{self}/encryption")
     }
@@ -271,6 +276,7 @@ impl IncarnationKey {
         format!("{self}/owners/{number:06}")
     }
 
+    /// The object key of the data key `name`.
     pub(crate) fn key(&self, name: &str) -> String {
         format!("{self}/keys/{name}")
     }

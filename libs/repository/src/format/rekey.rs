@@ -1,4 +1,5 @@
-//! Key rotation: records the new repository key, and encrypts the data keys with it.
+//! Rotates the repository key: records the new key, and re-encrypts the data keys (the keys under which objects are
+//! encrypted) with it.
 
 use crate::config::RepositoryConfig;
 use crate::error::Error;
@@ -21,12 +22,12 @@ pub struct Rekeyed {
     pub already: u64,
 }
 
-/// Replaces the key `old` with that of `config` in every incarnation. No data is rewritten. It can be interrupted and
-/// repeated: one of the two keys decrypts each data key at any moment.
+/// Replaces the repository key `old` with the key of `config` in every incarnation. No data is rewritten. The rotation
+/// can be interrupted and repeated: at any moment, one of the two keys decrypts each data key.
 ///
 /// # Errors
-/// `config` has no key, neither key decrypts a data key, or the store fails. Nothing is changed if neither key is the
-/// current one.
+/// Fails if `config` has no key, neither key decrypts a data key, or the store fails. Nothing is changed if neither key
+/// is the current one.
 pub async fn rekey(
     config: &RepositoryConfig,
     old: &Secret,
@@ -35,10 +36,10 @@ pub async fn rekey(
     rekey_in(&Store::connect(config).await?, config, old, progress).await
 }
 
-/// [`rekey`] for some incarnations only.
+/// Like [`rekey`], but only for `incarnations`.
 ///
 /// # Errors
-/// As [`rekey`].
+/// Fails like [`rekey`].
 pub async fn rekey_only(
     config: &RepositoryConfig,
     incarnations: &[IncarnationKey],
@@ -64,6 +65,7 @@ pub(crate) async fn rekey_in(
     rotate(store, config, &all_lines(store).await?, old, progress).await
 }
 
+/// Lists the incarnations (each a cluster name and a system identifier) of all clusters in the store.
 pub(crate) async fn all_lines(store: &Store) -> Result<Vec<IncarnationKey>, Error> {
     let mut lines = Vec::new();
     for cluster in store.list_dirs("").await? {
@@ -84,7 +86,7 @@ struct Rotation<'a> {
 }
 
 impl Rotation<'_> {
-    /// Decrypts a data key that still needs the old key. Returns `None` if it uses the new one.
+    /// Decrypts a data key that still needs the old key. Returns `None` if it already uses the new key.
     fn pending(&self, key: &str, wrapped: Option<&WrappedKey>) -> Result<Option<Secret>, Error> {
         let wrapped = wrapped.ok_or_else(|| {
             self.error(format!(
@@ -170,7 +172,7 @@ async fn rotate(
 
     let (mut done, mut unreadable) = (Rekeyed::default(), None);
     for (incarnation, recorded) in encrypted {
-        // The record comes first, so that writers with the old key stop before the data keys are listed.
+        // Write the record first, so that writers with the old key stop before the data keys are listed.
         if recorded.as_ref() != Some(&new_id) {
             store
                 .replace(&incarnation.encryption(), seal_record(&new_id)?)
@@ -184,7 +186,7 @@ async fn rotate(
                     store.replace(&key, rotation.seal(&key, &data)?).await?;
                     done.changed += 1;
                 }
-                // The remaining data keys must not stay behind with the old key.
+                // Continue, so that the remaining data keys are not left encrypted with the old key.
                 Err(error) => unreadable = unreadable.or(Some(error)),
             }
         }

@@ -1,4 +1,4 @@
-//! Creates a repository's marker, and probes the store for conditional writes.
+//! Creates a repository's marker, the object that holds its ID, and checks that the store supports conditional writes.
 
 use super::{FORMAT, RepositoryMarker, read_marker};
 use crate::config::RepositoryConfig;

@@ -1,7 +1,8 @@
-//! Finds out whether a recovery target is in WAL that a restore or a failover has abandoned.
+//! Determines whether a recovery target is in abandoned WAL: WAL that is no longer in the cluster's timeline history
+//! after a restore or a failover.
 //!
-//! A time identifies one timeline: the one that the cluster was on. LSNs and transaction IDs are used again after a
-//! fork, so pgctl does not guess which one is meant.
+//! A target time identifies one timeline, the one that the cluster was on at that time. LSNs and transaction IDs are
+//! reused after a timeline fork, so pgctl does not guess which timeline is meant.
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::error::Error;
@@ -15,13 +16,13 @@ use agent_core::pg::{Lsn, TimelineId};
 use serde::Serialize;
 use std::fmt;
 
-/// What the operator must know about the timeline of a plan. Times are in microseconds since 1970.
+/// A warning for the operator about the timeline of a restore plan. Times are in Unix microseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum TimelineNote {
     /// The plan follows an abandoned timeline, because the target is on it.
     Abandoned { timeline: TimelineId },
-    /// The operator has chosen another timeline than the one that the cluster was on at the target time.
+    /// At the target time, the cluster was on `timeline`, but the operator has chosen a different one.
     Bypassed { timeline: TimelineId },
     /// The target time is after the last archived commit of this timeline, and before the first of the next.
     AfterEnd {
@@ -56,7 +57,7 @@ impl fmt::Display for TimelineNote {
     }
 }
 
-/// The operator has to choose the timeline.
+/// The target does not identify one timeline, so the operator must choose it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Ambiguous {
     #[error(
@@ -83,7 +84,7 @@ pub enum Ambiguous {
     },
 }
 
-/// The archived WAL of one timeline, from a position on.
+/// The archived WAL of one timeline, starting at `from`.
 #[derive(Debug, Clone, Copy)]
 struct Branch {
     timeline: TimelineId,
@@ -93,12 +94,16 @@ struct Branch {
 /// Where a target time is, relative to the history that a recovery follows.
 #[derive(Debug, PartialEq, Eq)]
 enum TimeLocation {
+    /// The time is in the history that the recovery follows.
     InHistory(Option<TimelineNote>),
+    /// The time is on this abandoned timeline.
     Abandoned(TimelineId),
+    /// The time is after the last archived commit of this abandoned timeline, so the operator must choose.
     Unknown(TimelineId, Ambiguous),
 }
 
 impl Inventory {
+    /// Returns the WAL of `timeline` from the point where it forked from its parent.
     fn own_branch(&self, timeline: TimelineId) -> Branch {
         let fork = self
             .histories
@@ -110,7 +115,7 @@ impl Inventory {
         }
     }
 
-    /// Where the history of `current` leaves `timeline`, if that is an ancestor.
+    /// Returns the LSN at which the history of `current` leaves `timeline`, if `timeline` is an ancestor of `current`.
     fn fork_from(&self, timeline: TimelineId, current: TimelineId) -> Option<Lsn> {
         self.histories.get(&current)?.end_of(timeline)
     }
@@ -146,7 +151,8 @@ impl Inventory {
     }
 }
 
-/// Checks that the target is in the history that a recovery would follow by default, or that the operator has chosen.
+/// Checks that the target is in the timeline history that the operator has chosen, or else in the default one. Returns
+/// a warning for the operator, if there is one.
 pub(crate) async fn check_timeline(
     read: &ReadSegment<'_>,
     backups: &[BackupMetadata],
@@ -185,7 +191,8 @@ pub(crate) async fn check_timeline(
         (target, None) => {
             let mut abandoned = branches.containing(target).await.map_err(unreadable)?;
             abandoned.retain(|timeline| named.is_none_or(|backup| backup.can_reach(inventory, *timeline)));
-            // The current timeline will use each LSN and transaction ID too, perhaps in WAL that is not archived yet.
+            // Only a restore point name can select an abandoned timeline. The current timeline will use each LSN and
+            // transaction ID too, perhaps in WAL that is not archived yet.
             if let (RecoveryTarget::Name(_), &[timeline]) = (target, abandoned.as_slice()) {
                 let in_history = RestoreRequest {
                     target,
@@ -277,7 +284,8 @@ impl Branches<'_, '_> {
         let fork = inventory.fork_from(timeline, current);
         let mut last = self.last_commit(own).await?;
         if let Some(fork) = fork {
-            // The next timeline begins with a copy of the segment with the fork, which may be the only one.
+            // The next timeline begins with a copy of the segment that contains the fork. That copy may be the only one
+            // archived.
             let number = inventory.segment_number(fork);
             if let Some((copy, _)) = inventory.fork_segment_copy(timeline, number) {
                 let segments = vec![Segment::numbered(copy, number, inventory.segment_bytes)];
@@ -315,7 +323,8 @@ impl Branches<'_, '_> {
         })
     }
 
-    /// The timelines outside the history on which a recovery would find an LSN, a transaction or a restore point.
+    /// Returns the timelines outside the history of `current` on which a recovery would find `target`, which is an LSN,
+    /// a transaction or a restore point.
     async fn containing(&self, target: &RecoveryTarget) -> Result<Vec<TimelineId>, Error> {
         let mut found = Vec::new();
         for mut branch in self.inventory.branches_outside(self.current) {

@@ -1,4 +1,4 @@
-//! Plans for targets after two in-place restores and after failovers.
+//! Tests restore planning for targets in abandoned timelines, after two in-place restores and after failovers.
 
 use crate::backup::backup_metadata::tests::entry;
 use crate::restore::abandoned::{Ambiguous, TimelineNote};
@@ -21,8 +21,9 @@ struct Archive {
 }
 
 impl Archive {
-    /// Adds a timeline that forks from timeline 1 at the start of segment `first`. Each segment has one commit at the
-    /// given second, whose transaction ID is the segment number, and a restore point named after that second.
+    /// Adds a timeline that forks from timeline 1 at the start of segment `first`, with one segment for each element of
+    /// `seconds`. Each segment has a commit at that second, whose transaction ID is the segment number, and the restore
+    /// points `at SECOND` and `in SEGMENT`.
     fn with(mut self, timeline: u32, first: u32, seconds: &[i64]) -> Archive {
         self.inventory.segment_bytes = BYTES;
         let timeline = TimelineId(timeline);
@@ -65,7 +66,7 @@ impl Archive {
     }
 }
 
-/// The first restore went back to second 20, and the second one to second 30.
+/// Returns an archive after two restores. The first went back to second 20 of timeline 1, and the second to second 30.
 fn restored_twice() -> Archive {
     let archive = Archive::default().with(1, 1, &[10, 20, 30, 40, 50]);
     archive.with(2, 3, &[100, 110]).with(3, 4, &[200, 210, 220])

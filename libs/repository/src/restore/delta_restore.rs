@@ -21,8 +21,10 @@ pub(crate) struct DeltaFile {
     file: File,
     /// The file has the restored content up to this offset.
     offset: u64,
+    /// A difference was found, so the rest of the file is overwritten.
     differs: bool,
     kept_bytes: u64,
+    /// A buffer for the old content.
     existing: Vec<u8>,
 }
 
@@ -160,7 +162,7 @@ pub(crate) fn begin(data_dir: &Path, system_id: SystemId) -> Result<Flock<File>,
     Ok(file)
 }
 
-/// Whether `directory` contains a restore that did not finish. The next restore into it continues that one.
+/// Whether `directory` contains an unfinished restore. The next restore into the directory resumes it.
 #[must_use]
 pub fn is_interrupted(directory: &Path) -> bool {
     directory.join(RESTORE_MARKER).is_file() && !directory.join(CONTROL_FILE).exists()
@@ -195,7 +197,8 @@ fn tablespace_links(data_dir: &Path) -> Vec<(PathBuf, Option<PathBuf>)> {
         .collect()
 }
 
-/// A tablespace is overwritten only if the directory links to it and no running server does. The others must be empty.
+/// Checks that the tablespace locations may be written. A location is overwritten only if `data_dir` links to it and no
+/// running server does. All other locations must be empty.
 fn check_tablespaces(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<(), String> {
     let (linked, new): (Vec<TablespaceMapping>, Vec<TablespaceMapping>) = mappings
         .iter()
@@ -286,7 +289,7 @@ mod tests {
 
     #[test]
     fn delta_file_gets_new_content_and_keeps_matching_prefix() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
         let path = dir.path().join("f");
         let wanted: Vec<u8> = (0..10_000_u32).map(|at| (at % 251) as u8).collect();
         let change = |at: usize| {
@@ -305,49 +308,49 @@ mod tests {
             ("it is shorter", wanted[..2_500].to_vec(), 2_000),
         ];
         for (case, existing, kept_bytes) in cases {
-            fs::write(&path, existing).expect("written");
-            let mut delta_file = DeltaFile::open(&path, 0o600).expect("opens");
+            fs::write(&path, existing).expect("write the existing file");
+            let mut delta_file = DeltaFile::open(&path, 0o600).expect("open the existing file");
             for piece in wanted.chunks(1_000) {
-                delta_file.feed(piece).expect("taken");
+                delta_file.feed(piece).expect("write the new content");
             }
-            assert_eq!(delta_file.finish().expect("ends"), kept_bytes, "{case}");
-            assert!(fs::read(&path).expect("there") == wanted, "{case}");
+            assert_eq!(delta_file.finish().expect("finish the file"), kept_bytes, "{case}");
+            assert!(fs::read(&path).expect("read the restored file") == wanted, "{case}");
         }
     }
 
     #[test]
     fn accepts_only_unused_directory_with_same_system_id() {
-        let temp_dir = tempfile::tempdir().expect("a folder");
+        let temp_dir = tempfile::tempdir().expect("create a temporary directory");
         let into = temp_dir.path().join("data");
-        fs::create_dir_all(into.join("global")).expect("folders");
+        fs::create_dir_all(into.join("global")).expect("create the data directory");
         let control = |id: u64| fs::write(into.join(CONTROL_FILE), [&id.to_le_bytes()[..], b"rest"].concat());
         let refused = |case: &str| prepare(&into, SystemId(7), &[]).expect_err(case);
         assert!(refused("nobody's").contains("neither empty"));
-        control(8).expect("written");
+        control(8).expect("write the control file");
         assert!(refused("another system's").contains("system identifier 8"));
         control(7).expect("written");
         let mut process = std::process::Command::new("sleep")
             .arg("600")
             .current_dir(&into)
             .spawn()
-            .expect("a process");
+            .expect("spawn sleep");
         let begun = std::time::Instant::now();
         while process_using(&into).is_none() {
-            assert!(begun.elapsed().as_secs() < 20, "it does not start");
+            assert!(begun.elapsed().as_secs() < 20, "the process did not start");
             std::thread::sleep(std::time::Duration::from_millis(5));
         }
         assert!(refused("in use").contains("stop the server"));
-        process.kill().expect("ended");
-        process.wait().expect("gone");
-        std::os::unix::fs::symlink("/tmp", into.join("pg_wal")).expect("a link");
+        process.kill().expect("kill the process");
+        process.wait().expect("wait for the process");
+        std::os::unix::fs::symlink("/tmp", into.join("pg_wal")).expect("create the symbolic link");
         assert!(refused("a link").contains("is a symbolic link"));
-        fs::remove_file(into.join("pg_wal")).expect("removed");
-        prepare(&into, SystemId(7), &[]).expect("taken");
+        fs::remove_file(into.join("pg_wal")).expect("remove the symbolic link");
+        prepare(&into, SystemId(7), &[]).expect("an unused directory with the same system identifier should be accepted");
         assert!(
             !into.join(CONTROL_FILE).exists(),
             "an unfinished restore must not be startable"
         );
         prepare(&into, SystemId(7), &[]).expect("an interrupted restore resumes");
-        prepare(&into, SystemId(8), &[]).expect_err("the marker has another system identifier");
+        prepare(&into, SystemId(8), &[]).expect_err("a marker with another system identifier must be rejected");
     }
 }

@@ -53,9 +53,12 @@ pub struct RestoreStats {
 pub struct Destination<'a> {
     /// An existing directory. It must be empty or contain an interrupted restore, unless `delta` is set.
     pub data_dir: &'a Path,
+    /// The locations of the tablespaces.
     pub mappings: &'a [TablespaceMapping],
-    /// `data_dir` may be a data directory of the same cluster. Its matching blocks stay, and everything else is replaced.
+    /// If set, `data_dir` may be a data directory of the same cluster. Its matching blocks are kept, and everything
+    /// else is replaced.
     pub delta: bool,
+    /// An old data directory from which matching blocks are copied instead of fetched.
     pub seed: Option<Seed>,
 }
 
@@ -306,11 +309,14 @@ async fn extract_archive(
     writer.finish().await.map_err(failed)
 }
 
+/// Writes the entries of one backup's tar archive into the data directory.
 struct Extractor {
     data_dir: PathBuf,
     /// The destination may already have files.
     is_delta: bool,
+    /// The archive belongs to an incremental backup.
     is_incremental: bool,
+    /// The archive is the last of the chain.
     is_last: bool,
     open: Option<OutputFile>,
     links: TablespaceLinks,

@@ -17,12 +17,15 @@ use agent_core::pg::{Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
-/// A file in the data directory that holds the unfinished last record of the segment served last.
+/// A file in the data directory that remembers the record at the end of the most recently served segment, if that
+/// record continues in the next segment.
 const OPEN_RECORD_FILE: &str = "pgctl.open-record";
 
 /// The expensive part of [`RecoveryPlan::validate_segment`], which depends only on the segment and can be done in advance.
 pub(crate) struct SegmentScan {
+    /// The tablespaces that the segment creates.
     found: TablespaceScan,
+    /// The record that continues in the next segment, if any, or the damage found in the segment.
     records: Result<Option<OpenRecord>, WalDamage>,
 }
 
@@ -38,24 +41,25 @@ pub struct RecoveryPlan {
     pub timelines: Vec<TimelineId>,
     /// The WAL ranges to replay, oldest first.
     pub spans: Vec<SegmentRange>,
-    /// All segments up to this one were archived when the plan was made.
+    /// The timeline and number of the last segment before any gap. All segments up to this one were archived when the
+    /// plan was made.
     pub reach: (TimelineId, u64),
-    /// Whether there was more WAL after `reach`, beyond a gap.
+    /// Whether the archive has a gap after `reach`, followed by more WAL.
     pub hole_beyond: bool,
     /// Set if the segment after `reach` must be taken from a later timeline.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy: Option<ForkSegment>,
-    /// The restore is temporary, and must write nothing outside its own directory.
+    /// Whether the restore is temporary, as in a restore drill. It must then write nothing outside its own directory.
     #[serde(default)]
     pub throw_away: bool,
-    /// There is no recovery target. The server would mistake damaged WAL for the end of the archive, and start
-    /// accepting writes.
+    /// Whether there is no recovery target. The server would then mistake damaged WAL for the end of the archive, and
+    /// start accepting writes.
     #[serde(default)]
     pub to_the_end: bool,
     /// The backup's start. Earlier WAL is not read.
     #[serde(default)]
     pub start: Option<Lsn>,
-    /// The fork position of each timeline that has ended. The segment that contains it is incomplete.
+    /// The LSN at which each ended timeline was left for a new one. The segment that contains that LSN is incomplete.
     #[serde(default)]
     pub ends: Vec<(TimelineId, Lsn)>,
 }
@@ -173,11 +177,11 @@ impl RecoveryPlan {
         Ok(Some(fetched))
     }
 
-    /// Rejects a segment whose replay in the data directory `data_dir` would create a tablespace in a forbidden location.
-    /// Call this only when the server requests the segment, because earlier WAL can change the result.
+    /// Rejects a segment whose replay in the data directory `data_dir` would create a tablespace in a forbidden
+    /// location. Call this only when the server requests the segment, because earlier WAL can change the result.
     ///
     /// # Errors
-    /// Returns [`Error::Refused`] with the location and the conflict, or if damaged WAL would end the recovery early.
+    /// Returns [`Error::Refused`] if the location is forbidden, or if damaged WAL would end the recovery early.
     pub async fn validate_segment(
         &self,
         repository: &Repository,
@@ -221,8 +225,9 @@ impl RecoveryPlan {
             let incarnation = IncarnationKey::from_parts(&self.cluster, &self.incarnation);
             match repository.get_wal(&incarnation, WalName::Segment(next)).await {
                 Ok(next) => created.extend(parse_split_record(&beginning, &next.content)),
-                // Either recovery never reaches the end of the record, or that WAL is not archived yet and the
-                // cluster's tablespaces were set aside together with it.
+                // The next segment is missing. Either recovery never reaches the end of the record, or the segment was
+                // not archived and comes from the old data directory, whose tablespaces were set aside together with
+                // it.
                 Err(error) if error.is_missing() => {}
                 Err(error) => return Err(error),
             }
@@ -269,7 +274,8 @@ impl RecoveryPlan {
             .map(|(_, open)| open);
         let is_unread = |at: Lsn| {
             let is_past = |(timeline, end): &(TimelineId, Lsn)| *timeline == segment.timeline && *end <= at;
-            // A timeline can continue after a fork, for example after an in-place restore.
+            // Tolerate damage after a fork only in the last segment, because a timeline can continue after a fork, for
+            // example after an in-place restore.
             let is_last = number >= self.reach.1;
             self.start.is_some_and(|start| at < start) || (is_last && self.ends.iter().any(is_past))
         };
@@ -370,6 +376,8 @@ mod tests {
     use agent_core::pg::SystemId;
     use std::sync::Arc;
 
+    /// Returns a recovery plan that replays segments 4 to 9 of timeline 1, then timeline 3, which is archived up to
+    /// segment 12.
     fn order() -> RecoveryPlan {
         let span = |timeline, first, last| SegmentRange {
             timeline: TimelineId(timeline),
@@ -399,7 +407,7 @@ mod tests {
         let opened =
             Repository::from_store_with_config(&config, Arc::<object_store::memory::InMemory>::default())
                 .await;
-        let repository = opened.expect("opens");
+        let repository = opened.expect("open the repository");
         let incarnation = IncarnationKey::new("demo", SystemId(77));
         let segment = |timeline, number| Segment::numbered(TimelineId(timeline), number, MIB);
         let first = segment(3, 10);
@@ -412,8 +420,8 @@ mod tests {
             now: String::new(),
             diverged: false,
         };
-        let put = repository.put_wal(&file.expect("a segment"), &source).await;
-        put.expect("is put");
+        let put = repository.put_wal(&file.expect("the segment should be valid"), &source).await;
+        put.expect("archive the segment");
         let (valid_bytes, end) = (500, Lsn(10 * MIB + 500));
         let order = RecoveryPlan {
             repository_id: repository.id().to_owned(),
@@ -436,9 +444,9 @@ mod tests {
             let fetched = order
                 .fetch(&repository, WalName::Segment(segment(1, number)))
                 .await;
-            fetched.expect("an answer").map(|fetched| fetched.content)
+            fetched.expect("the fetch should succeed").map(|fetched| fetched.content)
         };
-        let got = fetch(10).await.expect("a copy");
+        let got = fetch(10).await.expect("the segment should come from the next timeline");
         assert_eq!(got.len(), content.len());
         assert_eq!(got[..valid_bytes], content[..valid_bytes]);
         assert!(
@@ -454,7 +462,7 @@ mod tests {
         content[5_000] ^= 1;
         let (segment, data_dir) = (
             Segment::numbered(TimelineId(1), 5, MIB),
-            tempfile::tempdir().expect("a directory"),
+            tempfile::tempdir().expect("create a temporary directory"),
         );
         for (last, is_tolerated) in [(5, true), (9, false)] {
             let order = RecoveryPlan {
@@ -485,7 +493,7 @@ mod tests {
         assert_eq!(
             next(&order, 1, 8),
             [segment(1, 9), segment(3, 10), segment(3, 11), segment(3, 12)],
-            "across the fork, and not beyond the reach"
+            "the next segments must cross the fork and stop at the last archived one"
         );
         for (timeline, number, case) in [(3, 12, "the last"), (3, 13, "beyond"), (1, 10, "behind the fork")] {
             assert_eq!(next(&order, timeline, number), [], "{case}");
@@ -497,7 +505,7 @@ mod tests {
         assert_eq!(
             next(&short, 1, 4),
             [segment(1, 5), segment(1, 6)],
-            "a hole follows"
+            "the next segments must stop at the gap"
         );
     }
 

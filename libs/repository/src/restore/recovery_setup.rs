@@ -19,7 +19,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-/// Files of the server that was backed up.
+/// Files that belong to the server that was backed up, and must not apply to the restored one.
 const FILES_TO_REMOVE: [&str; 4] = [
     "standby.signal",
     "recovery.signal",
@@ -27,9 +27,10 @@ const FILES_TO_REMOVE: [&str; 4] = [
     "pgctl.pass",
 ];
 const RECOVERY_PLAN_FILE: &str = "pgctl.recovery.json";
-/// The file that an agent generates. Overrides in this file disappear if an agent takes the directory over.
+/// The settings file that an agent generates. Overrides in this file disappear if an agent later manages the directory.
 const AGENT_SETTINGS: &str = "pgctl.conf";
-/// Directory in the data directory. `recovery_end_command` removes it.
+/// The directory, inside the data directory, through which the server gets its WAL. It holds a repository configuration
+/// and any copied WAL. `recovery_end_command` removes it.
 const HANDOVER_DIR: &str = "pgctl-recovery";
 /// The first server version with `recovery_prefetch`.
 const PREFETCH_VERSION: u32 = 150_000;
@@ -37,6 +38,7 @@ const PREFETCH_VERSION: u32 = 150_000;
 /// The recovery of one restored data directory.
 #[derive(Clone, Copy)]
 pub struct RecoverySetup<'a> {
+    /// The restored data directory.
     pub data: &'a Path,
     pub config: &'a RepositoryConfig,
     pub repository: &'a Repository,
@@ -44,7 +46,7 @@ pub struct RecoverySetup<'a> {
     pub inventory: &'a Inventory,
     pub plan: &'a RestorePlan,
     pub backup: &'a BackupMetadata,
-    /// See [`RecoveryPlan::throw_away`].
+    /// Whether the restore is temporary. See [`RecoveryPlan::throw_away`].
     pub is_temporary: bool,
 }
 
@@ -57,6 +59,7 @@ impl RecoverySetup<'_> {
             && !handover_config(data).exists()
     }
 
+    /// Returns the recovery plan.
     fn order(&self) -> RecoveryPlan {
         RecoveryPlan {
             throw_away: self.is_temporary,
@@ -64,12 +67,14 @@ impl RecoverySetup<'_> {
         }
     }
 
-    /// Writes the configuration of a server that neither archives WAL nor streams from a primary; `settings` take
-    /// precedence. The server runs `pgctl` with `config_file`, or else with the file that [`RecoverySetup::hand_over`]
-    /// writes. Returns the certificate file whose absence turned SSL off, if any.
+    /// Configures a server that neither archives WAL nor streams from a primary. `settings` override the generated
+    /// ones. The server's `restore_command` runs `pgctl` with `config_file`, or else with the file that
+    /// [`RecoverySetup::hand_over`] writes.
+    ///
+    /// If a certificate file is unreadable, turns SSL off and returns that file's name.
     ///
     /// # Errors
-    /// A file could not be read or written.
+    /// Fails if a file cannot be read or written.
     pub fn configure(
         &self,
         pgctl: &Path,
@@ -93,7 +98,7 @@ impl RecoverySetup<'_> {
             &order.map_err(Error::file("write", &self.data.join(RECOVERY_PLAN_FILE)))?,
         )?;
 
-        // The target of an earlier recovery would be a second one, which the server rejects.
+        // Remove the target of any earlier recovery, because the server rejects multiple targets.
         let old = read("postgresql.auto.conf")?.unwrap_or_default();
         let lines = old.split_inclusive(|byte| *byte == b'\n');
         let kept = lines.filter(|text_line| !text_line.trim_ascii_start().starts_with(b"recovery_target"));
@@ -174,10 +179,10 @@ impl RecoverySetup<'_> {
     /// Gives the server's account access to the WAL. Returns the number of segments that were copied.
     ///
     /// # Errors
-    /// Required WAL is missing or damaged, or a file could not be written.
+    /// Fails if required WAL is missing or damaged, or a file cannot be written.
     pub async fn hand_over(&self) -> Result<u64, Error> {
         let directory = self.data.join(HANDOVER_DIR);
-        // The backup contains one if its cluster was bootstrapped from an unfinished recovery.
+        // The backup contains this directory if its cluster was bootstrapped from an unfinished recovery.
         ignore_not_found(os_account::remove_dir_all(&directory))
             .map_err(Error::file("remove", &directory))?;
         os_account::create_dir_all(&directory).map_err(Error::file("create", &directory))?;
@@ -189,8 +194,8 @@ impl RecoverySetup<'_> {
             copied =
                 Box::pin(order.stage(self.repository, self.inventory, target, self.backup.stop, &config))
                     .await?;
-            // The prefetcher reads any number of nearly empty segments beyond the target, and would stop at the end
-            // of the copy.
+            // PostgreSQL's prefetcher reads any number of nearly empty segments beyond the target, and would stop
+            // recovery at the end of the copied WAL.
             if *target != RecoveryTarget::Latest && self.backup.server_version >= PREFETCH_VERSION {
                 let path = self.data.join(AGENT_SETTINGS);
                 os_account::scope(|| File::options().append(true).create(true).open(&path))
@@ -198,7 +203,7 @@ impl RecoverySetup<'_> {
                     .map_err(Error::file("write", &path))?;
             }
         }
-        // Written last: without this file, an interrupted copy cannot be used for a recovery.
+        // Write this file last, so that an interrupted copy cannot be used for a recovery.
         let path = handover_config(self.data);
         let file = BTreeMap::from([("archive", BTreeMap::from([("repositories", [config])]))]);
         toml::to_string(&file)

@@ -10,8 +10,8 @@ use crate::wal::inventory::Inventory;
 use agent_core::units::Size;
 use serde::{Deserialize, Serialize};
 
-/// The measurements in a drill result. A drill runs with little memory at the lowest priority, so a real restore is
-/// rarely slower.
+/// The measurements in the result of a restore drill (a test restore). A drill runs with little memory at the lowest
+/// priority, so a real restore is rarely slower.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct DrillSpeed {
     #[serde(default)]
@@ -194,7 +194,7 @@ fn archived_at_ms(plan: &RestorePlan, inventory: &Inventory, number: u64) -> Opt
     inventory.written_ms.get(&(timelines.next()?, number)).copied()
 }
 
-/// Scales `total_ms` by `part / all`.
+/// Scales `total_ms` by `part / total`.
 fn scale_ms(total_ms: u64, part: u64, total: u64) -> u64 {
     let scale_ms = u128::from(total_ms) * u128::from(part) / u128::from(total.max(1));
     u64::try_from(scale_ms).unwrap_or(u64::MAX)
@@ -260,7 +260,7 @@ mod tests {
     }
 
     fn minutes(number: u64) -> i64 {
-        60_000 * i64::try_from(number).expect("small")
+        60_000 * i64::try_from(number).expect("the number should fit into an i64")
     }
 
     fn drill_speed(restore_ms: u64, bytes: u64, recovery_ms: u64, wal_segments: u64) -> DrillSpeed {
@@ -315,7 +315,7 @@ mod tests {
         let (plan, entry, inventory) = fixture(RecoveryTarget::Immediate);
         let speed = drill_speed(10_000, 100 << 20, 5_000, 50);
         let estimate = RestoreEstimate::new(&plan, &entry, 600 << 20, &inventory, Some(&speed));
-        let times = estimate.times.as_ref().expect("measured");
+        let times = estimate.times.as_ref().expect("the estimate should have durations");
         assert_eq!((times.restore_ms, times.recovery_ms), (60_000, 100));
         let lines = estimate.lines();
         assert_eq!(
@@ -333,6 +333,6 @@ mod tests {
         // A drill that replayed no WAL must not cause a division by zero.
         let speed = drill_speed(10, 1, 0, 0);
         let estimate = RestoreEstimate::new(&plan, &entry, u64::MAX, &inventory, Some(&speed));
-        assert_eq!(estimate.times.expect("measured").restore_ms, u64::MAX);
+        assert_eq!(estimate.times.expect("the estimate should have durations").restore_ms, u64::MAX);
     }
 }

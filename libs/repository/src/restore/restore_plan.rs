@@ -17,7 +17,7 @@ pub enum RecoveryTarget {
     Latest,
     /// The end of the backup.
     Immediate,
-    /// Microseconds since 1970.
+    /// A time in Unix microseconds. It is serialized in milliseconds.
     #[serde(serialize_with = "crate::timestamp::serialize_as_ms")]
     Time(i64),
     Lsn(Lsn),
@@ -27,7 +27,7 @@ pub enum RecoveryTarget {
 }
 
 impl RecoveryTarget {
-    /// A time in milliseconds since 1970.
+    /// Returns the target for a time in Unix milliseconds.
     #[must_use]
     pub fn time_ms(ms: i64) -> RecoveryTarget {
         RecoveryTarget::Time(ms.saturating_mul(1_000))
@@ -54,15 +54,16 @@ pub struct RestorePlan {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target_at: Option<Lsn>,
     pub timeline: TimelineId,
+    /// A warning for the operator about the timeline.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timeline_note: Option<TimelineNote>,
-    /// The WAL to replay, oldest first. The last range is open and ends where the archive does.
+    /// The WAL to replay, oldest first. The last range is open-ended: it ends where the archive does.
     pub spans: Vec<SegmentRange>,
     /// The name of the last segment before any gap.
     pub reach: String,
-    /// That segment's timeline and number. Recovery must not end before it, except at its target.
+    /// The timeline and number of the segment `reach`. Recovery must not end before it, except at its target.
     pub reach_at: (TimelineId, u64),
-    /// When that segment was archived, in Unix milliseconds.
+    /// When the segment `reach` was archived, in Unix milliseconds.
     pub reach_ms: Option<i64>,
     /// The maximum number of segments to replay.
     pub segments: u64,

@@ -1,7 +1,7 @@
 //! Copies the WAL of one recovery into a local, unencrypted repository.
 //!
-//! A server that root restored runs under an account that has neither the repository's key nor its credentials. The copy
-//! has the same repository id, so the same [`RecoveryPlan`] applies: a missing segment still stops the recovery.
+//! A server that root restored runs under an account that has neither the repository's key nor its credentials. The
+//! copy has the same repository ID, so the same [`RecoveryPlan`] applies: a missing segment still stops the recovery.
 
 use crate::config::RepositoryConfig;
 use crate::error::Error;
@@ -30,7 +30,7 @@ impl RecoveryPlan {
     /// `consistent` is the end of the base backup. Returns the number of segments.
     ///
     /// # Errors
-    /// A required file is missing or damaged, or could not be written.
+    /// Fails if a required file is missing or damaged, or cannot be written.
     pub(crate) async fn stage(
         &self,
         source: &Repository,

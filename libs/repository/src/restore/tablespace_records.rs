@@ -25,12 +25,14 @@ pub(crate) struct TablespaceScan {
     pub cut_off: Option<Vec<u8>>,
 }
 
-/// Scans the records of a whole segment. A record that began in the previous segment is judged by the part in this one.
+/// Scans the records of a whole segment. For a record that began in the previous segment, only the part in this segment
+/// is examined.
 pub(crate) fn scan_segment(segment: &[u8]) -> TablespaceScan {
     let mut found = TablespaceScan::default();
     let mut pages = RecordReader::new(segment);
     let rest = pages.leading_continuation();
-    // The record's type is in the previous segment, unless only its first one or two words are.
+    // The type of a continued record is visible only if the previous segment holds just its first one or two words. Try
+    // both cases.
     for words in [1, 2] {
         let mut padded = vec![0; words * ALIGNMENT];
         padded.extend_from_slice(&rest);
@@ -110,11 +112,11 @@ mod tests {
                     .chain(finished)
                     .chain(next.created)
                     .collect();
-                assert_eq!(all, [tablespace_at(path)], "behind {gap} bytes of others");
+                assert_eq!(all, [tablespace_at(path)], "after {gap} bytes of other records");
             }
             assert!(
                 cut > 0 || path.len() < 100,
-                "none was cut off by the end of the segment"
+                "no record was split at the end of the segment"
             );
         }
     }
@@ -126,7 +128,7 @@ mod tests {
             let mut second = vec![0; SEGMENT];
             second[2..4].copy_from_slice(&(FIRST_IS_CONTRECORD | LONG_HEADER).to_le_bytes());
             let rest = &creation[visible..];
-            second[16..20].copy_from_slice(&u32::try_from(rest.len()).expect("short").to_le_bytes());
+            second[16..20].copy_from_slice(&u32::try_from(rest.len()).expect("the length should fit into a u32").to_le_bytes());
             second[36..40].copy_from_slice(&u32::try_from(PAGE).expect("short").to_le_bytes());
             second[LONG_HEADER_BYTES..LONG_HEADER_BYTES + rest.len()].copy_from_slice(rest);
             let found = match visible > RMID_OFFSET {
@@ -138,7 +140,7 @@ mod tests {
             assert_eq!(
                 found,
                 [tablespace_at("/srv/fast")],
-                "{visible} bytes in the first"
+                "{visible} bytes in the first segment"
             );
         }
     }

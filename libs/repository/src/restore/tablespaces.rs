@@ -14,8 +14,8 @@ pub(crate) const PG_TBLSPC: &str = "pg_tblspc";
 /// The longest link target that a tar header can hold. A restored server with a longer tablespace path could not be
 /// backed up.
 const MAX_LOCATION_BYTES: usize = 99;
-/// These mark the directories that an agent has set aside. Like `lost+found`, they may exist in an otherwise empty
-/// tablespace location.
+/// A name that contains one of these marks a directory that an agent has set aside. Like `lost+found`, such directories
+/// may exist in an otherwise empty tablespace location.
 const SET_ASIDE_INFIXES: [&str; 2] = [".before-restore-", ".diverged-"];
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
@@ -386,6 +386,7 @@ impl TablespaceCollector {
 /// The tablespace links of a data directory that is being restored.
 #[derive(Debug, Default)]
 pub(crate) struct TablespaceLinks {
+    /// The OIDs of the tablespaces that have a location in this restore.
     placed: BTreeSet<u32>,
     /// The tablespaces that an earlier backup of the chain has, but that were dropped since.
     dropped: BTreeSet<u32>,

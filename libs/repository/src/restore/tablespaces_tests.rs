@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 const MIB: u64 = 1 << 20;
+/// The name of the version-specific directory in each tablespace.
 const VERSION: &str = "PG_17_202406281";
 const PAGE: usize = 8192;
 
@@ -25,10 +26,10 @@ struct Fixture {
 
 impl Fixture {
     async fn new() -> Fixture {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("create a directory");
         fs::create_dir(dir.path().join("repository")).expect("a folder");
         let config = RepositoryConfig::directory("near", dir.path().join("repository"));
-        let repository = Repository::open_to_write(&config, None).await.expect("opens");
+        let repository = Repository::open_to_write(&config, None).await.expect("open the repository");
         Fixture {
             folder: dir,
             repository,
@@ -43,6 +44,8 @@ impl Fixture {
         IncarnationKey::new("demo", SystemId(77))
     }
 
+    /// Stores a backup that starts at LSN `start` and consists of the tar entries `files`, a control file and a
+    /// manifest.
     async fn take(&self, id: &str, start: u64, parent: Option<&str>, files: &[Vec<u8>]) -> BackupMetadata {
         let manifest = format!(
             r#"{{"PostgreSQL-Backup-Manifest-Version": 2, "System-Identifier": 77, "Files": [],
@@ -67,11 +70,11 @@ impl Fixture {
             parent: parent.map(str::to_owned),
         };
         let repositories = std::slice::from_ref(&self.repository);
-        let mut writer = BackupWriter::begin(repositories, identity).await.expect("begins");
+        let mut writer = BackupWriter::begin(repositories, identity).await.expect("begin the backup");
         for file in files.iter().chain(&end) {
-            writer.write(file).await.expect("is taken");
+            writer.write(file).await.expect("write the archive");
         }
-        writer.finish(2).await.expect("is finished")
+        writer.finish(2).await.expect("finish the backup")
     }
 
     /// Takes a full backup with two tablespaces.
@@ -94,8 +97,8 @@ impl Fixture {
         self.take("full", 4 * MIB, None, &files).await
     }
 
-    /// Takes an incremental backup of it, in which one page has changed, one file and one tablespace are dropped, and
-    /// one tablespace is new.
+    /// Takes an incremental backup based on the one from `full`. One page has changed, one file and one tablespace are
+    /// dropped, and one tablespace is new.
     async fn incremental(&self) -> BackupMetadata {
         let mut changed: Vec<u8> = [0xd3ae_1f0d_u32, 1, 2, 1]
             .iter()
@@ -133,11 +136,11 @@ impl Fixture {
                 )
             })
             .collect();
-        map_tablespaces(&backup.tablespaces, &remaps).expect("placed")
+        map_tablespaces(&backup.tablespaces, &remaps).expect("map the tablespaces")
     }
 
     async fn restore(&self, backup: &BackupMetadata, mappings: &[TablespaceMapping]) -> Result<(), String> {
-        fs::create_dir_all(self.at("data")).expect("a folder");
+        fs::create_dir_all(self.at("data")).expect("create the data directory");
         restore_into(
             &self.repository,
             backup,
@@ -157,7 +160,7 @@ impl Fixture {
 }
 
 fn remove(path: &Path) {
-    fs::remove_dir_all(path).expect("removed");
+    fs::remove_dir_all(path).expect("remove the directory");
 }
 
 #[tokio::test]
@@ -170,18 +173,18 @@ async fn restores_tablespaces_to_mapped_locations() {
         .map(|tablespace| (tablespace.oid, tablespace.bytes))
         .collect();
     assert_eq!(known, [(16_384, 2 * PAGE as u64 + 13), (16_385, 4)]);
-    let json = serde_json::to_string(&backup).expect("json");
+    let json = serde_json::to_string(&backup).expect("serialize the metadata");
     assert_eq!(
-        serde_json::from_str::<BackupMetadata>(&json).expect("read"),
+        serde_json::from_str::<BackupMetadata>(&json).expect("parse the metadata"),
         backup
     );
     fixture
         .restore(&backup, &fixture.temp_mappings(&backup))
         .await
-        .expect("restored");
+        .expect("restore the backup");
     let slow = fixture.at("spaces/16385");
     assert_eq!(
-        fs::read_link(fixture.at("data/pg_tblspc/16385")).expect("a link"),
+        fs::read_link(fixture.at("data/pg_tblspc/16385")).expect("read the tablespace link"),
         slow
     );
     assert_eq!(
@@ -212,22 +215,22 @@ async fn incremental_backup_determines_restored_tablespaces() {
     );
     // The restore must not remove a directory that an agent has set aside.
     let aside = fixture.at("spaces/16384/PG_17_202406281.before-restore-x");
-    fs::create_dir_all(&aside).expect("a folder");
+    fs::create_dir_all(&aside).expect("create the set-aside directory");
     fixture
         .restore(&backup, &fixture.temp_mappings(&backup))
         .await
-        .expect("restored");
+        .expect("restore the backup");
     let changed = fixture
         .read(&format!("spaces/16384/{VERSION}/5/1"))
-        .expect("is there");
+        .expect("the relation file should exist");
     assert!(
         changed == [vec![1; PAGE], vec![9; PAGE]].concat(),
-        "the changed page over the old one"
+        "the changed page must replace the old one"
     );
     assert_eq!(
         fixture.read(&format!("spaces/16384/{VERSION}/5/2")),
         None,
-        "a file that was dropped"
+        "a dropped file must not be restored"
     );
     assert_eq!(
         fixture.read(&format!("spaces/16386/{VERSION}/5/4")),
@@ -245,16 +248,16 @@ async fn rejects_bad_mapping_before_writing() {
     let message = fixture
         .restore(&backup, &mappings[..1])
         .await
-        .expect_err("one has no place");
+        .expect_err("a tablespace without a mapping must be rejected");
     assert!(
         message.contains("no location specified for tablespace 16385"),
         "{message}"
     );
-    fs::create_dir_all(fixture.at("spaces/16385/PG_17_1")).expect("a folder");
+    fs::create_dir_all(fixture.at("spaces/16385/PG_17_1")).expect("create another server's directory");
     let message = fixture
         .restore(&backup, &mappings)
         .await
-        .expect_err("it is in use");
+        .expect_err("a location in use must be rejected");
     assert!(message.contains("not empty"), "{message}");
     assert!(!fixture.at("spaces/16384").exists() && !fixture.at("data/pg_tblspc").exists());
     remove(&fixture.at("spaces"));
@@ -268,9 +271,9 @@ async fn rejects_bad_mapping_before_writing() {
     fixture
         .restore(&backup, &inside)
         .await
-        .expect_err("in the data directory");
-    fs::create_dir_all(fixture.at("data/global")).expect("a folder");
-    fs::write(fixture.at("data/global/pg_control"), 77_u64.to_le_bytes()).expect("written");
+        .expect_err("a location inside the data directory must be rejected");
+    fs::create_dir_all(fixture.at("data/global")).expect("create the data directory");
+    fs::write(fixture.at("data/global/pg_control"), 77_u64.to_le_bytes()).expect("write the control file");
     let delta_result = restore_delta(
         &fixture.repository,
         &backup,
@@ -284,7 +287,7 @@ async fn rejects_bad_mapping_before_writing() {
     assert!(message.contains("overlaps"), "{message}");
     assert!(
         fixture.at("data/global/pg_control").exists(),
-        "nothing was touched"
+        "a rejected restore must not remove the control file"
     );
 }
 
@@ -294,17 +297,17 @@ async fn detects_damage_in_a_tablespace() {
     let backup = fixture.full().await;
     let incarnation = Fixture::incarnation();
     let verified = verify(&fixture.repository, &incarnation, None, Some("full"), |_, _| {});
-    let verified = verified.await.expect("is read");
+    let verified = verified.await.expect("verify the backup");
     assert_eq!((verified.backups, verified.tablespaces), (1, 2));
     let part = fixture
         .at("repository")
         .join(Fixture::incarnation().part("full", 0));
-    let mut bytes = fs::read(&part).expect("a part");
+    let mut bytes = fs::read(&part).expect("read the part");
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
-    fs::write(&part, bytes).expect("damaged");
+    fs::write(&part, bytes).expect("damage the part");
     let verified = verify(&fixture.repository, &incarnation, None, Some("full"), |_, _| {});
-    let findings = verified.await.expect("is read").findings;
+    let findings = verified.await.expect("verify the backup").findings;
     assert!(
         findings
             .iter()
@@ -313,10 +316,10 @@ async fn detects_damage_in_a_tablespace() {
     fixture
         .restore(&backup, &fixture.temp_mappings(&backup))
         .await
-        .expect_err("damaged");
+        .expect_err("restoring a damaged backup must fail");
     assert!(
         !fixture.at("data/global/pg_control").exists(),
-        "it cannot be started"
+        "a failed restore must not leave a control file"
     );
 }
 
@@ -337,7 +340,7 @@ async fn rejects_links_other_than_tablespaces() {
         };
         let mut writer = BackupWriter::begin(std::slice::from_ref(&fixture.repository), identity)
             .await
-            .expect("begins");
+            .expect("begin the backup");
         assert!(writer.write(&link(path, "/etc")).await.is_err(), "{path}");
     }
 }

@@ -1,8 +1,9 @@
 //! Locates a recovery target in the archived WAL.
 //!
-//! The server recognizes the target when it gets there, but two choices must be made before it starts: the newest
-//! backup before a transaction or restore point, and the timeline of a target before a failover. If recovery ends
-//! before its target timeline begins, PostgreSQL writes a history in which that timeline ends before it starts.
+//! The server recognizes the target when replay reaches it, but two choices must be made before the server starts:
+//! * For a transaction or restore point, which backup is the newest one before it.
+//! * For a target before a failover, which timeline it is on. If recovery ends before its target timeline begins,
+//!   PostgreSQL writes a history in which that timeline ends before it starts.
 
 use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
 use crate::error::Error;
@@ -19,12 +20,13 @@ use agent_core::pg::{Lsn, TimelineId};
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, StreamExt};
 
-/// Limits on the segments that are read concurrently.
+/// This constant and the next limit how much WAL is read concurrently.
 const MAX_READ_AHEAD_BYTES: u64 = 64 << 20;
 const MAX_READ_AHEAD_SEGMENTS: u64 = 4;
-/// `RM_XLOG_ID`, `XLOG_RESTORE_POINT`
+/// The resource manager ID and record type of a restore point: PostgreSQL's `RM_XLOG_ID` and `XLOG_RESTORE_POINT`.
 const RESTORE_POINT: (u8, u8) = (0, 0x70);
-/// The resource manager of transactions. Its record types share their byte with a flag, which `XACT_OPMASK` masks.
+/// The resource manager of transactions. Its record types, which follow, share their byte with a flag that
+/// `XACT_OPMASK` removes.
 const RM_XACT_ID: u8 = 1;
 const XACT_OPMASK: u8 = 0x70;
 const COMMIT: u8 = 0;
@@ -43,9 +45,9 @@ pub(crate) struct TargetLocation {
     pub at: Option<Lsn>,
 }
 
-/// Like [`crate::restore::restore_plan()`], but first searches the archived WAL for the target if necessary. For a transaction or
-/// restore point, it may read all WAL since the oldest backup, newest first. Calls `progress` with the name of each segment
-/// read.
+/// Like `restore_plan::plan`, but first searches the archived WAL for the target if necessary. For a transaction or
+/// restore point, it may read all WAL since the oldest backup, newest first. Calls `progress` with the name of each
+/// segment read.
 ///
 /// # Errors
 /// Explains why the restore cannot be planned.
@@ -99,7 +101,7 @@ pub(crate) async fn plan_reading(
 }
 
 /// Returns an error if a plan has a time target and no later commit is archived, because the server could then not
-/// determine where to stop. Returns `None` if there is one, or if the WAL could not be read.
+/// determine where to stop. Returns `None` if there is a later commit, or if the WAL could not be read.
 pub async fn check_commit_after_target(
     repository: &Repository,
     incarnation: &IncarnationKey,
@@ -134,6 +136,7 @@ pub async fn check_commit_after_target(
     })
 }
 
+/// Reads the content of a segment. `None` means that the search should skip the segment.
 pub(crate) type ReadSegment<'a> =
     dyn Fn(Segment) -> BoxFuture<'a, Result<Option<Vec<u8>>, Error>> + Sync + 'a;
 
@@ -327,7 +330,7 @@ struct SegmentMatch {
     first: Option<Lsn>,
 }
 
-/// The time of a commit or abort record, in microseconds since 1970.
+/// The time of a commit or abort record, in Unix microseconds.
 pub(crate) fn commit_time(record: &[u8]) -> Option<i64> {
     let (rmid, info) = record_type(record)?;
     let ends = [COMMIT, ABORT, COMMIT_PREPARED, ABORT_PREPARED];
@@ -407,7 +410,7 @@ pub(crate) mod tests {
         let fork = 5 * BYTES + BYTES / 2;
         for (timeline, numbers) in [(1, 1..=6), (2, 5..=8)] {
             for number in numbers {
-                let own = u32::try_from(number).expect("small");
+                let own = u32::try_from(number).expect("the number should fit into a u32");
                 let ms = i64::from(own) * MINUTE;
                 let mut records = vec![commit(own, ms), restore_point(&format!("in {number}"))];
                 if [3, 7].contains(&number) {
@@ -446,6 +449,7 @@ pub(crate) mod tests {
     }
 
     impl Fixture {
+        /// Returns the timeline and the segment number at which the search locates `target`.
         async fn locate_target(
             &self,
             target: &RecoveryTarget,
@@ -461,7 +465,7 @@ pub(crate) mod tests {
                 async move { Ok(content) }.boxed()
             };
             let found = locate(&read, &self.backups, &self.inventory, &request, &|_| ()).await;
-            let found = found.expect("nothing fails")?;
+            let found = found.expect("the search should succeed")?;
             Some((found.timeline.0, found.at.map(|at| at.0 / BYTES)))
         }
     }
@@ -496,7 +500,7 @@ pub(crate) mod tests {
         let located = fixture
             .locate_target(&RecoveryTarget::Name("nightly".to_owned()), None)
             .await;
-        assert_eq!(located, Some((1, Some(3))), "the server stops there");
+        assert_eq!(located, Some((1, Some(3))), "the first restore point after the backup must be found");
     }
 
     #[tokio::test]
@@ -517,13 +521,13 @@ pub(crate) mod tests {
                 read: &read,
                 progress: &|_| (),
                 inventory: &fixture.inventory,
-                spans: spans.clone().expect("a line"),
+                spans: spans.clone().expect("the timeline history should be known"),
                 target: &target,
             };
             let later = search
                 .find_stop_before(Lsn(u64::MAX))
                 .await
-                .expect("nothing fails");
+                .expect("the search should succeed");
             assert_eq!(later.is_some(), has_later_commit, "{ms}");
         }
     }
@@ -550,7 +554,7 @@ pub(crate) mod tests {
             assert_eq!(
                 fixture.locate_target(&target, Some(2)).await,
                 None,
-                "the operator's choice"
+                "no search is needed if the operator has chosen the timeline"
             );
         }
         // Nothing of timeline 2 is archived yet.

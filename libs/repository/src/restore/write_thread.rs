@@ -146,8 +146,8 @@ mod tests {
     async fn accepts_complete_archive_and_rejects_truncated_one() {
         for (is_complete, end) in [(true, vec![0; 1024]), (false, Vec::new())] {
             let (visitor, _begins, proceed_sender) = pausing_visitor(false);
-            proceed_sender.send(()).expect("it waits");
-            let writer = WriteThread::spawn(visitor).expect("begins");
+            proceed_sender.send(()).expect("let the visitor proceed");
+            let writer = WriteThread::spawn(visitor).expect("spawn the thread");
             assert!(writer.write(files(1)).await);
             assert!(writer.write(end).await);
             assert_eq!(writer.finish().await.is_ok(), is_complete);
@@ -157,8 +157,8 @@ mod tests {
     #[tokio::test]
     async fn failure_stops_input_and_is_reported() {
         let (visitor, _begins, proceed_sender) = pausing_visitor(true);
-        proceed_sender.send(()).expect("it waits");
-        let writer = WriteThread::spawn(visitor).expect("begins");
+        proceed_sender.send(()).expect("let the visitor proceed");
+        let writer = WriteThread::spawn(visitor).expect("spawn the thread");
         while writer.write(files(1)).await {}
         assert_eq!(writer.finish().await.err().as_deref(), Some("the disk is full"));
     }
@@ -166,20 +166,20 @@ mod tests {
     #[tokio::test]
     async fn drop_stops_the_thread() {
         let (visitor, begins, proceed_sender) = pausing_visitor(false);
-        let writer = WriteThread::spawn(visitor).expect("begins");
+        let writer = WriteThread::spawn(visitor).expect("spawn the thread");
         assert!(writer.write(files(1)).await);
-        begins.recv_timeout(TIMEOUT).expect("the first is being written");
-        assert!(writer.write(files(1)).await, "the second waits");
+        begins.recv_timeout(TIMEOUT).expect("the thread should begin the first file");
+        assert!(writer.write(files(1)).await, "the second file must be queued");
         let canceled = Arc::clone(&writer.canceled);
         let dropping = std::thread::spawn(move || drop(writer));
         while !canceled.load(Ordering::Relaxed) {
             std::thread::yield_now();
         }
-        proceed_sender.send(()).expect("it waits");
-        dropping.join().expect("dropped");
+        proceed_sender.send(()).expect("let the visitor proceed");
+        dropping.join().expect("dropping the writer should not panic");
         assert!(
             begins.recv_timeout(TIMEOUT).is_err(),
-            "the second was never begun"
+            "the second file must not be written after the drop"
         );
     }
 }

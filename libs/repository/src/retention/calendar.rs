@@ -36,7 +36,7 @@ mod tests {
 
     #[test]
     fn numbers_periods_consecutively() {
-        let at = |text: &str| parse(text).expect("a time");
+        let at = |text: &str| parse(text).expect("the timestamp should parse");
         for (period, a, b, apart) in [
             (
                 CalendarPeriod::Day,

@@ -71,7 +71,7 @@ impl SimulatedCluster {
 
     fn run_random_history(&mut self) {
         for _ in 0..40 + self.rng.roll(120) {
-            self.now_ms += i64::try_from(self.rng.roll(10)).expect("small") * HOUR;
+            self.now_ms += i64::try_from(self.rng.roll(10)).expect("the number should fit") * HOUR;
             match self.rng.roll(20) {
                 0..=3 => self.back_up(),
                 4 => self.fail_over(),
@@ -90,7 +90,7 @@ impl SimulatedCluster {
         self.completed_ms.insert(at, self.now_ms);
         if !self.rng.one_in(40) {
             let delay_hours = if self.rng.one_in(20) { self.rng.roll(30) } else { 0 };
-            let stored = self.now_ms + i64::try_from(delay_hours).expect("small") * HOUR;
+            let stored = self.now_ms + i64::try_from(delay_hours).expect("the number should fit") * HOUR;
             self.inventory.segments.entry(at.0).or_default().insert(at.1);
             self.inventory.written_ms.insert(at, stored);
         }
@@ -162,6 +162,7 @@ impl SimulatedCluster {
         (self.timeline, self.number) = (timeline, number);
     }
 
+    /// Pins a random backup, or records a successful restore drill for it.
     fn pin_or_prove(&mut self) {
         if self.backups.is_empty() {
             return;
@@ -189,7 +190,7 @@ impl SimulatedCluster {
 
     fn policy(&mut self) -> RetentionPolicy {
         let mut maybe = |most: u64| {
-            let count = u32::try_from(self.rng.roll(most)).expect("small");
+            let count = u32::try_from(self.rng.roll(most)).expect("the number should fit");
             if self.rng.one_in(2) { count } else { 0 }
         };
         let (daily, weekly, monthly, yearly) = (maybe(5), maybe(4), maybe(3), maybe(2));
@@ -368,9 +369,9 @@ fn check_seed(seed: u64) {
         let from = kept
             .iter()
             .find(|entry| entry.id == window.backups[0])
-            .expect("a backup");
+            .expect("the window's first backup should be kept");
         let to = crate::wal::wal_name::Segment::parse(&window.to)
-            .expect("a name")
+            .expect("the segment name should parse")
             .number(MIB);
         for number in from.stop.0 / MIB..=to {
             let target = RecoveryTarget::Lsn(Lsn((number * MIB).max(from.stop.0)));

@@ -1,4 +1,4 @@
-//! Decides which backups and WAL a retention policy keeps. This module is pure; `expiry` executes its decisions.
+//! Decides which backups and WAL a retention policy keeps. The decisions involve no I/O; `expiry` executes them.
 //!
 //! Decisions depend only on times and timeline history. Neither a timeline's number nor a backup's ID indicates its
 //! age.
@@ -10,7 +10,7 @@
 //!
 //! Invariants:
 //! * In the cluster's current timeline history, the newest complete backup and the newest backup with a successful
-//!   drill are always kept.
+//!   restore drill (a test restore) are always kept.
 //! * All ancestors of a kept incremental backup are kept.
 
 pub(super) mod expiry;

@@ -1,4 +1,5 @@
-//! Pins and successful restore drills, both of which make retention keep a backup.
+//! Pins (an operator's exemptions from retention) and successful restore drills (test restores), both of which make
+//! retention keep a backup.
 
 use crate::error::Error;
 use crate::format::cipher::random_name;
@@ -105,7 +106,8 @@ pub async fn pin(repository: &Repository, incarnation: &IncarnationKey, pin: &Pi
     repository
         .create_json(key.clone(), Kind::Pin, &pin.backup, pin)
         .await?;
-    // Retention creates its marker before it checks for pins, so at least one of the two sees the other.
+    // Retention creates a deletion marker before it checks for pins. So either retention sees this pin, or this check
+    // sees the deletion.
     let is_being_deleted = repository
         .exists(&incarnation.deletion_marker(&pin.backup))
         .await?;

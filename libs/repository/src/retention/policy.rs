@@ -83,8 +83,8 @@ pub struct RetentionPolicy {
     /// Keeps every point in time within this period restorable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub within: Option<RetentionPeriod>,
-    /// Keeps the newest backup of each of the last this many UTC days that have one, with only the WAL that it needs to
-    /// become consistent.
+    /// Keeps one backup for each of the `daily` most recent UTC days that have a backup. Such a backup keeps only the
+    /// WAL that it needs to become consistent.
     #[serde(default)]
     pub daily: u32,
     /// Like `daily`, for weeks beginning on Monday.
@@ -99,10 +99,11 @@ pub struct RetentionPolicy {
     /// The delay between marking an expired object and deleting it. The default is 24h.
     #[serde(default = "grace")]
     pub grace: RetentionPeriod,
-    /// How long quarantined objects and diverged WAL are kept. The default is 90d.
+    /// How long quarantined (damaged or conflicting) objects and diverged WAL (from past a timeline fork) are kept. The
+    /// default is 90d.
     #[serde(default = "aside")]
     pub aside: RetentionPeriod,
-    /// How long after a drill its result is kept, if its backup is gone. The default is 365d.
+    /// How long the result of a restore drill is kept after the drill, if its backup is gone. The default is 365d.
     #[serde(default = "evidence")]
     pub evidence: RetentionPeriod,
 }

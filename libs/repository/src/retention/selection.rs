@@ -21,6 +21,7 @@ pub struct RetentionInput<'a> {
     pub successors: &'a [BackupMetadata],
     pub inventory: &'a Inventory,
     pub pins: &'a [Pin],
+    /// The successful restore drills.
     pub proofs: &'a [DrillProof],
     /// The IDs of backups that are in progress.
     pub running_backups: &'a [String],
@@ -32,12 +33,13 @@ pub struct RetentionInput<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum KeepReason {
-    /// The backup belongs to one of the `last` newest chains.
+    /// The backup belongs to one of the `last` newest chains. A chain is a full backup with its incremental backups.
     Last,
     /// The backup ended within the `within` period.
     Within,
     /// The start of the `within` period is restored from this backup.
     BeginsWindow,
+    /// The backup represents its day under the `daily` rule. The next three variants are the same for their periods.
     Daily,
     Weekly,
     Monthly,
@@ -87,13 +89,14 @@ pub struct RetentionDecision {
     pub kept: Vec<KeptBackup>,
     /// Oldest first, so each incremental backup follows its parent.
     pub expired: Vec<ExpiredBackup>,
+    /// The WAL that no kept backup needs.
     pub wal: Vec<ExpiredWal>,
     /// The WAL that the kept backups need.
     #[serde(skip)]
     pub(crate) needed: Vec<SegmentRange>,
 }
 
-/// Applies `policy` to the state of an incarnation.
+/// Applies `policy` to the backups and WAL of one incarnation (one cluster name and system identifier).
 #[must_use]
 pub fn decide(policy: &RetentionPolicy, input: &RetentionInput<'_>) -> RetentionDecision {
     let restorable = complete_backups(input.backups, input.inventory);
@@ -161,8 +164,8 @@ impl Selector<'_> {
             .is_some_and(|current| entry.can_reach(self.input.inventory, current))
     }
 
-    /// Keeps these regardless of the policy: the newest backup overall, the newest in the current timeline history, the
-    /// newest there without damaged pages, and the newest that passed a drill.
+    /// Keeps these backups regardless of the policy: the newest overall, the newest in the current timeline history,
+    /// the newest in that history without damaged pages, and the newest that passed a restore drill.
     fn keep_newest(&mut self) {
         let newest = self.restorable.last().map(|entry| entry.id.clone());
         let newest_current = self.newest(|entry| self.is_in_current_history(entry));
@@ -187,8 +190,8 @@ impl Selector<'_> {
         newest.map(|entry| entry.id.clone())
     }
 
-    /// Applies `last`, counting each chain once. A backup on an abandoned timeline is kept until the current history
-    /// has that many newer ones.
+    /// Applies `last`, counting each chain once. A backup on an abandoned timeline is kept until the current timeline
+    /// history has `last` newer full backups.
     fn keep_last(&mut self, policy: &RetentionPolicy) {
         let Some(last) = policy.last else { return };
         let fulls = self.restorable.iter().filter(|entry| entry.parent.is_none());
@@ -346,9 +349,11 @@ impl Selector<'_> {
         entry.parent.clone()
     }
 
-    /// Returns the expired WAL and the needed ranges. A segment expires if no kept backup needs it, and it was archived
-    /// before the oldest backup that starts a restore window began. Later segments may belong to a timeline whose
-    /// history file has not arrived yet.
+    /// Returns the expired WAL and the needed ranges.
+    ///
+    /// A segment expires if no kept backup needs it and it was archived before the horizon: the start time of the
+    /// oldest backup that opens a restore window. Segments archived later may belong to a timeline whose history file
+    /// has not arrived yet.
     fn unneeded_wal(&self) -> (Vec<ExpiredWal>, Vec<SegmentRange>) {
         let inventory = self.input.inventory;
         let kept = |entry: &&BackupMetadata| self.reasons.contains_key(&entry.id);

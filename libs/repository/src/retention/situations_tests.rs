@@ -15,7 +15,7 @@ const HOURS_PER_DAY: u64 = 24;
 pub(super) fn with_hourly_timestamps(mut inventory: Inventory) -> Inventory {
     for (timeline, numbers) in &inventory.segments {
         for number in numbers {
-            let at = i64::try_from(number + 1).expect("an hour") * HOUR;
+            let at = i64::try_from(number + 1).expect("the hour should fit into an i64") * HOUR;
             inventory.written_ms.insert((*timeline, *number), at);
             inventory.sizes.insert((*timeline, *number), 100);
         }
@@ -25,13 +25,14 @@ pub(super) fn with_hourly_timestamps(mut inventory: Inventory) -> Inventory {
 
 /// Returns a backup that was taken in the middle of `hour` and needs only that hour's segment.
 pub(super) fn backup(id: &str, timeline: u32, hour: u64) -> BackupMetadata {
-    let ended = i64::try_from(hour).expect("an hour") * HOUR + HOUR / 2;
+    let ended = i64::try_from(hour).expect("the hour should fit into an i64") * HOUR + HOUR / 2;
     let mut metadata = entry(id, timeline, hour * MIB + 40, hour * MIB + 400, ended);
     metadata.stored_bytes = 7;
     metadata.server_version = 170_012;
     metadata
 }
 
+/// Like `backup`, for an incremental backup on timeline 1.
 fn incremental(id: &str, parent_id: &str, hour: u64) -> BackupMetadata {
     BackupMetadata {
         parent: Some(parent_id.to_owned()),
@@ -81,7 +82,7 @@ impl Fixture {
                 pins: &self.pins,
                 proofs: &self.proofs,
                 running_backups: &[],
-                now_ms: i64::try_from(self.now_hour).expect("hours") * HOUR,
+                now_ms: i64::try_from(self.now_hour).expect("the hour should fit into an i64") * HOUR,
             },
         )
     }
@@ -109,7 +110,7 @@ fn last(count: u32) -> RetentionPolicy {
 
 fn within(text: &str) -> RetentionPolicy {
     RetentionPolicy {
-        within: Some(text.parse().expect("an age")),
+        within: Some(text.parse().expect("the period should parse")),
         ..RetentionPolicy::default()
     }
 }
@@ -142,7 +143,7 @@ fn within_keeps_whole_period_restorable() {
     assert_eq!((kept.as_str(), wal), ("b3 b4 b5 b6", vec![(1, 0, 81)]));
     let decision = week().decide(&within("3d"));
     assert_eq!(decision.kept[0].reasons, [KeepReason::BeginsWindow]);
-    assert_eq!(week().outcome(&within("0s")).0, "b6", "now can be restored");
+    assert_eq!(week().outcome(&within("0s")).0, "b6", "an empty period must still keep the newest backup");
     assert_eq!(week().outcome(&within("52w")).0, "b0 b1 b2 b3 b4 b5 b6");
 }
 
@@ -181,7 +182,7 @@ fn calendar_rules_keep_one_backup_per_period() {
             between(57, 58),
             between(58, 59)
         ],
-        "all since the newest one stays"
+        "all WAL since the newest backup must be kept"
     );
     let yearly = RetentionPolicy {
         yearly: 5,
@@ -193,7 +194,7 @@ fn calendar_rules_keep_one_backup_per_period() {
 #[test]
 fn pins_and_holds_keep_backups_until_they_end() {
     let mut fixture = week();
-    let now = i64::try_from(fixture.now_hour).expect("hours") * HOUR;
+    let now = i64::try_from(fixture.now_hour).expect("the hour should fit into an i64") * HOUR;
     fixture.pins = vec![
         pin("b0", None, false),
         pin("b1", Some(now + 1), false),
@@ -323,7 +324,8 @@ fn abandoned_timelines_expire_by_time_not_number() {
     );
     fixture.inventory = inventory;
     fixture.now_hour = 91;
-    // Backup a is the newest in the current timeline history, and the only one that can restore hour 25 of timeline 3.
+    // Backup `a` is the newest in the current timeline history, and the only one that can restore hour 25 of timeline
+    // 3.
     let (kept, wal) = fixture.outcome(&last(1));
     assert_eq!((kept.as_str(), wal), ("a b c", vec![(1, 0, 9)]));
     // A backup on timeline 3 supersedes all the others.
@@ -337,7 +339,7 @@ fn abandoned_timelines_expire_by_time_not_number() {
     assert_eq!(wal, [(1, 0, 39), (2, 40, 59), (3, 20, 24)]);
     // A `within` period in which timeline 2 was active keeps the backup that restores it.
     let (kept, _) = fixture.outcome(&within("40h"));
-    assert_eq!(kept, "a c d", "a begins timeline 3, c timeline 2");
+    assert_eq!(kept, "a c d", "backup a must be kept for timeline 3, and backup c for timeline 2");
 }
 
 #[test]
@@ -380,7 +382,7 @@ fn incomplete_backup_is_kept_but_not_counted() {
         "b6 lacks segment 154"
     );
     fixture.now_hour += 10 * HOURS_PER_DAY;
-    assert_eq!(fixture.outcome(&last(1)).0, "b5 b6", "nothing newer is complete");
+    assert_eq!(fixture.outcome(&last(1)).0, "b5 b6", "an incomplete backup must be kept while no newer one is complete");
     fixture.backups.push(backup("b7", 1, 160));
     assert_eq!(fixture.outcome(&last(1)).0, "b7");
 }

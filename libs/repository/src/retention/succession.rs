@@ -1,4 +1,5 @@
-//! Records which incarnation replaced another in a major upgrade, so that one retention policy covers both.
+//! Records which incarnation (the backups and WAL of one cluster name and system identifier) replaced another in a
+//! major upgrade, so that one retention policy covers both.
 
 use crate::backup::backup_metadata::{BackupMetadata, chain, readable_backups};
 use crate::error::Error;
@@ -13,6 +14,8 @@ use serde::{Deserialize, Serialize};
 /// How long the old servers may still archive after the upgrade has finished.
 const LAST_WRITES_MS: i64 = 600_000;
 
+/// The record, stored in the old incarnation, that names the new one. `at_ms` is the time of the replacement, in Unix
+/// milliseconds.
 #[derive(Serialize, Deserialize)]
 struct Successor {
     cluster: String,
@@ -20,10 +23,10 @@ struct Successor {
     at_ms: i64,
 }
 
-/// Records that `new` has permanently replaced `old`. Repeating it changes nothing.
+/// Records that `new` has permanently replaced `old`. Repeating the call changes nothing.
 ///
 /// # Errors
-/// The store does not accept the record.
+/// Fails if the record cannot be written.
 pub async fn supersede(
     repository: &Repository,
     old: &IncarnationKey,
@@ -41,7 +44,8 @@ pub async fn supersede(
         .map(drop)
 }
 
-/// The record of `incarnation`, unless a third cluster has taken `incarnation` over since, as after a restore of the old version.
+/// Returns the successor record of `incarnation`. The record is ignored if a third cluster has taken `incarnation` over
+/// since, for example after a restore of the old major version.
 async fn successor(
     repository: &Repository,
     incarnation: &IncarnationKey,
@@ -154,7 +158,7 @@ mod tests {
     async fn predecessors_are_found_across_renames_and_only_by_their_records() {
         let repository = Repository::from_store(Arc::new(InMemory::new()))
             .await
-            .expect("opens");
+            .expect("open the repository");
         let lines = [
             ("db", "1"),
             ("db-17", "2"),
@@ -166,9 +170,9 @@ mod tests {
         for (old, new) in [(0, 1), (1, 2), (3, 4)] {
             supersede(&repository, &lines[old], &lines[new], 0)
                 .await
-                .expect("is stored");
+                .expect("record the successor");
         }
-        let found = predecessors(&repository, &lines[2]).await.expect("lists");
+        let found = predecessors(&repository, &lines[2]).await.expect("list the predecessors");
         assert_eq!(found, [lines[1].clone(), lines[0].clone()]);
     }
 
@@ -177,7 +181,7 @@ mod tests {
         use crate::owner::{Owner, foreign_owner, take_over};
         let repository = Repository::from_store(Arc::new(InMemory::new()))
             .await
-            .expect("opens");
+            .expect("open the repository");
         let (old, new) = (
             IncarnationKey::from_parts("db", "1"),
             IncarnationKey::from_parts("db", "2"),
@@ -186,13 +190,13 @@ mod tests {
             let cluster_id = id.to_owned();
             take_over(&repository, incarnation, &Owner { cluster_id, at_ms })
                 .await
-                .expect("is stored");
+                .expect("store the record");
         };
         let view_of = async |id: &str| {
             let foreign = foreign_owner(&repository, &old, &[id.to_owned()]).await;
             (
-                foreign.expect("reads"),
-                predecessors(&repository, &new).await.expect("lists").len(),
+                foreign.expect("read the owner"),
+                predecessors(&repository, &new).await.expect("list the predecessors").len(),
             )
         };
         assign(&old, "v15", 1).await;

@@ -19,6 +19,7 @@ pub struct RestoreWindow {
     pub to_ms: Option<i64>,
     /// The IDs of the backups in the window.
     pub backups: Vec<String>,
+    /// The number of the last segment.
     #[serde(skip)]
     reach: u64,
 }

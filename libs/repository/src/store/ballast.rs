@@ -1,5 +1,5 @@
-//! Reserves disk space in a directory repository. Retention writes markers before it deletes, so without this reserve
-//! it could not free space on a full disk.
+//! Reserves disk space in a directory repository, in the form of ballast files that are deleted when the disk is full.
+//! Retention writes markers before it deletes, so without this reserve it could not free space on a full disk.
 
 use crate::error::Error;
 use crate::repository::Repository;

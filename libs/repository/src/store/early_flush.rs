@@ -63,16 +63,16 @@ mod tests {
     #[test]
     fn finish_reports_flush_errors() {
         // Flushing a pipe fails with EINVAL.
-        let (_reads, writes) = io::pipe().expect("a pipe");
+        let (_reads, writes) = io::pipe().expect("create a pipe");
         let pipe = File::from(std::os::fd::OwnedFd::from(writes));
-        let dir = tempfile::tempdir().expect("a folder");
-        let good = File::create(dir.path().join("f")).expect("created");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let good = File::create(dir.path().join("f")).expect("create the file");
         for (file, flushed) in [(&good, true), (&pipe, false)] {
-            let mut flush = EarlyFlush::start().expect("begins");
+            let mut flush = EarlyFlush::start().expect("start the flush thread");
             flush.record_write(file, FLUSH_INTERVAL_BYTES - 1);
             assert_eq!(flush.unflushed_bytes, FLUSH_INTERVAL_BYTES - 1);
             flush.record_write(file, 1);
-            assert_eq!(flush.unflushed_bytes, 0, "the flush was queued");
+            assert_eq!(flush.unflushed_bytes, 0, "the flush must be queued");
             assert_eq!(flush.finish().is_ok(), flushed);
         }
     }

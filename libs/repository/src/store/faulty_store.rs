@@ -23,7 +23,7 @@ pub(crate) struct FaultyStore {
     calls_left: Arc<AtomicU64>,
     /// Whether the call that crashes still takes effect.
     takes_effect: bool,
-    /// Determines how often each call yields. Zero disables the shuffling.
+    /// The random state that determines how often each call yields to other tasks. Zero disables yielding.
     rng_state: AtomicU64,
     /// No call ever returns.
     hangs: bool,

@@ -149,7 +149,7 @@ mod tests {
             }));
         }
         for wait in waits {
-            assert_eq!(wait.await.expect("ends"), Err(IoTimeoutError::TimedOut));
+            assert_eq!(wait.await.expect("the task should not panic"), Err(IoTimeoutError::TimedOut));
         }
         let refused = limiter.run(Duration::from_secs(3600), async {}).await;
         assert_eq!(
@@ -158,7 +158,7 @@ mod tests {
             "the call must fail immediately"
         );
         for unblock in hung {
-            unblock.send(()).expect("it waits");
+            unblock.send(()).expect("unblock the call");
         }
         // Retry until the overdue calls have been seen to return.
         let mut again = limiter.run(SHORT, async { 7 }).await;
@@ -179,7 +179,7 @@ mod tests {
             probe_directory(path, SHORT, || true).await,
             Err(IoTimeoutError::Unresponsive(1))
         );
-        unblock.send(()).expect("it waits");
+        unblock.send(()).expect("unblock the probe");
         let mut again = probe_directory(path, SHORT, || true).await;
         while again.is_err() {
             tokio::time::sleep(Duration::from_millis(5)).await;

@@ -27,7 +27,7 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The lowest upload speed that the write timeout allows for.
 const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
-/// The timeout of one request that does not write. It is retried after that.
+/// The timeout of one request that does not write. A request that exceeds it is retried.
 const READ_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout of one write request. The largest objects have 64 MiB.
 const WRITE_REQUEST_TIMEOUT: Duration = Duration::from_secs(20 * 60);
@@ -434,13 +434,13 @@ mod tests {
             quick
                 .create(&key, Bytes::from_static(b"x"))
                 .await
-                .expect("is created");
+                .expect("create the object");
         }
         let slow = Store::from_object_store(
             "slow",
             FaultyStore::slow(&inner, Duration::ZERO, CALL_TIMEOUT * 2 / 3),
         );
-        assert_eq!(slow.list("a").await.expect("lists").len(), 5);
+        assert_eq!(slow.list("a").await.expect("list the objects").len(), 5);
         let too_slow = Store::from_object_store(
             "slow",
             FaultyStore::slow(&inner, Duration::ZERO, CALL_TIMEOUT * 2),

@@ -1,4 +1,5 @@
-//! Keeps a directory repository usable for the agent after root has written to it.
+//! Keeps a directory repository usable for the agent after root has written to it, by giving new files the owner and
+//! mode of the existing ones.
 
 use crate::format::layout::MARKER;
 use nix::fcntl::{OFlag, openat};

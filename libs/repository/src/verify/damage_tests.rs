@@ -42,7 +42,7 @@ struct Fixture {
 impl Fixture {
     /// Creates two repositories with one backup and segments 3 to 8. The second is encrypted.
     async fn new() -> Fixture {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("create a directory");
         let mut configs = Vec::new();
         for name in ["near", "far"] {
             let location = dir.path().join(name);
@@ -50,11 +50,11 @@ impl Fixture {
             configs.push(RepositoryConfig::directory(name, location));
         }
         let key = dir.path().join("key");
-        fs::write(&key, "0f".repeat(32)).expect("a key");
+        fs::write(&key, "0f".repeat(32)).expect("write the key file");
         configs[1].key_file = Some(key);
         let mut repositories = Vec::new();
         for config in &configs {
-            repositories.push(Repository::open_to_write(config, None).await.expect("opens"));
+            repositories.push(Repository::open_to_write(config, None).await.expect("open the repository"));
         }
         let fixture = Fixture {
             dir,
@@ -65,12 +65,12 @@ impl Fixture {
             let repository = repository
                 .with_wal_data_key(&incarnation())
                 .await
-                .expect("has a key");
+                .expect("create the WAL data key");
             for number in 3..=8 {
                 let segment = Segment::numbered(TimelineId(1), number, MIB);
                 let content = page_header::tests::segment_file(segment, 77, 9);
                 let file = WalFileContent::check(WalName::Segment(segment), SystemId(77), content)
-                    .expect("a segment");
+                    .expect("the segment should be valid");
                 let source = WalSource {
                     incarnation: incarnation(),
                     node: "n1".to_owned(),
@@ -78,13 +78,14 @@ impl Fixture {
                     now: String::new(),
                     diverged: false,
                 };
-                repository.put_wal(&file, &source).await.expect("is put");
+                repository.put_wal(&file, &source).await.expect("archive the segment");
             }
         }
         fixture.back_up("b1", b"15\n").await;
         fixture
     }
 
+    /// Takes a backup whose `PG_VERSION` file contains `version`. The manifest always has the checksum for version 15.
     async fn back_up(&self, id: &str, version: &[u8]) {
         let sum: String = crc32c::crc32c(b"15\n")
             .to_le_bytes()
@@ -118,9 +119,9 @@ impl Fixture {
         };
         let mut writer = BackupWriter::begin(&self.repositories, identity)
             .await
-            .expect("begins");
-        writer.write(&archive).await.expect("takes it");
-        writer.finish(2).await.expect("is finished");
+            .expect("begin the backup");
+        writer.write(&archive).await.expect("write the archive");
+        writer.finish(2).await.expect("finish the backup");
     }
 
     fn path(&self, repository: usize, key: &str) -> PathBuf {
@@ -128,21 +129,21 @@ impl Fixture {
     }
 
     async fn open(&self, repository: usize) -> Repository {
-        Repository::open(&self.configs[repository]).await.expect("opens")
+        Repository::open(&self.configs[repository]).await.expect("open the repository")
     }
 
     async fn verify(&self, repository: usize) -> VerifyReport {
         let opened = self.open(repository).await;
         verify(&opened, &incarnation(), None, None, |_, _| {})
             .await
-            .expect("is read")
+            .expect("verify the repository")
     }
 
     async fn repair_findings(&self, repository: usize, findings: &mut [Finding]) -> u64 {
         let sources = [self.open(0).await, self.open(1).await];
         repair(&sources[repository], &incarnation(), &sources, findings)
             .await
-            .expect("takes it")
+            .expect("repair the repository")
     }
 }
 
@@ -163,13 +164,13 @@ async fn intact_repository_has_no_findings() {
             progress = (done, all)
         })
         .await
-        .expect("is read");
+        .expect("verify the repository");
         assert_eq!(defects(&report), []);
         assert_eq!((report.backups, report.objects), (1, report.all_objects));
         assert_eq!(progress, (report.stored_bytes, report.stored_bytes));
         let one = verify(&opened, &incarnation(), None, Some("b1"), |_, _| {})
             .await
-            .expect("is read");
+            .expect("verify the backup");
         // Two parts with their indexes, the metadata, the manifest, the file list, and segments 4 and 5.
         assert_eq!((one.objects, defects(&one)), (9, vec![]));
         assert!(
@@ -203,10 +204,10 @@ async fn detects_and_repairs_every_kind_of_damage() {
         for key in &keys {
             for (case, corrupt) in &corruptions {
                 let path = fixture.path(repository, key);
-                let intact = fs::read(&path).expect("is there");
+                let intact = fs::read(&path).expect("read the object");
                 let mut object = intact.clone();
                 corrupt(&mut object);
-                fs::write(&path, object).expect("is written");
+                fs::write(&path, object).expect("corrupt the object");
                 let mut report = fixture.verify(repository).await;
                 assert!(
                     defects(&report).contains(&(key.clone(), DefectKind::Damaged)),
@@ -224,7 +225,7 @@ async fn detects_and_repairs_every_kind_of_damage() {
             if key.ends_with("/backup") || key.ends_with("/manifest") {
                 continue;
             }
-            fs::remove_file(fixture.path(repository, key)).expect("is there");
+            fs::remove_file(fixture.path(repository, key)).expect("delete the object");
             let mut report = fixture.verify(repository).await;
             assert_eq!(defects(&report), [(key.clone(), DefectKind::Missing)]);
             assert_eq!(
@@ -244,8 +245,8 @@ async fn does_not_repair_from_different_content() {
     // original hash.
     let other = Segment::numbered(TimelineId(1), 5, MIB);
     let content = page_header::tests::segment_file(other, 77, 1);
-    fs::remove_file(fixture.path(1, &segment_key(5))).expect("is there");
-    let file = WalFileContent::check(WalName::Segment(other), SystemId(77), content).expect("a segment");
+    fs::remove_file(fixture.path(1, &segment_key(5))).expect("delete the segment");
+    let file = WalFileContent::check(WalName::Segment(other), SystemId(77), content).expect("the segment should be valid");
     let source = WalSource {
         incarnation: incarnation(),
         node: "n2".to_owned(),
@@ -256,23 +257,23 @@ async fn does_not_repair_from_different_content() {
     let archiver = fixture.repositories[1]
         .with_wal_data_key(&incarnation())
         .await
-        .expect("has the key");
-    archiver.put_wal(&file, &source).await.expect("is put");
+        .expect("create the WAL data key");
+    archiver.put_wal(&file, &source).await.expect("archive the segment");
     let path = fixture.path(0, &segment_key(5));
-    let mut object = fs::read(&path).expect("is there");
+    let mut object = fs::read(&path).expect("read the segment");
     let at = object.len() - 20;
     object[at] ^= 1;
-    fs::write(&path, &object).expect("is written");
+    fs::write(&path, &object).expect("corrupt the segment");
     let mut report = fixture.verify(0).await;
     assert_eq!(fixture.repair_findings(0, &mut report.findings).await, 0);
-    assert_eq!(fs::read(&path).expect("is there"), object, "it was not touched");
+    assert_eq!(fs::read(&path).expect("read the segment"), object, "the damaged segment must not be replaced");
 }
 
 #[tokio::test]
 async fn detects_misnamed_segment_gap_and_invalid_archive() {
     let fixture = Fixture::new().await;
-    fs::copy(fixture.path(0, &segment_key(3)), fixture.path(0, &segment_key(6))).expect("is copied");
-    fs::remove_file(fixture.path(0, &segment_key(7))).expect("is there");
+    fs::copy(fixture.path(0, &segment_key(3)), fixture.path(0, &segment_key(6))).expect("copy the segment to another name");
+    fs::remove_file(fixture.path(0, &segment_key(7))).expect("delete the segment");
     // This backup's files did not match its manifest even when it was written.
     fixture.back_up("b2", b"16\n").await;
     let mut report = fixture.verify(0).await;
@@ -293,9 +294,9 @@ async fn detects_misnamed_segment_gap_and_invalid_archive() {
 #[tokio::test]
 async fn repairs_objects_whose_data_key_is_lost() {
     let fixture = Fixture::new().await;
-    let keys = fs::read_dir(fixture.path(1, &incarnation().keys())).expect("keys");
+    let keys = fs::read_dir(fixture.path(1, &incarnation().keys())).expect("list the data keys");
     for key in keys.flatten() {
-        fs::remove_file(key.path()).expect("is there");
+        fs::remove_file(key.path()).expect("delete the data key");
     }
     let mut report = fixture.verify(1).await;
     assert!(
@@ -318,12 +319,12 @@ async fn interrupted_deletion_is_not_reported_as_damage() {
     let metadata = Dump::new("dump-1", &incarnation());
     let mut writer = DumpWriter::begin(&fixture.repositories, &incarnation(), metadata)
         .await
-        .expect("begins");
-    writer.write(b"rows").await.expect("takes it");
-    writer.finish(3).await.expect("is finished");
+        .expect("begin the dump");
+    writer.write(b"rows").await.expect("write the dump");
+    writer.finish(3).await.expect("finish the dump");
     let keys = || {
         fs::read_dir(fixture.path(1, &incarnation().keys()))
-            .expect("keys")
+            .expect("list the data keys")
             .flatten()
     };
     for (entry, id) in [
@@ -336,13 +337,13 @@ async fn interrupted_deletion_is_not_reported_as_damage() {
             .collect();
         assert_eq!(matching.len(), 1, "{id}");
         let (key_path, aside) = (&matching[0], fixture.dir.path().join(id));
-        fs::rename(key_path, &aside).expect("is there");
+        fs::rename(key_path, &aside).expect("move the data key away");
         let found = defects(&fixture.verify(1).await);
         assert!(
             found.contains(&(entry.clone(), DefectKind::Unreadable)),
-            "{found:?}: the metadata still exists"
+            "{found:?}: a missing key must be reported while the metadata exists"
         );
-        fs::remove_file(fixture.path(1, &entry)).expect("is there");
+        fs::remove_file(fixture.path(1, &entry)).expect("delete the metadata");
         assert_eq!(defects(&fixture.verify(1).await), [], "{id}");
     }
 }
@@ -350,9 +351,9 @@ async fn interrupted_deletion_is_not_reported_as_damage() {
 #[tokio::test]
 async fn inspects_adopts_and_rekeys_repository() {
     let fixture = Fixture::new().await;
-    fs::write(fixture.path(0, "demo/77/wal/00000001/00000000/x#12"), "half").expect("is written");
+    fs::write(fixture.path(0, "demo/77/wal/00000001/00000000/x#12"), "half").expect("write the stray file");
     fs::write(fixture.path(0, "lost+found"), "").expect("is written");
-    let summary = inspect(&fixture.configs[0]).await.expect("is read");
+    let summary = inspect(&fixture.configs[0]).await.expect("inspect the repository");
     assert_eq!(summary.id.as_deref(), Some(fixture.repositories[0].id()));
     assert_eq!(summary.strange, ["lost+found"]);
     assert_eq!(summary.temporary.len(), 1);
@@ -360,52 +361,52 @@ async fn inspects_adopts_and_rekeys_repository() {
         (summary.lines.len(), summary.lines[0].heaps["wal"].objects),
         (1, 6)
     );
-    let far = inspect(&fixture.configs[1]).await.expect("is read");
-    let ours = Secret::parse(&"0f".repeat(32)).expect("a key");
+    let far = inspect(&fixture.configs[1]).await.expect("inspect the repository");
+    let ours = Secret::parse(&"0f".repeat(32)).expect("the key should parse");
     assert_eq!(far.lines[0].keys, BTreeMap::from([(ours.id(), 2)]));
 
     // Adopt the repository after its marker is lost.
     let id = fixture.repositories[0].id().to_owned();
     assert_eq!(
-        adopt(&fixture.configs[0], None).await.expect("is one"),
+        adopt(&fixture.configs[0], None).await.expect("adopting an intact repository should succeed"),
         (id.clone(), false)
     );
     assert!(
         adopt(&fixture.configs[0], Some("abcd")).await.is_err(),
-        "it has another id"
+        "adopting with a different ID must fail"
     );
-    fs::remove_file(fixture.path(0, "repository.json")).expect("is there");
+    fs::remove_file(fixture.path(0, "repository.json")).expect("delete the marker");
     assert!(Repository::open(&fixture.configs[0]).await.is_err());
     assert!(adopt(&fixture.configs[0], Some("../x")).await.is_err());
     assert_eq!(
-        adopt(&fixture.configs[0], Some(&id)).await.expect("adopts"),
+        adopt(&fixture.configs[0], Some(&id)).await.expect("adopt the repository"),
         (id.clone(), true)
     );
     assert_eq!(fixture.open(0).await.id(), id);
     let empty = fixture.dir.path().join("empty");
-    fs::create_dir(&empty).expect("a folder");
+    fs::create_dir(&empty).expect("create an empty directory");
     let nothing = adopt(&RepositoryConfig::directory("empty", empty), None).await;
-    assert!(nothing.is_err(), "an empty mount point is no lost repository");
+    assert!(nothing.is_err(), "an empty mount point must not be adopted");
 
     // Change the repository key.
     let mut new_config = fixture.configs[1].clone();
     let file = fixture.dir.path().join("new key");
-    fs::write(&file, "1f".repeat(32)).expect("a key");
+    fs::write(&file, "1f".repeat(32)).expect("prepare the key");
     new_config.key_file = Some(file);
     let wrong = Secret::parse(&"2f".repeat(32)).expect("a key");
     assert!(rekey(&new_config, &wrong, |_| {}).await.is_err());
-    let done = rekey(&new_config, &ours, |_| {}).await.expect("is changed");
+    let done = rekey(&new_config, &ours, |_| {}).await.expect("rotate the key");
     assert_eq!((done.changed, done.already), (2, 0));
-    let again = rekey(&new_config, &ours, |_| {}).await.expect("is repeated");
+    let again = rekey(&new_config, &ours, |_| {}).await.expect("repeat the rotation");
     assert_eq!((again.changed, again.already), (0, 2));
-    let opened = Repository::open(&new_config).await.expect("opens");
+    let opened = Repository::open(&new_config).await.expect("open the repository");
     let report = verify(&opened, &incarnation(), None, None, |_, _| {})
         .await
-        .expect("is read");
+        .expect("verify the repository");
     assert_eq!(defects(&report), []);
     assert!(
         !defects(&fixture.verify(1).await).is_empty(),
-        "the old key opens nothing any more"
+        "the old key must no longer decrypt the objects"
     );
 }
 
@@ -423,11 +424,11 @@ async fn expiry_deletes_only_keys_of_expired_backups() {
     // All three ended at the same time, so `last` keeps them all, and a calendar rule keeps the last by ID.
     let done = expire(&opened, &incarnation(), &policy, i64::MAX / 2, &[], false)
         .await
-        .expect("runs");
+        .expect("run retention");
     assert_eq!(
         done.deleted.backups,
         Vec::<String>::new(),
-        "none is newer than the others"
+        "backups that ended at the same time must all be kept"
     );
     let daily = RetentionPolicy {
         last: None,
@@ -440,9 +441,9 @@ async fn expiry_deletes_only_keys_of_expired_backups() {
     assert_eq!(done.deleted.backups.len(), 2, "{done:?}");
     assert_eq!(defects(&fixture.verify(1).await), []);
     let keys = fs::read_dir(fixture.path(1, &incarnation().keys()))
-        .expect("keys")
+        .expect("list the data keys")
         .count();
-    assert_eq!(keys, 2, "one for WAL, and the backup's own");
+    assert_eq!(keys, 2, "only the data keys of the WAL and the kept backup may remain");
 }
 
 #[tokio::test]
@@ -451,15 +452,15 @@ async fn finishes_backup_with_metadata_in_one_repository() {
     let (id, ids) = ("b1", ["b0".to_owned(), "b1".to_owned()]);
     let finish = async || {
         let finish = crate::finish_backup(&fixture.repositories, &incarnation(), &ids).await;
-        finish.expect("answers").map(|entry| entry.id)
+        finish.expect("try to finish the backup").map(|entry| entry.id)
     };
-    let delete_from_second = |key: String| fs::remove_file(fixture.path(1, &key)).expect("it was there");
-    assert_eq!(finish().await.as_deref(), Some(id), "it is everywhere");
+    let delete_from_second = |key: String| fs::remove_file(fixture.path(1, &key)).expect("delete the object");
+    assert_eq!(finish().await.as_deref(), Some(id), "a backup that is finished in all repositories must be returned");
     delete_from_second(incarnation().backup(id));
     assert_eq!(finish().await.as_deref(), Some(id));
     let entry = crate::backups(&fixture.repositories[1], &incarnation())
         .await
-        .expect("lists")
+        .expect("list the backups")
         .remove(0);
     assert_eq!(
         crate::backups(&fixture.repositories[0], &incarnation())
@@ -472,18 +473,18 @@ async fn finishes_backup_with_metadata_in_one_repository() {
     fixture.repositories[1]
         .create_json(incarnation().deletion_marker(id), crate::Kind::Mark, id, &())
         .await
-        .expect("is marked");
+        .expect("create the deletion marker");
     assert_eq!(finish().await, None);
     fixture.repositories[1]
         .delete(&incarnation().deletion_marker(id))
         .await
-        .expect("is deleted");
+        .expect("delete the deletion marker");
     delete_from_second(incarnation().part(id, 1));
-    assert_eq!(finish().await, None, "half of it is there");
+    assert_eq!(finish().await, None, "a backup with a missing part must not be finished");
     assert_eq!(
         crate::backups(&fixture.repositories[1], &incarnation())
             .await
-            .expect("lists"),
+            .expect("list the backups"),
         []
     );
 }
@@ -494,14 +495,14 @@ async fn damaged_metadata_hides_no_backup_and_blocks_expiry() {
     fixture.back_up("b2", b"15\n").await;
     for repository in [0, 1] {
         let path = fixture.path(repository, &incarnation().backup("b1"));
-        let mut object = fs::read(&path).expect("is there");
+        let mut object = fs::read(&path).expect("read the metadata");
         let at = object.len() - 20;
         object[at] ^= 1;
-        fs::write(&path, object).expect("is written");
+        fs::write(&path, object).expect("corrupt the metadata");
         let opened = fixture.open(repository).await;
         let (found, damaged) = crate::readable_backups(&opened, &incarnation())
             .await
-            .expect("lists");
+            .expect("list the backups");
         assert_eq!(
             found.iter().map(|entry| entry.id.as_str()).collect::<Vec<_>>(),
             ["b2"]

@@ -8,8 +8,11 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub(super) struct ManifestChecker {
     manifest: Vec<u8>,
+    /// The size of the current file so far.
     length: u64,
+    /// The CRC32C of the current file so far.
     sum: u32,
+    /// The size and CRC32C of each finished file, by path.
     found: BTreeMap<String, (u64, u32)>,
 }
 

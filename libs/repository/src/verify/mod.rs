@@ -1,15 +1,17 @@
-//! Reading a repository end to end, and mending what is damaged from another one.
+//! Verifies the objects of a repository, and repairs damaged ones from another repository.
 //!
-//! Every object is read, decrypted, decompressed and compared with its hash. Beyond that a base backup's archive is taken
-//! apart: its files must be those of the server's own manifest, and its pages must have the right checksums. A segment
-//! must be the one of its name, and no segment may be missing. With a share, a part of the objects is read, another one each
-//! day, and all of them within as many days as the share goes into the whole.
+//! Every object is read, decrypted, decompressed and compared with its hash. A base backup's archive is also parsed:
+//! its files must match the server's manifest, and its pages must have correct checksums. A WAL segment's content must
+//! match its name, and no segment may be missing.
 //!
-//! | file | does |
+//! With a `Sample`, each daily round reads a different fraction of the objects. For example, a fraction of 5% covers
+//! all objects in 20 days.
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | `files`, `pages` | what is in a base backup's archive |
-//! | `repair` | a damaged object is replaced by what another repository has |
-//! | `plaintext` | unencrypted objects in an encrypted repository |
+//! | `files`, `pages` | Checks of the files and data pages in a base backup's archive |
+//! | `repair` | Replacing a damaged object with another repository's copy |
+//! | `plaintext` | Unencrypted objects in an encrypted repository |
 
 #[cfg(test)]
 mod damage_tests;
@@ -94,9 +96,10 @@ impl fmt::Display for DefectKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
     pub key: String,
+    /// The kind of defect.
     pub wrong: DefectKind,
     pub why: String,
-    /// The repository that the object was repaired from.
+    /// The repository that the object was repaired from, if it was repaired.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mended_from: Option<String>,
 }
@@ -107,7 +110,8 @@ pub struct VerifyReport {
     /// The number of objects read.
     pub objects: u64,
     pub stored_bytes: u64,
-    /// The number of objects in the incarnation.
+    /// The total number of objects in the incarnation (the area for this cluster name and system identifier), including
+    /// those not read.
     pub all_objects: u64,
     pub all_stored_bytes: u64,
     /// The number of backups whose archive was parsed.
@@ -117,7 +121,7 @@ pub struct VerifyReport {
     /// The number of relation pages with a valid checksum in those backups.
     pub pages: u64,
     pub findings: Vec<Finding>,
-    /// Intact backups that may still restore wrong rows.
+    /// Warnings about backups that are intact but may still restore wrong rows.
     pub warnings: Vec<String>,
 }
 

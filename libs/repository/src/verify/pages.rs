@@ -137,6 +137,7 @@ mod tests {
         }
     }
 
+    /// Returns a control file with this data checksum version. 0 means that checksums are disabled.
     fn control(checksums: u32) -> Vec<u8> {
         let mut control = vec![0; 8192];
         control[CONTROL_PAGE_SIZE_OFFSET..CONTROL_PAGE_SIZE_OFFSET + 4]

@@ -58,7 +58,7 @@ async fn is_plaintext(
     let header = repository.header(key).await?;
     match header.kind {
         _ if header.cipher.is_some() => Ok(false),
-        // Such an object contains a damaged object as it was stored.
+        // A quarantine object wraps a damaged object as it was stored, so check the inner object.
         Kind::Mark if key.starts_with(&format!("{}/", incarnation.quarantines())) => {
             let (_, damaged) = repository.read(key).await?;
             Ok(envelope::header(&damaged).is_ok_and(|(header, _)| header.cipher.is_none()))
@@ -71,7 +71,7 @@ async fn is_plaintext(
 /// Replaces each unencrypted object among `findings` atomically with an encrypted one, and marks it as repaired.
 ///
 /// # Errors
-/// The current key is not configured, or the store fails.
+/// Fails if the current key is not configured, or the store fails.
 pub async fn encrypt_in_place(
     repository: &Repository,
     incarnation: &IncarnationKey,

@@ -24,6 +24,7 @@ const CONCURRENCY: usize = 3;
 /// The maximum number of differing files listed per backup.
 const MAX_REPORTED_FILES: usize = 20;
 
+/// The state of one verification run.
 pub(super) struct Verifier<'a, P> {
     pub repository: &'a Repository,
     pub incarnation: &'a IncarnationKey,
@@ -39,6 +40,7 @@ pub(super) struct Verifier<'a, P> {
 }
 
 impl<P: FnMut(u64, u64)> Verifier<'_, P> {
+    /// Verifies the objects `chosen`, and parses the archives of the backups `archives`.
     pub(super) async fn run(
         mut self,
         chosen: &[&ListedObject],
@@ -61,7 +63,7 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
             let result = check_object(repository, incarnation, &key).await;
             (key, bytes, result)
         });
-        // In order, because a WAL record can continue in the next segment.
+        // Process the results in order, because a WAL record can continue in the next segment.
         let mut reads = futures::stream::iter(reads).buffered(CONCURRENCY);
         let mut open = None;
         while let Some((key, bytes, result)) = reads.next().await {
@@ -83,6 +85,8 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
         self.report
     }
 
+    /// Checks the records of a segment. `before` is the record that continues from the previous segment. Returns the
+    /// record that continues in the next segment, if any.
     fn check_wal(
         &mut self,
         key: &str,

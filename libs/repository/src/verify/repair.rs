@@ -52,7 +52,8 @@ pub async fn repair(
                     .await?;
             } else {
                 if let Some(object) = repository.store.get(&finding.key).await? {
-                    // The damaged object may be unencrypted, and its copy outlives the backup's data key.
+                    // Encrypt the quarantined copy with a WAL data key: the damaged object may be unencrypted, and the
+                    // copy outlives the backup's data key.
                     let encrypting = writer_for(repository, incarnation, "wal", &mut writers).await?;
                     copy_to_quarantine(&encrypting, incarnation, "verify", &finding.key, object).await?;
                 }
@@ -70,7 +71,8 @@ pub async fn repair(
     Ok(repaired)
 }
 
-/// The repository with a data key of that name, which is created on first use.
+/// Returns a handle that encrypts with the data key for `name`. The key is created on first use, and the handle is
+/// cached in `writers`.
 pub(super) async fn writer_for(
     repository: &Repository,
     incarnation: &IncarnationKey,

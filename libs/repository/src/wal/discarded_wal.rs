@@ -90,13 +90,13 @@ mod tests {
     async fn damaged_record_neither_hides_gap_nor_fails_inventory() {
         let repository = Repository::from_store(Arc::new(InMemory::new()))
             .await
-            .expect("opens");
+            .expect("open the repository");
         let incarnation = IncarnationKey::new("demo", SystemId(77));
         let name = |number: u32| format!("00000001000000000000000{number}");
         for number in [1, 2, 5] {
             let key = incarnation.segment_key(&name(number));
             let object = Bytes::from(vec![7; 100]);
-            let created = repository.store.create(&key, object).await.expect("is created");
+            let created = repository.store.create(&key, object).await.expect("create the segment");
             assert_eq!(created, CreateOutcome::New);
         }
         let record = DiscardedWal {
@@ -107,21 +107,21 @@ mod tests {
         };
         record_discarded_wal(&repository, &incarnation, &record)
             .await
-            .expect("is noted");
+            .expect("record the discarded segment");
         let why = async || {
-            let archived = inventory(&repository, &incarnation).await.expect("is read");
+            let archived = inventory(&repository, &incarnation).await.expect("read the inventory");
             let holes = archived.wal_gaps();
             assert_eq!(holes.len(), 1, "{holes:?}");
             let known = archived.was_discarded(agent_core::pg::TimelineId(1), 3);
             (holes[0].given_up.clone().unwrap_or_default(), known)
         };
         assert_eq!(why().await, ("discarded by n1: too much waited".to_owned(), true));
-        let listed = repository.list(&incarnation.discarded()).await.expect("lists");
+        let listed = repository.list(&incarnation.discarded()).await.expect("list the records");
         repository
             .store
             .replace(&listed[0].key, Bytes::from_static(b"rot"))
             .await
-            .expect("is damaged");
+            .expect("damage the record");
         let (explanation, known) = why().await;
         assert!(
             explanation.contains("possibly discarded") && explanation.contains(&listed[0].key),

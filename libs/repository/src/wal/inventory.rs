@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// PostgreSQL's default segment size, used if no archived segment shows another.
 const DEFAULT_SEGMENT_BYTES: u64 = 16 << 20;
 
-/// The archived WAL of one incarnation in one repository.
+/// The archived WAL of one incarnation (one cluster name and system identifier) in one repository.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Inventory {
     /// The WAL segment size.
@@ -44,6 +44,7 @@ pub struct WalGap {
     /// The name of the first missing segment. `last` is inclusive.
     pub first: String,
     pub last: String,
+    /// The number of missing segments.
     pub segments: u64,
     /// When the preceding segment was archived, in Unix milliseconds.
     pub after_ms: Option<i64>,
@@ -267,7 +268,8 @@ impl Inventory {
             .collect()
     }
 
-    /// Timeline histories also describe WAL that is older than every segment and backup. No restore can need it.
+    /// Returns the unexpected missing ranges, except those before the oldest segment and backup. Timeline histories
+    /// also describe such WAL, but no restore can need it. Discarded WAL is always reported.
     pub(crate) fn reportable_missing_ranges<'a>(
         &self,
         backups: impl Iterator<Item = &'a BackupMetadata>,

@@ -63,7 +63,7 @@ pub async fn inventory_from(
     Ok(found)
 }
 
-/// A directory with 4 GiB of WAL: the timeline, and the high half of the LSNs.
+/// A directory with 4 GiB of WAL, identified by its timeline and the upper 32 bits of its LSNs.
 type WalDirectory = (TimelineId, u64);
 
 async fn directories(

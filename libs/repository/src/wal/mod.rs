@@ -40,13 +40,14 @@ pub struct WalFileContent {
     pub segment_bytes: u64,
 }
 
-/// The node that archives a file, and the incarnation that it archives into.
+/// The node that archives a file, and the incarnation (the repository area of one cluster name and system identifier)
+/// that it archives into.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WalSource {
     pub incarnation: IncarnationKey,
     /// The node's name.
     pub node: String,
-    /// The newest epoch known to the node.
+    /// The newest epoch (the numbered tenure of a primary) known to the node. It is informational.
     pub epoch: u64,
     /// The node's wall clock time, which is informational.
     pub now: String,
@@ -55,6 +56,7 @@ pub struct WalSource {
 }
 
 impl WalSource {
+    /// Returns the informational fields for the object header.
     fn about(&self) -> BTreeMap<String, String> {
         BTreeMap::from([
             ("node".to_owned(), self.node.clone()),
@@ -229,10 +231,11 @@ impl Repository {
         }
     }
 
-    /// Saves a file that failed [`WalFileContent::check`] in quarantine, and returns its key. Safe to repeat.
+    /// Saves a file that failed [`WalFileContent::check`] in quarantine, the area for damaged or conflicting objects,
+    /// and returns its key. Safe to repeat.
     ///
     /// # Errors
-    /// The object could not be written.
+    /// Fails if the object cannot be written.
     pub async fn quarantine_wal(
         &self,
         name: WalName,
@@ -274,6 +277,7 @@ impl Repository {
         Ok((!same).then_some(header.hash))
     }
 
+    /// Handles an object that already exists. `archived_hash` is its hash if its content differs from the file's.
     async fn handle_existing(
         &self,
         archived_hash: Option<String>,

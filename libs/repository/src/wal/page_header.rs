@@ -117,14 +117,14 @@ pub(crate) mod tests {
 
     #[test]
     fn accepts_only_segment_matching_name_and_cluster() {
-        let segment = Segment::parse("000000020000000000000005").expect("a segment");
+        let segment = Segment::parse("000000020000000000000005").expect("the segment name should parse");
         let ours = SystemId(77);
         let good = segment_file(segment, 77, 1);
         let header = SegmentHeader {
             system_id: ours,
             segment_bytes: MIB,
         };
-        assert_eq!(check_segment(segment, ours, &good).expect("taken"), header);
+        assert_eq!(check_segment(segment, ours, &good).expect("a valid segment should be accepted"), header);
         let copied = {
             let mut copied = good.clone();
             copied[4] = 1;

@@ -15,7 +15,7 @@ const MAX_PREFETCH_SEGMENTS: u64 = 16;
 /// Yields `None` after any failure. The reader then fetches the segment itself.
 type Fetch = JoinHandle<Option<(FetchedWal, Option<SegmentScan>)>>;
 
-/// [`RecoveryPlan::fetch`] for a sequential reader.
+/// Wraps [`RecoveryPlan::fetch`] with prefetching, for a reader that requests segments in order.
 pub struct ReadAhead {
     source: Arc<(RecoveryPlan, Repository)>,
     pending: Vec<(Segment, Fetch)>,

@@ -9,11 +9,12 @@ use serde::{Deserialize, Serialize};
 
 /// `XLP_FIRST_IS_OVERWRITE_CONTRECORD`: the server crashed within a record, and has abandoned it.
 const OVERWRITE_CONTRECORD: u16 = 8;
-/// `XLP_ALL_FLAGS`
+/// `XLP_ALL_FLAGS`: all valid flags of a page header.
 const ALL_FLAGS: u16 = 15;
 const RECORD_HEADER: usize = 24;
 const CHECKSUM_OFFSET: usize = 20;
-/// `XLOG_SWITCH` of `RM_XLOG_ID`. The rest of its segment is never read.
+/// The resource manager ID and record type of a WAL switch (`RM_XLOG_ID`, `XLOG_SWITCH`). The rest of its segment is
+/// never read.
 const SWITCH: (u8, u8) = (0, 0x40);
 
 /// The first position at which recovery would stop.
@@ -88,8 +89,8 @@ fn read_le<const BYTES: usize>(bytes: &[u8], at: usize) -> u64 {
     })
 }
 
-/// Checks the segment that begins at `start`. `before` is the result for the previous segment; without it, a record
-/// that began there is skipped.
+/// Checks the segment that begins at `start`, and returns the record that continues in the next segment, if any.
+/// `before` is the result for the previous segment; without it, a record that began there is skipped.
 ///
 /// # Errors
 /// Returns the first damage.
@@ -177,7 +178,8 @@ pub(crate) fn check_continuation(
     let Some(open) = &before else {
         return standalone_result;
     };
-    // Whole pages of any size, enough for the rest of the record and the page headers within it.
+    // `head` covers whole pages of any page size, and is long enough for the rest of the record and the page headers
+    // within it.
     let head = (open.record.left.saturating_mul(2) | 0xffff).saturating_add(1);
     if standalone_result.is_err() || head >= content.len() {
         return check_records(start, content, before);
@@ -192,8 +194,8 @@ pub(crate) mod tests {
     const PAGE: usize = 8192;
     pub(crate) const SEGMENT: usize = 1 << 20;
 
-    /// Returns two segments of timeline 1 from `start`, and their records' positions. The record lengths cycle through
-    /// `lengths`.
+    /// Returns two segments of timeline 1 that begin at LSN `start`, and the offsets of their records. The record
+    /// lengths cycle through `lengths`.
     pub(crate) fn wal(start: u64, system_id: u64, lengths: &[usize]) -> (Vec<u8>, Vec<usize>) {
         let (mut bytes, mut positions) = (Vec::new(), Vec::new());
         let begin_page = |bytes: &mut Vec<u8>, left: usize| {
@@ -265,7 +267,7 @@ pub(crate) mod tests {
     fn checking_a_segment_in_advance_gives_the_same_result() {
         for lengths in [&[24, 20_000, 104][..], &[100], &[300_000], &[900_000]] {
             let (intact, _) = wal(0, 1, lengths);
-            let before = check_records(Lsn(0), &intact[..SEGMENT], None).expect("intact");
+            let before = check_records(Lsn(0), &intact[..SEGMENT], None).expect("the first segment should be intact");
             for at in [
                 None,
                 Some(2),

@@ -10,6 +10,7 @@ use crate::wal::wal_repair::RepairOutcome;
 use crate::wal::{PutOutcome, WalFileContent, WalSource};
 use agent_core::pg::Lsn;
 
+/// The intact one of two copies of a segment. The value is the damage in the other copy.
 #[derive(Debug, PartialEq, Eq)]
 enum IntactCopy {
     Ours(WalDamage),
@@ -21,7 +22,9 @@ enum IntactCopy {
 /// The archived WAL around a segment, which holds the other parts of the records that cross its boundaries.
 #[derive(Default)]
 struct Neighbors {
+    /// The record that continues from the previous segment.
     before: Option<OpenRecord>,
+    /// The content of the next segment.
     next: Option<Vec<u8>>,
 }
 
@@ -41,7 +44,7 @@ impl Neighbors {
 }
 
 /// Determines which copy is the intact version of the other. Returns `None` if both or neither are valid, or if they
-/// differ before the damage: two servers may then have written under one name.
+/// differ before the damage: two servers may then have written different WAL under one name.
 fn find_intact_copy(start: Lsn, ours: &[u8], archived: &[u8], neighbors: &Neighbors) -> Option<IntactCopy> {
     let differs = |(one, other): (&u8, &u8)| one != other;
     let first = ours.iter().zip(archived).position(differs)?;
@@ -60,7 +63,8 @@ fn find_intact_copy(start: Lsn, ours: &[u8], archived: &[u8], neighbors: &Neighb
         (Err(damage), Ok(_)) => explains(damage).map(IntactCopy::Archived),
         (Ok(None), Ok(None)) => {
             let mut common = ours.to_vec();
-            // No page header or record is valid with these bytes.
+            // Overwrite everything from the first difference on with bytes that are invalid in any page header or
+            // record. If the check still passes, that part is never read.
             common[first..].fill(0xAA);
             (neighbors.check(start, &common) == Ok(None)).then_some(IntactCopy::Both)
         }
@@ -152,7 +156,7 @@ mod tests {
     #[test]
     fn the_continuation_of_another_servers_record_is_not_damage() {
         let (ours, theirs) = (wal(0, 1, &[3_000]).0, wal(0, 1, &[5_000]).0);
-        let before = check_records(Lsn(0), &ours[..SEGMENT], None).expect("valid");
+        let before = check_records(Lsn(0), &ours[..SEGMENT], None).expect("the first segment should be valid");
         assert!(before.is_some());
         assert_eq!(
             find_intact_copy(
@@ -168,7 +172,7 @@ mod tests {
     #[test]
     fn damage_in_a_record_that_crosses_a_boundary_is_resolved() {
         let good = wal(0, 1, &[20_000]).0;
-        let before = check_records(Lsn(0), &good[..SEGMENT], None).expect("valid");
+        let before = check_records(Lsn(0), &good[..SEGMENT], None).expect("the first segment should be valid");
         let next = Some(good[SEGMENT..].to_vec());
         for (start, at, neighbors) in [
             (0, SEGMENT - 1, Neighbors { before: None, next }),
@@ -203,7 +207,7 @@ mod tests {
         other[SEGMENT - 1] ^= 1;
         let resolve = |other: &[u8]| find_intact_copy(Lsn(0), &switched, other, &Neighbors::default());
         assert_eq!(resolve(&other), Some(IntactCopy::Both));
-        // The system identifier, before the switch.
+        // Change the system identifier, which precedes the switch.
         other[24] ^= 1;
         assert_eq!(resolve(&other), None);
     }

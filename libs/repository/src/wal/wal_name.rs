@@ -21,7 +21,8 @@ pub enum WalName {
     Partial(Segment),
     /// `00000002.history`
     History(TimelineId),
-    /// `000000010000000000000003.00000028.backup`
+    /// A backup history file, such as `000000010000000000000003.00000028.backup`. The number is the backup's start
+    /// offset in the segment.
     Label(Segment, u32),
 }
 
@@ -148,7 +149,7 @@ mod tests {
                 assert_eq!(segment.start(bytes), Lsn(number * bytes));
             }
         }
-        let segment = Segment::parse("0000000100000002000000FF").expect("a segment");
+        let segment = Segment::parse("0000000100000002000000FF").expect("the segment name should parse");
         assert_eq!(segment.number(16 << 20), 2 * 256 + 255);
     }
 }

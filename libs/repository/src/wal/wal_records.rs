@@ -5,9 +5,9 @@ pub(crate) const LONG_HEADER_BYTES: usize = 40;
 pub(crate) const SHORT_HEADER_BYTES: usize = 24;
 /// `XLP_FIRST_IS_CONTRECORD`: the page begins with the continuation of a record.
 pub(crate) const FIRST_IS_CONTRECORD: u16 = 1;
-/// `XLP_LONG_HEADER`
+/// `XLP_LONG_HEADER`: the page has the long header.
 pub(crate) const LONG_HEADER: u16 = 2;
-/// The size of a record's header, followed by the offsets of its fields.
+/// The size of a record's header. The next constants are the offsets of its fields.
 const RECORD_HEADER_BYTES: usize = 24;
 const XID_OFFSET: usize = 4;
 pub(crate) const INFO_OFFSET: usize = 16;
@@ -203,7 +203,7 @@ pub(crate) mod tests {
             let mut header = vec![0; length];
             let flags = u16::from(rest > 0) * FIRST_IS_CONTRECORD + u16::from(first) * LONG_HEADER;
             header[2..4].copy_from_slice(&flags.to_le_bytes());
-            header[16..20].copy_from_slice(&u32::try_from(rest).expect("short").to_le_bytes());
+            header[16..20].copy_from_slice(&u32::try_from(rest).expect("the length should fit into a u32").to_le_bytes());
             if first {
                 header[36..40].copy_from_slice(&u32::try_from(PAGE).expect("short").to_le_bytes());
             }
@@ -222,6 +222,7 @@ pub(crate) mod tests {
         (bytes[..SEGMENT].to_vec(), bytes[SEGMENT..].to_vec())
     }
 
+    /// Encodes a record of resource manager `rmid` and type `info`, with `data` as its main data.
     pub(crate) fn record(rmid: u8, info: u8, data: &[u8]) -> Vec<u8> {
         let mut record = vec![0; RECORD_HEADER_BYTES];
         record[INFO_OFFSET] = info;
@@ -230,7 +231,7 @@ pub(crate) mod tests {
             Ok(length) => record.extend([255, length]),
             Err(_) => {
                 record.push(254);
-                record.extend(u32::try_from(data.len()).expect("short").to_le_bytes());
+                record.extend(u32::try_from(data.len()).expect("the length should fit into a u32").to_le_bytes());
             }
         }
         record.extend(data);

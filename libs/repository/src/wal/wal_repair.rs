@@ -3,15 +3,15 @@
 //! A damaged object prevents archiving that file, and stops every restore at it. The archiving node replaces the object
 //! if that cannot lose data:
 //! * An intact object, or one in a newer format, is kept unless its WAL records are damaged; see `wal_conflict`.
-//! * If the header is intact and names other content, the object is kept. Two servers wrote under this name, and an
-//!   operator must investigate.
-//! * If the header is intact and names this content, the object is replaced.
+//! * If the header is intact and has the hash of other content, the object is kept. Two servers wrote under this name,
+//!   and an operator must investigate.
+//! * If the header is intact and has the hash of this content, the object is replaced.
 //! * If the header is unreadable, the object is replaced. Its original content is unknowable, and the new file has been
 //!   validated.
 //!
-//! The damaged object is first copied to quarantine. Then a repair record in `mended/` is created with the hash of the
-//! new content. The first record is final, so concurrent repairs with different content all agree on one. The
-//! replacement is atomic, so the key always exists.
+//! The damaged object is first copied to `quarantine/` for later diagnosis. Then a repair record with the hash of the
+//! new content is created in `mended/`. The first record is final, so concurrent repairs with different content all
+//! agree on one. The replacement is atomic, so the key always exists.
 
 use crate::error::Error;
 use crate::format::envelope::{self, Kind, hash};
@@ -153,7 +153,7 @@ mod tests {
     fn file(fill: u8) -> WalFileContent {
         let segment = Segment::numbered(TimelineId(1), 5, MIB);
         let content = segment_file(segment, 77, fill);
-        WalFileContent::check(WalName::Segment(segment), SystemId(77), content).expect("a segment")
+        WalFileContent::check(WalName::Segment(segment), SystemId(77), content).expect("the segment should be valid")
     }
 
     fn source(node: &str) -> WalSource {
@@ -172,26 +172,26 @@ mod tests {
     }
 
     async fn open(store: Arc<dyn ObjectStore>) -> Repository {
-        Repository::from_store(store).await.expect("opens")
+        Repository::from_store(store).await.expect("open the repository")
     }
 
     /// Returns a store in which `file` is archived, and the object's bytes.
     async fn with_object(file: &WalFileContent) -> (Arc<InMemory>, Bytes) {
         let inner = Arc::new(InMemory::new());
         let repository = open(Arc::clone(&inner) as Arc<dyn ObjectStore>).await;
-        repository.put_wal(file, &source("n1")).await.expect("put");
+        repository.put_wal(file, &source("n1")).await.expect("archive the segment");
         let object = inner
             .get(&key())
             .await
-            .expect("there")
+            .expect("the object should exist")
             .bytes()
             .await
-            .expect("read");
+            .expect("read the object");
         (inner, object)
     }
 
     async fn put_object(inner: &InMemory, object: impl Into<PutPayload>) {
-        inner.put(&key(), object.into()).await.expect("is written");
+        inner.put(&key(), object.into()).await.expect("overwrite the object");
     }
 
     async fn quarantined(inner: &InMemory) -> usize {
@@ -229,18 +229,18 @@ mod tests {
             let fetched = repository.get_wal(&source("n1").incarnation, ours.name).await;
             if is_repaired {
                 assert!(matches!(put, Ok(PutOutcome::Repaired(_))), "{case}: {put:?}");
-                assert_eq!(fetched.expect("whole").header.hash, ours.hash(), "{case}");
+                assert_eq!(fetched.expect("the repaired segment should be intact").header.hash, ours.hash(), "{case}");
                 assert_eq!(
                     quarantined(&inner).await,
                     1,
                     "{case}: the damaged object is quarantined"
                 );
                 let again = repository.put_wal(&ours, &source("n1")).await;
-                assert_eq!(again.expect("is there"), PutOutcome::AlreadyStored, "{case}");
+                assert_eq!(again.expect("archiving again should succeed"), PutOutcome::AlreadyStored, "{case}");
             } else {
                 assert!(put.is_err(), "{case}: {put:?}");
-                let still = inner.get(&key()).await.expect("there").bytes().await;
-                assert_eq!(still.expect("read"), object, "{case}");
+                let still = inner.get(&key()).await.expect("the object should exist").bytes().await;
+                assert_eq!(still.expect("read the object"), object, "{case}");
             }
         }
     }
@@ -269,7 +269,7 @@ mod tests {
             let put_c = is_archived_after_retry(&three, &c, &from_three, put_c).await;
             assert_eq!(put_a, put_b, "{case}");
             assert_ne!(put_a, put_c, "{case}");
-            let fetched = one.get_wal(&from_one.incarnation, a.name).await.expect("whole");
+            let fetched = one.get_wal(&from_one.incarnation, a.name).await.expect("the repaired segment should be intact");
             let winner = if put_a { &a } else { &c };
             assert_eq!(fetched.header.hash, winner.hash(), "{case}");
             first += u32::from(put_a);
@@ -315,7 +315,7 @@ mod tests {
                     .await
                     .expect("the next writer repairs the object");
                 let fetched = repository.get_wal(&source("n1").incarnation, ours.name).await;
-                assert_eq!(fetched.expect("whole").header.hash, ours.hash());
+                assert_eq!(fetched.expect("the repaired segment should be intact").header.hash, ours.hash());
                 assert!(quarantined(&inner).await >= 1);
                 if put.is_ok() {
                     break;

@@ -54,10 +54,11 @@ pub(crate) async fn find_record<T>(
     Ok(None)
 }
 
-/// The record before which a recovery along `plan` stops if it includes all commits up to `until`, in microseconds.
+/// Returns the LSN of the first commit after the time `until`, in Unix microseconds. A recovery along `plan` that stops
+/// before this record includes all commits up to `until`.
 ///
 /// # Errors
-/// No later commit is archived, or a segment could not be read.
+/// Fails if no later commit is archived, or a segment cannot be read.
 pub async fn first_commit_after(
     repository: &Repository,
     incarnation: &IncarnationKey,

@@ -15,6 +15,7 @@ use std::process::Command;
 
 const DAY: i64 = 86_400_000;
 
+/// Takes a backup that needs WAL segment `first` and the next one.
 async fn back_up(repositories: &[Repository], id: &str, first: u64) -> Result<BackupMetadata, Error> {
     let identity = BackupIdentity {
         id: id.to_owned(),
@@ -56,7 +57,7 @@ fn newest_only() -> RetentionPolicy {
 async fn assert_restores(repository: &Repository, entry: &BackupMetadata, case: &str) {
     let dir = fast_temp_dir();
     let into = dir.path().join("data");
-    fs::create_dir(&into).expect("a folder");
+    fs::create_dir(&into).expect("create the destination");
     let write_recovery_signal =
         |into: &Path| fs::write(into.join("recovery.signal"), "").map_err(|error| error.to_string());
     let restored = restore_into(repository, entry, &into, &[], |_| {}, write_recovery_signal).await;
@@ -72,7 +73,7 @@ struct SmallDisk(PathBuf);
 
 impl SmallDisk {
     fn mount_four_mib(mount_point: &Path) -> Option<SmallDisk> {
-        fs::create_dir(mount_point).expect("a folder");
+        fs::create_dir(mount_point).expect("create the mount point");
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", "size=4m", "tmpfs"])
             .arg(mount_point)
@@ -91,26 +92,26 @@ impl Drop for SmallDisk {
 
 #[tokio::test]
 async fn disk_full_during_backup_does_not_block_the_next() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let Some(disk) = SmallDisk::mount_four_mib(&dir.path().join("disk")) else {
         test_support::skip("mount", "could not mount a tmpfs");
         return;
     };
     let mut config = RepositoryConfig::directory("main", &disk.0);
     config.compression = repository::Codec::None;
-    let opened = Repository::open_to_write(&config, None).await.expect("opens");
+    let opened = Repository::open_to_write(&config, None).await.expect("open the repository");
     let repositories = [opened.clone()];
     for number in [3, 4] {
-        opened.put_wal(&segment(number), &source()).await.expect("is put");
+        opened.put_wal(&segment(number), &source()).await.expect("archive the segment");
     }
     let long = (0..)
         .map(|n| format!("bk-{n}"))
         .find(|id| base(id).len() as u64 > 4 * MIB)
-        .expect("one is long");
+        .expect("some ID should give a large backup");
     let short = (0..)
         .map(|n| format!("bs-{n}"))
         .find(|id| (base(id).len() as u64) < MIB)
-        .expect("most are");
+        .expect("some ID should give a small backup");
     for iteration in 1..4 {
         let failed = back_up(&repositories, &long, 3).await;
         assert!(matches!(failed, Err(Error::Store { .. })), "{failed:?}");
@@ -119,10 +120,10 @@ async fn disk_full_during_backup_does_not_block_the_next() {
             .err();
         assert!(failed.is_none_or(|error| matches!(error, Error::Store { .. })));
     }
-    assert_eq!(backups(&opened, &incarnation()).await.expect("lists"), []);
+    assert_eq!(backups(&opened, &incarnation()).await.expect("list the backups"), []);
     let made = back_up(&repositories, &short, 3)
         .await
-        .expect("there is room for it");
+        .expect("the small backup should fit on the disk");
     assert_restores(&opened, &made, "beside the half one").await;
     expire(
         &opened,
@@ -133,35 +134,35 @@ async fn disk_full_during_backup_does_not_block_the_next() {
         false,
     )
     .await
-    .expect("expires the failed backups");
-    let archived = inventory(&opened, &incarnation()).await.expect("lists");
+    .expect("expire the failed backups");
+    let archived = inventory(&opened, &incarnation()).await.expect("list the archived WAL");
     assert_eq!(made.missing_wal(&archived), []);
     assert_restores(&opened, &made, "after it").await;
     let verified = verify(&opened, &incarnation(), None, None, |_, _| {}).await;
-    assert_eq!(verified.expect("reads").findings, []);
+    assert_eq!(verified.expect("verify the repository").findings, []);
 }
 
 #[tokio::test]
 async fn retention_frees_space_on_completely_full_disk() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let Some(disk) = SmallDisk::mount_four_mib(&dir.path().join("disk")) else {
         test_support::skip("mount", "could not mount a tmpfs");
         return;
     };
     let mut config = RepositoryConfig::directory("main", &disk.0);
     config.compression = repository::Codec::None;
-    let opened = Repository::open_to_write(&config, None).await.expect("opens");
+    let opened = Repository::open_to_write(&config, None).await.expect("open the repository");
     for number in [3, 4] {
-        opened.put_wal(&segment(number), &source()).await.expect("is put");
+        opened.put_wal(&segment(number), &source()).await.expect("archive the segment");
     }
     let small = (0..)
         .map(|n| format!("bs-{n}"))
         .filter(|id| (base(id).len() as u64) < MIB / 4);
     for id in small.take(2) {
         let made = back_up(std::slice::from_ref(&opened), &id, 3).await;
-        made.expect("there is room");
+        made.expect("the backup should fit on the disk");
     }
-    let mut filler = fs::File::create(disk.0.join("somebodys")).expect("created");
+    let mut filler = fs::File::create(disk.0.join("somebodys")).expect("create the filler file");
     let policy = RetentionPolicy {
         grace: RetentionPeriod { ms: DAY },
         ..newest_only()
@@ -178,12 +179,12 @@ async fn retention_frees_space_on_completely_full_disk() {
             false,
         )
         .await;
-        expired.expect("the ballast provides space");
-        backup_counts.push(backups(&opened, &incarnation()).await.expect("lists").len());
+        expired.expect("the ballast files should provide space for retention");
+        backup_counts.push(backups(&opened, &incarnation()).await.expect("list the backups").len());
     }
-    assert_eq!(backup_counts, [2, 1], "marked, and deleted");
+    assert_eq!(backup_counts, [2, 1], "the first run must only mark the backup, and the second must delete it");
     let verified = verify(&opened, &incarnation(), None, None, |_, _| {}).await;
-    assert_eq!(verified.expect("reads").findings, []);
+    assert_eq!(verified.expect("verify the repository").findings, []);
 }
 
 #[cfg(feature = "s3")]
@@ -217,14 +218,14 @@ mod bucket {
                 Err(error) => assert!(!matches!(error, Error::Conflict { .. }), "{case}: {error}"),
             }
         }
-        panic!("{case}: never done")
+        panic!("{case}: all attempts failed")
     }
 
     async fn run_seed(seed: u64) {
-        let store = ScriptedStore::start(Ipv4Addr::LOCALHOST).await.expect("a server");
+        let store = ScriptedStore::start(Ipv4Addr::LOCALHOST).await.expect("start the mock store");
         let dir = fast_temp_dir();
         let near = RepositoryConfig::directory("near", dir.path());
-        let near = Repository::open_to_write(&near, None).await.expect("opens");
+        let near = Repository::open_to_write(&near, None).await.expect("open the repository");
         let far = Repository::open_to_write(&config(&store), None)
             .await
             .expect("opens");
@@ -276,16 +277,16 @@ mod bucket {
             let _ = expire(&both[1], &incarnation(), &newest_only(), now_ms, &[], false).await;
         }
         store.reset_script();
-        let newest = made.last().expect("four were made");
+        let newest = made.last().expect("backups should have been taken");
         for repository in &both {
             let all = backups(repository, &incarnation())
                 .await
-                .expect("each entry is whole");
-            let archived = inventory(repository, &incarnation()).await.expect("lists");
+                .expect("all backup metadata should be intact");
+            let archived = inventory(repository, &incarnation()).await.expect("list the archived WAL");
             assert_eq!(archived.wal_gaps(), [], "{case}, {}", repository.name());
             assert!(
                 all.contains(newest),
-                "{case}, {}: the newest is gone",
+                "{case}, {}: the newest backup is missing",
                 repository.name()
             );
             for entry in &all {
@@ -300,7 +301,7 @@ mod bucket {
             }
             let listed = dumps(repository, &incarnation())
                 .await
-                .expect("each entry is whole");
+                .expect("all dump metadata should be intact");
             for id in &dumped {
                 assert!(listed.iter().any(|dump| dump.id == *id), "{case}: {id} is gone");
             }

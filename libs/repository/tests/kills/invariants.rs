@@ -1,4 +1,5 @@
-//! The invariants that must hold after every kill.
+//! Checks the invariants that must hold after a worker is killed: acknowledged writes exist, retained backups and dumps
+//! are intact, and no incomplete restore is startable.
 
 use crate::test_data::{Records, Workspace, entries_for, incarnation, is_startable, segment_with};
 use crate::workload::{BACKUPS_KEPT, DUMPS_KEPT, key_state, secret};
@@ -21,7 +22,7 @@ pub async fn check_invariants(workspace: &Workspace, records: Records, deep: boo
     let journal = workspace.read_journal();
     let (key, unfinished) = key_state(&journal);
     if unfinished {
-        let old = Secret::parse(&secret(key - 1)).expect("a key");
+        let old = Secret::parse(&secret(key - 1)).expect("the key should parse");
         let changed = rekey(&workspace.far(key), &old, |_| {}).await;
         assert!(changed.is_ok(), "{case}: could not resume the rekey: {changed:?}");
         workspace.record(&format!("rekeyed {key}"));
@@ -31,11 +32,11 @@ pub async fn check_invariants(workspace: &Workspace, records: Records, deep: boo
         return;
     }
     for config in [workspace.near(), workspace.far(key)] {
-        let repository = Repository::open(&config).await.expect("it is a repository");
+        let repository = Repository::open(&config).await.expect("open the repository");
         let case = format!("{case}, {}", config.name);
         let all = backups(&repository, &incarnation())
             .await
-            .expect("each entry is whole");
+            .expect("all backup metadata should be intact");
         check_acknowledged_writes(&repository, &journal, &all, records, deep, &case).await;
         check_dumps(&repository, &journal, &case).await;
         if deep {
@@ -53,14 +54,14 @@ async fn check_acknowledged_writes(
     deep: bool,
     case: &str,
 ) {
-    let archived = inventory(repository, &incarnation()).await.expect("lists");
+    let archived = inventory(repository, &incarnation()).await.expect("list the archived WAL");
     assert_eq!(archived.wal_gaps(), [], "{case}: the WAL archive has a gap");
     let ids: BTreeSet<&str> = all.iter().map(|entry| entry.id.as_str()).collect();
     let finished = entries_for::<String>(journal, "made");
     for id in finished.iter().rev().take(BACKUPS_KEPT) {
         assert!(
             ids.contains(id.as_str()),
-            "{case}: {id} was made, is to be kept, and is gone"
+            "{case}: backup {id} was finished and must be retained, but is missing"
         );
     }
     let mut pinned = BTreeSet::new();
@@ -72,7 +73,7 @@ async fn check_acknowledged_writes(
         }
     }
     for id in pinned {
-        assert!(ids.contains(id), "{case}: {id} is pinned and gone");
+        assert!(ids.contains(id), "{case}: backup {id} is pinned but missing");
     }
     for entry in all {
         assert_eq!(entry.missing_wal(&archived), [], "{case}: {} lacks WAL", entry.id);
@@ -92,7 +93,7 @@ async fn check_acknowledged_writes(
             .any(|span| span.contains(TimelineId(1), number));
         assert!(
             archived.has(TimelineId(1), number) || (is_expired && !needed),
-            "{case}: segment {number} was archived, and is gone"
+            "{case}: segment {number} was archived but is missing"
         );
         if deep && !is_expired {
             let file = segment_with(number, records);
@@ -110,7 +111,7 @@ async fn check_acknowledged_writes(
 async fn check_dumps(repository: &Repository, journal: &[String], case: &str) {
     let all = dumps(repository, &incarnation())
         .await
-        .expect("each entry is whole");
+        .expect("all dump metadata should be intact");
     for dump in &all {
         let mut content = Vec::new();
         let read = read_dump(repository, dump, |piece| {
@@ -141,7 +142,7 @@ async fn verify_and_restore_all(
 ) {
     let verified = verify(repository, &incarnation(), None, None, |_, _| {})
         .await
-        .expect("reads");
+        .expect("verify the repository");
     let (noise, others): (Vec<_>, Vec<_>) = verified
         .findings
         .into_iter()
@@ -151,7 +152,7 @@ async fn verify_and_restore_all(
     for entry in all {
         let dir = crate::fast_temp_dir();
         let into = dir.path().join("data");
-        fs::create_dir(&into).expect("a folder");
+        fs::create_dir(&into).expect("create the destination");
         let write_recovery_signal = |into: &std::path::Path| {
             fs::write(into.join("recovery.signal"), "").map_err(|error| error.to_string())
         };

@@ -1,7 +1,7 @@
 //! Kills worker processes with SIGKILL at random moments while they archive, back up, dump, expire, change keys and
-//! restore. Each new worker resumes the work of the last. After each kill, all acknowledged writes must exist, every
-//! listed backup must be intact, nothing retained may be lost, and a restored directory must be complete or
-//! unstartable.
+//! restore. Workers record their operations in a journal file, and each new worker resumes the work of the last. After
+//! each kill, all acknowledged writes must exist, every listed backup must be intact, nothing retained may be lost, and
+//! a restored directory must be complete or unstartable.
 //!
 //! `PGCTL_KILL_ROUNDS` sets the number of kills and `PGCTL_KILL_SEED` the seed. The seed determines the operations and
 //! the kill delays, but a worker's progress depends on the machine.
@@ -20,11 +20,12 @@ use tempfile::TempDir;
 use test_data::{SeededRng, Workspace};
 use workload::{run_worker, secret};
 
+/// This environment variable and the next pass the workspace directory and the seed to a worker.
 const DIR_VARIABLE: &str = "PGCTL_KILLED_IN";
 const SEED_VARIABLE: &str = "PGCTL_KILLED_SEED";
 /// The number of kills after which the test starts with a new workspace.
 const ROUNDS_PER_WORKSPACE: u64 = 25;
-/// Every this many kills, all content is read and restored.
+/// The number of kills between deep checks, which read and restore all content.
 const DEEP_CHECK_INTERVAL: u64 = 5;
 /// A worker is killed after at most this many journal entries, plus a delay of at most `MAX_KILL_DELAY_US` microseconds.
 const MAX_ENTRIES_BEFORE_KILL: u64 = 16;
@@ -43,18 +44,18 @@ fn fast_temp_dir() -> TempDir {
         true => tempfile::tempdir_in(memory),
         false => tempfile::tempdir(),
     };
-    made.expect("a folder")
+    made.expect("create a temporary directory")
 }
 
 #[test]
 #[ignore = "a process that another test starts"]
 fn process_that_is_killed() {
-    let dir = std::env::var(DIR_VARIABLE).expect("it is started by the other test");
+    let dir = std::env::var(DIR_VARIABLE).expect("the parent test should set the directory variable");
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
-        .expect("threads");
+        .expect("build the runtime");
     let workspace = Workspace(dir.into());
     let failed = runtime.block_on(run_worker(workspace.clone(), env_number(SEED_VARIABLE, 1)));
     // The store has no faults, so any error means that a leftover blocked the worker.
@@ -63,29 +64,29 @@ fn process_that_is_killed() {
 
 /// Starts a worker and kills it. Returns the first word of its last journal entry.
 fn kill_one(workspace: &Workspace, rng: &mut SeededRng) -> String {
-    let mut process = Command::new(std::env::current_exe().expect("this test's program"))
+    let mut process = Command::new(std::env::current_exe().expect("locate the test executable"))
         .args(["--exact", "process_that_is_killed", "--ignored", "--nocapture"])
         .env(DIR_VARIABLE, &workspace.0)
         .env(SEED_VARIABLE, rng.next_below(u64::MAX).to_string())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
-        .expect("this test's program starts");
+        .expect("start the worker");
     // Wait for journal entries rather than a fixed time, because an operation takes milliseconds and its speed depends
     // on the machine.
     let journal = workspace.read_journal().len()
         + 1
-        + usize::try_from(rng.next_below(MAX_ENTRIES_BEFORE_KILL)).expect("small");
+        + usize::try_from(rng.next_below(MAX_ENTRIES_BEFORE_KILL)).expect("the number should fit into a usize");
     let begun = Instant::now();
-    while workspace.read_journal().len() < journal && process.try_wait().expect("polls the worker").is_none()
+    while workspace.read_journal().len() < journal && process.try_wait().expect("poll the worker").is_none()
     {
         assert!(begun.elapsed() < TIMEOUT, "the worker makes no progress");
         std::thread::sleep(Duration::from_micros(200));
     }
     std::thread::sleep(Duration::from_micros(rng.next_below(MAX_KILL_DELAY_US)));
-    let ended = process.try_wait().expect("it is ours");
-    process.kill().expect("it is killed, or was gone");
-    process.wait().expect("reaps the worker");
+    let ended = process.try_wait().expect("poll the worker");
+    process.kill().expect("kill the worker");
+    process.wait().expect("reap the worker");
     let journal = workspace.read_journal();
     let failed: Vec<String> = test_data::entries_for(&journal, "failed");
     assert!(
@@ -100,20 +101,20 @@ fn new_workspace() -> (TempDir, Workspace) {
     let dir = fast_temp_dir();
     let workspace = Workspace(dir.path().to_owned());
     for name in ["near", "far"] {
-        fs::create_dir(dir.path().join(name)).expect("a folder");
+        fs::create_dir(dir.path().join(name)).expect("create the repository directory");
     }
-    fs::write(dir.path().join("key-0"), secret(0)).expect("a key");
+    fs::write(dir.path().join("key-0"), secret(0)).expect("write the key file");
     (dir, workspace)
 }
 
 fn copy_tree(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a folder");
-    for entry in fs::read_dir(from).expect("the fixture").flatten() {
+    fs::create_dir_all(to).expect("create the destination");
+    for entry in fs::read_dir(from).expect("read the fixture directory").flatten() {
         let (from, to) = (entry.path(), to.join(entry.file_name()));
         if from.is_dir() {
             copy_tree(&from, &to);
         } else {
-            fs::copy(&from, &to).expect("copied");
+            fs::copy(&from, &to).expect("copy the fixture file");
         }
     }
 }
@@ -140,13 +141,13 @@ async fn check_released(fixture: &str, records: test_data::Records) {
     invariants::check_invariants(&workspace, records, false, fixture).await;
     let repository = repository::Repository::open(&workspace.near())
         .await
-        .expect("opens");
+        .expect("open the repository");
     let remaining = repository::backups(&repository, &test_data::incarnation())
         .await
-        .expect("lists");
+        .expect("list the backups");
     let is_remaining = |id: &String| remaining.iter().any(|entry| entry.id == *id);
     assert!(!made.iter().all(is_remaining), "{fixture}: nothing has expired");
-    let newest = remaining.last().expect("a backup");
+    let newest = remaining.last().expect("a backup should remain");
     assert!(!made.contains(&newest.id));
     let into = fast_temp_dir();
     let restored = repository::restore_into(&repository, newest, into.path(), &[], |_| {}, |_| Ok(())).await;
@@ -163,7 +164,7 @@ fn acknowledged_writes_survive_random_kills() {
         .worker_threads(2)
         .enable_all()
         .build()
-        .expect("threads");
+        .expect("build the runtime");
     let mut rng = SeededRng(seed);
     let mut kills_by_activity: BTreeMap<String, u64> = BTreeMap::new();
     let begun = Instant::now();

@@ -1,5 +1,5 @@
-//! The data that workers write, and their journal. All content derives from its name, so a checker can compute what it
-//! must be.
+//! The data that the kill test's workers write, and their journal. All content derives from its name, so a checker can
+//! compute what it must be.
 
 use agent_core::pg::{Lsn, SystemId, TimelineId};
 use repository::{IncarnationKey, RepositoryConfig, Segment, WalFileContent, WalName, WalSource};
@@ -30,6 +30,7 @@ impl SeededRng {
 pub struct Workspace(pub PathBuf);
 
 impl Workspace {
+    /// Returns the configuration of the unencrypted repository.
     pub fn near(&self) -> RepositoryConfig {
         RepositoryConfig::directory("near", self.0.join("near"))
     }
@@ -62,7 +63,7 @@ impl Workspace {
             .append(true)
             .open(self.journal_path());
         let written = file.and_then(|mut file| file.write_all(format!("{entry}\n").as_bytes()));
-        written.expect("a note");
+        written.expect("append to the journal");
     }
 
     pub fn read_journal(&self) -> Vec<String> {
@@ -93,7 +94,8 @@ pub fn source() -> WalSource {
     }
 }
 
-/// The segments in the fixtures before 0.3.0 have a page header, but no valid record.
+/// Whether a segment has valid WAL records. The segments in the fixtures before 0.3.0 are `Noise`: they have a page
+/// header, but no valid record.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Records {
     Valid,
@@ -119,7 +121,7 @@ pub fn segment_with(number: u64, records: Records) -> WalFileContent {
     if records == Records::Valid {
         test_support::end_wal_segment(&mut content);
     }
-    WalFileContent::check(WalName::Segment(segment), SYSTEM, content).expect("a segment")
+    WalFileContent::check(WalName::Segment(segment), SYSTEM, content).expect("the segment should be valid")
 }
 
 /// Returns the content of a backup's file `base/1`. For one ID in eight, it is larger than a part.
@@ -188,18 +190,18 @@ pub fn is_startable(into: &Path, id: &str) -> bool {
     };
     assert!(
         found == control(id),
-        "{}: another backup's control file",
+        "{}: the control file belongs to another backup",
         into.display()
     );
     assert!(
         into.join("recovery.signal").exists(),
-        "{}: it starts without its WAL",
+        "{}: the server could start without recovery.signal",
         into.display()
     );
     let found = fs::read(into.join("base/1")).unwrap_or_default();
     assert!(
         found == base(id),
-        "{}: it starts with other content",
+        "{}: the server could start with the wrong content",
         into.display()
     );
     true

@@ -18,8 +18,8 @@ const DAY: i64 = 86_400_000;
 
 #[expect(clippy::disallowed_methods, reason = "stores go by it")]
 pub fn now_ms() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
-    i64::try_from(since.as_millis()).expect("fits")
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock should be after 1970");
+    i64::try_from(since.as_millis()).expect("the time should fit into an i64")
 }
 
 /// Returns the number of the encrypted repository's current key, and whether the change to it is unfinished.
@@ -35,6 +35,7 @@ pub fn key_state(journal: &[String]) -> (u64, bool) {
     (begun, begun != done)
 }
 
+/// Returns the repository key with this number, as hexadecimal digits.
 pub fn secret(key: u64) -> String {
     format!("{key:064x}")
 }
@@ -42,7 +43,9 @@ pub fn secret(key: u64) -> String {
 struct Worker {
     workspace: Workspace,
     rng: SeededRng,
+    /// The unencrypted repository.
     near: Repository,
+    /// The encrypted repository.
     far: Repository,
     /// A counter for IDs that is unique across all workers.
     id_counter: u64,
@@ -118,7 +121,7 @@ async fn open(workspace: &Workspace) -> Result<(Repository, Repository), Error> 
 }
 
 async fn finish_rekey(workspace: &Workspace, key: u64) -> Result<(), Error> {
-    let old = Secret::parse(&secret(key - 1)).expect("a key");
+    let old = Secret::parse(&secret(key - 1)).expect("the key should parse");
     rekey(&workspace.far(key), &old, |_| {}).await?;
     workspace.record(&format!("rekeyed {key}"));
     Ok(())
@@ -180,7 +183,7 @@ impl Worker {
         self.push().await?;
         let first = entries_for::<u64>(&self.workspace.read_journal(), "segment")
             .pop()
-            .expect("just made");
+            .expect("the journal should list the segment that was just archived");
         let id = self.new_name("bk");
         self.workspace.record(&format!("backup {id}"));
         let identity = BackupIdentity {
@@ -212,12 +215,12 @@ impl Worker {
     async fn expire(&mut self) -> Result<(), Error> {
         self.workspace.record("expiring");
         let policy = RetentionPolicy {
-            last: Some(u32::try_from(BACKUPS_KEPT).expect("small")),
+            last: Some(u32::try_from(BACKUPS_KEPT).expect("the number should fit")),
             grace: RetentionPeriod { ms: 0 },
             ..RetentionPolicy::default()
         };
         // No backup is running, so time may advance until unfinished ones count as abandoned.
-        let days = 3 * i64::try_from(self.rng.next_below(2)).expect("small");
+        let days = 3 * i64::try_from(self.rng.next_below(2)).expect("the number should fit");
         for repository in self.both() {
             expire(
                 &repository,
@@ -257,7 +260,7 @@ impl Worker {
     async fn change_key(&mut self) -> Result<(), Error> {
         let (key, _) = key_state(&self.workspace.read_journal());
         let next = key + 1;
-        fs::write(self.workspace.0.join(format!("key-{next}")), secret(next)).expect("a key");
+        fs::write(self.workspace.0.join(format!("key-{next}")), secret(next)).expect("write the key file");
         self.workspace.record(&format!("rekeying {next}"));
         finish_rekey(&self.workspace, next).await?;
         let known = self.far.id().to_owned();
@@ -271,7 +274,7 @@ impl Worker {
         if all.is_empty() {
             return Ok(());
         }
-        let index = usize::try_from(self.rng.next_below(all.len() as u64)).expect("small");
+        let index = usize::try_from(self.rng.next_below(all.len() as u64)).expect("the index should fit into a usize");
         let id = all[index].id.clone();
         let pinned = pins(&self.near, &incarnation()).await?;
         self.workspace.record(&format!("pinning {id}"));
@@ -313,7 +316,7 @@ impl Worker {
         if all.is_empty() {
             return Ok(());
         }
-        let entry = &all[usize::try_from(self.rng.next_below(all.len() as u64)).expect("small")];
+        let entry = &all[usize::try_from(self.rng.next_below(all.len() as u64)).expect("the index should fit into a usize")];
         let number = self.rng.next_below(2);
         let into = self.workspace.restored(number);
         let is_delta = into.join("global/pg_control").exists() && self.rng.next_below(4) > 0;
@@ -322,7 +325,7 @@ impl Worker {
             // Start from an empty directory. Remove the control file first, so that a kill leaves nothing startable.
             let _ = fs::remove_file(into.join("global/pg_control"));
             let _ = fs::remove_dir_all(&into);
-            fs::create_dir(&into).expect("a folder");
+            fs::create_dir(&into).expect("create the destination");
         }
         let (from, id) = (self.workspace.restored_from(number), entry.id.clone());
         let write_recovery_signal = move |into: &std::path::Path| {

@@ -1,3 +1,5 @@
+//! Tests mutual TLS authentication with cluster secrets, user credentials and an external PKI.
+
 use super::*;
 use crate::issue_credential;
 use std::fs;
@@ -6,6 +8,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
+/// A temporary directory for secret and credential files.
 struct Files(TempDir);
 
 impl Files {
@@ -15,7 +18,7 @@ impl Files {
 
     fn write(&self, name: &str, text: &str) -> PathBuf {
         let path = self.0.path().join(name);
-        fs::write(&path, text).expect("writable");
+        fs::write(&path, text).expect("the file should be written");
         path
     }
 
@@ -25,24 +28,26 @@ impl Files {
 }
 
 fn secret() -> Secret {
-    Secret::generate().expect("random numbers")
+    Secret::generate().expect("the secret should be generated")
 }
 
 fn agent(file: &Path) -> Credentials {
-    Credentials::open(file, Principal::Agent).expect("a secret")
+    Credentials::open(file, Principal::Agent).expect("the secret file should load")
 }
 
+/// Loads a user's credentials. With a cluster secret, the user is the admin `annb`. With a credential file, its name
+/// and role apply.
 fn admin(file: &Path) -> Credentials {
-    Credentials::open(file, Principal::Admin("Ann B.".to_owned())).expect("usable")
+    Credentials::open(file, Principal::Admin("Ann B.".to_owned())).expect("the credentials should load")
 }
 
 /// Connects `client` to `server` and sends one byte back, to confirm that both sides accepted. Returns the caller that
 /// the server identified.
 async fn handshake(client: &Credentials, server: &Credentials) -> Result<Caller, String> {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let address = listener.local_addr().expect("bound");
+    let address = listener.local_addr().expect("the socket should have an address");
     let serve = async {
-        let (stream, _) = listener.accept().await.expect("a connection");
+        let (stream, _) = listener.accept().await.expect("a client should connect");
         let (mut stream, caller) = server.accept(stream).await.map_err(|error| error.to_string())?;
         stream.write_all(b"!").await.map_err(|error| error.to_string())?;
         // Keep the connection open until the client has read the byte.
@@ -50,7 +55,7 @@ async fn handshake(client: &Credentials, server: &Credentials) -> Result<Caller,
         Ok::<_, String>(caller)
     };
     let call = async {
-        let stream = TcpStream::connect(address).await.expect("it listens");
+        let stream = TcpStream::connect(address).await.expect("the listener should accept the connection");
         let mut stream = client.connect(stream).await.map_err(|error| error.to_string())?;
         let mut byte = [0];
         stream
@@ -69,15 +74,16 @@ async fn agents_and_admins_with_same_secret_authenticate() {
     let secret_file = files.secret("own");
     let caller = handshake(&agent(&secret_file), &agent(&secret_file))
         .await
-        .expect("accepted");
+        .expect("the handshake should succeed");
     assert_eq!(caller.role, Role::Agent);
     let caller = handshake(&admin(&secret_file), &agent(&secret_file))
         .await
-        .expect("let in");
+        .expect("the handshake should succeed");
     assert_eq!(caller.to_string(), "annb (admin)");
 }
 
-/// `tests/released/README.md` describes the fixtures.
+/// Credentials issued by earlier releases, named by commit, must keep working. `tests/released/README.md` describes the
+/// fixtures.
 #[tokio::test]
 async fn credentials_of_released_commits_are_accepted() {
     check_released("869b924").await;
@@ -90,11 +96,11 @@ async fn check_released(commit: &str) {
         .join(commit);
     let server = agent(&dir.join("cluster.key"));
     // Clients have stored this CA certificate as their `sslrootcert`.
-    let ca = fs::read_to_string(dir.join("server-ca.crt")).expect("readable");
+    let ca = fs::read_to_string(dir.join("server-ca.crt")).expect("the file should be readable");
     assert_eq!(server.server_ca_pem(), ca);
     for role in ["viewer", "operator", "admin"] {
         let client = admin(&dir.join(format!("{role}.access")));
-        let caller = handshake(&client, &server).await.expect("accepted");
+        let caller = handshake(&client, &server).await.expect("the handshake should succeed");
         assert_eq!(caller.to_string(), format!("ann ({role})"));
     }
 }
@@ -105,10 +111,10 @@ fn pki(
     authority: &(rcgen::Certificate, rcgen::Issuer<'static, rcgen::KeyPair>),
     name: &str,
 ) -> PkiFiles {
-    let key = rcgen::KeyPair::generate().expect("a key");
+    let key = rcgen::KeyPair::generate().expect("the key should be generated");
     let names = vec!["db1.example.com".to_owned(), name.to_owned()];
-    let params = rcgen::CertificateParams::new(names).expect("names");
-    let certificate = params.signed_by(&key, &authority.1).expect("signed");
+    let params = rcgen::CertificateParams::new(names).expect("the certificate names should be valid");
+    let certificate = params.signed_by(&key, &authority.1).expect("signing should succeed");
     PkiFiles {
         ca: files.write("ca.crt", &authority.0.pem()),
         certificate: files.write("own.crt", &certificate.pem()),
@@ -117,11 +123,11 @@ fn pki(
 }
 
 fn external_ca() -> (rcgen::Certificate, rcgen::Issuer<'static, rcgen::KeyPair>) {
-    let key = rcgen::KeyPair::generate().expect("a key");
+    let key = rcgen::KeyPair::generate().expect("the key should be generated");
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     (
-        params.self_signed(&key).expect("signed"),
+        params.self_signed(&key).expect("signing should succeed"),
         rcgen::Issuer::new(params, key),
     )
 }
@@ -130,25 +136,25 @@ fn external_ca() -> (rcgen::Certificate, rcgen::Issuer<'static, rcgen::KeyPair>)
 async fn authenticates_with_external_pki() {
     let (files, authority) = (Files::new(), external_ca());
     let agent_files = pki(&files, &authority, Caller::AGENT);
-    let agent = Credentials::from_pki(agent_files.clone()).expect("usable");
-    let caller = handshake(&agent, &agent).await.expect("accepted");
+    let agent = Credentials::from_pki(agent_files.clone()).expect("the credentials should load");
+    let caller = handshake(&agent, &agent).await.expect("the handshake should succeed");
     assert_eq!(caller.role, Role::Agent);
     // A user's file contains the certificate, the key and the CA.
     let (other_files, other) = (Files::new(), external_ca());
     let ann = pki(&other_files, &authority, "ann.viewer.pgctl.internal");
-    let text = [&ann.certificate, &ann.key, &ann.ca].map(|file| fs::read_to_string(file).expect("readable"));
+    let text = [&ann.certificate, &ann.key, &ann.ca].map(|file| fs::read_to_string(file).expect("the file should be readable"));
     let ann = admin(&other_files.write("ann", &text.concat()));
-    let caller = handshake(&ann, &agent).await.expect("accepted");
+    let caller = handshake(&ann, &agent).await.expect("the handshake should succeed");
     assert_eq!(caller.to_string(), "ann (viewer)");
-    let foreign_agent = Credentials::from_pki(pki(&other_files, &other, Caller::AGENT)).expect("usable");
+    let foreign_agent = Credentials::from_pki(pki(&other_files, &other, Caller::AGENT)).expect("the credentials should load");
     assert!(handshake(&foreign_agent, &agent).await.is_err());
     // A certificate for another name does not authenticate an agent.
     let wrong = Credentials::from_pki(pki(&other_files, &authority, "www.example.com")).err();
-    let wrong = wrong.expect("refused").to_string();
+    let wrong = wrong.expect("a certificate for another name should be rejected").to_string();
     assert!(wrong.contains(Caller::AGENT), "{wrong}");
     // Renew the certificate while it is in use.
-    assert!(!agent.refresh().expect("usable"));
-    fs::write(&agent_files.certificate, "half a file").expect("written");
+    assert!(!agent.refresh().expect("the credentials should load"));
+    fs::write(&agent_files.certificate, "half a file").expect("the write should succeed");
     assert!(agent.refresh().is_err());
     assert!(
         handshake(&agent, &agent).await.is_ok(),
@@ -165,7 +171,7 @@ async fn different_secret_gives_a_clear_error() {
     let (secret_file, other) = (files.secret("own"), files.secret("other"));
     let refused = handshake(&agent(&other), &agent(&secret_file))
         .await
-        .expect_err("refused");
+        .expect_err("the handshake should fail with a different secret");
     assert!(refused.contains("different cluster secret"), "{refused}");
 }
 
@@ -176,14 +182,14 @@ async fn user_credential_has_role_and_expiration() {
     let issue = |role, until| {
         files.write(
             "access",
-            &issue_credential(&secret_file, "bob", role, until).expect("granted"),
+            &issue_credential(&secret_file, "bob", role, until).expect("the credential should be issued"),
         )
     };
     let later = SystemTime::UNIX_EPOCH + Duration::from_secs(50_000_000_000);
     let file = issue(Role::Operator, later);
     let caller = handshake(&admin(&file), &agent(&secret_file))
         .await
-        .expect("accepted");
+        .expect("the handshake should succeed");
     assert_eq!(
         (caller.role, caller.name.as_deref()),
         (Role::Operator, Some("bob"))
@@ -196,7 +202,7 @@ async fn user_credential_has_role_and_expiration() {
     let file = issue(Role::Operator, expired);
     let refused = handshake(&admin(&file), &agent(&secret_file))
         .await
-        .expect_err("refused");
+        .expect_err("an expired credential should be rejected");
     assert!(refused.to_lowercase().contains("expired"), "{refused}");
     assert!(issue_credential(&secret_file, "bob", Role::Agent, later).is_err());
     for name in ["", "Bob", "a.b", "-a", "a-", "a b"] {
@@ -207,6 +213,8 @@ async fn user_credential_has_role_and_expiration() {
     }
 }
 
+/// A secret is rotated in steps: old only, old then new, new then old, and new only. Agents that are one step apart
+/// must accept each other.
 #[tokio::test]
 async fn adjacent_rotation_steps_accept_each_other() {
     let files = Files::new();
@@ -218,14 +226,14 @@ async fn adjacent_rotation_steps_accept_each_other() {
         new,
     ];
     let file = files.write("first", "");
-    fs::write(&file, &steps[0]).expect("writable");
+    fs::write(&file, &steps[0]).expect("the file should be written");
     let (ahead, behind) = (agent(&file), files.write("second", &steps[0]));
     for (at, step) in steps.iter().enumerate().skip(1) {
         let late = files.write("second", &steps[at - 1]);
         assert_eq!(late, behind);
         // File timestamps may be coarse, so make the length differ.
-        fs::write(&file, format!("{step}\n# step {}", "x".repeat(at))).expect("writable");
-        assert!(ahead.refresh().expect("usable"));
+        fs::write(&file, format!("{step}\n# step {}", "x".repeat(at))).expect("the file should be written");
+        assert!(ahead.refresh().expect("the credentials should load"));
         assert!(!ahead.refresh().expect("usable"), "the file is unchanged");
         let late = agent(&late);
         handshake(&ahead, &late)
@@ -248,19 +256,19 @@ async fn reports_server_without_tls() {
     let files = Files::new();
     let client = agent(&files.secret("own"));
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let address = listener.local_addr().expect("bound");
+    let address = listener.local_addr().expect("the socket should have an address");
     let answer = async {
-        let (mut stream, _) = listener.accept().await.expect("a connection");
+        let (mut stream, _) = listener.accept().await.expect("a client should connect");
         // The SETTINGS frame that a plaintext HTTP/2 server sends first.
         stream
             .write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0])
             .await
-            .expect("written");
+            .expect("the write should succeed");
         let _ = stream.read(&mut [0; 1_000]).await;
     };
-    let stream = TcpStream::connect(address).await.expect("it listens");
+    let stream = TcpStream::connect(address).await.expect("the listener should accept the connection");
     let (refused, ()) = tokio::join!(client.connect(stream), answer);
-    let refused = refused.expect_err("does not accept TLS").to_string();
+    let refused = refused.expect_err("the handshake with a plaintext server should fail").to_string();
     assert!(refused.contains("does not accept TLS"), "{refused}");
 }
 
@@ -271,10 +279,10 @@ async fn expiry_and_secret_removal_affect_connected_users_only() {
     let server = agent(&secret_file);
     let end_ms = 9_000_000_000_000;
     let end = SystemTime::UNIX_EPOCH + Duration::from_millis(end_ms);
-    let credential = issue_credential(&secret_file, "ann", Role::Viewer, end).expect("a credential");
+    let credential = issue_credential(&secret_file, "ann", Role::Viewer, end).expect("the credential should be issued");
     let ann = handshake(&admin(&files.write("ann", &credential)), &server)
         .await
-        .expect("accepted");
+        .expect("the handshake should succeed");
     let peer = handshake(&agent(&secret_file), &server).await.expect("accepted");
     assert!(server.verify(&ann, end_ms).is_ok());
     assert!(matches!(

@@ -1,4 +1,5 @@
-//! Checks that every copy of the database has each acknowledged row exactly once.
+//! Checks that every copy of the database (a subscriber, a standby cluster or a restored backup) has each acknowledged
+//! row exactly once.
 
 use super::Finding;
 use super::set::{self, Element, History};
@@ -7,11 +8,11 @@ use std::collections::BTreeMap;
 /// The final content of a subscriber, a standby cluster or a restored backup.
 #[derive(Debug)]
 pub struct Copy {
-    /// The name of its finding.
+    /// The checker name under which the result is reported.
     pub name: &'static str,
     /// Each row with its number of occurrences, or the reason why the copy could not be read.
     pub rows: Result<BTreeMap<Element, u64>, String>,
-    /// The likely cause of missing rows, such as the end of a log.
+    /// A note on the likely cause of missing rows, such as the last lines of a log file.
     pub diagnosis: String,
 }
 
@@ -38,7 +39,8 @@ mod tests {
     use super::*;
     use crate::checker::Outcome;
 
-    /// Rows 1 and 2 were acknowledged, and the outcome of row 3 is unknown.
+    /// Checks a copy that contains the given `(row number, occurrences)` pairs. Rows 1 and 2 were acknowledged, and the
+    /// outcome of row 3 is unknown.
     fn checked(rows: Result<&[(u64, u64)], &str>) -> Finding {
         let history = History {
             acked: [(1, 1), (1, 2)].into(),

@@ -4,7 +4,8 @@
 use super::Finding;
 use std::collections::BTreeMap;
 
-/// Checks that `lost` acknowledged writes, of at least `bytes_each` bytes of WAL, fit into `failovers` times `bound_bytes`.
+/// Checks that `lost` of the `acked` acknowledged writes, of at least `bytes_each` bytes of WAL each, fit into
+/// `bound_bytes` for each of the `failovers`.
 pub fn check(acked: u64, lost: u64, bytes_each: u64, failovers: u64, bound_bytes: u64) -> Finding {
     let mut finding = Finding::new("bound of async mode", acked);
     let allowed = bound_bytes.saturating_mul(failovers) / bytes_each.max(1);

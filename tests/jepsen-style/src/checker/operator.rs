@@ -1,15 +1,15 @@
-//! Checks the operator's log. Commands may fail, but must finish. Some must succeed, and no procedure may stay in
-//! progress.
+//! Checks the log of the simulated operator, which runs `pgctl` commands during the faults. Commands may fail, but must
+//! finish. Some must succeed, and no procedure (a long operation, such as a restart) may stay in progress.
 
 use super::Finding;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// A kind that fails this often without ever succeeding makes the result undecided.
+/// A kind of action that fails this often without ever succeeding makes the result undecided.
 const MAX_ATTEMPTS_WITHOUT_SUCCESS: u64 = 5;
 
-/// Kinds whose success does not show that the cluster has done anything.
+/// Kinds of action that can succeed without changing the cluster.
 const OFFLINE: [&str; 3] = ["verify", "expire", "site-status"];
 
 /// How a command ended.
@@ -66,7 +66,7 @@ pub struct Call {
     pub message: String,
 }
 
-/// The precision limits the length of the message.
+/// Formats the call as one line. A precision, as in `{:.80}`, limits the length of the error message.
 impl fmt::Display for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let message: String = self

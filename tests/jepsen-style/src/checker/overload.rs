@@ -17,7 +17,7 @@ pub struct Observations {
     pub leaders: BTreeMap<String, Vec<String>>,
 }
 
-/// Checks the output of `pgctl history`, and that every load ran.
+/// Checks that `history`, the JSON output of `pgctl history`, shows no change of primary, and that every load ran.
 pub fn check(observations: &Observations, history: &Value) -> Finding {
     let mut finding = Finding::new("overload", observations.load_averages.len() as u64);
     let epochs = history.as_array().map(Vec::as_slice).unwrap_or_default();

@@ -65,6 +65,7 @@ mod tests {
     use super::*;
     use crate::checker::Outcome;
 
+    /// Returns a period without faults between the times `from` and `to`.
     fn quiet_period(from: Nanos, to: Nanos) -> QuietPeriod {
         QuietPeriod {
             after: "a kill".to_owned(),

@@ -105,6 +105,7 @@ fn step(op: &Op, value: u64) -> Option<u64> {
 struct Search<'a> {
     /// Sorted by invocation time.
     ops: Vec<&'a Op>,
+    /// The number of calls with a known outcome. A valid order must contain all of them.
     known_count: usize,
     budget: u64,
     steps: u64,
@@ -114,9 +115,12 @@ struct Search<'a> {
 
 /// A node of the search: the calls that have taken effect, and those that may come next.
 struct SearchState {
+    /// A bit set of the calls that have taken effect, by index.
     done: Vec<u64>,
+    /// How many of those calls have a known outcome.
     known_done: usize,
     depth: usize,
+    /// The register's value after those calls.
     value: u64,
     next: Vec<usize>,
 }
@@ -252,10 +256,12 @@ mod tests {
         }
     }
 
+    /// Returns a read of `value` that was sent at time `invoked` and answered at `returned`.
     fn read(value: u64, invoked: Nanos, returned: Nanos) -> Op {
         op(Call::Read, Reply::Value(value), invoked, returned)
     }
 
+    /// Returns a write of `value` that was sent at time `invoked` and acknowledged at `returned`.
     fn write(value: u64, invoked: Nanos, returned: Nanos) -> Op {
         op(Call::Write(value), Reply::Written, invoked, returned)
     }
@@ -264,6 +270,8 @@ mod tests {
         op(Call::Write(value), Reply::Unknown, invoked, 0)
     }
 
+    /// Returns a compare-and-set from `from` to `to` with the result `swapped`, between the times `invoked` and
+    /// `returned`.
     fn cas(from: u64, to: u64, swapped: bool, invoked: Nanos, returned: Nanos) -> Op {
         op(Call::Cas { from, to }, Reply::Swapped(swapped), invoked, returned)
     }

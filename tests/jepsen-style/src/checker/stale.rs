@@ -79,6 +79,8 @@ mod tests {
     use super::*;
     use crate::checker::Outcome;
 
+    /// Returns a read of a row that was committed at LSN 100 on timeline 3. The arguments are the standby's position
+    /// and whether it showed the row.
     fn read(replay_lsn: u64, streaming_timeline: Option<u32>, seen: bool) -> StandbyRead {
         StandbyRead {
             label: "1/1".to_owned(),

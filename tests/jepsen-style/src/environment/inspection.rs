@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 #[derive(Debug)]
 pub struct Inspection {
     pub copies: Vec<Copy>,
-    /// Proxies that do not work after the run.
+    /// The errors of proxies that do not work after the run.
     pub proxy_errors: Vec<String>,
 }
 
@@ -106,7 +106,7 @@ impl Environment {
         timeout(limit, cluster.pgctl_ok(&restore))
             .await
             .context("pgctl restore timed out")??;
-        // The documentation requires this if the limit was raised after the backup.
+        // Set the limit explicitly, as the manual requires if it was raised after the backup.
         let locks = format!("max_locks_per_transaction={}", super::MAX_LOCKS);
         self.restored.start(&[&locks]).await?;
         let address = self.restored.address;
@@ -116,7 +116,7 @@ impl Environment {
             || async {
                 ensure!(
                     sql::value(address, "SELECT pg_is_in_recovery()").await? == "f",
-                    "it is in recovery"
+                    "the restored server is still in recovery"
                 );
                 Ok(())
             },

@@ -1,5 +1,5 @@
-//! The systems around the cluster in a run with an operator: a repository, PgBouncer, a logical subscriber and a
-//! standby cluster. Faults reach them only through the cluster.
+//! The systems around the cluster in a run with `--operator`: a backup repository, PgBouncer, a logical subscriber and
+//! a standby cluster. Faults affect them only through the cluster.
 
 mod inspection;
 mod server;
@@ -16,12 +16,13 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The table that rollouts change. It is not published.
+/// The table on which the operator runs schema changes. It is not published.
 pub const ROLLOUT_TABLE: &str = "jepsen_orders";
 
 /// The highest `max_locks_per_transaction` that the operator sets. A standby cluster needs at least its source's value.
 pub const MAX_LOCKS: u64 = 96;
 
+/// The name of the subscription and of its replication slot.
 const SLOT: &str = "jepsen";
 
 /// Adds the repository and the settings that the other systems need.
@@ -66,15 +67,16 @@ pub struct Environment {
     /// The host for the final restore.
     restored: Server,
     bin_dir: PathBuf,
-    /// A copy of a `node.toml`, which names the repository. The original is rewritten at each start of its node.
+    /// The path of a copy of a `node.toml`, which specifies the repository. The original is rewritten at each start of
+    /// its node.
     config: String,
 }
 
 impl Environment {
-    /// Starts everything around a cluster that has the workloads' tables, and takes the first backup.
+    /// Starts these systems and takes the first backup. The cluster must already have the workloads' tables.
     ///
     /// # Errors
-    /// A program is not installed, or does not become ready.
+    /// Fails if a program is not installed or does not become ready.
     pub async fn start(
         cluster: &Cluster,
         pooler_endpoint: PoolerEndpoint,
@@ -82,7 +84,7 @@ impl Environment {
     ) -> Result<Environment> {
         let lab = cluster.lab();
         let postgres = cluster.node("n1").config.postgres.as_ref();
-        let bin_dir = postgres.context("n1 is a data node")?.bin_dir.clone();
+        let bin_dir = postgres.context("n1 has no PostgreSQL configuration")?.bin_dir.clone();
         let primary = cluster.wait_for_primary(DEADLINE).await?;
         cluster.node(&primary).sql(&schema()).await?;
         let config = lab.dir().join("repository.toml").display().to_string();
@@ -130,7 +132,8 @@ impl Environment {
         skipped: &mut Vec<(String, String)>,
     ) -> Result<Setup> {
         let newest = binaries::newest_postgres()?;
-        // On a shared loopback interface, the ports of the new cluster are taken.
+        // An upgrade needs a newer version and separate networks. On a shared loopback interface, the ports of the new
+        // cluster are already in use.
         let possible = binaries::major_version(&newest) > binaries::major_version(&self.bin_dir)
             && cluster.lab().has_network();
         if !possible && actions.contains(&Action::Upgrade) {

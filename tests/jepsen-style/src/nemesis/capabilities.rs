@@ -16,7 +16,7 @@ pub struct Capabilities {
     pub stallable_disks: bool,
     /// Agents have wall clocks that can be shifted.
     pub clocks: bool,
-    /// The agents run guard processes.
+    /// The agents run guards: separate processes that kill the server when its lease expires.
     pub guards: bool,
     /// The number of nodes, including witnesses.
     pub nodes: usize,

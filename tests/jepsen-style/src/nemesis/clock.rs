@@ -56,7 +56,8 @@ impl Clocks {
         self.enabled
     }
 
-    /// Shifts a node's clock. Returns a description with the node and the offset.
+    /// Shifts a node's clock by a jump that the random number `pick` selects. Returns a description with the node and
+    /// the offset.
     pub fn shift(self, node: &Node, pick: u64) -> Result<String> {
         let jump = JUMPS_S[(pick % JUMPS_S.len() as u64) as usize];
         self.set(node, jump)?;

@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// Much more than a run writes, since data directories that a rejoin sets aside are removed between steps.
+/// The size of each disk. It is enough for any run, because the old data directories of reinitialized standbys are
+/// removed between steps.
 const SIZE: &str = "3G";
 
 /// The name of the file that fills a disk.
@@ -105,9 +106,9 @@ impl Disks {
     /// Fails if the node has no disk of its own.
     pub fn fill(&self, node: &Node) -> Result<()> {
         let disk = self.mount_point(node)?;
-        let filler = fs::File::create(disk.join(FILLER)).context("cannot make a filler")?;
+        let filler = fs::File::create(disk.join(FILLER)).context("could not create the filler file")?;
         for slack in [0, 1 << 20, 8 << 20] {
-            let stat = nix::sys::statvfs::statvfs(&disk).context("cannot ask for free space")?;
+            let stat = nix::sys::statvfs::statvfs(&disk).context("could not determine the free space")?;
             let free_bytes = (stat.blocks_free() * stat.fragment_size()).saturating_sub(slack);
             // This fails if more data was written since `statvfs`.
             if fallocate(&filler, FallocateFlags::empty(), 0, free_bytes as i64).is_ok() {
@@ -125,7 +126,7 @@ impl Disks {
     pub fn stall(&mut self, node: &Node, stall: Stall, time: Duration) -> Result<()> {
         let disk = self.mount_point(node)?;
         if !self.stallable {
-            bail!("the disk of {} cannot be stopped", node.name());
+            bail!("the disk of {} cannot be stalled", node.name());
         }
         let total_ms = format!("{}", time.as_millis());
         let total_s = format!("{:.3}", time.as_secs_f64());
@@ -147,9 +148,9 @@ impl Disks {
     /// Waits until all stalls have ended, and frees the space on all filled disks.
     pub fn heal(&mut self) -> Result<()> {
         for mut stall in self.stalls.drain(..) {
-            let status = stall.wait().context("cannot wait for a disk to go on")?;
+            let status = stall.wait().context("could not wait for the disk stall to end")?;
             if !status.success() {
-                bail!("a disk could not be stopped: {status}");
+                bail!("could not stall a disk: {status}");
             }
         }
         for disk in &self.mounted {
@@ -166,13 +167,13 @@ impl Disks {
     fn mount_point(&self, node: &Node) -> Result<PathBuf> {
         let disk = disk_path(node);
         if !self.mounted.contains(&disk) {
-            bail!("{} has no disk of its own", node.name());
+            bail!("{} has no dedicated disk", node.name());
         }
         Ok(disk)
     }
 }
 
-/// Removes the diverged data directories that rejoins have set aside, as an operator eventually would.
+/// Removes the diverged data directories that the agent has set aside next to `data`, as an operator eventually would.
 pub fn remove_set_aside(data: &Path) -> Result<()> {
     let name = data
         .file_name()

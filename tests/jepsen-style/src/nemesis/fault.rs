@@ -132,7 +132,8 @@ impl Fault {
     /// Returns how long the fault must last to have any effect.
     pub fn min_duration(self) -> Duration {
         match self {
-            // The replies must fall behind, and both a lease and a promise must expire.
+            // The fault must outlast both the primary's lease and the voters' promise not to support a new primary
+            // (`docs/safety.md`, section 2). Late replies also need time to fall behind.
             Fault::LateReplies => Duration::from_secs(8),
             Fault::Amnesia => Duration::from_secs(6),
             _ => Duration::ZERO,
@@ -159,7 +160,8 @@ impl Fault {
                 "a synchronous cluster with 3 servers",
             ),
             Fault::WipeNode | Fault::AddRemove => needs(machine.mode != "async", "a synchronous cluster"),
-            // Without a guard, the server of a dead agent keeps acknowledging writes (`docs/safety.md`, section 6).
+            // In async mode, the server of a dead agent keeps acknowledging writes unless a guard process kills it
+            // (`docs/safety.md`, section 6).
             Fault::KillAgent | Fault::KillAgents | Fault::PauseAgent => needs(
                 machine.mode != "async" || machine.guards,
                 "in async mode: a guard process",
@@ -210,7 +212,7 @@ mod tests {
 
     #[test]
     fn accepts_mixed_fault_and_family_names() {
-        let chosen = choose(&names(&["disk", "kill-agent", "disk-full"])).expect("all exist");
+        let chosen = choose(&names(&["disk", "kill-agent", "disk-full"])).expect("the names should be valid");
         assert_eq!(
             chosen,
             [
@@ -220,12 +222,12 @@ mod tests {
                 Fault::SlowDisk
             ]
         );
-        assert_eq!(choose(&names(&["all"])).expect("exists").len(), Fault::ALL.len());
+        assert_eq!(choose(&names(&["all"])).expect("\"all\" should be valid").len(), Fault::ALL.len());
     }
 
     #[test]
     fn unknown_name_error_lists_valid_names() {
-        let message = choose(&names(&["meteor"])).expect_err("no such thing");
+        let message = choose(&names(&["meteor"])).expect_err("an unknown name should be rejected");
         assert!(
             message.contains("meteor") && message.contains("power-cut"),
             "{message}"

@@ -34,7 +34,7 @@ pub struct InjectedFault {
     pub note: Option<String>,
 }
 
-/// Owns the cluster and injects faults into it during a run.
+/// The fault injector. It owns the cluster during a run.
 pub struct Nemesis {
     pub cluster: Cluster,
     pub capabilities: Capabilities,
@@ -49,7 +49,7 @@ pub struct Nemesis {
     pub crashes: Vec<String>,
     /// Whether the latest step had a disk fault.
     disk_fault: bool,
-    /// Errors that clients cannot observe.
+    /// Errors that the clients' histories would not show, such as a fault that could not be undone.
     pub errors: Vec<String>,
 }
 
@@ -172,7 +172,8 @@ impl Nemesis {
                 Mono::now()
             }
             Fault::Amnesia => {
-                // Spare the Raft leader. A newly elected leader would grant no epoch for a while.
+                // Do not kill the Raft leader. A newly elected leader would wait before promoting any node, which would
+                // weaken this fault.
                 let leader = targets::raft_leader(cluster).await.unwrap_or_default();
                 let others = names.iter().filter(|name| *name != target && **name != leader);
                 cluster.isolate_from_peers(target)?;
@@ -181,7 +182,7 @@ impl Nemesis {
                 }
                 for name in others {
                     wait_until("the killed agent is gone", DEADLINE, || async {
-                        ensure!(cluster.node(name).agent_pid().is_none(), "{name} still has one");
+                        ensure!(cluster.node(name).agent_pid().is_none(), "the agent of {name} is still running");
                         Ok(())
                     })
                     .await?;

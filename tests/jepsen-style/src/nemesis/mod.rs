@@ -1,4 +1,4 @@
-//! The nemesis: defines faults, schedules them, injects them and heals them.
+//! The nemesis (Jepsen's term for the fault injector): defines faults, schedules them, injects them and heals them.
 
 mod capabilities;
 mod clock;

@@ -4,7 +4,8 @@ use super::fault::Fault;
 use anyhow::{Result, bail};
 use lab::{Cluster, NetworkEndpoint, Shape};
 
-/// Injects a network fault that targets `node`. Returns a description of the affected nodes.
+/// Injects a network fault that targets `node`. The random number `pick` selects a second node or the fault's severity.
+/// Returns a description of the affected nodes.
 pub fn inject(cluster: &Cluster, fault: Fault, node: &str, pick: u64) -> Result<String> {
     let names: Vec<&str> = cluster.nodes().iter().map(lab::Node::name).collect();
     let others: Vec<&str> = names.iter().copied().filter(|name| *name != node).collect();
@@ -76,7 +77,7 @@ pub fn inject(cluster: &Cluster, fault: Fault, node: &str, pick: u64) -> Result<
                 .shape(&endpoint()?, Shape::Delay { ms })?;
             return Ok(format!("{node}, {ms} ms"));
         }
-        _ => bail!("{} is no fault of the network", fault.name()),
+        _ => bail!("{} is not a network fault", fault.name()),
     }
     Ok(node.to_owned())
 }

@@ -114,7 +114,7 @@ pub async fn inject(
         }
         Fault::SyncStandbys => set(cluster, "sync_standbys=2", "sync_standbys=1").await,
         Fault::SyncMode => set(cluster, "sync_mode=strict", "sync_mode=quorum").await,
-        _ => bail!("{} is no order", fault.name()),
+        _ => bail!("{} is not an operator or settings fault", fault.name()),
     }
 }
 
@@ -123,10 +123,10 @@ async fn restart_agents(cluster: &mut Cluster) -> Result<()> {
     let names: Vec<String> = cluster.names();
     for name in names {
         cluster.node(&name).signal_agent(Signal::SIGTERM)?;
-        wait_until("the agent has ended", RETRY_TIMEOUT, || async {
+        wait_until("the agent has exited", RETRY_TIMEOUT, || async {
             match cluster.node(&name).agent_pid() {
                 None => Ok(()),
-                Some(pid) => bail!("{pid} still runs"),
+                Some(pid) => bail!("process {pid} is still running"),
             }
         })
         .await?;
@@ -154,7 +154,7 @@ async fn promote_manually(cluster: &Cluster, node: &str, pick: u64) -> Result<St
         lab::sql::value(server, "SELECT pg_promote(false)"),
     )
     .await;
-    promoted.context("pg_promote() does not answer")??;
+    promoted.context("pg_promote() timed out")??;
     let agent = if without_agent { ", without an agent" } else { "" };
     Ok(format!("{}{agent}", standby.name()))
 }
@@ -164,7 +164,7 @@ async fn promote_manually(cluster: &Cluster, node: &str, pick: u64) -> Result<St
 async fn wipe(cluster: &mut Cluster, node: &str) -> Result<()> {
     let primary = cluster.wait_all_in_sync(COMMAND_TIMEOUT).await?;
     if primary == node || cluster.node(node).is_witness() {
-        bail!("{node} is no standby at this moment");
+        bail!("{node} is not currently a standby");
     }
     let victim = cluster.node_mut(node);
     let (state, data) = (

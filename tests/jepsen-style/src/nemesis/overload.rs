@@ -18,22 +18,24 @@ pub const NAME: &str = "overload";
 const MIN_FREE_BYTES: u64 = 1 << 30;
 const BUSY_BACKENDS_PER_CORE: usize = 16;
 
+/// Keeps a backend's CPU busy for 15 s.
 const SPIN: &str = "DO $$ BEGIN WHILE clock_timestamp() < now() + interval '15 s' LOOP END LOOP; END $$";
-/// Longer than the default hang timeout. It blocks logins to the agent's database, on the standbys too.
+/// Locks a system catalog for longer than the default hang timeout. This blocks logins to the agent's database, on the
+/// standbys too.
 const CATALOG_LOCK: &str = "BEGIN; LOCK pg_catalog.pg_attribute; SELECT pg_sleep(8); COMMIT";
-/// About 50 MB. It inserts nothing while a standby is far behind, which bounds the retained WAL.
+/// Inserts about 50 MB. It inserts nothing while a standby is far behind, which bounds the retained WAL.
 const BULK_LOAD: &str = "INSERT INTO overload_bulk SELECT i, repeat(md5(i::text), 6) FROM generate_series(1, 200000) i \
     WHERE NOT EXISTS (SELECT FROM pg_stat_replication WHERE pg_current_wal_lsn() - replay_lsn > 128e6)";
-/// Its lock delays the replay of the next `TRUNCATE`.
+/// A long query for the standbys. Its lock delays the replay of the next `TRUNCATE`.
 const REPORT: &str = "SELECT count(DISTINCT payload), pg_sleep(10) FROM overload_bulk";
 
 /// The name of a load, the pause between its runs in seconds, and its command.
 type Load = (&'static str, u64, Command);
 
-/// Runs all loads for `duration`. Statements that are still running afterward finish on their own.
+/// Runs all loads for `duration`. Statements that are still running afterward are left to finish.
 ///
 /// # Errors
-/// The loads cannot be prepared, or the disk is almost full.
+/// Fails if the loads cannot be prepared, or if the disk is almost full.
 pub async fn run(cluster: &Cluster, duration: Duration) -> Result<Observations> {
     let primary = cluster.node(&cluster.wait_for_primary(lab::DEADLINE).await?);
     primary
@@ -86,7 +88,7 @@ pub async fn run(cluster: &Cluster, duration: Duration) -> Result<Observations> 
 
 fn loads(cluster: &Cluster, primary: &Node) -> Result<Vec<Load>> {
     let dir = cluster.lab().dir();
-    // In its own session, it does not share a CPU weight with the clients.
+    // Run `dd` in its own session, so that it does not share a CPU scheduling weight with the clients.
     let mut disk = Command::new("setsid");
     disk.args(["dd", "if=/dev/zero", "bs=1M", "count=128", "conv=notrunc,fsync"])
         .arg(format!("of={}", dir.join("overload.data").display()));

@@ -1,4 +1,4 @@
-//! Sends signals to guard processes and server backends.
+//! Sends signals to server backends and to guards, the processes that kill a server when its lease expires.
 
 use anyhow::{Context, Result, bail};
 use lab::{Node, processes};
@@ -35,7 +35,7 @@ pub fn signal_guards(node: &Node, signal: Signal) -> Result<String> {
     Ok(format!("{} of {}", guards.len(), node.name()))
 }
 
-/// Sends a signal to one of the postmaster's child processes.
+/// Sends a signal to one of the postmaster's child processes, selected by the random number `pick`.
 pub fn signal_backend(node: &Node, pick: u64, signal: Signal) -> Result<String> {
     let postmaster = node
         .postmaster_pid()

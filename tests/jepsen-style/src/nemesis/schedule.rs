@@ -5,7 +5,7 @@ use crate::rng::Rng;
 use agent_core::timing::Timing;
 use std::time::Duration;
 
-/// The default of `fencing.suspend_s`.
+/// How long a primary stays frozen after its lease has expired, in milliseconds: the default of `fencing.suspend_s`.
 const SUSPENSION_MS: u64 = 10_000;
 
 /// The role of a fault's target. It is resolved to a node when the fault is injected.
@@ -83,7 +83,9 @@ pub fn schedule(mut rng: Rng, faults: Vec<Fault>) -> impl Iterator<Item = Step> 
     })
 }
 
-/// Makes a step end near one of the deadlines: the kernel lease, the lease, the promise, or the end of a suspension.
+/// Makes a step end near one of the failover deadlines (`docs/safety.md`, sections 2 and 8): when the packet filter
+/// (kernel lease) blocks the primary, when its lease expires, when the voters may support a new primary (promise), or
+/// when a frozen primary's suspension ends.
 pub fn around_deadlines(step: Step, timing: &Timing) -> Step {
     let mut rng = Rng::new(step.faults.first().map_or(0, |planned| planned.pick));
     let lease = timing.lease_ms;

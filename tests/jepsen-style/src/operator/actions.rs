@@ -1,4 +1,5 @@
-//! The commands of each action. An action undoes its command whatever the outcome was, because it may be unknown.
+//! The `pgctl` commands of each action of the simulated operator. An action always undoes its command, because a
+//! command that appears to fail may still have taken effect.
 
 use super::Action;
 use super::progress::{absent_from_status, procedures, restore_phase, rollout_phase, upgrade_phase};
@@ -98,7 +99,8 @@ pub async fn perform(session: &Session, action: Action, mut rng: Rng) {
         Action::Upgrade => upgrade(session, rng).await,
         Action::SiteStatus => on_standby_cluster(session, &["site", "status"]).await,
         Action::SiteReinit => {
-            // Without this, a long run fills the disk. A failure only leaves the directories for the next time.
+            // Remove the old data directories, or a long run would fill the disk. If that fails, the next attempt
+            // removes them.
             let _ = remove_set_aside(&setup.standby_data);
             on_standby_cluster(session, &["reinit", "n1", "--yes"]).await;
         }
@@ -146,7 +148,8 @@ async fn time_in(session: &Session, seconds: i64) -> Option<String> {
     sql::value(session.setup().clock, &query).await.ok()
 }
 
-/// Gives a scheduled procedure time to run, and otherwise cancels it: it would wait for up to ten minutes.
+/// Gives a scheduled procedure time to run, and otherwise cancels it, because it could wait for up to ten minutes.
+/// `field` is its key in `pgctl status -o json`.
 async fn await_or_cancel(session: &Session, field: &str, cancel: &[&str]) {
     sleep(Duration::from_secs(2)).await;
     let absent = || async { absent_from_status(session, &[field]).await.ok() };
@@ -195,7 +198,7 @@ async fn switchover_cancel(session: &Session, target: &str, rng: &mut Rng) {
 }
 
 async fn failover(session: &Session, rng: &mut Rng) {
-    // Without a pause, the automatic failover usually comes first.
+    // Usually pause automatic failover, because it would otherwise happen before the manual one.
     let paused = rng.chance(70);
     if paused {
         session.support(&["pause", "--reason", "manual-failover"]).await;
@@ -251,7 +254,7 @@ async fn rollout(session: &Session, rng: &mut Rng) {
         if phase == "failed" {
             session.support(&["ddl", "abort", "--yes"]).await;
         }
-        ensure!(phase.is_empty(), "its phase is \"{phase}\"");
+        ensure!(phase.is_empty(), "the rollout is in phase \"{phase}\"");
         Ok(())
     };
     session.retry_until_ok("the rollout has ended", ended).await;
@@ -262,7 +265,8 @@ async fn restore(session: &Session, node: &str, rng: &mut Rng) {
     let mut args = vec!["restore", "--in-place", "--yes"];
     match &time {
         Some(time) if rng.chance(50) => {
-            // The target must be archived. Only the primary accepts this statement.
+            // Switch WAL segments, so that the recovery target is archived. Try every server, because only the primary
+            // accepts the statement.
             for server in &session.setup().servers {
                 let _ = timeout(
                     Duration::from_secs(1),
@@ -292,7 +296,7 @@ async fn restore(session: &Session, node: &str, rng: &mut Rng) {
         // The status can come from an agent that has not seen the restore yet, so always send the abort.
         session.support(&["restore", "--abort", "--yes"]).await;
         let phase = restore_phase(session).await?;
-        ensure!(phase.is_empty(), "its phase is \"{phase}\"");
+        ensure!(phase.is_empty(), "the restore is in phase \"{phase}\"");
         Ok(())
     };
     session.retry_until_ok("the restore is aborted", aborted).await;
@@ -323,13 +327,14 @@ async fn upgrade(session: &Session, rng: &mut Rng) {
     let aborted = || async {
         session.support(&["upgrade", "abort", "--yes"]).await;
         let phase = upgrade_phase(session).await?;
-        ensure!(phase.is_empty(), "its phase is \"{phase}\"");
+        ensure!(phase.is_empty(), "the upgrade is in phase \"{phase}\"");
         Ok(())
     };
     session.retry_until_ok("the upgrade is aborted", aborted).await;
 }
 
-/// Pauses or cancels another action's procedure. If there is none, a rolling restart provides one.
+/// Pauses or cancels another action's procedure (a long operation). If none is in progress, starts a rolling restart to
+/// get one.
 async fn procedure(session: &Session, hold: Duration, rng: &mut Rng) {
     let (pick, cancel) = (rng.next(), rng.chance(35));
     let any = || async {

@@ -1,4 +1,4 @@
-//! The kinds of action, and their seeded schedule.
+//! The kinds of action that the simulated operator performs, and their seeded schedule.
 
 use crate::rng::Rng;
 use std::time::Duration;
@@ -89,7 +89,7 @@ pub struct PlannedAction {
     pub delay: Duration,
     /// Whether it may start while one other action is in progress.
     pub overlaps: bool,
-    /// The seed of its own choices.
+    /// The seed for the action's random choices.
     pub seed: u64,
 }
 

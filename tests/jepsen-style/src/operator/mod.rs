@@ -1,4 +1,4 @@
-//! The random operator: it issues `pgctl` commands on a seeded schedule, concurrently with the faults.
+//! A simulated operator that issues random `pgctl` commands on a seeded schedule, concurrently with the faults.
 //!
 //! An action is a command and the commands that undo it. Up to two actions of different kinds run at a time.
 
@@ -34,7 +34,8 @@ impl Operator {
         Operator { shared, task }
     }
 
-    /// Whether a command has exceeded the budget. No fault may start then, so that a hang cannot be blamed on faults.
+    /// Returns whether a command has exceeded its time budget. No new fault may start then, so that a hang cannot be
+    /// blamed on faults.
     pub fn is_overdue(&self) -> bool {
         self.shared.overdue.load(Ordering::Relaxed) > 0
     }

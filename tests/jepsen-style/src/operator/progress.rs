@@ -1,4 +1,5 @@
-//! Queries for the procedures in progress, and the operator's final check.
+//! Queries the procedures (long operations, such as restarts and restores) that are in progress, and checks that none
+//! remains at the end of a run.
 
 use super::Action;
 use super::session::Session;
@@ -66,7 +67,7 @@ fn phase(status: &Value) -> String {
     status["phase"].as_str().unwrap_or_default().to_owned()
 }
 
-/// Requires every procedure to end without further commands: each action has already undone its own.
+/// Checks that every procedure ends without further commands, since each action has already undone its own.
 pub async fn check_all_finished(session: &Session) {
     let finished = || async {
         let fields = [

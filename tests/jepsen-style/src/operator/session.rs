@@ -40,7 +40,7 @@ impl Pgctl {
         })
     }
 
-    /// Dropping the future kills the program.
+    /// Runs `pgctl` with `args`. Dropping the future kills the process.
     async fn output(&self, args: &[&str]) -> std::io::Result<Output> {
         let mut command = Command::new(&self.program);
         command
@@ -65,7 +65,7 @@ pub struct Setup {
     pub servers: Vec<SocketAddr>,
     /// The data directory of the standby cluster's node.
     pub standby_data: PathBuf,
-    /// A server that no fault affects, to format times.
+    /// A server that no fault affects. It is queried for the current time.
     pub clock: SocketAddr,
     /// A configuration file that names the repository.
     pub config: String,
@@ -73,9 +73,10 @@ pub struct Setup {
     pub scripts: PathBuf,
     /// The binaries of a newer major version.
     pub newer_postgres: Option<PathBuf>,
-    /// A command may take this long under faults, and twice as long again without them.
+    /// The time limit for a command under faults. After it, new faults are suspended and the command gets twice this
+    /// time in addition.
     pub budget: Duration,
-    /// The origin of the times in progress messages.
+    /// The start of the run. Times in progress messages are relative to it.
     pub run_from: Nanos,
 }
 
@@ -85,7 +86,9 @@ pub struct Shared {
     pub setup: Setup,
     /// The number of commands that have exceeded the budget.
     pub overdue: AtomicUsize,
+    /// No new action may start for now.
     pub suspended: AtomicBool,
+    /// The run is ending, so no further action starts.
     pub stopping: AtomicBool,
     log: Mutex<Log>,
 }
@@ -110,7 +113,7 @@ impl Shared {
     }
 }
 
-/// Counts in [`Shared::overdue`] until it is dropped.
+/// Counts as one overdue command in `Shared::overdue` until it is dropped.
 struct Overdue<'a>(&'a AtomicUsize);
 
 impl Drop for Overdue<'_> {
@@ -146,7 +149,8 @@ impl Session {
             == CommandOutcome::Succeeded
     }
 
-    /// Runs and logs a command. The operator kills it after `interrupt`, which is not a hang.
+    /// Runs and logs a command. If `interrupt` is set, the command is deliberately killed after that time, which does
+    /// not count as a hang.
     pub async fn call(
         &self,
         pgctl: &Pgctl,
@@ -253,7 +257,8 @@ impl Session {
             .with_context(|| format!("could not parse pgctl {}", args.join(" ")))
     }
 
-    /// Waits for `work` for one budget, then suspends new faults and waits for two more.
+    /// Waits for `work`. After one time budget, it suspends new faults and waits for two more. Returns `None` on
+    /// timeout.
     async fn with_budget<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let budget = self.setup().budget;
         let mut work = std::pin::pin!(work);

@@ -25,9 +25,13 @@ pub struct History {
     pub acks: Vec<Ack>,
     /// Acknowledged calls of each workload.
     pub acked_by_workload: BTreeMap<&'static str, u64>,
+    /// The inserts of the set and procedure workloads.
     pub set: set::History,
+    /// The calls of the register workload.
     pub ops: Vec<register::Op>,
+    /// The transactions of the append workload.
     pub txns: Vec<Txn>,
+    /// The reads of the bank workload.
     pub reads: Vec<Read>,
     pub standby_reads: Vec<stale::StandbyRead>,
     /// The number of failed calls, by error message.
@@ -183,7 +187,7 @@ impl Clients {
         let _ = self.stop.send(true);
         let mut history = History::default();
         for (kind, task) in self.tasks {
-            let (finished, log) = task.await.context("a client panicked: a bug of this program")?;
+            let (finished, log) = task.await.context("a client panicked, which is a bug in this test suite")?;
             *history.acked_by_workload.entry(kind.name()).or_default() += log.acks.len() as u64;
             history.acks.extend(log.acks);
             for (why, times) in log.failures {

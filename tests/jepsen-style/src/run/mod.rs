@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep};
 /// High enough for the sessions that timed-out clients leave waiting for standbys.
 pub(crate) const MAX_CONNECTIONS: &str = "300";
 
-/// How long the nemesis waits for all nodes to be in sync before it suspends the operator.
+/// How long the fault injector waits for all nodes to be in sync before it suspends the simulated operator.
 const OPERATOR_GRACE: Duration = Duration::from_secs(8);
 
 /// Everything recorded during a run, as input for the checkers.
@@ -51,7 +51,7 @@ pub struct RunRecord {
     pub final_data: Option<FinalData>,
     /// The reason why the cluster did not recover.
     pub recovery_error: Option<String>,
-    /// Errors that clients cannot observe.
+    /// Errors that the clients' histories would not show, such as a panic in an agent.
     pub errors: Vec<String>,
     /// Agents that exited although the nemesis did not stop them.
     pub unexpected_exits: Vec<String>,
@@ -284,7 +284,7 @@ async fn set_up(
     }
     let primary = Nemesis::start_and_wait_in_sync(&mut cluster).await?;
     if !options.overload() {
-        // Disable the protection against flapping, because faults follow each other quickly here.
+        // Disable the minimum pause between failovers, because faults follow each other quickly here.
         cluster
             .pgctl_ok(&["config", "set", "failover_pause_ms=0"])
             .await?;
@@ -302,7 +302,7 @@ async fn set_up(
     let chosen: Vec<Fault> = chosen.collect();
     ensure!(
         options.overload() || !chosen.is_empty(),
-        "no fault is left to be made: {skipped:?}"
+        "none of the selected faults can be injected: {skipped:?}"
     );
     let primary = cluster.node(&primary).pg_address()?;
     prepare(primary, clients::keys(options.time), options.local_commits).await?;
@@ -441,7 +441,7 @@ async fn wait_for_first_writes(clients: &Clients) -> Result<()> {
     wait_until("every workload has writes acknowledged", DEADLINE, || async {
         for (kind, progress) in &clients.progress_by_workload {
             if progress.acked() < 10 {
-                bail!("{} has {}", Kind::name(*kind), progress.acked());
+                bail!("workload {} has only {} acknowledged calls", Kind::name(*kind), progress.acked());
             }
         }
         Ok(())
@@ -491,7 +491,8 @@ fn make_dir(dir: &std::path::Path) -> Result<()> {
     std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))
 }
 
-/// Disables the given safety rules in every agent. Also disables the kernel lease, which would mask the effect.
+/// Disables the given safety rules in every agent. Also disables the kernel lease (a packet filter that blocks an
+/// expired primary), which would mask the effect.
 fn disable_safety_rules(cluster: &mut Cluster, rules: &str) {
     let names: Vec<String> = cluster.names();
     for name in names {

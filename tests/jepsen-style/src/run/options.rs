@@ -11,10 +11,10 @@ use std::path::PathBuf;
 /// The default pause between two calls of a client.
 pub const DEFAULT_PACE_MS: u64 = 25;
 
-/// Runs a cluster under faults and checks what its clients saw
+/// Runs a cluster under injected faults and checks the clients' histories
 ///
-/// Needs root for everything; without it there is one network for all nodes, and no faults of networks and disks. The report
-/// says what was skipped. Exit code 0: no violation, and enough traffic to say so.
+/// Some faults require root. Without it, all nodes share one network, and network and disk faults are skipped. The
+/// report lists what was skipped. Exit code 0 means that there was no violation and enough traffic to show one.
 #[derive(Clone, Debug, Parser)]
 #[command(
     name = "jepsen",
@@ -28,19 +28,19 @@ Examples:
   jepsen --list                                      # what there is to choose from"
 )]
 pub struct Options {
-    /// How long faults are made, in seconds; setting up, healing and checking come on top
+    /// Duration of fault injection in seconds, excluding setup, recovery and checking
     #[arg(long, default_value_t = 600, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub time: u64,
-    /// 3 or 5 servers, or 2w: two servers and a witness
+    /// Cluster size: 3 or 5 data nodes, or 2w for two data nodes and a witness
     #[arg(long, default_value = "3")]
     pub nodes: String,
-    /// What the schedule is made from; any number by default
+    /// Seed of the fault schedule (default: random)
     #[arg(long)]
     pub seed: Option<u64>,
-    /// Faults and families of faults, separated by commas; or overload, which is not part of all
+    /// Comma-separated faults and fault families; or overload, which is not part of all
     #[arg(long, value_delimiter = ',', default_value = "all")]
     pub nemeses: Vec<String>,
-    /// set, register, append, bank, read-after-write, procedure, or all
+    /// Comma-separated workloads: set, register, append, bank, read-after-write, procedure, or all
     #[arg(long, value_delimiter = ',', default_value = "all")]
     pub workloads: Vec<String>,
     /// Add a repository, PgBouncer, a subscriber and a standby cluster, and issue commands during the faults: all, or
@@ -53,35 +53,35 @@ pub struct Options {
     /// PostgreSQL major version, one of those in PGCTL_TEST_PG_BINDIRS; the newest by default
     #[arg(long, value_name = "VERSION")]
     pub postgres: Option<u32>,
-    /// The lease's terms: lan-fastest, lan-fast, default or wan
+    /// Lease timing profile
     #[arg(long, default_value = "default", value_parser = ["lan-fastest", "lan-fast", "default", "wan"])]
     pub profile: String,
-    /// What commits wait for: quorum, strict or async
+    /// Replication mode
     #[arg(long, default_value = "quorum", value_parser = ["quorum", "strict", "async"])]
     pub mode: String,
-    /// End each fault close to a deadline of the lease
+    /// End each fault close to one of the lease deadlines
     #[arg(long)]
     pub around_deadlines: bool,
-    /// Run every second node with the programs in this directory; scripts/released builds them
+    /// Run every second node with the pgctl binaries in this directory; scripts/released builds them
     #[arg(long, value_name = "DIR")]
     pub older_agents: Option<PathBuf>,
-    /// Within how many seconds writes must be acknowledged again once faults are undone
+    /// Seconds within which writes must be acknowledged again after faults are healed
     #[arg(long, default_value_t = 60)]
     pub budget: u64,
-    /// Where the summary goes, and what is needed to understand a violation
+    /// Directory for the summary, and for the logs and histories of a violation
     #[arg(long, default_value = "target/jepsen")]
     pub out: PathBuf,
-    /// Keep the histories and logs also of a run without a violation
+    /// Keep the histories and logs even if there is no violation
     #[arg(long)]
     pub keep: bool,
-    /// Let clients' commits wait for no standby: a run that must be a violation, to see that the checkers see
+    /// Commit without waiting for standbys. This tests the checkers: the run must report a violation
     #[arg(long)]
     pub local_commits: bool,
-    /// Turn safety rules off, separated by commas, and the kernel lease with them: a run that must be a violation. Takes agents
-    /// that were built with `--features sabotage`; libs/core/src/sabotage.rs lists the rules
+    /// Disable these comma-separated safety rules and the kernel lease. The run must report a violation. Requires
+    /// agents built with `--features sabotage`; libs/core/src/sabotage.rs lists the rules
     #[arg(long)]
     pub sabotage: Option<String>,
-    /// Print the faults, workloads and actions, and do nothing
+    /// List the faults, workloads and actions, then exit
     #[arg(long)]
     pub list: bool,
 }
@@ -97,7 +97,7 @@ impl Options {
             "3" => Ok((3, 0)),
             "5" => Ok((5, 0)),
             "2w" => Ok((2, 1)),
-            other => bail!("--nodes {other}: there are 3, 5 and 2w (two servers and a witness)"),
+            other => bail!("invalid value {other} for --nodes: expected 3, 5 or 2w (two data nodes and a witness)"),
         }
     }
 
@@ -136,7 +136,7 @@ impl Options {
             kinds.extend(found);
             if kinds.len() == before {
                 bail!(
-                    "--workloads: there is no {name}; there are all, {}",
+                    "--workloads: unknown workload {name}; valid values: all, {}",
                     Kind::ALL.map(Kind::name).join(", ")
                 );
             }

@@ -17,6 +17,7 @@ pub struct Summary {
     pub seed: u64,
     /// The command that reproduces the schedule.
     pub again: String,
+    /// The requested duration of fault injection.
     pub time_s: u64,
     pub nodes: String,
     pub mode: String,
@@ -41,10 +42,12 @@ pub struct Summary {
     pub findings: Vec<Finding>,
     /// The periods in which each server was primary.
     pub reigns: Vec<PrimaryPeriodSummary>,
+    /// The longest time without an acknowledged write.
     pub longest_gap_ms: u64,
     pub longest_gap_at_s: f64,
     /// The number of epochs, by cause.
     pub epochs: BTreeMap<String, u64>,
+    /// The number of unexpected agent exits.
     pub agents_ended_by_themselves: u64,
     pub took_s: u64,
     /// The directory with the histories and logs, if they were saved.
@@ -57,7 +60,9 @@ pub struct FaultSummary {
     pub step: u64,
     pub fault: &'static str,
     pub target: String,
+    /// When the fault was injected.
     pub at_s: f64,
+    /// When the fault was healed.
     pub undone_s: f64,
     /// The longest time without an acknowledged write from this fault to the next step.
     pub gap_ms: u64,

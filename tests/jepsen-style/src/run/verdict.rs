@@ -11,7 +11,7 @@ use crate::workload::{ACCOUNTS, FinalData, Kind, TOTAL};
 /// The step budget of the linearizability search for one register.
 const MAX_SEARCH_STEPS: u64 = 2_000_000;
 
-/// A committed row of two numbers takes more WAL than this, in bytes.
+/// A lower bound for the WAL of one committed row, in bytes.
 const ROW_BYTES: u64 = 64;
 
 /// Returns the findings of all applicable checkers.
@@ -206,6 +206,7 @@ fn quiet_periods(injected: &[InjectedFault], healed: Nanos, end: Nanos) -> Vec<Q
 mod tests {
     use super::*;
 
+    /// Returns a fault of step `step` that was injected at time `at` and healed at `undone`.
     fn injected(step: u64, at: Nanos, undone: Nanos) -> InjectedFault {
         InjectedFault {
             step,

@@ -18,7 +18,7 @@ pub const TOTAL: i64 = 100 * ACCOUNTS as i64;
 #[derive(Debug)]
 pub struct Bank {
     name: String,
-    /// The results of the confirmed reads.
+    /// The results of the confirmed reads, whose commits waited for the standbys.
     pub reads: Vec<Read>,
 }
 

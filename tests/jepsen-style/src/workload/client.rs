@@ -67,7 +67,7 @@ pub trait Workload: Send {
     }
 }
 
-/// Progress counters that the clients share and the nemesis polls.
+/// Progress counters that the clients share and the fault injector polls.
 #[derive(Debug, Default)]
 pub struct ClientProgress {
     acked: AtomicU64,

@@ -105,7 +105,7 @@ impl ClientConnection {
             .pop()
             .and_then(|row| <[Option<String>; 2]>::try_from(row).ok())
         else {
-            bail!("the server does not say who it is");
+            bail!("the server did not return its address and system identifier");
         };
         Ok(ClientConnection {
             client,

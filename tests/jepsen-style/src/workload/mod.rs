@@ -56,7 +56,8 @@ impl Kind {
     /// it uses only direct routes. The read-after-write workload uses only routes that follow the primary.
     pub fn uses_route(self, route: &Route) -> bool {
         match self {
-            // Only this workload asks which server ran each statement.
+            // Behind a pooler the server can change between statements, and only the set workload records which server
+            // ran each one.
             _ if matches!(route, Route::Pooler(_)) => self == Kind::Set,
             Kind::Procedure => route.is_pinned(),
             Kind::ReadAfterWrite => !route.is_pinned(),

@@ -69,7 +69,7 @@ impl Workload for Register {
             Call::Write(to) => {
                 format!("UPDATE jepsen_register SET v = {to} WHERE k = {key} RETURNING {TIMELINE}, v")
             }
-            // A failed compare-and-set is a read, so it must be confirmed like one.
+            // A failed compare-and-set is a read, so it needs `CONFIRM` to make its commit wait for the standbys.
             Call::Cas { from, to } => format!(
                 "WITH done AS (UPDATE jepsen_register SET v = {to} WHERE k = {key} AND v = {from} RETURNING v) \
                  SELECT {TIMELINE}, (SELECT v FROM done), {CONFIRM}"

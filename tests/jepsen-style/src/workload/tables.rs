@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Generous, because the tables may be large.
+/// The statement timeout. It is generous, because the tables may be large.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The contents of the tables after the run.
@@ -66,7 +66,7 @@ pub async fn read_tables(primary: SocketAddr) -> Result<FinalData> {
     }
     for row in run(primary, "SELECT k, v FROM jepsen_append WHERE v <> '{}'").await? {
         let [key] = numbers(&row)?;
-        let list = parse_elements(row.get(1).and_then(Option::as_deref)).context("a list")?;
+        let list = parse_elements(row.get(1).and_then(Option::as_deref)).context("could not parse a list")?;
         data.lists.insert(key as u32, list);
     }
     let rows = run(

@@ -70,7 +70,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// Sets the number of witnesses, named `w1` and so on. The default is 0.
+    /// Sets the number of witnesses (voting members without PostgreSQL), named `w1` and so on. The default is 0.
     pub fn witnesses(mut self, count: usize) -> Self {
         self.witnesses = count;
         self
@@ -82,14 +82,15 @@ impl ClusterBuilder {
         self
     }
 
-    /// Selects `lan-fast`, `default` or `wan`, and declares that failovers are expected. Without this call the
-    /// cluster has a long lease, and an automatic failover fails the test when the cluster is dropped.
+    /// Selects the lease timing profile `lan-fast`, `default` or `wan`, and declares that failovers are expected.
+    /// Without this call the cluster has a long lease, and an automatic failover fails the test when the cluster is
+    /// dropped.
     pub fn timing(mut self, profile: &str) -> Self {
         self.timing = Some(profile.to_owned());
         self
     }
 
-    /// Selects `quorum` (the default), `strict` or `async`.
+    /// Selects the replication mode: `quorum` (the default), `strict` or `async`.
     pub fn sync_mode(mut self, mode: &str) -> Self {
         self.sync_mode = mode.to_owned();
         self
@@ -112,7 +113,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// Adds a repository that is encrypted with the key in that file.
+    /// Adds a repository that is encrypted with the key in the file `key`.
     pub fn encrypted_repository(mut self, name: &str, path: &Path, key: &Path) -> Self {
         let mut entry = toml::Table::new();
         entry.insert("name".to_owned(), name.into());

@@ -1,4 +1,5 @@
-//! The history of acknowledged writes, and its analysis for gaps and split brain.
+//! The history of acknowledged writes, and its analysis for gaps (write downtime) and split brain (two servers
+//! accepting writes concurrently).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -128,7 +129,8 @@ impl History {
 mod tests {
     use super::*;
 
-    /// Returns the acknowledgment of a row that was sent one millisecond earlier.
+    /// Returns an acknowledgment at `at_ms` from the server on `port`, which writes `timeline`. The row was sent one
+    /// millisecond earlier.
     fn ack(at_ms: u64, timeline: u32, port: u16) -> Ack {
         let at = Mono::at_ms;
         Ack {

@@ -96,6 +96,8 @@ mod tests {
     use crate::clock::Mono;
     use crate::workload::{Ack, Gap};
 
+    /// Returns the history of client 1 from the sequence numbers of its acknowledged rows and of those with an unknown
+    /// outcome.
     fn history(acked: &[u64], unknown: &[u64]) -> History {
         let t = Mono::at_ms(1);
         let ack = |seq: &u64| Ack {

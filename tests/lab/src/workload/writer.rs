@@ -26,7 +26,8 @@ pub enum Target {
     /// A single address: a proxy, or one server under observation.
     One(SocketAddr),
     /// The servers of both clusters of a major upgrade, each tried with a separate libpq call. A host list does not
-    /// work there yet: the inactive cluster rejects clients in `pg_hba.conf`, and libpq then tries no further host.
+    /// work during an upgrade: the inactive cluster rejects clients in `pg_hba.conf`, and libpq then tries no further
+    /// host.
     AcrossUpgrade(Vec<SocketAddr>),
 }
 

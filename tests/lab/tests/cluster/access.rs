@@ -11,8 +11,8 @@ use std::sync::Arc;
 use tokio::net::TcpStream;
 use trust::{Credentials, Principal, Trust};
 
-/// The methods that each role may call. A role also has the rights of the roles before it. All other methods are
-/// reserved for agents.
+/// The methods that a viewer may call. An operator may also call those in `OPERATOR`, and an admin those in `ADMIN` as
+/// well. All other methods are reserved for agents.
 const VIEWER: &[&str] = &[
     "Control/GetCluster",
     "Control/Explain",
@@ -134,7 +134,7 @@ pub async fn check_role_permissions(agent: SocketAddr, credential_files: [&Path;
     for method in [VIEWER, OPERATOR, ADMIN].concat() {
         ensure!(
             methods.iter().any(|path| path.ends_with(&format!(".{method}"))),
-            "there is no call {method}"
+            "there is no gRPC method {method}"
         );
     }
     for (role, credential_file) in credential_files.into_iter().enumerate() {

@@ -76,7 +76,7 @@ impl Baseline {
 
     async fn verify_unchanged(self, cluster: &Cluster) -> Result<()> {
         let written = self.session.batch_execute("INSERT INTO goods VALUES (1)").await;
-        written.context("the session that was open before has ended")?;
+        written.context("the session that was opened before the adoption was closed")?;
         for (name, started) in self.started {
             let now = sql::value(cluster.node(&name).pg_address()?, START_TIME).await?;
             ensure!(
@@ -106,7 +106,7 @@ fn patroni_yml(
     let self_address = raft
         .iter()
         .find(|(node_name, _)| *node_name == name)
-        .context("each has one")?
+        .context("every node has a Raft address")?
         .1;
     let partners = raft.iter().filter(|(node_name, _)| *node_name != name);
     let partners: Vec<String> = partners.map(|(_, address)| format!("'{address}'")).collect();
@@ -237,7 +237,7 @@ async fn wait_for_patroni_primary(cluster: &Cluster) -> Result<&'static str> {
                     return Ok(name);
                 }
             }
-            bail!("none has a standby")
+            bail!("no server has a streaming standby")
         },
     )
     .await
@@ -247,14 +247,14 @@ async fn wait_for_patroni_primary(cluster: &Cluster) -> Result<&'static str> {
 async fn stop_agents_and_servers(cluster: &mut Cluster) -> Result<()> {
     let names: Vec<String> = cluster.names();
     for name in &names {
-        let agent = cluster.node_mut(name).agent().context("its agent runs")?;
+        let agent = cluster.node_mut(name).agent().context("the agent is not running")?;
         agent.signal(Signal::SIGTERM)?;
         agent.wait().await?;
     }
     let (bin_dir, user) = (binaries::newest_postgres()?, cluster.lab().servers_run_as());
     for node in cluster.data_nodes() {
         let data = node.data_dir()?;
-        // The guard has already killed the primary, because its lease expired.
+        // The guard (`pgctl-guard`) has already killed the primary, because its lease expired when the agents stopped.
         let stop = ["-D", &data.display().to_string(), "-m", "fast", "stop"].map(str::to_owned);
         let stop: Vec<&str> = stop.iter().map(String::as_str).collect();
         let _ = node.host().output(user, &bin_dir.join("pg_ctl"), &stop);

@@ -1,4 +1,5 @@
-//! Rolling upgrades from each released commit. `make test-full AREA=released` builds the releases and runs these tests.
+//! Tests rolling upgrades of the agents from each released commit. `make test-full AREA=released` builds the releases
+//! and runs these tests.
 
 mod workload;
 
@@ -11,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use workload::Workload;
 
-/// The first release. It has neither cluster secrets nor feature levels.
+/// The first release. It has neither cluster secrets nor feature levels (protocol versions).
 const FIRST_RELEASE: &str = "0b0d566";
 
 /// Whether the release has procedure records and block-level backups, which a [`Workload`] needs.
@@ -35,8 +36,8 @@ async fn replace_agent(fixture: &mut Fixture, name: &str, bin_dir: Option<&Path>
     let node = fixture.cluster.node_mut(name);
     let server = node.postmaster_pid();
     node.signal_agent(Signal::SIGTERM)?;
-    wait_until("the agent has ended", RECOVERY_TIMEOUT, || async {
-        ensure!(node.agent_pid().is_none(), "it runs");
+    wait_until("the agent has exited", RECOVERY_TIMEOUT, || async {
+        ensure!(node.agent_pid().is_none(), "the agent is still running");
         Ok(())
     })
     .await?;
@@ -58,7 +59,7 @@ async fn lose_the_primary(fixture: &mut Fixture) -> Result<()> {
     let primary = fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     let off = fixture.cluster.node_mut(&primary).power_off()?;
     let next = fixture.writable_after(off).await?;
-    ensure!(next != primary, "{primary} has no power");
+    ensure!(next != primary, "{primary} is powered off, but is reported as primary");
     fixture.cluster.node_mut(&primary).start().await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     wait_until_agents_agree(&fixture.cluster).await
@@ -84,8 +85,8 @@ async fn wait_until_agents_agree(cluster: &Cluster) -> Result<()> {
     .await
 }
 
-/// Reduces each grant's proof to its check IDs. The first release does not store the texts, so they differ between
-/// versions.
+/// Reduces each epoch's `proof`, the checks that allowed its promotion, to the check IDs. The first release does not
+/// store the texts, so they differ between versions.
 fn keep_only_check_ids(status: &mut Value) -> Result<()> {
     for epoch in status["history"].as_array_mut().context("no history")? {
         for check in epoch["proof"].as_array_mut().context("no proof")? {
@@ -158,7 +159,8 @@ async fn rolling_upgrade_from_48344fd7() -> Result<()> {
     rolling_upgrade("48344fd7", 3).await
 }
 
-/// Upgrades one agent at a time under load, with a failover at each stage.
+/// Upgrades one agent at a time under load, with a failover at each stage. `released_level` is the feature level of the
+/// release `commit`.
 async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
     let Some(released_dir) = released_bin_dir(commit) else {
         return Ok(());
@@ -205,7 +207,8 @@ async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
     })
     .await?;
 
-    // The primary has just been granted an epoch that identifies data directories, and may not be writable yet.
+    // At the new feature level, the primary has just started a new epoch that records data directory identities. It may
+    // not be writable yet.
     wait_until("the released pgctl sees a primary", RECOVERY_TIMEOUT, || async {
         let output = released_pgctl(&released_dir, &fixture.cluster, &["status", "-o", "json"])?;
         let status: Value = serde_json::from_str(&output)?;

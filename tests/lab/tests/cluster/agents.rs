@@ -19,7 +19,7 @@ async fn a_restarted_agent_adopts_the_running_primary() -> Result<()> {
     wait_until("the agent is gone", RECOVERY_TIMEOUT, || async {
         ensure!(
             fixture.cluster.node(&first).agent_pid().is_none(),
-            "it still runs"
+            "the agent is still running"
         );
         Ok(())
     })
@@ -45,12 +45,12 @@ async fn orphaned_server_acknowledges_nothing_after_failover() -> Result<()> {
     let killed = fixture.cluster.node(&first).signal_agent(Signal::SIGKILL)?;
     wait_until("another node is primary", RECOVERY_TIMEOUT, || async {
         let primary = fixture.cluster.primary().await?;
-        ensure!(primary != first, "{primary} still is");
+        ensure!(primary != first, "{primary} is still the primary");
         Ok(())
     })
     .await?;
-    // The old server's clients hang, because the standbys have pledged not to accept its WAL. Clients that switch
-    // servers can write.
+    // The old server's clients hang, because the standbys have durably committed to accepting no more of its WAL.
+    // Clients that switch servers can write.
     let address = fixture.cluster.node(&first).pg_address()?;
     let new = fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     fixture
@@ -63,7 +63,7 @@ async fn orphaned_server_acknowledges_nothing_after_failover() -> Result<()> {
     let history = fixture.finish().await?;
     let takeover_time = history
         .first_ack_after(killed, Some(new))
-        .context("the new primary acknowledged rows")?
+        .context("the new primary acknowledged no row")?
         .acked;
     let late_ack = history
         .acks
@@ -72,7 +72,7 @@ async fn orphaned_server_acknowledges_nothing_after_failover() -> Result<()> {
         .find(|ack| ack.server == address && ack.sent > takeover_time);
     ensure!(
         late_ack.is_none_or(|ack| history.acks.iter().all(|other| other.timeline <= ack.timeline)),
-        "the old primary acknowledged a row sent after another one had: {late_ack:?}"
+        "the old primary acknowledged a row that was sent after the takeover: {late_ack:?}"
     );
     Ok(())
 }
@@ -89,7 +89,7 @@ async fn frozen_agents_server_acknowledges_nothing_after_failover() -> Result<()
                 return Ok(());
             }
         }
-        anyhow::bail!("none is")
+        anyhow::bail!("no standby has become primary")
     })
     .await?;
     fixture.cluster.node(&first).signal_agent(Signal::SIGCONT)?;
@@ -109,14 +109,14 @@ async fn killing_all_agents_loses_no_decision() -> Result<()> {
     for name in ["n1", "n2", "n3"] {
         let cluster = &fixture.cluster;
         wait_until("the agent is gone", RECOVERY_TIMEOUT, || async move {
-            ensure!(cluster.node(name).agent_pid().is_none(), "it still runs");
+            ensure!(cluster.node(name).agent_pid().is_none(), "the agent is still running");
             Ok(())
         })
         .await?;
         fixture.cluster.node_mut(name).start().await?;
     }
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    ensure!(self::epoch(&fixture).await? >= epoch, "the epoch went back");
+    ensure!(self::epoch(&fixture).await? >= epoch, "the epoch decreased");
     fixture.finish().await?;
     Ok(())
 }

@@ -17,7 +17,8 @@ pub fn create_repository_dir(lab: &Lab) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Returns the directories of the incarnations in a repository.
+/// Returns the directories of a repository's incarnations. Each holds the backups and WAL of one cluster name and
+/// system identifier.
 pub fn incarnations(repository: &Path) -> Result<Vec<PathBuf>> {
     let clusters = fs::read_dir(repository)?.flatten();
     let entries = clusters
@@ -36,6 +37,7 @@ pub(crate) struct RestoreHost {
     host: Host,
     config: PathBuf,
     pub(crate) bin_dir: PathBuf,
+    /// The data directory to restore into.
     pub(crate) into: PathBuf,
     pub(crate) address: SocketAddr,
 }
@@ -195,7 +197,7 @@ pub fn newest_segment(repository: &Path) -> Result<PathBuf> {
         }
     }
     segments.sort();
-    Ok(segments.pop().context("there is a segment")?.1)
+    Ok(segments.pop().context("the repository has no segment")?.1)
 }
 
 /// Returns the JSON output of `pgctl wal holes`, whether or not there are gaps.
@@ -275,7 +277,7 @@ async fn restores_dropped_table_from_repository_alone() -> Result<()> {
             };
             ensure!(
                 sql::value(restore_host.address, sql_text).await? == "t",
-                "not yet"
+                "recovery has not reached its target"
             );
             Ok(())
         })
@@ -288,7 +290,7 @@ async fn restores_dropped_table_from_repository_alone() -> Result<()> {
         .await?;
         ensure!(found == "2000 2001000", "{target:?}: {found}");
         let mode = sql::value(restore_host.address, "SHOW archive_mode").await?;
-        ensure!(mode == "off", "a restored server archives: {mode}");
+        ensure!(mode == "off", "a restored server must not archive, but archive_mode is {mode}");
         restore_host.stop()?;
     }
     // If a required segment is damaged, the server must stop instead of treating it as the end of the WAL.
@@ -306,19 +308,19 @@ async fn restores_dropped_table_from_repository_alone() -> Result<()> {
         ensure!(log.contains("Recovery cannot continue"), "{log}");
         ensure!(
             restore_host.host.postmaster_pid(&restore_host.into).is_none(),
-            "it runs"
+            "the server is still running"
         );
         Ok(())
     })
     .await?;
     ensure!(
         fs::exists(restore_host.into.join("recovery.signal"))?,
-        "it was promoted without its last WAL: {}",
+        "the server was promoted without its last WAL: {}",
         restore_host.log_tail()
     );
     fs::write(&path, intact)?;
     restore_host.start().await?;
-    let promoted = wait_until("all that was archived is replayed", DEADLINE, || async {
+    let promoted = wait_until("all archived WAL is replayed", DEADLINE, || async {
         let writable = sql::value(restore_host.address, "SELECT NOT pg_is_in_recovery()").await?;
         ensure!(writable == "t", "still in recovery");
         Ok(())
@@ -327,7 +329,7 @@ async fn restores_dropped_table_from_repository_alone() -> Result<()> {
     promoted.with_context(|| restore_host.log_tail())?;
     ensure!(
         sql::value(restore_host.address, "SELECT one FROM later").await? == "1",
-        "the newest rows are there"
+        "the newest rows are missing"
     );
     restore_host.stop()?;
     Ok(())

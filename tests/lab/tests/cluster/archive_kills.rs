@@ -66,11 +66,11 @@ async fn verify_repositories(cluster: &Cluster) -> Result<()> {
 async fn verify_restore(restore_host: &RestoreHost, repository: &str, digest: &str) -> Result<()> {
     restore_host.restore(&["--repository", repository])?;
     restore_host.start().await?;
-    let same = wait_until("all that was archived is replayed", RECOVERY_TIMEOUT, || async {
+    let same = wait_until("all archived WAL is replayed", RECOVERY_TIMEOUT, || async {
         let found = sql::value(restore_host.address, SNAPSHOT_DIGEST).await?;
         ensure!(found == digest, "{found} instead of {digest}");
         let lost = sql::value(restore_host.address, LOST_ROWS).await?;
-        ensure!(lost == "0", "{lost} rows of it are lost");
+        ensure!(lost == "0", "{lost} rows of the snapshot are lost");
         Ok(())
     })
     .await;
@@ -119,19 +119,24 @@ async fn snapshot_and_archive(cluster: &Cluster, repositories: &[&str]) -> Resul
 /// The operation that is in progress during the kill.
 #[derive(Debug, Clone, Copy)]
 enum Job {
+    /// Archiving WAL segments.
     Push,
     Backup,
     Expire,
+    /// `pgctl backup verify`. Afterward, the round also kills one restore and verifies another.
     Restore,
 }
 
 /// The component that is killed.
 #[derive(Debug, Clone, Copy)]
 enum Victim {
+    /// `pgctl-wal`, the server's `archive_command`.
     Helper,
     Agent,
     Server,
+    /// The node's host, which loses power.
     Machine,
+    /// The object store, which hangs or returns errors instead of being killed.
     Store,
     /// The `pgctl` command.
     Command,
@@ -214,7 +219,7 @@ impl Round<'_> {
             let could_start = self.restore_host.restore_killed_after(self.rng.pause(800))?;
             ensure!(
                 !could_start,
-                "a restore that was killed leaves a server that starts without its WAL"
+                "a killed restore left a data directory that could start without recovery"
             );
             let repository = if self.rng.below(2) == 0 { "main" } else { "far" };
             verify_restore(self.restore_host, repository, &digest).await?;
@@ -260,7 +265,7 @@ async fn kill_in(cluster: &Cluster, node_name: &str, victim: Victim) -> Result<(
             }
             Ok(())
         }
-        Victim::Machine | Victim::Store | Victim::Command => bail!("that is no process of a node"),
+        Victim::Machine | Victim::Store | Victim::Command => bail!("this victim is not a process on a node"),
     }
 }
 

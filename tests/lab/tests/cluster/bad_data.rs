@@ -16,7 +16,7 @@ async fn expect_startup_failure(cluster: &mut Cluster, expected: &[&str]) -> Res
     let status = cluster
         .node_mut("n1")
         .agent()
-        .context("it was started")?
+        .context("the agent was not started")?
         .wait()
         .await?;
     let log = cluster.node("n1").log_tail(10);
@@ -50,7 +50,7 @@ async fn reports_occupied_port_and_binds_when_free() -> Result<()> {
     let taken = TcpListener::bind(postgres)?;
     cluster.node_mut("n1").start().await?;
     let expected = [&postgres.port().to_string(), "in use"];
-    wait_until("the server's port is named", RECOVERY_TIMEOUT, || async {
+    wait_until("the occupied server port is reported", RECOVERY_TIMEOUT, || async {
         let output = cluster.pgctl_ok(&["list", "-o", "json"]).await?;
         ensure!(
             expected.iter().all(|text| output.to_lowercase().contains(text)),

@@ -31,12 +31,12 @@ async fn garbage_on_every_port_changes_nothing() -> Result<()> {
     }
     ensure!(
         cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await? == primary,
-        "garbage moved the primary"
+        "garbage input caused a change of primary"
     );
     for node in cluster.nodes() {
         ensure!(
             node.agent_pid().is_some(),
-            "the agent of {} died of garbage",
+            "the agent of {} exited after garbage input",
             node.name()
         );
     }
@@ -65,7 +65,7 @@ async fn foreign_data_directory_is_rejected_and_untouched() -> Result<()> {
     std::fs::rename(&foreign_dir, &data_dir)?;
     let before = std::fs::read(data_dir.join("global/pg_control"))?;
     cluster.node_mut(&victim).start().await?;
-    wait_until("the foreign data is named", RECOVERY_TIMEOUT, || async {
+    wait_until("the foreign data directory is reported", RECOVERY_TIMEOUT, || async {
         let output = cluster.pgctl_ok(&["explain", "--node", &victim]).await?;
         ensure!(output.contains("data-is-of-this-cluster"), "{output}");
         Ok(())
@@ -98,7 +98,7 @@ async fn damaged_raft_log_is_rejected_with_recovery_hint() -> Result<()> {
         .node(&victim)
         .data_dir()?
         .parent()
-        .context("a home")?
+        .context("the data directory has no parent")?
         .join("state");
     let log = state.join("raft.log");
     let mut bytes = std::fs::read(&log)?;
@@ -106,13 +106,13 @@ async fn damaged_raft_log_is_rejected_with_recovery_hint() -> Result<()> {
     bytes[middle] ^= 0xFF;
     std::fs::write(&log, bytes)?;
     cluster.node_mut(&victim).start().await?;
-    wait_until("the agent refuses and says why", RECOVERY_TIMEOUT, || async {
+    wait_until("the agent exits and logs the reason", RECOVERY_TIMEOUT, || async {
         let output = cluster.node(&victim).log_tail(20);
         ensure!(
             output.contains("damaged") && output.contains("move the state directory"),
             "{output}"
         );
-        ensure!(cluster.node(&victim).agent_pid().is_none(), "it still runs");
+        ensure!(cluster.node(&victim).agent_pid().is_none(), "the agent is still running");
         Ok(())
     })
     .await?;

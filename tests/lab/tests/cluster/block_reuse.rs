@@ -60,7 +60,7 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
     // The machine loses power during a backup. The next backup resumes that one.
     let slow = ["backup", "create", "--node", &first, "--max-rate-mb", "10"];
     let indexed = wait_until("two parts are stored", RECOVERY_TIMEOUT, || async {
-        backups_with_indexes(&repository, 2)?.pop().context("none yet")
+        backups_with_indexes(&repository, 2)?.pop().context("no backup has two block indexes yet")
     });
     let interrupted = tokio::select! {
         result = cluster.pgctl(&slow) => anyhow::bail!("the backup ended early: {result:?}"),

@@ -19,7 +19,7 @@ pub async fn run_pgctl(cluster: &Cluster, args: &[&str]) -> Result<CommandOutput
     let result = cluster.pgctl(args).await?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     Ok(CommandOutput {
-        code: result.status.code().context("pgctl was ended by a signal")?,
+        code: result.status.code().context("pgctl was killed by a signal")?,
         stdout: text(&result.stdout),
         stderr: text(&result.stderr),
     })
@@ -38,7 +38,7 @@ pub async fn expect_failure(cluster: &Cluster, args: &[&str], code: i32, expecte
     for text in expected {
         ensure!(
             output.stderr.contains(text),
-            "it does not say {text:?}; {context}"
+            "standard error lacks {text:?}; {context}"
         );
     }
     Ok(())
@@ -64,7 +64,7 @@ pub async fn events(cluster: &Cluster, kind: &str) -> Result<Vec<String>> {
     Ok(found)
 }
 
-/// Returns the current epoch.
+/// Returns the current epoch, the number of the primary's period in office.
 pub async fn epoch(cluster: &Cluster) -> Result<u64> {
     let status = json(cluster, &["status"]).await?;
     status["epoch"]

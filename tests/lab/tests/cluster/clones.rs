@@ -1,10 +1,11 @@
-//! A node's disks are copied to another machine: by mistake while the node runs, or to move the node.
+//! Tests copies of a node's disks on another machine, made by mistake while the node runs, or to move the node.
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, DEADLINE, Lab, Mono, Node, wait_until};
 use std::path::Path;
 
+/// The exit code of an agent that the cluster refuses as a clone.
 const REFUSED: i32 = 77;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

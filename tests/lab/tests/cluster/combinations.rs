@@ -127,7 +127,8 @@ async fn switchover_pauses_only_own_pools_and_always_resumes_them() -> Result<()
     wait_for_value(pooler.address, COUNT, "1001").await?;
     foreign.batch_execute("COMMIT").await?;
 
-    // The dead primary's record must not undo an operator's pause, whether an agent restarts or switches over.
+    // The dead primary has recorded which databases it paused. That record must not cause an operator's pause to be
+    // resumed, whether an agent restarts or performs a switchover.
     let primary = cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     let standby = if primary == "n1" { "n3" } else { "n1" };
     // PgBouncer does not list a wildcard database without clients.

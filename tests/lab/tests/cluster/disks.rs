@@ -1,4 +1,5 @@
-//! Tests full and frozen disks, and the limit on retained WAL.
+//! Tests full and frozen disks, and the limit on retained WAL. The ballast file is reserved space that the agent frees
+//! when a volume is full.
 
 use crate::cli_helpers::{events, member, wait_for_explanation};
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
@@ -13,7 +14,7 @@ async fn mount_tmpfs(node: &mut Node, dir: &Path, size: &str) -> Result<bool> {
     std::fs::create_dir_all(dir)?;
     let owner = OsUser::for_servers()?;
     let options = format!("size={size},mode=755,uid={},gid={}", owner.uid, owner.gid);
-    let dir = dir.to_str().context("a path of ours")?;
+    let dir = dir.to_str().context("the path is not UTF-8")?;
     let mounted = run_on_host(node, "mount", &["-t", "tmpfs", "-o", &options, "tmpfs", dir]);
     if let Err(why) = &mounted {
         lab::skip("mount", format!("{why:#}"));
@@ -45,7 +46,7 @@ async fn copy_reports_full_disk_and_succeeds_after_resize() -> Result<()> {
         Ok(())
     })
     .await?;
-    let dir = disk.to_str().context("a path of ours")?;
+    let dir = disk.to_str().context("the path is not UTF-8")?;
     run_on_host(cluster.node("n3"), "mount", &["-o", "remount,size=1g", dir])?;
     cluster.wait_in_sync(2, RECOVERY_TIMEOUT).await?;
     let member_status = member(&cluster, "n3").await?.context("n3 is a member")?;
@@ -67,10 +68,10 @@ async fn agent_with_full_state_disk_exits_and_later_rejoins() -> Result<()> {
     let mut fixture = Fixture::from_cluster(cluster).await?;
     ensure!(
         fixture.first_primary == "n1",
-        "the first node creates the database"
+        "the first node must be the initial primary"
     );
     let filler = state.join("filler");
-    let filler = filler.to_str().context("a path of ours")?;
+    let filler = filler.to_str().context("the path is not UTF-8")?;
     let full = Mono::now();
     // `dd` is expected to fail once the disk is full.
     let _ = run_on_host(
@@ -87,7 +88,7 @@ async fn agent_with_full_state_disk_exits_and_later_rejoins() -> Result<()> {
                 .pgctl(&["--endpoint", &other_endpoint, command])
                 .await?;
         }
-        ensure!(fixture.cluster.node("n1").agent_pid().is_none(), "it still runs");
+        ensure!(fixture.cluster.node("n1").agent_pid().is_none(), "the agent is still running");
         Ok(())
     })
     .await?;
@@ -101,7 +102,7 @@ async fn agent_with_full_state_disk_exits_and_later_rejoins() -> Result<()> {
         .pgctl_ok(&["--endpoint", &other_endpoint, "resume"])
         .await?;
     let second = fixture.writable_after(full).await?;
-    ensure!(second != "n1", "a node without an agent says that it is primary");
+    ensure!(second != "n1", "a node without an agent reports that it is primary");
     run_on_host(fixture.cluster.node("n1"), "rm", &[filler])?;
     fixture.cluster.node_mut("n1").start().await?;
     fixture.finish().await?;
@@ -182,7 +183,7 @@ fn free_bytes(node: &Node, dir: &str) -> Result<u64> {
 pub async fn wait_for_new_primary(cluster: &Cluster, first: &str) -> Result<String> {
     wait_until("another node is primary", RECOVERY_TIMEOUT, || async {
         let primary = cluster.primary().await?;
-        ensure!(primary != first, "{first} still is");
+        ensure!(primary != first, "{first} is still the primary");
         Ok(primary)
     })
     .await
@@ -203,12 +204,12 @@ async fn full_wal_volume_triggers_switchover_and_frees_ballast() -> Result<()> {
     let fixture = Fixture::from_cluster(cluster).await?;
     ensure!(
         fixture.first_primary == "n1",
-        "the first node creates the database"
+        "the first node must be the initial primary"
     );
-    let dir = disk.to_str().context("a path of ours")?;
+    let dir = disk.to_str().context("the path is not UTF-8")?;
     let ballast = disk.join("data.pgctl-ballast");
     let ballast = ballast.to_str().context("a path of ours")?;
-    run_on_host(fixture.cluster.node("n1"), "test", &["-s", ballast]).context("a ballast is made")?;
+    run_on_host(fixture.cluster.node("n1"), "test", &["-s", ballast]).context("the ballast file was not created")?;
     // Leave less free space than the reserve, but enough for the server to keep running.
     let filler = format!("{dir}/filler");
     let size = free_bytes(fixture.cluster.node("n1"), dir)? - FREE_BYTES_LEFT;
@@ -237,13 +238,13 @@ async fn full_wal_volume_triggers_switchover_and_frees_ballast() -> Result<()> {
     wait_until("the ballast file is deleted", RECOVERY_TIMEOUT, || async {
         ensure!(
             run_on_host(fixture.cluster.node("n1"), "test", &["-e", ballast]).is_err(),
-            "it is still there"
+            "the ballast file still exists"
         );
         Ok(())
     })
     .await?;
     run_on_host(fixture.cluster.node("n1"), "rm", &[&filler, &rest])?;
-    wait_until("the ballast is made again", RECOVERY_TIMEOUT, || async {
+    wait_until("the ballast file is recreated", RECOVERY_TIMEOUT, || async {
         run_on_host(fixture.cluster.node("n1"), "test", &["-s", ballast]).map(drop)
     })
     .await?;
@@ -271,9 +272,9 @@ async fn primary_with_frozen_disk_loses_lease_and_rejoins() -> Result<()> {
     let fixture = Fixture::from_cluster(cluster).await?;
     ensure!(
         fixture.first_primary == "n1",
-        "the first node creates the database"
+        "the first node must be the initial primary"
     );
-    let dir = disk.to_str().context("a path of ours")?;
+    let dir = disk.to_str().context("the path is not UTF-8")?;
     run_on_host(fixture.cluster.node("n1"), "fsfreeze", &["-f", dir])?;
     let frozen = Mono::now();
     let outcome = async {
@@ -303,7 +304,7 @@ pub async fn mount_ext4(node: &mut Node, dir: &Path, size: &str) -> Result<bool>
     std::fs::create_dir_all(dir)?;
     let image = dir.with_extension("img");
     let (image, path) = (
-        image.to_str().context("a path of ours")?,
+        image.to_str().context("the path is not UTF-8")?,
         dir.to_str().context("a path of ours")?,
     );
     let owner = OsUser::for_servers()?;

@@ -7,8 +7,8 @@ use nix::sys::signal::Signal;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The value of `--for`, the program, and whether the driver has a timeout for each host. asyncpg and Debian's pgx 4.15
-/// have only one timeout for all hosts.
+/// For each driver: the value of `--for`, the test program, and whether the driver has a timeout for each host. asyncpg
+/// and Debian's pgx 4.15 have only one timeout for all hosts.
 const DRIVERS: [(&str, &str, bool); 5] = [
     ("python", "psycopg", true),
     ("asyncpg", "asyncpg", false),
@@ -26,7 +26,7 @@ async fn dsn(cluster: &Cluster, driver: &str, role: &str, ca_file: &Path) -> Res
     Ok(cluster.pgctl_ok(&args).await?.trim().to_owned())
 }
 
-/// Connects with TLS and returns the server's role. Retries errors, because the strings have short timeouts.
+/// Connects with TLS and returns the server's role. Retries errors, because the connection strings have short timeouts.
 async fn connect(program: &Path, dsn: &str) -> Result<String> {
     wait_until("the driver connects", RECOVERY_TIMEOUT, || async {
         let mut command = tokio::process::Command::new(program);
@@ -90,7 +90,7 @@ async fn drivers_find_primary_after_rotation_switchover_and_hang() -> Result<()>
         ensure!(connect(program, dsn).await? == "primary", "{dsn}");
     }
 
-    // Steps 3 and 4 of the rotation: update the CA file, then remove the old secret.
+    // Finish the secret rotation: update the CA file, then remove the old secret.
     dsn(&cluster, "python", "primary", &ca_file).await?;
     set_secrets(&cluster, [&new, ""]).await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
@@ -98,7 +98,7 @@ async fn drivers_find_primary_after_rotation_switchover_and_hang() -> Result<()>
         ensure!(connect(program, dsn).await? == "primary", "{dsn}");
     }
 
-    // The former primary is the first host in every string.
+    // The former primary is the first host in every connection string.
     cluster.node(&first).signal_postmaster(Signal::SIGSTOP)?;
     for (program, dsn, _) in clients.iter().filter(|(_, _, skips_hung_host)| *skips_hung_host) {
         ensure!(connect(program, dsn).await? == "primary", "{dsn}");

@@ -139,12 +139,12 @@ async fn check_parallel_dump(lab: &Lab, cluster: &Cluster, bin_dir: &str, target
     connection_task.abort();
     ensure!(
         fs::read_dir(&work)?.next().is_none(),
-        "something is left in {work_dir}"
+        "temporary files remain in {work_dir}"
     );
     for node in cluster.data_nodes() {
         let staging_dir = node.data_dir()?.with_extension("pgctl-dump");
-        wait_until("nothing is left of the dump", DEADLINE, || async {
-            ensure!(!staging_dir.exists(), "{} is there", staging_dir.display());
+        wait_until("the dump's staging directory is removed", DEADLINE, || async {
+            ensure!(!staging_dir.exists(), "{} still exists", staging_dir.display());
             Ok(())
         })
         .await?;

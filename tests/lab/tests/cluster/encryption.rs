@@ -1,4 +1,4 @@
-//! A node without the current key of an encrypted repository.
+//! Tests a node that lacks the current key of an encrypted repository.
 
 use crate::archive::{create_repository_dir, wait_until_archived};
 use crate::fixture::start_with_goods;
@@ -44,7 +44,7 @@ async fn an_outdated_key_is_reported_and_archiving_resumes_with_the_new_one() ->
 
     fs::copy(&new, &key)?;
     wait_until_archived(&cluster, &primary).await?;
-    wait_until("the warning ends", DEADLINE, || is_reported(false)).await?;
+    wait_until("the warning is cleared", DEADLINE, || is_reported(false)).await?;
     cluster
         .pgctl_ok(&["backup", "verify", "--repair", "--config", &config])
         .await?;

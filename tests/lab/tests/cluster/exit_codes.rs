@@ -223,13 +223,13 @@ impl RecoveryFixture {
             .await?;
             sql::query(address, "SELECT pg_switch_wal()").await?;
         }
-        wait_until("all is archived", DEADLINE, || async {
+        wait_until("all segments are archived", DEADLINE, || async {
             let waiting = sql::value(
                 address,
                 "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'",
             )
             .await?;
-            ensure!(waiting == "0", "{waiting} files wait");
+            ensure!(waiting == "0", "{waiting} files await archiving");
             Ok(())
         })
         .await?;
@@ -259,7 +259,8 @@ impl RecoveryFixture {
         })
     }
 
-    /// Restores the backup and starts recovery, with `verb` as the `pgctl-wal` subcommand.
+    /// Restores the backup and starts recovery. `signal` is the name of the signal file to create, and `verb` the
+    /// `pgctl-wal` subcommand for `restore_command`.
     fn recover(&self, signal: &str, verb: &str, extra_settings: &[(&str, &str)]) -> Result<()> {
         self.server.stop("immediate");
         self.server.remove_data()?;
@@ -296,15 +297,15 @@ impl RecoveryFixture {
 
     async fn expect_fatal_stop(&self) -> Result<()> {
         let stopped = wait_until("the server has stopped", DEADLINE, || async {
-            ensure!(!self.server.is_running(), "it runs");
-            ensure!(self.server.log().contains("FATAL"), "it has not said why");
+            ensure!(!self.server.is_running(), "the server is still running");
+            ensure!(self.server.log().contains("FATAL"), "the server has not logged a fatal error");
             Ok(())
         })
         .await;
         stopped.with_context(|| self.server.log())?;
         ensure!(
             self.server.data.join("recovery.signal").exists(),
-            "the recovery was ended: {}",
+            "recovery finished instead of failing: {}",
             self.server.log()
         );
         Ok(())
@@ -332,8 +333,8 @@ async fn check_exit_codes(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<()>
     fixture.server.start()?;
     fixture.expect_recovery_with_rows("3000").await?;
 
-    // With exit code 1, which other tools use for an outage, the server is promoted and loses rows. This is why exit
-    // code 200 is needed.
+    // `get-or-stream` exits with 1 on an error, as other tools do during an outage. The server is then promoted and
+    // loses rows. This is why `get` exits with 200.
     fixture.script(|script| script.failing = vec![last.clone()]);
     fixture.recover("recovery.signal", "get-or-stream", &[])?;
     fixture.expect_recovery_with_rows("2000").await?;
@@ -382,7 +383,7 @@ async fn check_exit_codes(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<()>
     reached("2000").await?;
     ensure!(
         fixture.server.value("SELECT pg_is_in_recovery()").await? == "t",
-        "it was promoted"
+        "the standby was promoted"
     );
     fixture.script(|script| script.failing.clear());
     reached("3000").await?;
@@ -399,7 +400,7 @@ async fn check_exit_codes(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<()>
         &[("wal_retrieve_retry_interval", "100ms")],
     )?;
     let down = wait_until("the standby is down", DEADLINE, || async {
-        ensure!(!fixture.server.is_running(), "it runs");
+        ensure!(!fixture.server.is_running(), "the standby is still running");
         Ok(())
     })
     .await;
@@ -429,7 +430,7 @@ async fn check_push_exit_codes(fixture: &RecoveryFixture) -> Result<()> {
     fixture.expect_recovery_with_rows("3000").await?;
     let server = &fixture.server;
     server.value("SELECT pg_switch_wal()").await?;
-    wait_until("the refusal is counted", DEADLINE, || async {
+    wait_until("the failed push is counted", DEADLINE, || async {
         let failed: u64 = server
             .value("SELECT failed_count FROM pg_stat_archiver")
             .await?
@@ -441,17 +442,17 @@ async fn check_push_exit_codes(fixture: &RecoveryFixture) -> Result<()> {
     let archiver = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'archiver'";
     let before = server.value(archiver).await?;
     fixture.script(|script| script.accepts_pushes = true);
-    wait_until("all is archived once it is taken", DEADLINE, || async {
+    wait_until("all segments are archived once pushes succeed", DEADLINE, || async {
         let waiting = "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'";
         let waiting = server.value(waiting).await?;
-        ensure!(waiting == "0", "{waiting} files wait");
+        ensure!(waiting == "0", "{waiting} files await archiving");
         Ok(())
     })
     .await
     .with_context(|| server.log())?;
     ensure!(
         server.value(archiver).await? == before,
-        "the archiver died of a refusal"
+        "the archiver exited after a failed push"
     );
     // A missing helper exits with 127, which `pg_stat_archiver` does not count. This is why pgctl monitors the waiting
     // files instead.
@@ -468,14 +469,14 @@ async fn check_push_exit_codes(fixture: &RecoveryFixture) -> Result<()> {
     .await?;
     server.value("SELECT pg_reload_conf()").await?;
     server.value("SELECT pg_switch_wal()").await?;
-    wait_until("the archiver has died of it", DEADLINE, || async {
-        ensure!(server.log().contains("127"), "not yet");
+    wait_until("the archiver has logged exit code 127", DEADLINE, || async {
+        ensure!(server.log().contains("127"), "exit code 127 is not in the log");
         Ok(())
     })
     .await
     .with_context(|| server.log())?;
     let now = server.value("SELECT failed_count FROM pg_stat_archiver").await?;
-    ensure!(now == counted, "it is counted after all: {counted}, {now}");
+    ensure!(now == counted, "failed_count changed from {counted} to {now}");
     Ok(())
 }
 

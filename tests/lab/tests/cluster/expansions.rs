@@ -1,4 +1,5 @@
-//! Tests an expand and contract migration during a failover, while the old application keeps writing.
+//! Tests an expand and contract migration, which serves the old and the new schema concurrently, during a failover. The
+//! old application keeps writing throughout.
 
 use crate::fixture::RECOVERY_TIMEOUT;
 use crate::rollouts::{OWNER, RolloutFixture, connect, value};
@@ -108,11 +109,11 @@ async fn expand_and_contract_survive_failover_during_backfill() -> Result<()> {
         "broken",
     )
     .await?;
-    wait_until("rows are being filled", RECOVERY_TIMEOUT, || async {
+    wait_until("the backfill is in progress", RECOVERY_TIMEOUT, || async {
         let filled = "SELECT count(*) FROM orders WHERE id < 10000 AND pgctl_new_amount IS NOT NULL";
         let filled: u64 = value(&watcher, filled).await?.parse()?;
-        ensure!(filled > 0, "none is");
-        ensure!(filled < 4000, "all are: this run shows nothing");
+        ensure!(filled > 0, "no row has been backfilled yet");
+        ensure!(filled < 4000, "the backfill has already finished, so this run is inconclusive");
         Ok(())
     })
     .await?;
@@ -148,7 +149,7 @@ async fn expand_and_contract_survive_failover_during_backfill() -> Result<()> {
     let refused = rollout_fixture.fixture.cluster.pgctl(&contract).await?;
     ensure!(
         !refused.status.success(),
-        "it was contracted under the old program"
+        "the contract step succeeded while the old application was active"
     );
     let failed = rollout_fixture.wait_for_phase("failed").await?;
     let message = failed["rollout"]["message"]
@@ -171,7 +172,7 @@ async fn expand_and_contract_survive_failover_during_backfill() -> Result<()> {
     let (acknowledged, last) = application.await?;
     ensure!(acknowledged.len() > 50, "only {} rows", acknowledged.len());
     let seen = value(&client, "SELECT amount FROM orders WHERE id = 10").await?;
-    ensure!(seen == "60", "the old program sees {seen}");
+    ensure!(seen == "60", "the old application sees {seen}");
     tokio::time::sleep(Duration::from_secs(4)).await;
     rollout_fixture.fixture.cluster.pgctl_ok(&contract).await?;
     rollout_fixture.wait_for_phase("done").await?;
@@ -196,7 +197,7 @@ async fn expand_and_contract_survive_failover_during_backfill() -> Result<()> {
     }
     let wrong = "SELECT count(*) FROM public.orders WHERE id < 10000 AND amount <> CASE WHEN id <= 10 THEN id / 100.0 + 0.5 \
                  ELSE id / 100.0 END";
-    ensure!(value(&client, wrong).await? == "0", "rows have other values");
+    ensure!(value(&client, wrong).await? == "0", "some rows have unexpected amounts");
     let kinds = "SELECT string_agg(format_type(atttypid, atttypmod), ' ' ORDER BY attname) FROM pg_attribute \
                  WHERE attrelid = 'public.orders'::regclass AND attname IN ('id', 'amount', 'seen')";
     let kinds = value(&client, kinds).await?;

@@ -1,5 +1,6 @@
-//! Tests STONITH: if it is required, a lost primary's machine must be off before another node is promoted. The fence
-//! device is a script that implements the ClusterLabs fence agent protocol, and the test controls its power state.
+//! Tests STONITH (powering off a failed primary's machine): if it is required, a lost primary's machine must be off
+//! before another node is promoted. The fence device is a script that implements the ClusterLabs fence agent protocol,
+//! and the test controls its power state.
 
 use crate::cli_helpers::{epoch, expect_failure, json, member, wait_for_explanation};
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
@@ -67,8 +68,8 @@ impl Pdu {
 
     async fn wait_for_power_off_request(&self, node: &str) -> Result<()> {
         let button = self.file(&format!("pressed-{node}"));
-        wait_until("an agent presses the button", RECOVERY_TIMEOUT, || async {
-            ensure!(button.exists(), "{} is not there", button.display());
+        wait_until("an agent requests the power-off", RECOVERY_TIMEOUT, || async {
+            ensure!(button.exists(), "{} does not exist", button.display());
             Ok(())
         })
         .await
@@ -129,7 +130,7 @@ async fn promotion_waits_for_confirmed_power_off() -> Result<()> {
             .and_then(|(count, _)| count.parse::<u32>().ok());
         ensure!(
             attempts.is_some_and(|attempts| attempts >= 3),
-            "it is tried again and again: {device}"
+            "expected at least three attempts: {device}"
         );
         Ok(())
     })
@@ -163,7 +164,7 @@ async fn check_fence_test_command(fixture: &Fixture, pdu: &Pdu) -> Result<()> {
     let target = &fixture.standbys[0];
     let test = json(&fixture.cluster, &["fence", "test", target]).await?;
     let results = test["results"].as_array().context("results")?;
-    ensure!(results.len() == 2, "every other agent is asked: {test}");
+    ensure!(results.len() == 2, "expected a result from each of the other agents: {test}");
     ensure!(results.iter().all(|result| result["power"] == "on"), "{test}");
     ensure!(
         !test.to_string().contains("hunter2"),
@@ -197,7 +198,7 @@ async fn check_history_has_proof(fixture: &Fixture, first: &str, before: u64) ->
     let granted = history.last().context("the newest epoch")?;
     ensure!(
         granted["proof"].to_string().contains("was powered off by"),
-        "the grant names its proof: {granted}"
+        "the new epoch's proof lacks the power-off: {granted}"
     );
     Ok(())
 }
@@ -215,7 +216,7 @@ async fn check_manual_fence(fixture: &Fixture) -> Result<()> {
         .pgctl_ok(&["fence", standby, "--reason", "memory errors", "--yes"])
         .await?;
     wait_until("the fenced server is stopped", RECOVERY_TIMEOUT, || async {
-        ensure!(cluster.node(standby).postmaster_pid().is_none(), "it runs");
+        ensure!(cluster.node(standby).postmaster_pid().is_none(), "the server is still running");
         let member_status = member(cluster, standby).await?.context("a member")?;
         ensure!(
             member_status["fenced"]["reason"] == "memory errors",
@@ -248,14 +249,14 @@ async fn check_manual_fence(fixture: &Fixture) -> Result<()> {
         .await?;
     wait_until("another node is primary", RECOVERY_TIMEOUT, || async {
         let next = cluster.primary().await?;
-        ensure!(next != primary, "{primary} still is");
+        ensure!(next != primary, "{primary} is still the primary");
         Ok(())
     })
     .await?;
     fixture.writable_after(Mono::now()).await?;
     ensure!(
         cluster.node(&primary).postmaster_pid().is_none(),
-        "its server runs"
+        "the fenced primary's server is still running"
     );
     cluster.pgctl_ok(&["unfence", &primary]).await?;
     Ok(())
@@ -275,13 +276,13 @@ async fn missing_watchdog_blocks_startup_only_if_required() -> Result<()> {
     };
     set_watchdog(&mut cluster, "n1", "required");
     cluster.node_mut("n1").start().await?;
-    wait_until("the agent refuses", RECOVERY_TIMEOUT, || async {
+    wait_until("the agent refuses to start", RECOVERY_TIMEOUT, || async {
         let log = cluster.node("n1").log_tail(20);
         ensure!(
             log.contains("/nowhere/watchdog") && log.contains("cannot be used"),
             "{log}"
         );
-        ensure!(cluster.node("n1").agent_pid().is_none(), "it runs");
+        ensure!(cluster.node("n1").agent_pid().is_none(), "the agent is still running");
         Ok(())
     })
     .await?;

@@ -123,7 +123,7 @@ pub async fn check_history(cluster: &Cluster, primary: &str, history: &History) 
         "rows were lost, duplicated or fabricated: {verdict:?}"
     );
     if let Some((earlier, later)) = history.two_writers() {
-        bail!("two servers acknowledged at once: {earlier:?} and {later:?}");
+        bail!("two servers acknowledged writes concurrently: {earlier:?} and {later:?}");
     }
     Ok(())
 }

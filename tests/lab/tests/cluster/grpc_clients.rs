@@ -90,18 +90,18 @@ async fn other_clients_discover_the_api_and_drive_procedures() -> Result<()> {
             .contains("_enum")
     );
 
-    // The enum selects the action, and the agent runs the checks of an upgrade itself.
+    // The request's enum field selects the action. The agent, not the client, runs the checks of an upgrade.
     let cutover = r#"{"request": "a", "order_enum": "ACTION_CUTOVER"}"#;
     let error = grpcurl(&admin, cutover, "pgctl.upgrade.v1.Upgrade/Direct")
         .await
         .err()
-        .context("no upgrade")?;
+        .context("a cutover without an upgrade was accepted")?;
     ensure!(error.to_string().contains("no upgrade is in progress"), "{error}");
     let downgrade = r#"{"request": "b", "to": 13, "port_offset": 1}"#;
     let error = grpcurl(&admin, downgrade, "pgctl.upgrade.v1.Upgrade/Start")
         .await
         .err()
-        .context("a blocker")?;
+        .context("a downgrade was accepted")?;
     ensure!(error.to_string().contains("block the upgrade"), "{error}");
 
     let example = async |credential: &Path| {

@@ -1,4 +1,5 @@
-//! Tests the guard: it must kill the server if the agent cannot, and must be replaced if it dies.
+//! Tests the guard, a separate process that kills the server when the primary's lease expires. It must act if the agent
+//! cannot, and must be replaced if it dies. If both freeze, the kernel lease (a packet filter) must block the clients.
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::partition::lab_with_network;
@@ -7,7 +8,7 @@ use lab::{DEADLINE, Lab, Node, wait_until};
 use nix::sys::signal::Signal;
 
 async fn wait_for_server_exit(node: &Node) -> Result<()> {
-    wait_until("the server has ended", RECOVERY_TIMEOUT, || async {
+    wait_until("the server has exited", RECOVERY_TIMEOUT, || async {
         let remaining: Vec<String> = node
             .host()
             .processes()
@@ -15,7 +16,7 @@ async fn wait_for_server_exit(node: &Node) -> Result<()> {
             .filter(|process| process.alive() && process.name.starts_with("postgres"))
             .map(|process| format!("{} {}", process.pid, process.name))
             .collect();
-        ensure!(remaining.is_empty(), "these processes of it run: {remaining:?}");
+        ensure!(remaining.is_empty(), "these server processes are still running: {remaining:?}");
         Ok(())
     })
     .await
@@ -62,12 +63,12 @@ async fn check_guard_replacement(name: &str, signal: Signal) -> Result<()> {
     let node = fixture.cluster.node(&first);
     let guard = node
         .guard_pid()
-        .context("a node that holds a lease has a guard")?;
+        .context("the primary has no guard")?;
     let server = node.postmaster_pid().context("a running server")?;
     lab::processes::signal(guard, signal)?;
-    wait_until("another guard is there", RECOVERY_TIMEOUT, || async {
+    wait_until("a new guard is running", RECOVERY_TIMEOUT, || async {
         let now = node.guard_pid().context("no guard runs")?;
-        ensure!(now != guard, "it is the same one");
+        ensure!(now != guard, "the guard has not been replaced");
         Ok(())
     })
     .await?;
@@ -100,13 +101,13 @@ async fn kernel_lease_blocks_clients_if_agent_and_guard_freeze() -> Result<()> {
     let node = fixture.cluster.node(&first);
     node.sql("SELECT 1")
         .await
-        .context("a primary serves its clients")?;
+        .context("the primary does not serve its clients")?;
     let server = node.postmaster_pid().context("a running server")?;
     let guard = node.guard_pid().context("a guard")?;
     lab::processes::signal(guard, Signal::SIGSTOP)?;
     let frozen = node.signal_agent(Signal::SIGSTOP)?;
     wait_until("the old primary is unreachable", RECOVERY_TIMEOUT, || async {
-        ensure!(node.sql("SELECT 1").await.is_err(), "it still does");
+        ensure!(node.sql("SELECT 1").await.is_err(), "the old primary still answers queries");
         Ok(())
     })
     .await?;

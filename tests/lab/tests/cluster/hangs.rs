@@ -108,8 +108,8 @@ async fn killed_backend_loses_no_commit() -> Result<()> {
                    AND application_name NOT LIKE 'pgctl%'";
     let rows = first.sql(clients).await?;
     let backend = rows.into_iter().flatten().flatten().next();
-    let backend: i32 = backend.context("a client is connected")?.parse()?;
-    let backend = first.host().outer_pid(backend).context("it runs")?;
+    let backend: i32 = backend.context("no client is connected")?.parse()?;
+    let backend = first.host().outer_pid(backend).context("the backend is not running")?;
     let killed = Mono::now();
     lab::processes::signal(backend, Signal::SIGKILL)?;
     fixture.writable_after(killed).await?;
@@ -160,8 +160,8 @@ async fn crashing_primary_is_replaced_and_restarted_with_backoff() -> Result<()>
 
 async fn restart_agent(fixture: &mut Fixture, name: &str) -> Result<()> {
     fixture.cluster.node(name).signal_agent(Signal::SIGTERM)?;
-    wait_until("the agent has ended", RECOVERY_TIMEOUT, || async {
-        ensure!(fixture.cluster.node(name).agent_pid().is_none(), "it still runs");
+    wait_until("the agent has exited", RECOVERY_TIMEOUT, || async {
+        ensure!(fixture.cluster.node(name).agent_pid().is_none(), "the agent is still running");
         Ok(())
     })
     .await?;

@@ -26,6 +26,8 @@ pub(crate) struct RestoreFixture {
 /// A restore point at which the table has 2000 rows.
 pub(crate) const RESTORE_POINT: &str = "before the sale";
 pub(crate) const DIGEST_1000_ROWS: &str = "1000 500500";
+/// A digest of the table `goods`: its row count and the sum of its IDs. The `DIGEST_` constants are its expected
+/// results.
 const CONTENT: &str = "SELECT count(*) || ' ' || coalesce(sum(id), 0) FROM goods";
 pub(crate) const DIGEST_2000_ROWS: &str = "2000 2001000";
 pub(crate) const DIGEST_2500_ROWS: &str = "2500 3126250";
@@ -102,11 +104,11 @@ impl RestoreFixture {
         let refused = sql::query(address, "INSERT INTO goods VALUES (0)").await;
         ensure!(
             refused.is_err(),
-            "the restored server takes writes before the commit"
+            "the restored server accepts writes before the commit"
         );
         for other in self.cluster.data_nodes().filter(|other| other.name() != node) {
             let response = sql::value(other.pg_address()?, "SELECT 1").await;
-            ensure!(response.is_err(), "the server of {} runs", other.name());
+            ensure!(response.is_err(), "the server of {} is running during the restore", other.name());
         }
         Ok(())
     }
@@ -127,7 +129,7 @@ impl RestoreFixture {
     async fn kill_agent(&mut self, name: &str) -> Result<()> {
         self.cluster.node(name).signal_agent(Signal::SIGKILL)?;
         wait_until("the agent is gone", RECOVERY_TIMEOUT, || async {
-            ensure!(self.cluster.node(name).agent_pid().is_none(), "it still runs");
+            ensure!(self.cluster.node(name).agent_pid().is_none(), "the agent is still running");
             Ok(())
         })
         .await?;
@@ -178,11 +180,11 @@ async fn restore_steps_both_ways_and_survives_agent_kills() -> Result<()> {
         .await?;
     ensure!(
         beyond_archive.status.code() == Some(1),
-        "a target beyond the archive: {beyond_archive:?}"
+        "a target beyond the archive must be rejected: {beyond_archive:?}"
     );
     ensure!(
         fixture.cluster.primary().await? == node,
-        "nothing was stopped for it"
+        "the rejected restore must not stop the primary"
     );
 
     let reached = fixture
@@ -204,7 +206,7 @@ async fn restore_steps_both_ways_and_survives_agent_kills() -> Result<()> {
         .pgctl_command()?
         .args(["restore", "--step", "--to-lsn", &lsn_at_2000_rows])
         .spawn()?;
-    wait_until("the step is taken", RECOVERY_TIMEOUT, || async {
+    wait_until("the step has started", RECOVERY_TIMEOUT, || async {
         let status = fixture.restore(&["--status"]).await?;
         ensure!(status["round"] == 3, "{status}");
         Ok(())
@@ -252,7 +254,7 @@ async fn restore_steps_both_ways_and_survives_agent_kills() -> Result<()> {
         .with_context(|| fixture.logs())?;
     wait_until("the requested backup is complete", RECOVERY_TIMEOUT, || async {
         let messages = events(&fixture.cluster, "backup-complete").await?;
-        ensure!(!messages.is_empty(), "it is not");
+        ensure!(!messages.is_empty(), "no backup has completed");
         Ok(())
     })
     .await
@@ -294,7 +296,7 @@ impl RestoreFixture {
         self.cluster.node_mut(primary).power_off()?;
         wait_until("another node takes over", RECOVERY_TIMEOUT, || async {
             let now = self.cluster.primary().await?;
-            ensure!(now != primary, "{now} still is");
+            ensure!(now != primary, "{now} is still the primary");
             Ok(now)
         })
         .await
@@ -405,7 +407,7 @@ async fn aborted_restore_leaves_data_unchanged() -> Result<()> {
             .node(&node)
             .data_dir()?
             .parent()
-            .context("a folder")?,
+            .context("the data directory has no parent")?,
     )?
     .flatten()
     .map(|entry| entry.file_name().to_string_lossy().into_owned())
@@ -426,7 +428,7 @@ async fn extracts_table_and_blocks_copy_from_archiving() -> Result<()> {
     let home = restore_host
         .into
         .parent()
-        .context("a folder")?
+        .context("the data directory has no parent")?
         .display()
         .to_string();
     let (config, bin_dir) = (
@@ -453,19 +455,19 @@ async fn extracts_table_and_blocks_copy_from_archiving() -> Result<()> {
     restore_host.pgctl(&[&scratch[..], &out[..]].concat())?;
     ensure!(
         sql::value(address, CONTENT).await? == DIGEST_2000_ROWS,
-        "what the table had then"
+        "the table must have the rows that it had at the target"
     );
     let again = restore_host.pgctl(&[&scratch[..], &out[..]].concat());
-    ensure!(again.is_err(), "the table is there, and was loaded over");
+    ensure!(again.is_err(), "an existing table was overwritten");
     ensure!(
         sql::value(address, CONTENT).await? == DIGEST_2000_ROWS,
-        "a failed load changes nothing"
+        "a failed load must change nothing"
     );
     let file = format!("{home}/all.dump");
     restore_host.pgctl(&[&scratch[..], &["--database", "postgres", "--dump", &file]].concat())?;
     ensure!(
         std::fs::metadata(&file)?.len() > 1000,
-        "the dump has something in it"
+        "the dump is too small"
     );
     let leftovers: Vec<String> = std::fs::read_dir(&home)?
         .flatten()
@@ -478,7 +480,7 @@ async fn extracts_table_and_blocks_copy_from_archiving() -> Result<()> {
     restore_host.restore(&["--to-lsn", &fixture.lsn_at_2500_rows])?;
     restore_host.start().await?;
     let delta_args = ["--delta", "--to-lsn", &fixture.lsn_at_2000_rows];
-    ensure!(restore_host.restore(&delta_args).is_err(), "a server runs on it");
+    ensure!(restore_host.restore(&delta_args).is_err(), "a delta restore overwrote the files of a running server");
     let into = restore_host.into.display().to_string();
     let stop = ["-D", &into, "-m", "fast", "-w", "stop"];
     restore_host.run(&restore_host.bin_dir.join("pg_ctl"), &stop)?;
@@ -487,7 +489,7 @@ async fn extracts_table_and_blocks_copy_from_archiving() -> Result<()> {
     restore_host.start().await?;
     wait_until("the copy is recovered", RECOVERY_TIMEOUT, || async {
         let recovers = sql::value(restore_host.address, "SELECT pg_is_in_recovery()").await?;
-        ensure!(recovers == "f", "not yet");
+        ensure!(recovers == "f", "the copy is still in recovery");
         Ok(())
     })
     .await?;
@@ -512,7 +514,7 @@ async fn extracts_table_and_blocks_copy_from_archiving() -> Result<()> {
     std::fs::rename(&restore_host.into, copy.node("c1").data_dir()?)?;
     copy.start().await?;
     copy.wait_for_primary(RECOVERY_TIMEOUT).await?;
-    let rejected = wait_until("it is refused", RECOVERY_TIMEOUT, || async {
+    let rejected = wait_until("the copy's archiving is refused", RECOVERY_TIMEOUT, || async {
         let status = copy.pgctl_ok(&["wal", "status", "-o", "json"]).await?;
         ensure!(
             status.contains("cluster.name") && status.contains("take-over"),

@@ -9,7 +9,7 @@ use serde_json::Value;
 use std::path::Path;
 use std::time::Duration;
 
-/// Each scheduled backup waits for the next full minute.
+/// The timeout for scheduled backups. It is long because each one waits for the next full minute.
 const SCHEDULE_TIMEOUT: Duration = Duration::from_secs(600);
 
 struct Chain {
@@ -161,7 +161,8 @@ async fn incremental_chain_restores_and_expires_as_a_unit() -> Result<()> {
     Ok(())
 }
 
-/// PostgreSQL's WAL summaries lose the changes that follow a truncation, and cleared visibility bits.
+/// Covers two cases that PostgreSQL's WAL summaries miss: changes that follow a truncation, and cleared visibility
+/// bits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_incremental_backup_has_the_rows_of_truncated_and_refilled_tables() -> Result<()> {
     let lab = Lab::new()?;
@@ -251,7 +252,7 @@ async fn scheduled_backups_alternate_incremental_and_full() -> Result<()> {
     cluster.pgctl_ok(&every_minute).await?;
     // Request the first backup immediately. The others follow the schedule.
     cluster.pgctl_ok(&["backup", "create", "--order"]).await?;
-    let messages = wait_until("three are complete", SCHEDULE_TIMEOUT, || async {
+    let messages = wait_until("three backups are complete", SCHEDULE_TIMEOUT, || async {
         let messages = events(&cluster, "backup-complete").await?;
         ensure!(messages.len() >= 3, "{messages:?}");
         Ok(messages)

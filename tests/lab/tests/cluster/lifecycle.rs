@@ -130,7 +130,7 @@ async fn recover_deleted_rows(cluster: &Cluster, primary: &str) -> Result<()> {
     let restore_host = RestoreHost::new(cluster.lab(), cluster, "rescue").await?;
     restore_host.restore(&["--to-time", &target])?;
     restore_host.start().await?;
-    wait_until("the recovery has ended", RECOVERY_TIMEOUT, || async {
+    wait_until("recovery has finished", RECOVERY_TIMEOUT, || async {
         ensure!(sql::value(restore_host.address, "SELECT pg_is_in_recovery()").await? == "f");
         Ok(())
     })

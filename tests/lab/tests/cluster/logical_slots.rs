@@ -153,10 +153,10 @@ async fn logical_slot_survives_failover_on_every_version() -> Result<()> {
             .find(|other| **other != second)
             .context("three nodes")?;
         let copies = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'reader'";
-        wait_until("the copy goes with the slot", RECOVERY_TIMEOUT, || async {
+        wait_until("the copy is dropped along with the slot", RECOVERY_TIMEOUT, || async {
             ensure!(
                 sql::value(address_of(&fixture, other)?, copies).await? == "0",
-                "it is there"
+                "the copy still exists"
             );
             Ok(())
         })
@@ -218,7 +218,7 @@ async fn external_physical_slot_survives_switchover() -> Result<()> {
     sql::query(on(&second)?, "SELECT pg_drop_replication_slot('barman')").await?;
     for node in cluster.data_nodes() {
         let address = node.pg_address()?;
-        let gone = wait_until("no node keeps WAL for it", RECOVERY_TIMEOUT, || async {
+        let gone = wait_until("the slot is dropped on every node", RECOVERY_TIMEOUT, || async {
             ensure!(
                 sql::value(address, restart_lsn_query).await? == "none",
                 "{}",

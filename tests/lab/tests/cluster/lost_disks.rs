@@ -29,7 +29,7 @@ async fn standby_with_outdated_data_is_not_promoted() -> Result<()> {
     std::fs::rename(&older, &data)?;
     fixture.cluster.node_mut(&standby).start().await?;
     wait_until(
-        "the promotion gate blocks the outdated standby",
+        "the promotion checks block the outdated standby",
         RECOVERY_TIMEOUT,
         || async {
             let explanation = fixture.cluster.pgctl_ok(&["explain", "--shut"]).await?;
@@ -46,7 +46,7 @@ async fn standby_with_outdated_data_is_not_promoted() -> Result<()> {
     .await?;
     ensure!(
         !fixture.cluster.node(&standby).endpoint_is_ok("/primary").await,
-        "it took over without what it had acknowledged"
+        "the standby was promoted without commits that it had acknowledged"
     );
     fixture.cluster.node_mut(&primary).start().await?;
     fixture.finish().await?;
@@ -59,7 +59,7 @@ async fn copy(from: &Path, to: &Path) -> Result<()> {
         .args([from, to])
         .status()
         .await?;
-    ensure!(copied.success(), "cp ended with {copied}");
+    ensure!(copied.success(), "cp exited with {copied}");
     Ok(())
 }
 

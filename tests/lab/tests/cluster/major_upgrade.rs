@@ -1,4 +1,5 @@
-//! Tests a major upgrade under write load: cutover, rollback, a second cutover, and removal of the old cluster.
+//! Tests a major upgrade under write load: cutover (switching clients to the new cluster), rollback, a second cutover,
+//! and removal of the old cluster.
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::upgrade_fixture::{
@@ -114,7 +115,7 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
     .await?;
     ensure!(
         rows[0][0].as_deref() == Some("1"),
-        "what was written meanwhile is gone: {rows:?}"
+        "a row written to the new cluster was lost in the rollback: {rows:?}"
     );
     sql::query(first, "INSERT INTO shop.orders (item) VALUES ('on the old side')").await?;
     sql::query(first, DROP_CONSUMER_SLOT).await?;
@@ -131,14 +132,14 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
     let last = writable_server(&[old_servers.clone(), new_addresses.clone()].concat()).await?;
     ensure!(
         sql::query(last, CONTENT).await? == content,
-        "the two sides differ"
+        "the old and the new cluster differ"
     );
     fixture.cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await?;
     let leftovers = "SELECT 'slot', slot_name::text FROM pg_replication_slots WHERE slot_type = 'logical'
         UNION ALL SELECT 'publication', pubname FROM pg_publication
         UNION ALL SELECT 'event trigger', evtname FROM pg_event_trigger
         UNION ALL SELECT 'role', rolname FROM pg_roles WHERE rolname = 'pgctl_upgrade'";
-    let gone = wait_until("nothing of the upgrade is left", RECOVERY_TIMEOUT, || async {
+    let gone = wait_until("the upgrade's database objects are removed", RECOVERY_TIMEOUT, || async {
         let leftovers = sql::query(last, leftovers).await?;
         ensure!(leftovers.is_empty(), "{leftovers:?}");
         Ok(())
@@ -154,7 +155,7 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
         let intact = verdict.lost.is_empty() && verdict.duplicates.is_empty();
         ensure!(
             intact,
-            "lost: {:?}, doubled: {:?}",
+            "lost: {:?}, duplicated: {:?}",
             verdict.lost,
             verdict.duplicates
         );
@@ -164,7 +165,7 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
     let cutovers = output.matches(": switched").count();
     ensure!(
         changes < 2 * cutovers,
-        "acknowledged rows have changed sides {changes} times, and clients went over {cutovers} times: {output}"
+        "the acknowledging cluster changed {changes} times in {cutovers} cutovers: {output}"
     );
     Ok(())
 }
@@ -176,23 +177,23 @@ async fn check_abort_cleans_up(fixture: &Fixture, to: &str) -> Result<()> {
         let data = node.data_dir()?;
         data_dirs.push((data.to_owned(), format!("{}-{to}", data.display())));
     }
-    wait_until("the new cluster is being made", RECOVERY_TIMEOUT, || async {
+    wait_until("the new cluster is being created", RECOVERY_TIMEOUT, || async {
         let made = data_dirs
             .iter()
             .any(|(_, new)| std::path::Path::new(new).exists());
-        ensure!(made, "no node has begun");
+        ensure!(made, "no node has created the new data directory");
         Ok(())
     })
     .await?;
     fixture.cluster.pgctl_ok(&["upgrade", "abort", "--yes"]).await?;
-    wait_until("nothing of it is left", RECOVERY_TIMEOUT, || async {
+    wait_until("the new cluster's files are removed", RECOVERY_TIMEOUT, || async {
         for (old, new) in &data_dirs {
-            let siblings = std::fs::read_dir(old.parent().context("it is in a folder")?)?;
+            let siblings = std::fs::read_dir(old.parent().context("the data directory has no parent")?)?;
             for entry in siblings {
                 let path = entry?.path().display().to_string();
-                ensure!(!path.starts_with(new), "{path} is there");
+                ensure!(!path.starts_with(new), "{path} still exists");
             }
-            ensure!(old.join("PG_VERSION").exists(), "{} is gone", old.display());
+            ensure!(old.join("PG_VERSION").exists(), "the old data directory {} was removed", old.display());
         }
         Ok(())
     })
@@ -276,7 +277,7 @@ impl LogicalConsumer {
         let missed: Vec<&String> = missed.collect();
         ensure!(
             missed.is_empty(),
-            "never read: {missed:?}; {}",
+            "the consumer missed these rows: {missed:?}; {}",
             upgrade_status(fixture).await?
         );
         sql::query(primary, DROP_CONSUMER_SLOT).await.map(drop)
@@ -318,7 +319,7 @@ async fn crash_agent_during_cutover(
     let old_servers = cluster.pg_addresses();
     let all = [new_servers(&old_servers), old_servers].concat();
     let settled = wait_until(
-        "one side serves and the other follows",
+        "one cluster accepts writes and the other replicates from it",
         RECOVERY_TIMEOUT,
         || async {
             let server = writable_server(&all).await?;

@@ -105,7 +105,7 @@ async fn wiped_node_gets_new_id_and_duplicate_is_rejected() -> Result<()> {
     let state = fixture.cluster.node(&wiped).config.node.state_dir.clone();
     let data = fixture.cluster.node(&wiped).data_dir()?.to_owned();
     let node_id = async |cluster: &Cluster| {
-        let member_status = member(cluster, &wiped).await?.context("it is a member")?;
+        let member_status = member(cluster, &wiped).await?.context("the wiped node is not a member")?;
         member_status["id"].as_u64().context("a number")
     };
     // Repeat, to check that the first join request is not mistaken for the second.
@@ -122,7 +122,7 @@ async fn wiped_node_gets_new_id_and_duplicate_is_rejected() -> Result<()> {
         let replaced = events(&fixture.cluster, "member-removed").await?.len();
         ensure!(
             replaced == round,
-            "it was replaced {replaced} times instead of {round}"
+            "the member was replaced {replaced} times instead of {round}"
         );
     }
     let after = member(&fixture.cluster, &wiped).await?.context("a member")?;
@@ -142,18 +142,18 @@ async fn wiped_node_gets_new_id_and_duplicate_is_rejected() -> Result<()> {
     .await?;
     let still = member(&fixture.cluster, &wiped)
         .await?
-        .context("a member still")?;
+        .context("the original node is no longer a member")?;
     ensure!(
         still["id"] == after["id"] && still["peer"] == after["peer"],
         "{after} became {still}"
     );
     ensure!(
         impostor.postmaster_pid().is_none(),
-        "a node without a place in the cluster runs a server"
+        "the rejected agent started a server"
     );
     ensure!(
         fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await? == fixture.first_primary,
-        "the impostor moved the primary"
+        "the duplicate agent caused a change of primary"
     );
     drop(impostor);
     fixture.finish().await?;
@@ -179,8 +179,8 @@ async fn last_node_bootstraps_new_cluster_from_its_data() -> Result<()> {
 
     let node = fixture.cluster.node_mut(&last);
     node.signal_agent(Signal::SIGTERM)?;
-    wait_until("the agent has ended", RECOVERY_TIMEOUT, || async {
-        ensure!(node.agent_pid().is_none(), "it still runs");
+    wait_until("the agent has exited", RECOVERY_TIMEOUT, || async {
+        ensure!(node.agent_pid().is_none(), "the agent is still running");
         Ok(())
     })
     .await?;
@@ -190,7 +190,7 @@ async fn last_node_bootstraps_new_cluster_from_its_data() -> Result<()> {
     let bootstrapped = Mono::now();
     node.start().await?;
     let primary = fixture.writable_after(bootstrapped).await?;
-    ensure!(primary == last, "{primary} is not the node that is left");
+    ensure!(primary == last, "{primary} is not the surviving node");
 
     for name in &lost {
         let node = fixture.cluster.node_mut(name);
@@ -209,7 +209,7 @@ async fn last_node_bootstraps_new_cluster_from_its_data() -> Result<()> {
     Ok(())
 }
 
-/// Follows the manual.
+/// Removes a member as the manual describes: enables maintenance, then retries the removal until it succeeds.
 async fn remove(cluster: &Cluster, name: &str) -> Result<()> {
     cluster.pgctl_ok(&["member", "maintenance", name, "on"]).await?;
     wait_until("the node can be removed", RECOVERY_TIMEOUT, || async {
@@ -234,7 +234,7 @@ async fn four_nodes_shrink_to_one_with_a_node_down() -> Result<()> {
     remove(&fixture.cluster, third).await?;
     ensure!(
         !fixture.cluster.node(third).endpoint_is_ok("/replica").await,
-        "{third} still takes readers"
+        "{third} still passes the /replica check"
     );
     drop(fixture.cluster.remove_node(third));
     fixture
@@ -259,16 +259,17 @@ async fn four_nodes_shrink_to_one_with_a_node_down() -> Result<()> {
         "the returning node knows of its removal",
         RECOVERY_TIMEOUT,
         || async {
-            ensure!(!down.endpoint_is_ok("/replica").await, "it takes readers");
+            ensure!(!down.endpoint_is_ok("/replica").await, "the removed node passes the /replica check");
             let response = format!("{:?}", down.http("/replica").await?);
             ensure!(response.contains("was removed"), "{response}");
-            ensure!(down.postmaster_pid().is_none(), "its server is running");
+            ensure!(down.postmaster_pid().is_none(), "the removed node's server is running");
             Ok(())
         },
     )
     .await?;
 
-    // A new epoch needs releases from every voter set that is still recorded.
+    // The restart needs a new epoch. For that, every voter set that is still recorded must confirm that it no longer
+    // supports the old epoch.
     let last = fixture.first_primary.clone();
     fixture.cluster.node_mut(&last).power_off()?;
     let restarted = Mono::now();

@@ -52,7 +52,7 @@ async fn check_settings_reach_every_server(fixture: &Fixture) -> Result<()> {
         let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
         ensure!(
             !refused.status.success() && stderr.contains(expected_error),
-            "{invalid} was answered with: {stderr}"
+            "unexpected response to {invalid}: {stderr}"
         );
     }
     let rule = "postgres.hba=host all nobody 192.0.2.0/24 reject";
@@ -177,7 +177,7 @@ async fn check_member_tags(fixture: &Fixture) -> Result<()> {
             "nosync=true",
         ])
         .await?;
-    wait_until("it streams from the other standby", RECOVERY_TIMEOUT, || async {
+    wait_until("the tagged standby streams from the other standby", RECOVERY_TIMEOUT, || async {
         let topology = cluster.pgctl_ok(&["topology"]).await?;
         // Skip the first line, which describes the cluster.
         let depth = |name: &str| topology.lines().skip(1).find_map(|line| line.find(name));
@@ -186,7 +186,7 @@ async fn check_member_tags(fixture: &Fixture) -> Result<()> {
         ensure!(status.contains(&format!("ANY 1 ({upstream})")), "{status}");
         ensure!(
             !cluster.node(downstream).endpoint_is_ok("/replica").await,
-            "{downstream} takes readers"
+            "{downstream} passes the /replica check"
         );
         Ok(())
     })
@@ -199,7 +199,7 @@ async fn check_member_tags(fixture: &Fixture) -> Result<()> {
         cluster.node(downstream).pg_address()?,
         "SHOW recovery_min_apply_delay",
     );
-    ensure!(delay.await? == "1h", "not yet");
+    ensure!(delay.await? == "1h", "the delay was not applied");
     let refused = cluster
         .pgctl(&["member", "tag", upstream, &format!("replicatefrom={downstream}")])
         .await?;
@@ -225,7 +225,7 @@ async fn check_reinit(fixture: &Fixture) -> Result<()> {
     let inode = |metadata: &std::fs::Metadata| std::os::unix::fs::MetadataExt::ino(metadata);
     ensure!(
         inode(&before) != inode(&after),
-        "the data directory is the old one"
+        "the data directory was not replaced"
     );
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let delete = ["reinit", node.name(), "--yes", "--delete-old-data"];

@@ -18,7 +18,7 @@ pub fn lab_with_network() -> Option<Lab> {
 async fn wait_for_failover(fixture: &Fixture, old: &str) -> Result<()> {
     wait_until("another node is primary", RECOVERY_TIMEOUT, || async {
         let primary = fixture.cluster.primary().await?;
-        ensure!(primary != old, "{primary} still is");
+        ensure!(primary != old, "{primary} is still the primary");
         Ok(())
     })
     .await
@@ -100,7 +100,7 @@ async fn old_primary_stops_acknowledging_before_new_one_starts() -> Result<()> {
         .acks
         .iter()
         .find(|ack| ack.server != old)
-        .context("the new primary acknowledged rows")?;
+        .context("the new primary acknowledged no row")?;
     let old_primary_acks = pinned
         .acks
         .iter()
@@ -108,7 +108,7 @@ async fn old_primary_stops_acknowledging_before_new_one_starts() -> Result<()> {
         .filter(|ack| ack.server == old);
     let last_old_ack = old_primary_acks
         .max_by_key(|ack| ack.acked)
-        .context("the old one did, too")?;
+        .context("the old primary acknowledged no row")?;
     if last_old_ack.acked >= first_new_ack.acked {
         let message = format!("{last_old_ack:?} was acknowledged after {first_new_ack:?}");
         lab::forbid_retry(&message);
@@ -119,6 +119,6 @@ async fn old_primary_stops_acknowledging_before_new_one_starts() -> Result<()> {
     all.acks.extend(pinned.acks);
     all.unknown.extend(pinned.unknown);
     let verdict = verify(fixture.cluster.node(&primary).pg_address()?, &all).await?;
-    ensure!(verdict.is_clean(), "rows are not as they must be: {verdict:?}");
+    ensure!(verdict.is_clean(), "rows were lost, duplicated or fabricated: {verdict:?}");
     Ok(())
 }

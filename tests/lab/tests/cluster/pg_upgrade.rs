@@ -1,4 +1,5 @@
-//! Tests major upgrades that use `pg_upgrade`, including rollback and a second cutover.
+//! Tests major upgrades that use `pg_upgrade`, including rollback and a second cutover (the switch of clients to the
+//! new version).
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::upgrade_fixture::{
@@ -146,15 +147,15 @@ async fn crash_agent_during_conversion(fixture: &mut Fixture, old_servers: &[Soc
     let killing = async {
         wait_for_phase(fixture, "converting").await?;
         let data = fixture.cluster.node(&primary).data_dir()?;
-        let parent_dir = data.parent().context("it is in a folder")?;
-        wait_until("pg_upgrade has the new server up", RECOVERY_TIMEOUT, || async {
+        let parent_dir = data.parent().context("the data directory has no parent")?;
+        wait_until("pg_upgrade has started the new server", RECOVERY_TIMEOUT, || async {
             let mut entries = std::fs::read_dir(parent_dir)?.flatten().map(|entry| entry.path());
             let converting_dir = entries.find(|path| {
                 path.extension()
                     .is_some_and(|extension| extension == "converting")
             });
-            let converting_dir = converting_dir.context("it has not begun")?;
-            ensure!(converting_dir.join("postmaster.pid").exists(), "not yet");
+            let converting_dir = converting_dir.context("the conversion has not started")?;
+            ensure!(converting_dir.join("postmaster.pid").exists(), "the new server is not running yet");
             Ok(())
         })
         .await?;
@@ -181,7 +182,7 @@ async fn crash_agent_during_conversion(fixture: &mut Fixture, old_servers: &[Soc
 
 /// Waits until one standby is streaming.
 async fn wait_for_streaming_standby(primary: SocketAddr) -> Result<()> {
-    wait_until("a standby follows", RECOVERY_TIMEOUT, || async {
+    wait_until("a standby is streaming", RECOVERY_TIMEOUT, || async {
         let rows = sql::query(
             primary,
             "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'",
@@ -270,7 +271,7 @@ async fn copy_files_upgrade_replicates_from_exact_lsn() -> Result<()> {
     let last = writable_server(&new_addresses).await?;
     ensure!(
         sql::value(last, EXTENSION_IS_CURRENT).await? == "t",
-        "the extension is an old one"
+        "the extension was not updated"
     );
     let history = fixture.writer.stop().await;
     let verdict = verify(last, &history).await?;
@@ -317,14 +318,14 @@ async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
     let refused = start_upgrade(&fixture, new, &["--pg-upgrade=copy"])
         .await
         .err()
-        .context("a refusal")?;
+        .context("the upgrade was not refused")?;
     ensure!(format!("{refused:?}").contains(".rehearsal"), "{refused:?}");
     std::fs::remove_file(rehearsal)?;
 
     // Whether the file system supports cloning must be reported before any downtime begins.
     start_upgrade(&fixture, new, &["--pg-upgrade=clone"]).await?;
     wait_until(
-        "it is known whether files can be cloned",
+        "the status reports whether files can be cloned",
         RECOVERY_TIMEOUT,
         || async {
             let status = upgrade_status(&fixture).await?;
@@ -360,7 +361,7 @@ async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
     lab::processes::signal(archiver.context("the archiver")?, Signal::SIGSTOP)?;
     fixture.cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
     wait_until(
-        "the new version serves what was there",
+        "the new version serves the existing data",
         RECOVERY_TIMEOUT,
         || async {
             let server = writable_server(&all).await?;
@@ -371,7 +372,7 @@ async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
             let newest = sql::query_in(server, "sorted", EXTENSION_IS_CURRENT).await?;
             ensure!(
                 newest[0][0].as_deref() == Some("t"),
-                "the extension is an old one"
+                "the extension was not updated"
             );
             Ok(())
         },

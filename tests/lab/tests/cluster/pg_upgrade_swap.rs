@@ -69,7 +69,7 @@ async fn standby_serves_old_version_after_failed_swap() -> Result<()> {
 
     ensure!(
         has_moved_files(&fixture, &first)?,
-        "{first} has nothing of its tables left"
+        "{first} did not keep the files that pg_upgrade moved"
     );
 
     std::fs::remove_file(&failure_marker)?;
@@ -97,7 +97,7 @@ async fn standby_serves_old_version_after_failed_swap() -> Result<()> {
 fn has_moved_files(fixture: &Fixture, node: &str) -> Result<bool> {
     let postgres = fixture.cluster.node(node).config.postgres.as_ref();
     let data_dir = &postgres.context("a data node")?.data_dir;
-    let siblings = std::fs::read_dir(data_dir.parent().context("it has a folder")?)?;
+    let siblings = std::fs::read_dir(data_dir.parent().context("the data directory has no parent")?)?;
     let kept = siblings.filter_map(|entry| Some(entry.ok()?.path().join("moved-by-pg_upgrade/base")));
     Ok(kept.into_iter().any(|base| base.is_dir()))
 }

@@ -1,4 +1,5 @@
-//! Tests `pgctl procedure` on real clusters, and procedures that must survive an agent crash.
+//! Tests procedures (long operations that the agents execute) on real clusters: the `pgctl procedure` command, and
+//! procedures that must survive an agent crash.
 
 use crate::archive::{create_repository_dir, wait_until_archived};
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT, expect_error_id, start_with_goods, wait_for_value};

@@ -55,7 +55,7 @@ async fn successor(cluster: &Cluster) -> Result<&'static str> {
                 return Ok(name);
             }
         }
-        anyhow::bail!("neither accepts writes")
+        anyhow::bail!("neither standby accepts writes")
     })
     .await
 }
@@ -277,7 +277,7 @@ async fn stuck_consumer_archiver_or_client_cannot_block_switchover() -> Result<(
     }
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     lab::processes::signal(
-        consumer.id().context("the consumer runs")?.try_into()?,
+        consumer.id().context("the consumer is not running")?.try_into()?,
         Signal::SIGSTOP,
     )?;
     sql::query(primary, INSERT).await?;
@@ -294,7 +294,7 @@ async fn stuck_consumer_archiver_or_client_cannot_block_switchover() -> Result<(
     let client = session(second, "postgres", "").await?;
     let backend = client.query_one("SELECT pg_backend_pid()", &[]).await?.get(0);
     lab::processes::signal(
-        second.host().outer_pid(backend).context("the backend runs")?,
+        second.host().outer_pid(backend).context("the backend is not running")?,
         Signal::SIGSTOP,
     )?;
     cluster.pgctl_ok(&["switchover", "--to", "n3", "--yes"]).await?;
@@ -306,7 +306,8 @@ async fn failover_completes_with_slow_standby_queries() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = cluster(&lab, "slow").await?;
     let opened = events(&cluster, "gate-opened").await?.len();
-    // Each response takes longer than the routine status timeout, and than the interval between requests for a pledge.
+    // Delay each server response beyond the routine status timeout, and beyond the interval at which a failover repeats
+    // its request that a standby stop supporting the old primary.
     let mut strace = tokio::process::Command::new("strace");
     strace.args([
         "-qq",

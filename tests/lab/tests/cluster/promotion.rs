@@ -1,5 +1,5 @@
-//! Tests that a standby is promoted only with all WAL that it pledged, and that a node can restart after an interrupted
-//! promotion.
+//! Tests that a standby is promoted only after it has replayed all the WAL that it reported during the failover, and
+//! that a node can restart after an interrupted promotion.
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
 use anyhow::{Context, Result, ensure};

@@ -1,5 +1,5 @@
-//! Tests fencing of servers that the agent did not expect: one whose data directory has moved, and a manually promoted
-//! standby.
+//! Tests fencing (preventing writes by killing the server) of servers that the agent did not expect: one whose data
+//! directory has moved, and a manually promoted standby.
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
@@ -23,14 +23,14 @@ async fn without_control_groups(node: &mut Node) -> Result<()> {
         &["--lazy", &cgroup_mount.display().to_string()],
     )?;
     let status = umount.wait().await?;
-    ensure!(status.success(), "umount ended with {status}");
+    ensure!(status.success(), "umount exited with {status}");
     Ok(())
 }
 
 async fn wait_for_exit(pid: i32) -> Result<()> {
-    wait_until("the server has ended", RECOVERY_TIMEOUT, || async {
+    wait_until("the server has exited", RECOVERY_TIMEOUT, || async {
         let process = processes::ProcessInfo::read(pid).filter(processes::ProcessInfo::alive);
-        ensure!(process.is_none(), "{process:?} runs");
+        ensure!(process.is_none(), "{process:?} is still running");
         Ok(())
     })
     .await
@@ -51,8 +51,8 @@ async fn fences_server_after_data_directory_is_renamed() -> Result<()> {
     let killed = node.signal_agent(Signal::SIGKILL)?;
     let data_dir = node.data_dir()?.to_owned();
     std::fs::rename(&data_dir, data_dir.with_extension("renamed"))?;
-    wait_until("the agent has ended", RECOVERY_TIMEOUT, || async {
-        ensure!(node.agent_pid().is_none(), "it runs");
+    wait_until("the agent has exited", RECOVERY_TIMEOUT, || async {
+        ensure!(node.agent_pid().is_none(), "the agent is still running");
         Ok(())
     })
     .await?;
@@ -84,7 +84,7 @@ async fn manually_promoted_standby_is_fenced_and_rejoins() -> Result<()> {
     }
     ensure!(
         primary.postmaster_pid() == primary_pid && primary.endpoint_is_ok("/primary").await,
-        "the primary did not stay"
+        "the primary was restarted or replaced"
     );
     fixture.finish().await?;
     Ok(())

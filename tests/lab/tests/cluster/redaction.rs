@@ -1,4 +1,4 @@
-//! Tests that secrets reach PostgreSQL, but appear in no output.
+//! Tests that secrets reach PostgreSQL, but appear in no output. Every planted secret contains the text `MARKER`.
 
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync};
 use anyhow::{Context, Result, ensure};
@@ -7,7 +7,7 @@ use serde_json::Value;
 use std::fs::{File, Permissions, read_to_string};
 use std::os::unix::fs::PermissionsExt;
 
-/// No client matches this entry, so the server never contacts the address.
+/// A `pg_hba.conf` entry with a secret. No client matches it, so the server never contacts the address.
 const ENTRY: &str = "host all nobody 127.0.0.1/32 radius radiusservers=127.0.0.1 radiussecrets=MARKER";
 
 const HOOK: &str = r#"

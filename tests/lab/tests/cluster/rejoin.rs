@@ -78,11 +78,11 @@ fn copies_and_rewinds(fixture: &Fixture) -> Result<Vec<(usize, usize)>> {
     fixture.cluster.nodes().iter().map(count).collect()
 }
 
-/// Causes a failover and makes the old primary write data that no standby has. Kills its agent and guard, because
-/// either would stop the server.
+/// Causes a failover and makes the old primary write data that no standby has. Kills its agent and its `pgctl-guard`,
+/// because either would stop the server.
 pub async fn diverge(fixture: &Fixture) -> Result<()> {
     let first = fixture.cluster.node(&fixture.first_primary);
-    let guard = first.guard_pid().context("a primary has a guard")?;
+    let guard = first.guard_pid().context("the primary has no guard")?;
     // Freeze the agent first, or it would start another guard.
     first.signal_agent(Signal::SIGSTOP)?;
     lab::processes::signal(guard, Signal::SIGKILL)?;
@@ -93,7 +93,7 @@ pub async fn diverge(fixture: &Fixture) -> Result<()> {
                 return Ok(());
             }
         }
-        anyhow::bail!("none is")
+        anyhow::bail!("no standby has become primary")
     })
     .await?;
     // No standby confirms this server's commits, but a session with `synchronous_commit = local` can still write.
@@ -139,11 +139,11 @@ async fn diverged_primary_is_rewound_and_wal_kept() -> Result<()> {
     let segments: Vec<_> = segments.flatten().map(|entry| entry.file_name()).collect();
     ensure!(
         segments.iter().any(|name| name.len() == 24),
-        "no WAL segment is among what was kept: {segments:?}"
+        "the saved files include no WAL segment: {segments:?}"
     );
     ensure!(
         events(&fixture.cluster, "data-set-aside").await?.is_empty(),
-        "a rewind was enough"
+        "the data directory was set aside, although a rewind should suffice"
     );
     fixture.finish().await?;
     Ok(())
@@ -168,10 +168,10 @@ async fn interrupted_rewind_falls_back_to_reinit() -> Result<()> {
         RECOVERY_TIMEOUT,
         || async {
             let text = std::fs::read_to_string(&output)?;
-            ensure!(text.contains("need to copy"), "it has not begun to copy");
+            ensure!(text.contains("need to copy"), "pg_rewind has not started copying");
             let processes = fixture.cluster.node(&first).host().processes();
             let rewind = processes.iter().find(|process| process.name == "pg_rewind");
-            lab::processes::signal(rewind.context("it has ended")?.pid, Signal::SIGKILL)?;
+            lab::processes::signal(rewind.context("pg_rewind has already exited")?.pid, Signal::SIGKILL)?;
             Ok(())
         },
     )
@@ -195,7 +195,8 @@ async fn keeps_data_while_no_source_is_reachable() -> Result<()> {
     let mut cluster = Cluster::builder(&lab, "nosource").timing("lan-fast").build()?;
     let names: Vec<String> = cluster.names();
     for name in &names {
-        // Disable the kernel lease, so that the orphaned server still accepts connections.
+        // Disable the kernel lease (the packet filter that blocks a primary without a lease), so that the orphaned
+        // server still accepts connections.
         let fencing = &mut cluster.node_mut(name).config.fencing;
         fencing.insert("kernel_lease".to_owned(), "off".into());
     }
@@ -221,11 +222,11 @@ async fn keeps_data_while_no_source_is_reachable() -> Result<()> {
     })
     .await?;
     // Wait for more attempts than a rewind gets before the agent falls back to reinitializing.
-    wait_until("it has tried several times", RECOVERY_TIMEOUT, || async {
+    wait_until("the agent has made several attempts", RECOVERY_TIMEOUT, || async {
         let log = fixture.cluster.node(&first).log_tail(100_000);
         let tried =
             log.matches("could not perform an action").count() + log.matches("failed job=\"rewind\"").count();
-        ensure!(tried >= 5, "{tried} times so far");
+        ensure!(tried >= 5, "only {tried} attempts so far");
         Ok(())
     })
     .await?;
@@ -243,7 +244,7 @@ async fn keeps_data_while_no_source_is_reachable() -> Result<()> {
     ensure_diverged_table_is_gone(&fixture).await?;
     ensure!(
         events(&fixture.cluster, "data-set-aside").await?.is_empty(),
-        "a rewind was enough"
+        "the data directory was set aside, although a rewind should suffice"
     );
     fixture.finish().await?;
     Ok(())

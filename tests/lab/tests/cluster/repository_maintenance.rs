@@ -46,13 +46,13 @@ async fn queue_limit_discards_wal_and_triggers_full_backup() -> Result<()> {
     };
     wait_until("the oldest segments are discarded", RECOVERY_TIMEOUT, || async {
         let page = cluster.node(&primary).http("/metrics").await?.body;
-        ensure!(metric(&page, "pgctl_archive_given_up_segments") > 0, "none yet");
-        ensure!(metric(&page, "pgctl_archive_ready_files") <= 17, "too many wait");
+        ensure!(metric(&page, "pgctl_archive_given_up_segments") > 0, "no segment has been discarded yet");
+        ensure!(metric(&page, "pgctl_archive_ready_files") <= 17, "too many segments await archiving");
         Ok(())
     })
     .await?;
     wait_until("the discarded WAL is reported", RECOVERY_TIMEOUT, || async {
-        ensure!(!events(&cluster, "wal-given-up").await?.is_empty(), "not yet");
+        ensure!(!events(&cluster, "wal-given-up").await?.is_empty(), "there is no wal-given-up event yet");
         Ok(())
     })
     .await?;
@@ -134,7 +134,7 @@ async fn backup_with_discarded_wal_fails_and_is_retaken() -> Result<()> {
             .keys()
             .into_iter()
             .any(|key| key.ends_with("/backup"));
-        ensure!(copied, "it is not finished");
+        ensure!(copied, "the backup's files are not stored yet");
         Ok(())
     })
     .await?;
@@ -153,7 +153,7 @@ async fn backup_with_discarded_wal_fails_and_is_retaken() -> Result<()> {
     })
     .await?;
     remote_store.reset_script();
-    let done = wait_until("another one is complete", JOB_TIMEOUT, || async {
+    let done = wait_until("another backup is complete", JOB_TIMEOUT, || async {
         let schedule = json(&cluster, &["backup", "schedule", "show", "-o", "json"]).await?;
         let done = schedule["work"][0]["last_done"].clone();
         ensure!(done["id"].is_string(), "{schedule}");
@@ -215,12 +215,12 @@ async fn runs_expire_verify_and_dump_on_schedule() -> Result<()> {
         sql::query(address, "INSERT INTO filler VALUES (1)").await?;
         wait_until_archived(&cluster, &primary).await?;
     }
-    wait_until("the other one has them", RECOVERY_TIMEOUT, || async {
+    wait_until("both repositories have the segments", RECOVERY_TIMEOUT, || async {
         let waits = sql::value(
             address,
             "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'",
         );
-        ensure!(waits.await? == "0", "some wait");
+        ensure!(waits.await? == "0", "some segments still await archiving");
         Ok(())
     })
     .await?;
@@ -242,7 +242,7 @@ async fn runs_expire_verify_and_dump_on_schedule() -> Result<()> {
             "dump_keep=1",
         ])
         .await?;
-    let alarms = wait_until("each was done", JOB_TIMEOUT, || async {
+    let alarms = wait_until("every scheduled job has run", JOB_TIMEOUT, || async {
         let schedule = json(&cluster, &["backup", "schedule", "show", "-o", "json"]).await?;
         let work = schedule["work"].as_array().context("a list")?;
         for kind in ["expire", "dump"] {
@@ -264,7 +264,7 @@ async fn runs_expire_verify_and_dump_on_schedule() -> Result<()> {
     let page = cluster.node(&primary).http("/metrics").await?.body;
     ensure!(
         page.contains("pgctl_verify_alarm 1"),
-        "the metric does not say so"
+        "pgctl_verify_alarm is not 1"
     );
     let config = cluster.config_path("n1");
     let listed = json(&cluster, &["backup", "list", "-o", "json", "--config", &config]).await?;
@@ -295,7 +295,7 @@ async fn damaged_object_is_quarantined_and_replaced() -> Result<()> {
     wait_until_archived(&cluster, &primary).await?;
     let message = wait_until("the repair is reported", RECOVERY_TIMEOUT, || async {
         let message = events(&cluster, "wal-mended").await?;
-        message.first().cloned().context("not yet")
+        message.first().cloned().context("there is no wal-mended event yet")
     })
     .await?;
     ensure!(

@@ -36,7 +36,7 @@ async fn request_switchover(
             return Ok(progress);
         }
     }
-    anyhow::bail!("the agent stopped telling before the outcome")
+    anyhow::bail!("the progress stream ended without an outcome")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -58,7 +58,7 @@ async fn one_request_sent_to_two_agents_is_one_switchover() -> Result<()> {
     }
     ensure!(
         epoch(&fixture.cluster).await? == before + 1,
-        "one switchover is one epoch"
+        "one switchover must start exactly one epoch"
     );
     ensure!(
         fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await? == to,
@@ -85,7 +85,7 @@ async fn any_agent_accepts_requests_or_explains_failure() -> Result<()> {
         let status = json(&cluster, &["--endpoint", &at, "status"]).await?;
         ensure!(
             status["pause"]["reason"] == "a test",
-            "{name} does not know: {status}"
+            "{name} does not report the pause: {status}"
         );
         cluster.pgctl_ok(&["--endpoint", &at, "resume"]).await?;
     }
@@ -116,12 +116,12 @@ async fn any_agent_accepts_requests_or_explains_failure() -> Result<()> {
     let output = run_pgctl(&cluster, &["--endpoint", &survivor, "switchover", "--yes"]).await?;
     ensure!(
         matches!(output.code, 1 | 3) && output.stderr.contains("next: "),
-        "a switchover in a minority: {output:?}"
+        "a switchover without a majority must fail with a hint: {output:?}"
     );
     // Without a majority, the agent still shows its cached state and reports that writes are unavailable.
     cluster.pgctl_ok(&["--endpoint", &survivor, "list"]).await?;
     wait_until(
-        "status says that there are no writes",
+        "status reports that writes are unavailable",
         RECOVERY_TIMEOUT,
         || async {
             let output = run_pgctl(&cluster, &["--endpoint", &survivor, "status", "--check"]).await?;
@@ -151,7 +151,7 @@ async fn check_json_output(cluster: &Cluster) -> Result<()> {
         json(cluster, args).await?;
     }
     let events = cluster.pgctl_ok(&["events", "-o", "json"]).await?;
-    ensure!(!events.is_empty(), "a new cluster has a history");
+    ensure!(!events.is_empty(), "a new cluster must have events");
     for line in events.lines() {
         serde_json::from_str::<serde_json::Value>(line).with_context(|| format!("no JSON: {line}"))?;
     }
@@ -173,10 +173,10 @@ async fn lossy_failover_requires_accept_data_loss() -> Result<()> {
     fixture.cluster.wait_in_sync(1, RECOVERY_TIMEOUT).await?;
     fixture.writer.wait_for_ack_after(off, RECOVERY_TIMEOUT).await?;
     fixture.writer.wait_for_acks(100, RECOVERY_TIMEOUT).await?;
-    wait_until("the cluster has noticed", RECOVERY_TIMEOUT, || async {
+    wait_until("the standby is reported as silent", RECOVERY_TIMEOUT, || async {
         let member_status = member(&fixture.cluster, &lagging)
             .await?
-            .context("it is a member")?;
+            .context("the standby is not a member")?;
         ensure!(member_status["state"] == "silent", "{member_status}");
         Ok(())
     })
@@ -192,7 +192,7 @@ async fn lossy_failover_requires_accept_data_loss() -> Result<()> {
     fixture.cluster.node_mut(&current_standby).power_off()?;
     fixture.cluster.node_mut(&lagging).start().await?;
     let preview = ["failover", "--to", &lagging, "--preview"];
-    wait_until("the preview knows the target", RECOVERY_TIMEOUT, || async {
+    wait_until("the preview reports the target as ready", RECOVERY_TIMEOUT, || async {
         let risk = json(&fixture.cluster, &preview).await?;
         ensure!(risk["target_ready"] == true, "{risk}");
         ensure!(risk["acknowledged_is_safe"] == false, "{risk}");

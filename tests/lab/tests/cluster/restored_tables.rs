@@ -1,4 +1,5 @@
-//! `restore --table` and `dump restore --table`: a table comes back with everything that belongs to it.
+//! Tests that `pgctl restore --table` and `pgctl dump restore --table` restore a table with all the objects that belong
+//! to it.
 
 use crate::archive::{RestoreHost, create_repository_dir, wait_until_archived};
 use crate::fixture::start_in_sync;
@@ -108,7 +109,7 @@ async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()>
         shop("DELETE FROM events; UPDATE customers SET id = 2").await?;
         let changed = content()?;
         let clean = [&both[..], &["--clean"]].concat();
-        ensure!(restore(source, &clean).is_err(), "the foreign key is violated");
+        ensure!(restore(source, &clean).is_err(), "the restore must fail on the violated foreign key");
         ensure!(
             content()? == changed,
             "{source:?} changed the database and failed"

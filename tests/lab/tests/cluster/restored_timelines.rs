@@ -1,4 +1,4 @@
-//! Restores give the rows of their target, whatever the timelines in the archive are.
+//! Tests that restores return the rows of their recovery target, whichever timelines the archive contains.
 
 use crate::archive::{RestoreHost, create_repository_dir, incarnations, wait_until_archived};
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync};

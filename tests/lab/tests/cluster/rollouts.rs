@@ -1,4 +1,5 @@
-//! Tests that interrupted schema changes finish with the same result as uninterrupted ones.
+//! Tests that interrupted rollouts (schema changes executed in resumable steps) finish with the same result as
+//! uninterrupted ones.
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
@@ -222,7 +223,7 @@ async fn rollout_survives_failovers_during_index_build_and_backfill() -> Result<
     let watcher = connect(address, OWNER, "broken").await?;
     wait_until("rows are being changed", RECOVERY_TIMEOUT, || async {
         let updated_rows = value(&watcher, "SELECT count(*) FROM orders WHERE touched > 0").await?;
-        ensure!(updated_rows != "0", "none is");
+        ensure!(updated_rows != "0", "no row has been updated yet");
         Ok(())
     })
     .await?;
@@ -322,7 +323,7 @@ async fn plan_traces_statements_and_janitor_repairs_leftovers() -> Result<()> {
     ensure!(steps.len() == 5, "{plan}");
     ensure!(
         steps[0]["rewrites"][0] == "orders",
-        "the server has shown no rewrite: {plan}"
+        "the trace shows no rewrite: {plan}"
     );
     ensure!(steps[0]["locks"]["orders"] == "AccessExclusiveLock", "{plan}");
     ensure!(steps[0]["forecast"]["rows"] == 4_000, "{plan}");
@@ -367,7 +368,7 @@ async fn plan_traces_statements_and_janitor_repairs_leftovers() -> Result<()> {
     let failed = client
         .batch_execute("CREATE UNIQUE INDEX CONCURRENTLY corpse ON orders (customer)")
         .await;
-    ensure!(failed.is_err(), "customers are not unique");
+    ensure!(failed.is_err(), "the unique index build should fail on duplicate customers");
     client.batch_execute("DELETE FROM orders WHERE id > 100").await?;
     let reader = rollout_fixture.primary("app").await?;
     reader
@@ -420,7 +421,7 @@ async fn plan_traces_statements_and_janitor_repairs_leftovers() -> Result<()> {
         .await?;
     ensure!(!repaired.contains("not repaired"), "{repaired}");
     // Only an operator can decide whether the remaining objects are still needed.
-    wait_until("nothing else is left behind", RECOVERY_TIMEOUT, || async {
+    wait_until("only the leftovers that need an operator remain", RECOVERY_TIMEOUT, || async {
         let found = kinds(rollout_fixture.fixture.cluster.pgctl_ok(&args).await?)?;
         ensure!(found == ["orphaned-trigger", "shadow-column"], "{found:?}");
         Ok(())
@@ -457,7 +458,7 @@ async fn rollout_survives_repeated_agent_kills() -> Result<()> {
     rollout_fixture
         .apply("broken", &["--detach", "--batch-ms", "100"])
         .await?;
-    // Twice per step: before and after the step is recorded as done.
+    // Kill the agent twice per step: before and after the step is recorded as done.
     for next in ["rollout-step-recorded", "rollout-step-executed"].repeat(3) {
         let node = rollout_fixture.fixture.cluster.node_mut(&primary);
         node.wait_for_failpoint(failpoint).await?;

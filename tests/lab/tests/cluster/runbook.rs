@@ -54,7 +54,7 @@ async fn documented_upgrade_commands_work() -> Result<()> {
     run_commands(&mut fixture, default_method, "following").await?;
     ensure_replaced(&fixture).await?;
     let wal = wal_dir_counts(&fixture.cluster)?;
-    ensure!(wal == [2, 2], "of the old version and of the new one: {wal:?}");
+    ensure!(wal == [2, 2], "unexpected numbers of WAL directories: {wal:?}");
     fixture
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
@@ -84,7 +84,7 @@ async fn released_runbook_works_and_forwards_old_ports() -> Result<()> {
     let last = writable_server(&all).await?;
     ensure!(new_addresses.contains(&last), "clients are at {last}");
     let list = ["--endpoint", &new_agent_endpoint(&fixture), "list"];
-    wait_until("the new cluster is whole", RECOVERY_TIMEOUT, || async {
+    wait_until("the new cluster has a streaming standby", RECOVERY_TIMEOUT, || async {
         let list = fixture.cluster.pgctl_ok(&list).await?;
         ensure!(list.contains("streaming"), "{list}");
         Ok(())
@@ -123,7 +123,7 @@ async fn documented_pg_upgrade_commands_work() -> Result<()> {
         .await?;
     writable_server(&old_servers).await?;
     wait_until(
-        "nothing is left of the new version's WAL",
+        "the new version's WAL directories are removed",
         RECOVERY_TIMEOUT,
         || async {
             let mut wal = wal_dir_counts(&fixture.cluster)?;
@@ -201,7 +201,7 @@ async fn run_commands(
                 }
             }
             ("systemctl", ["restart", "pgctl-agent"]) => restart(fixture).await?,
-            _ => anyhow::bail!("nobody knows how to do this: {line}"),
+            _ => anyhow::bail!("the test cannot run this command: {line}"),
         }
     }
     ensure!(command_count > 3, "the page has only {command_count} commands");

@@ -1,4 +1,5 @@
-//! Tests scheduled backups and restore drills, including that a job runs exactly once when its node dies.
+//! Tests scheduled backups and restore drills (test restores into a temporary directory), including that a job runs
+//! exactly once when its node dies.
 
 use crate::archive::{create_repository_dir, newest_segment, wait_until_archived};
 use crate::cli_helpers::events;
@@ -44,7 +45,7 @@ async fn another_node_retries_lost_backup_exactly_once() -> Result<()> {
     cluster
         .pgctl_ok(&["config", "set", &setting, "backup_rate_mb=1"])
         .await?;
-    let first = wait_until("a standby has begun", JOB_TIMEOUT, || async {
+    let first = wait_until("a node has started the backup", JOB_TIMEOUT, || async {
         let status = schedule(&cluster).await?;
         let running = status["work"][0]["running"]["node"].as_str();
         running.map(str::to_owned).with_context(|| status.to_string())
@@ -52,10 +53,10 @@ async fn another_node_retries_lost_backup_exactly_once() -> Result<()> {
     .await?;
     ensure!(
         first != primary,
-        "the primary is copied although there are standbys"
+        "the backup runs on the primary although there are standbys"
     );
     // Wait until the backup is in progress.
-    wait_until("something is in the repository", RECOVERY_TIMEOUT, || async {
+    wait_until("the repository has a part of the backup", RECOVERY_TIMEOUT, || async {
         let copying = std::process::Command::new("find")
             .args([
                 repository.as_os_str(),
@@ -63,13 +64,13 @@ async fn another_node_retries_lost_backup_exactly_once() -> Result<()> {
                 "*/backups/*/parts/*".as_ref(),
             ])
             .output()?;
-        ensure!(!copying.stdout.is_empty(), "nothing yet");
+        ensure!(!copying.stdout.is_empty(), "no part is stored yet");
         Ok(())
     })
     .await?;
     cluster.node_mut(&first).power_off()?;
     cluster.pgctl_ok(&["config", "set", "backup_rate_mb=0"]).await?;
-    let done = wait_until("another one has taken it", JOB_TIMEOUT, || async {
+    let done = wait_until("another node has completed the backup", JOB_TIMEOUT, || async {
         let status = schedule(&cluster).await?;
         let done = &status["work"][0]["last_done"];
         ensure!(done.is_object(), "{status}");
@@ -84,7 +85,7 @@ async fn another_node_retries_lost_backup_exactly_once() -> Result<()> {
     let listed = backups(&cluster, &primary).await?;
     ensure!(
         listed.len() == 1 && listed[0]["state"] == "complete" && listed[0]["id"] == done["id"],
-        "exactly one: {listed:?}"
+        "expected exactly one complete backup: {listed:?}"
     );
     ensure!(
         events(&cluster, "backup-lost").await?.len() == 1,
@@ -131,10 +132,10 @@ async fn drill_restores_backup_and_cleans_up() -> Result<()> {
         "{committed}: {found}"
     );
     let node = found["node"].as_str().context("a node")?.to_owned();
-    ensure!(node != primary, "a standby's node does it: {found}");
+    ensure!(node != primary, "the drill must run on a standby's node: {found}");
     let drill_dir = cluster.node(&node).data_dir()?.with_extension("pgctl-drill");
-    wait_until("the scratch space is gone", RECOVERY_TIMEOUT, || async {
-        ensure!(!drill_dir.exists(), "{} is there", drill_dir.display());
+    wait_until("the drill's directory is removed", RECOVERY_TIMEOUT, || async {
+        ensure!(!drill_dir.exists(), "{} still exists", drill_dir.display());
         Ok(())
     })
     .await?;
@@ -230,6 +231,6 @@ async fn scheduled_drills_alternate_repositories_and_cover_older_backups() -> Re
             ensure!(text.contains(&expected), "{expected:?} is not in {text}");
         }
     }
-    ensure!(events(&cluster, "drill-failed").await?.is_empty(), "one failed");
+    ensure!(events(&cluster, "drill-failed").await?.is_empty(), "a drill failed");
     Ok(())
 }

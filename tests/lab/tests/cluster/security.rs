@@ -165,9 +165,9 @@ async fn check_invitation(cluster: &mut Cluster) -> Result<()> {
         code == 1 && output.contains("requires role \"viewer\""),
         "{output}"
     );
-    let secret = std::fs::read_to_string(cluster.secret.as_ref().context("it is closed")?)?;
+    let secret = std::fs::read_to_string(cluster.secret.as_ref().context("the cluster has no secret")?)?;
     let fetched = cluster.pgctl_ok(&["secret", "fetch", path]).await?;
-    ensure!(fetched.trim() == secret.trim(), "it is another one");
+    ensure!(fetched.trim() == secret.trim(), "the fetched secret differs from the cluster's");
     let again = cluster.pgctl(&["secret", "fetch", path]).await?;
     let output = String::from_utf8_lossy(&again.stderr).into_owned();
     ensure!(
@@ -233,7 +233,7 @@ async fn secured_cluster_fails_over_and_enforces_roles() -> Result<()> {
         let (exit_code, output) = pgctl_as(cluster, credential.map(PathBuf::as_path), args).await?;
         ensure!(
             exit_code == code && output.contains(expected),
-            "{credential:?} {args:?} ended with {exit_code}: {output}"
+            "{credential:?} {args:?} exited with {exit_code}: {output}"
         );
     }
     wait_for_open_ports_warning(cluster, false).await?;
@@ -273,8 +273,8 @@ async fn restart_with(fixture: &mut Fixture, section: &toml::Table) -> Result<()
         let node = fixture.cluster.node_mut(name);
         node.config.security = section.clone();
         node.signal_agent(Signal::SIGTERM)?;
-        wait_until("the agent has ended", RECOVERY_TIMEOUT, || async {
-            ensure!(node.agent_pid().is_none(), "it runs");
+        wait_until("the agent has exited", RECOVERY_TIMEOUT, || async {
+            ensure!(node.agent_pid().is_none(), "the agent is still running");
             Ok(())
         })
         .await?;

@@ -23,7 +23,8 @@ async fn lease_survives_timing_changes() -> Result<()> {
         epoch(&fixture.cluster).await? == before,
         "a timing change ended the epoch"
     );
-    // `L_w` below `L_h + F` is rejected, and the error shows both sides of the constraint.
+    // The voters' promise (`timing.promise_ms`) must outlast the primary's lease plus the time to fence it; see "Timing
+    // constraint" in `docs/safety.md`. A shorter one is rejected, and the error shows both sides of the constraint.
     let set = ["config", "set", "timing.promise_ms=900"];
     expect_failure(
         &fixture.cluster,

@@ -1,4 +1,5 @@
-//! Tests standby clusters: following a source cluster, taking over without a rewind or a copy, and reversing the roles.
+//! Tests standby clusters (`pgctl site`): replicating from a source cluster, taking over without a rewind or a copy,
+//! and reversing the roles.
 
 use crate::fixture::RECOVERY_TIMEOUT;
 use crate::plain::PlainServer;
@@ -7,7 +8,7 @@ use lab::{Cluster, ClusterBuilder, Lab, sql, wait_until};
 use nix::sys::signal::Signal;
 
 const ROWS: &str = "SELECT count(*) || ' ' || coalesce(sum(id), 0) FROM goods";
-/// A name and a password that have to be quoted.
+/// Creates the replication role, with a name and a password that need quoting.
 const ROLE: &str = "CREATE ROLE \"second site\" REPLICATION LOGIN PASSWORD 'it''s a secret'";
 
 /// The privileges that `pg_rewind` needs on its source.
@@ -57,7 +58,7 @@ fn logs(cluster: &Cluster) -> String {
 /// Waits until every running server is in recovery and has the row digest `expected`.
 async fn wait_until_all_follow(cluster: &Cluster, expected: &str) -> Result<()> {
     for node in cluster.data_nodes().filter(|node| node.host().is_on()) {
-        let caught_up = wait_until("the second site has every row", RECOVERY_TIMEOUT, || async {
+        let caught_up = wait_until("the standby cluster has every row", RECOVERY_TIMEOUT, || async {
             let found = sql::value(node.pg_address()?, ROWS).await?;
             ensure!(
                 found == expected,
@@ -80,7 +81,7 @@ async fn site_status(cluster: &Cluster) -> Result<serde_json::Value> {
 async fn pgctl_with_timeout(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
     match tokio::time::timeout(RECOVERY_TIMEOUT, cluster.pgctl_ok(arguments)).await {
         Ok(result) => result.with_context(|| logs(cluster)),
-        Err(_) => bail!("pgctl {} does not end\n{}", arguments.join(" "), logs(cluster)),
+        Err(_) => bail!("pgctl {} timed out\n{}", arguments.join(" "), logs(cluster)),
     }
 }
 
@@ -224,7 +225,7 @@ async fn migrates_from_unmanaged_server_with_short_downtime() -> Result<()> {
     new.start().await?;
     wait_until_all_follow(&new, "1000 500500").await?;
     sql::query(old.address, "INSERT INTO goods VALUES (1001)").await?;
-    let mut server = old.server.take().context("it runs")?;
+    let mut server = old.server.take().context("the old server is not running")?;
     server.signal(Signal::SIGINT)?;
     server.wait().await?;
     pgctl_with_timeout(&new, &["site", "promote", "--yes"]).await?;

@@ -1,4 +1,5 @@
-//! Tests that two clusters with the same data never both accept writes, and that a promotion requires every commit.
+//! Tests that a source cluster and its standby cluster never both accept writes, and that promoting the standby cluster
+//! requires every commit.
 
 use crate::fixture::{RECOVERY_TIMEOUT, expect_error_id, start_with_goods, wait_for_value};
 use crate::plain::PlainServer;

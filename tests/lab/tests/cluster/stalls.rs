@@ -33,7 +33,7 @@ async fn frozen_machine_acknowledges_no_lost_write_after_thaw() -> Result<()> {
                 return Ok(name.clone());
             }
         }
-        anyhow::bail!("none is")
+        anyhow::bail!("no standby has become primary")
     })
     .await?;
     fixture
@@ -60,10 +60,10 @@ impl SlowDisk {
     fn start(node: &Node, disk: &Path) -> Result<SlowDisk> {
         const SCRIPT: &str = "trap '' HUP INT; trap 'fsfreeze -u \"$1\"; exit' TERM; i=0; \
             while [ $i -lt 600 ]; do fsfreeze -f \"$1\"; sleep 0.2; fsfreeze -u \"$1\"; sleep 0.05; i=$((i + 1)); done";
-        let init = node.host().unshare_pid().context("the node is on")?;
+        let init = node.host().unshare_pid().context("the node is powered off")?;
         let init = lab::processes::children_of(init as i32)
             .first()
-            .context("its first process")?
+            .context("the host has no init process")?
             .pid;
         let child = Command::new("setsid")
             .args([
@@ -107,12 +107,12 @@ async fn slow_disk_is_measured_and_causes_no_failover() -> Result<()> {
     let fixture = Fixture::from_cluster(cluster).await?;
     ensure!(
         fixture.first_primary == "n1",
-        "the first node creates the database"
+        "the first node must be the initial primary"
     );
     let before = epoch(&fixture.cluster).await?;
     let node = fixture.cluster.node("n1");
     let slow = SlowDisk::start(node, &disk)?;
-    wait_until("the agent has measured it", RECOVERY_TIMEOUT, || async {
+    wait_until("the agent has measured the slow fsync", RECOVERY_TIMEOUT, || async {
         // Each command appends an entry to the Raft log.
         for command in ["pause", "resume"] {
             fixture.cluster.pgctl_ok(&[command]).await?;

@@ -20,7 +20,7 @@ async fn standby_crashes_do_not_affect_primary() -> Result<()> {
         .signal_postmaster(Signal::SIGKILL)?;
     wait_until("the server runs again", RECOVERY_TIMEOUT, || async {
         let new = postmaster(&fixture).context("no server")?;
-        ensure!(new != old, "it is still the old one");
+        ensure!(new != old, "the postmaster has not been replaced");
         Ok(())
     })
     .await?;
@@ -28,17 +28,17 @@ async fn standby_crashes_do_not_affect_primary() -> Result<()> {
 
     let running = postmaster(&fixture).context("a running standby")?;
     fixture.cluster.node(&standby).signal_agent(Signal::SIGTERM)?;
-    wait_until("the agent has ended", RECOVERY_TIMEOUT, || async {
+    wait_until("the agent has exited", RECOVERY_TIMEOUT, || async {
         ensure!(
             fixture.cluster.node(&standby).agent_pid().is_none(),
-            "it still runs"
+            "the agent is still running"
         );
         Ok(())
     })
     .await?;
     ensure!(
         postmaster(&fixture) == Some(running),
-        "the server went with its agent"
+        "the server stopped with its agent"
     );
     fixture.cluster.node_mut(&standby).start().await?;
     wait_until("the agent is back", RECOVERY_TIMEOUT, || async {

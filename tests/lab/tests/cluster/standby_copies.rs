@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use lab::{Lab, sql, wait_until};
 use std::fs;
 
-/// About 100 MB that nothing changes afterward.
+/// Creates a table of about 100 MB that is never modified afterward.
 const FILLER: &str = "CREATE TABLE filler WITH (autovacuum_enabled = off) AS \
                       SELECT g AS id, repeat(md5(g::text), 30) AS content FROM generate_series(1, 90000) g";
 const DIGEST: &str = "SELECT md5(string_agg(md5(id || content), '' ORDER BY id)) FROM filler";

@@ -149,7 +149,8 @@ async fn a_restart_that_outlasts_the_lease_loses_no_session() -> Result<()> {
     agent.signal(Signal::SIGTERM)?;
     agent.wait().await?;
     wait_for_log(fixture.cluster.node(&name), "suspended the server").await?;
-    // Wait until the voters' promises have expired.
+    // Wait until the voters' promises (to support no other primary for a fixed time after a lease renewal) have
+    // expired.
     tokio::time::sleep(Duration::from_secs(1)).await;
     fixture.cluster.node_mut(&name).start().await?;
     let commit = tokio::time::timeout(RECOVERY_TIMEOUT, session.batch_execute("COMMIT")).await?;

@@ -26,7 +26,7 @@ struct TablespaceFixture {
 pub fn mount_tablespace_fs(node: &Node, tablespace_dir: &Path) -> Result<bool> {
     let owner = OsUser::for_servers()?;
     let options = format!("size=256m,mode=700,uid={},gid={}", owner.uid, owner.gid);
-    let dir = tablespace_dir.to_str().context("a path of ours")?;
+    let dir = tablespace_dir.to_str().context("the path is not UTF-8")?;
     let mounted = run_on_host(node, "mount", &["-t", "tmpfs", "-o", &options, "tmpfs", dir]);
     if let Err(expected_error) = &mounted {
         lab::skip("mount", format!("{expected_error:#}"));
@@ -112,7 +112,7 @@ impl TablespaceFixture {
 
     /// Lists a node's tablespace directory.
     fn listing(&self, node: &str) -> Result<Vec<String>> {
-        let dir = self.tablespace_dir.to_str().context("a path of ours")?;
+        let dir = self.tablespace_dir.to_str().context("the path is not UTF-8")?;
         let output = run_on_host(self.cluster.node(node), "ls", &["-A", dir])?;
         Ok(output.lines().map(str::to_owned).collect())
     }
@@ -152,7 +152,7 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
         "{full} {last}"
     );
     if binaries::major_version(&binaries::newest_postgres()?) >= 17 {
-        ensure!(last["parent"] == full["id"], "{last} is no increment of {full}");
+        ensure!(last["parent"] == full["id"], "{last} is not an incremental backup based on {full}");
     }
     let content = fixture.value(CONTENT).await?;
     wait_until_archived(&fixture.cluster, &fixture.primary).await?;
@@ -201,12 +201,12 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
     fs::write(other.join("somebodys"), "x")?;
     for (invalid_map, expected_error) in [(&map, "is not empty"), (&in_data, "the data directory")] {
         let refused = restore_host.restore(&["--tablespace-map", invalid_map]).err();
-        let output = format!("{:#}", refused.context("it was not refused")?);
+        let output = format!("{:#}", refused.context("the invalid tablespace map was accepted")?);
         ensure!(output.contains(expected_error), "{output}");
     }
     ensure!(
         !restore_host.into.exists(),
-        "something was written before it was refused"
+        "the refused restore created the data directory"
     );
     fs::remove_file(other.join("somebodys"))?;
     let preview = restore_host.restore(&["--preview", "--tablespace-map", &map])?;
@@ -318,7 +318,7 @@ async fn tablespace_survives_in_place_restore_and_reinit() -> Result<()> {
     fixture.cluster.node_mut(lost).power_on().await?;
     ensure!(
         mount_tablespace_fs(fixture.cluster.node(lost), &fixture.tablespace_dir)?,
-        "it was mounted before"
+        "could not mount the tablespace's file system again"
     );
     fixture.cluster.node_mut(lost).start().await?;
     fixture

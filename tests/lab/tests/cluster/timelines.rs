@@ -10,6 +10,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+/// Whether the current timeline is recorded, in the replication role's settings, as having its history archived.
 const HISTORY_IS_ARCHIVED: &str = "SELECT rolconfig::text ~ ('/' || ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int || '}') \
     FROM pg_roles WHERE rolname = 'pgctl_replication'";
 
@@ -159,8 +160,8 @@ async fn repairs_timeline_history_gaps_of_earlier_release() -> Result<()> {
         ensure!(failed == "0", "a file was archived twice");
     }
 
-    // Recreate the state that release 869b924 leaves, except that ID 7 is in the archive and the primary lacks the file
-    // for ID 6.
+    // Recreate the state that release 869b924 leaves, except that the archive has the history file of timeline 7, and
+    // the primary lacks that of timeline 6.
     let name = cluster.primary().await?;
     let primary = cluster.node_mut(&name);
     primary.sql("ALTER ROLE pgctl_replication RESET ALL").await?;

@@ -50,14 +50,14 @@ async fn repairs_and_restores_from_second_repository() -> Result<()> {
     wait_until_archived(&cluster, &primary).await?;
     wait_until_archived(&cluster, &primary).await?;
     for pattern in ["/wal/", "/parts/", "/backup"] {
-        wait_until("both have the same", DEADLINE, || async {
+        wait_until("both repositories have the same objects", DEADLINE, || async {
             let (main_objects, second_objects) = (
                 objects(&main_repository, pattern)?,
                 objects(&second_repository, pattern)?,
             );
             ensure!(
                 main_objects == second_objects && !main_objects.is_empty(),
-                "{pattern}: {main_objects:?} here, {second_objects:?} there"
+                "{pattern}: the main repository has {main_objects:?}, the second has {second_objects:?}"
             );
             Ok(())
         })
@@ -105,7 +105,7 @@ async fn repairs_and_restores_from_second_repository() -> Result<()> {
     let restore_host = RestoreHost::new(&lab, &cluster, "bare").await?;
     restore_host.restore(&["--repository", "far"])?;
     restore_host.start().await?;
-    let same = wait_until("every row is back", DEADLINE, || async {
+    let same = wait_until("every row is restored", DEADLINE, || async {
         let found = sql::value(
             restore_host.address,
             "SELECT count(*) || ' ' || sum(id) FROM goods",

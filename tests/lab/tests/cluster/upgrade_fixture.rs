@@ -1,4 +1,8 @@
 //! Shared helpers for the major upgrade tests.
+//!
+//! An upgrade builds a new cluster next to the old one, on the next higher ports. A cutover switches clients to it, and
+//! a rollback switches them back. A cutover is possible in the phase `following` (logical replication) or `ready`
+//! (`pg_upgrade`), and leads to `switched`.
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
@@ -89,7 +93,7 @@ pub async fn switch_clusters(fixture: &Fixture, command: &str, phase: &str) -> R
 /// Returns the binary directories of the oldest and the newest installed version.
 pub fn two_versions() -> Result<(PathBuf, PathBuf)> {
     let dirs = binaries::postgres_bin_dirs()?;
-    let newest = dirs.last().context("there is none")?;
+    let newest = dirs.last().context("no PostgreSQL version is installed")?;
     ensure!(dirs[0] != *newest, "an upgrade needs two versions");
     Ok((dirs[0].clone(), newest.clone()))
 }
@@ -129,8 +133,8 @@ pub async fn writable_server(servers: &[SocketAddr]) -> Result<SocketAddr> {
             found.insert(SocketAddr::new(server.ip(), port.parse()?));
         }
     }
-    ensure!(found.len() == 1, "clients can write to {found:?}");
-    found.pop_first().context("there is one")
+    ensure!(found.len() == 1, "expected exactly one writable server, found {found:?}");
+    found.pop_first().context("no server is writable")
 }
 
 /// Returns the tails of the agents' logs, including those of the new cluster.

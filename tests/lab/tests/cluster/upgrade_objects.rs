@@ -75,8 +75,8 @@ async fn run(server: SocketAddr, statements: &[(&str, &str)]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the lines of the new version's `pg_dumpall`, without the test's writer, the agents' objects and the accepted
-/// loss.
+/// Returns the lines of the new version's `pg_dumpall`, without the test's writer, the agents' objects and the rows of
+/// unlogged tables, whose loss the test accepts.
 async fn dump(bin_dir: &Path, server: SocketAddr) -> Result<BTreeSet<String>> {
     let output = tokio::process::Command::new(bin_dir.join("pg_dumpall"))
         .args([
@@ -213,7 +213,7 @@ async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
     let superseded = incarnations(&repository)?
         .into_iter()
         .find(|it| it.join("successor").exists());
-    let superseded = superseded.context("the old incarnation names its successor")?;
+    let superseded = superseded.context("the old version's backups in the repository name no successor")?;
     let superseded = superseded.file_name().unwrap_or_default().display().to_string();
     let expire = [
         "backup",

@@ -21,8 +21,8 @@ async fn clients_of_a_pooler_wait_for_pg_upgrade() -> Result<()> {
     upgrade_with_pooled_clients(&["--pg-upgrade"], "ready", &[("cutover", "switched")]).await
 }
 
-/// Starts an upgrade with the options `method_args`, waits for the phase `ready`, and then runs each cutover or rollback in
-/// `steps`.
+/// Starts an upgrade with the options `method_args`, waits for the phase named by `ready`, and then runs `steps`. Each
+/// step is `cutover` or `rollback`, with the phase that it must reach.
 async fn upgrade_with_pooled_clients(
     method_args: &[&str],
     ready: &str,

@@ -15,6 +15,7 @@ const COUNT: &str = "SELECT count(*) FROM goods";
 const TABLES: &str = "CREATE TABLE goods (id serial PRIMARY KEY, t text, amount int); ALTER TABLE lab_writes REPLICA IDENTITY FULL";
 const INSERT: &str = "INSERT INTO goods (t) SELECT 'same' FROM generate_series(1, 100)";
 
+/// Waits until `query`, run over the Unix socket of the node's server on `port`, returns `expected`.
 async fn until_locally(lab: &Lab, node: &Node, port: u16, query: &str, expected: &str) -> Result<()> {
     wait_until(query, RECOVERY_TIMEOUT, || async {
         let found = query_via_socket(lab, node, port, query)?;
@@ -24,7 +25,8 @@ async fn until_locally(lab: &Lab, node: &Node, port: u16, query: &str, expected:
     .await
 }
 
-/// Fails the subscribing cluster over to a standby that lacks the 100 rows which `publisher` commits meanwhile.
+/// Fails the subscribing cluster over to a standby that lacks the 100 rows which `publisher` commits meanwhile. The
+/// subscriber's primary runs on the node `name`, at `port`.
 async fn subscriber_loses_rows(
     cluster: &mut Cluster,
     name: &str,

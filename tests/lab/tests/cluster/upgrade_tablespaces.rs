@@ -32,7 +32,8 @@ async fn files_of_a_tablespace_are_copied_and_converted() -> Result<()> {
     cutover_and_rollback("copied", &["--copy-files"], "following", &["rollback", "--yes"]).await
 }
 
-/// The temporary server would replay `CREATE TABLESPACE` and take over the running server's directory.
+/// The temporary server of `--copy-files` would replay `CREATE TABLESPACE` and take over the running server's
+/// directory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tablespace_created_during_copy_keeps_its_files() -> Result<()> {
     let (old, new) = &two_versions()?;
@@ -188,10 +189,10 @@ pub async fn wait_for_table_on(fixture: &Fixture, servers: &[SocketAddr]) -> Res
 /// Waits until the tablespace directory on every node has files of exactly these versions, ignoring those that were set
 /// aside.
 async fn wait_for_version_dirs(fixture: &Fixture, tablespace_dir: &Path, versions: &[u32]) -> Result<()> {
-    let dir = tablespace_dir.to_str().context("a path of ours")?;
+    let dir = tablespace_dir.to_str().context("the path is not UTF-8")?;
     let expected: Vec<String> = versions.iter().map(u32::to_string).collect();
     let clean = wait_until(
-        "the tablespace has files of the versions that are there",
+        "the tablespace has files of exactly the expected versions",
         RECOVERY_TIMEOUT,
         || async {
             for node in fixture.cluster.data_nodes() {

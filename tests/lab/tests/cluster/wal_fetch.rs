@@ -68,7 +68,7 @@ async fn lagging_standby_catches_up_from_archive() -> Result<()> {
                     for address in [primary, address] {
                         sql::query(address, "CHECKPOINT").await?;
                     }
-                    ensure!(!dir.join(segment).exists(), "it is still there");
+                    ensure!(!dir.join(segment).exists(), "the segment still exists");
                     Ok(())
                 },
             )
@@ -80,7 +80,7 @@ async fn lagging_standby_catches_up_from_archive() -> Result<()> {
     // Damage a required segment in the repository that is tried first.
     let dir = newest_segment(&repository)?
         .parent()
-        .context("a folder")?
+        .context("the segment has no parent directory")?
         .to_owned();
     let mut names: Vec<PathBuf> = fs::read_dir(&dir)?
         .map(|it| Ok(it?.path()))
@@ -89,7 +89,7 @@ async fn lagging_standby_catches_up_from_archive() -> Result<()> {
     let start_index = names
         .iter()
         .position(|name| name.ends_with(&start_segment))
-        .context("it is archived")?;
+        .context("the start segment is not archived")?;
     let needed = &names[start_index + 3];
     // Peers are tried before repositories, so the segment must be gone from them.
     let name = needed.file_name().and_then(|name| name.to_str());
@@ -103,7 +103,7 @@ async fn lagging_standby_catches_up_from_archive() -> Result<()> {
     wait_until("the damaged segment is repaired", RECOVERY_TIMEOUT, || async {
         ensure!(
             fs::read(needed).is_ok_and(|now| now != damaged),
-            "it is as it was"
+            "the segment is still damaged"
         );
         Ok(())
     })
@@ -115,7 +115,7 @@ async fn lagging_standby_catches_up_from_archive() -> Result<()> {
     let fetched = |field: &str| status[field].as_u64().unwrap_or(0);
     ensure!(
         fetched("fetched_from_repositories") >= 5,
-        "it did not come back by the archive: {status}"
+        "the standby did not catch up from the archive: {status}"
     );
     let log = fs::read_to_string(fixture.cluster.node(&lagging).log_path())?;
     let copies = log.matches("started job=\"base backup\"").count();
@@ -185,11 +185,11 @@ async fn a_node_that_lost_its_data_is_restored_from_a_backup() -> Result<()> {
     let from = log
         .lines()
         .rfind(|line| line.contains("base backup from a running server"));
-    let from = from.context("it was not copied")?;
+    let from = from.context("the node took no base backup from a running server")?;
     let other = fixture.cluster.node(&fixture.standbys[0]).pg_address()?;
     ensure!(
         from.contains(&other.port().to_string()),
-        "it was copied from the primary: {from}"
+        "the node was copied from the primary: {from}"
     );
     fs::rename(repository.with_extension("away"), &repository)?;
     fixture.finish().await?;
@@ -266,7 +266,7 @@ async fn a_standby_that_crosses_a_promotion_through_the_repository_keeps_archivi
     others.retain(|name| *name != first);
     let (next, lagging) = (others[0].clone(), others[1].clone());
 
-    // The standby then has recycled segments.
+    // Write WAL until the standby has recycled segments.
     until_wal_is_removed(&cluster, &first, &[&lagging]).await?;
     cluster.node_mut(&lagging).power_off()?;
     let switchover = ["switchover", "--to", &next, "--yes"];

@@ -34,12 +34,12 @@ async fn two_nodes_without_witness_never_fail_over() -> Result<()> {
     let waited = fixture
         .writer
         .wait_for_ack_after(in_flight_deadline, Duration::from_secs(10));
-    ensure!(waited.await.is_err(), "one of two is no majority");
+    ensure!(waited.await.is_err(), "a write was acknowledged although one of two nodes is no majority");
     let refused = fixture
         .cluster
         .pgctl(&["failover", "--to", &second, "--yes"])
         .await?;
-    ensure!(!refused.status.success(), "a failover without a majority");
+    ensure!(!refused.status.success(), "a failover without a majority was accepted");
     fixture.cluster.node_mut(&first).start().await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     fixture.finish().await?;
@@ -68,7 +68,8 @@ async fn strict_mode_lets_commits_wait_for_the_last_standby() -> Result<()> {
     Ok(())
 }
 
-/// The connection's own timeout is far longer than the test waits, so only the node's silence can end the wait.
+/// The replication connection's timeout is far longer than the test waits, so commits can resume only because the
+/// cluster notices that the standby's agent is silent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_resume_before_silent_standby_times_out() -> Result<()> {
     let lab = Lab::with_hosts()?;

@@ -56,7 +56,7 @@ async fn enforces_channel_binding_and_target_session_attrs() -> Result<()> {
         server.address.port(),
         root.display()
     );
-    lab::wait_until("the server shows its certificate", lab::DEADLINE, async || {
+    lab::wait_until("the server presents its certificate", lab::DEADLINE, async || {
         let error = connection_error(&base_conninfo)?;
         ensure!(error.is_none(), "{}", error.unwrap_or_default());
         Ok(())

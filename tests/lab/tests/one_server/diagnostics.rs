@@ -57,7 +57,8 @@ async fn detects_problems_only_after_they_are_introduced() -> Result<()> {
     std::fs::write(&file, &entries)?;
     let managed = finding_ids("audit", &server)?;
     ensure!(!managed.iter().any(|id| id.starts_with("hba-")), "{managed:?}");
-    // Only the agent's fallback follows a comment at this position.
+    // `pgctl audit` recognizes the agent's fallback entry by a comment at this position. Without the comment, it
+    // reports an ordinary catch-all entry.
     let rejects = "local closed all reject\nhost closed all all reject\n";
     for (comment, rollout, expected) in [
         ("# fallback\n", "", "hba-fallback"),
@@ -95,7 +96,7 @@ async fn detects_problems_only_after_they_are_introduced() -> Result<()> {
             .with_context(|| statement.to_owned())?;
     }
     let unique = sql::query(server.address, "CREATE UNIQUE INDEX CONCURRENTLY i ON t (a)").await;
-    ensure!(unique.is_err(), "all rows are the same");
+    ensure!(unique.is_err(), "the unique index build should fail on duplicate rows");
     let hba = "host all all 10.0.0.0/8 md5\nhost all all 10.0.0.0/8 scram-sha-256\nhost all all all trust\nhost nonsense\n";
     std::fs::write(server.data_dir().join("pg_hba.conf"), hba)?;
 
@@ -130,7 +131,7 @@ async fn detects_problems_only_after_they_are_introduced() -> Result<()> {
     let address = format!("postgresql://{}/app", server.address);
     ensure!(
         pgctl(&["ping", &address])?.status.code() == Some(0),
-        "it takes connections"
+        "ping should report that the server accepts connections"
     );
     server.host.power_off()?;
     ensure!(
@@ -139,14 +140,14 @@ async fn detects_problems_only_after_they_are_introduced() -> Result<()> {
     );
     ensure!(
         pgctl(&["ping", "host"])?.status.code() == Some(3),
-        "it is no connection string"
+        "ping should reject an invalid connection string"
     );
     let parsed = pgctl(&["dsn", "parse", &address, "-o", "json"])?;
     let parsed: Value = serde_json::from_slice(&parsed.stdout)?;
     ensure!(parsed["options"]["dbname"] == "app", "{parsed}");
     ensure!(
         pgctl(&["dsn", "parse", "host"])?.status.code() == Some(2),
-        "libpq refuses it"
+        "dsn parse should reject a string that libpq rejects"
     );
     Ok(())
 }

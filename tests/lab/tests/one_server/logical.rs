@@ -22,7 +22,7 @@ async fn replicates_database_after_preflight_checks_pass() -> Result<()> {
     let (succeeded, output) = pgctl(&publish)?;
     ensure!(!succeeded && output.contains("wal_level"), "{output}");
     sql::query(from.address, "ALTER SYSTEM SET wal_level = logical").await?;
-    let mut server = from.server.take().context("it runs")?;
+    let mut server = from.server.take().context("the publisher is not running")?;
     server.signal(Signal::SIGINT)?;
     server.wait().await?;
     from.start().await?;
@@ -69,7 +69,7 @@ async fn replicates_database_after_preflight_checks_pass() -> Result<()> {
     .await?;
     let (succeeded, output) = pgctl(&subscribe)?;
     ensure!(succeeded, "{output}");
-    wait_until("the rows are there", DEADLINE, || async {
+    wait_until("the rows are replicated", DEADLINE, || async {
         let found = sql::value(to.address, "SELECT count(*) FROM goods").await?;
         ensure!(found == "41", "{found}");
         let (_, output) = pgctl(&["subscription", "show", &subscriber, "-o", "json"])?;

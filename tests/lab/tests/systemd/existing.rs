@@ -92,7 +92,7 @@ fn query(machine: &Machine<'_>, sql: &str) -> Result<String> {
 
 async fn check_adoption(first: &Machine<'_>, second: &Machine<'_>) -> Result<()> {
     wait_until(
-        "the other node has a copy and follows",
+        "the other node streams from the adopted server",
         MACHINE_TIMEOUT,
         || async {
             let list = first.run("pgctl list")?;
@@ -133,7 +133,7 @@ async fn check_virtual_ip(first: &Machine<'_>, second: &Machine<'_>) -> Result<(
         "psql -h {VIRTUAL_IP} -U postgres -XAtc 'SELECT inet_server_addr() IS NOT NULL, current_setting($$cluster_name$$)'"
     );
     let wait_for_virtual_ip = async |machine: &Machine<'_>, client: &Machine<'_>| {
-        wait_until("the address is where the primary is", MACHINE_TIMEOUT, || async {
+        wait_until("the virtual IP is on the primary's machine", MACHINE_TIMEOUT, || async {
             let addresses = machine.run("ip -brief address show dev host0")?;
             ensure!(addresses.contains(VIRTUAL_IP), "{}: {addresses}", machine.name);
             client
@@ -161,11 +161,11 @@ async fn check_virtual_ip(first: &Machine<'_>, second: &Machine<'_>) -> Result<(
     let old_addresses = first.run("ip -brief address show dev host0")?;
     ensure!(
         !old_addresses.contains(VIRTUAL_IP),
-        "both have it: {old_addresses}"
+        "the old primary still has the virtual IP: {old_addresses}"
     );
     // A frozen agent cannot release the address, so the kernel must expire it.
     second.run("systemctl kill --signal=SIGSTOP --kill-whom=main pgctl-agent")?;
-    wait_until("a frozen agent has lost it", MACHINE_TIMEOUT, || async {
+    wait_until("the frozen agent's machine has lost the virtual IP", MACHINE_TIMEOUT, || async {
         let addresses = second.run("ip -brief address show dev host0")?;
         ensure!(!addresses.contains(VIRTUAL_IP), "{addresses}");
         Ok(())

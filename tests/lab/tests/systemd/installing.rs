@@ -22,7 +22,7 @@ fn json(machine: &Machine<'_>, command: &str) -> Result<Value> {
 
 /// Waits until there is a writable primary with two synchronous standbys. Returns the primary's index and the epoch.
 async fn wait_until_settled(machine: &Machine<'_>) -> Result<(usize, u64)> {
-    wait_until("three nodes serve", MACHINE_TIMEOUT, || async {
+    wait_until("there is a primary with two synchronous standbys", MACHINE_TIMEOUT, || async {
         let cluster = json(machine, "pgctl list")?;
         let members = cluster["members"].as_array().context("members")?;
         let count_in_state = |state: &str| members.iter().filter(|member| member["state"] == state).count();
@@ -130,7 +130,7 @@ fn install(machines: &[Machine<'_>]) -> Result<()> {
         .filter(|line| !line.contains(SECRET))
         .map(|line| format!("{line}\n"))
         .collect();
-    ensure!(without_secret != commands, "the README makes no secret any more");
+    ensure!(without_secret != commands, "docs/installation.md no longer creates a secret");
     for (machine, number) in machines.iter().zip(1..) {
         let edit = EDITOR_SCRIPT.replace("NUMBER", &number.to_string());
         machine.write("/usr/local/bin/edit-node", &edit, 0o755)?;
@@ -138,7 +138,7 @@ fn install(machines: &[Machine<'_>]) -> Result<()> {
             machine.write("/etc/pgctl/node.toml", RELEASED_NODE, 0o640)?;
             let (before, after) = without_secret
                 .split_once("sudo systemctl daemon-reload")
-                .context("the README loads the unit")?;
+                .context("docs/installation.md no longer runs daemon-reload")?;
             machine.run(before)?;
             machine.write("/etc/systemd/system/pgctl-agent.service", RELEASED_UNIT, 0o644)?;
             machine.run(&format!("systemctl daemon-reload{after}"))?;
@@ -177,7 +177,7 @@ async fn restart(machines: &[Machine<'_>]) -> Result<()> {
     let after = wait_until_settled(&machines[primary]).await?;
     ensure!(
         after == (primary, epoch),
-        "a restart of its agent changed the primary: {after:?}"
+        "an agent restart changed the primary or the epoch: {after:?}"
     );
     ensure!(
         postmaster(&machines[primary])? == server,
@@ -227,7 +227,7 @@ async fn reboot(machines: &mut [Machine<'_>]) -> Result<()> {
     let cause = last_cause(&machines[other])?;
     ensure!(
         now != primary && after == epoch + 1 && cause == "switchover",
-        "epoch {after} of {} by a {cause}",
+        "expected one switchover, but epoch {after} has primary {} and cause {cause}",
         machines[now].name
     );
     let log = machines[primary].run("journalctl --no-pager -b -u pgctl-agent -o cat")?;
@@ -235,7 +235,7 @@ async fn reboot(machines: &mut [Machine<'_>]) -> Result<()> {
         let needed = log.contains(&format!("job=\"{job}\""));
         ensure!(
             !needed,
-            "a server that was shut down in order needed a {job}:\n{log}"
+            "a cleanly stopped server needed a {job}:\n{log}"
         );
     }
     ensure!(
@@ -249,7 +249,7 @@ async fn cut_power(machines: &mut [Machine<'_>]) -> Result<()> {
     let (primary, epoch) = wait_until_settled(&machines[0]).await?;
     let other = (primary + 1) % machines.len();
     machines[primary].cut_power().await?;
-    wait_until("another node serves", MACHINE_TIMEOUT, || async {
+    wait_until("another node is primary", MACHINE_TIMEOUT, || async {
         let cluster = json(&machines[other], "pgctl list")?;
         let moved = cluster["epoch"].as_u64() > Some(epoch) && cluster["writable"] == true;
         if moved {
@@ -261,7 +261,7 @@ async fn cut_power(machines: &mut [Machine<'_>]) -> Result<()> {
     .await?;
     machines[primary].boot().await?;
     let (now, _) = wait_until_settled(&machines[other]).await?;
-    ensure!(now != primary, "the lost primary is the primary");
+    ensure!(now != primary, "the node that lost power is still the primary");
     ensure!(
         psql(&machines[now], "SELECT count(*) FROM kept")? == "1",
         "the row is lost"
@@ -280,10 +280,10 @@ fn log_has_priorities(machines: &[Machine<'_>]) -> Result<()> {
         let info_log = log("info")?;
         ensure!(
             !info_log.contains(" WARN ") && !info_log.contains(" ERROR "),
-            "no priority:\n{info_log}"
+            "warnings or errors were logged with priority info:\n{info_log}"
         );
         warnings += log("warning")?.matches(" WARN ").count();
     }
-    ensure!(warnings > 0, "no warning has reached the journal as one");
+    ensure!(warnings > 0, "no warning has the journal priority warning");
     Ok(())
 }

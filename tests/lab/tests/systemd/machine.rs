@@ -144,7 +144,7 @@ impl<'a> Machine<'a> {
             let state = String::from_utf8_lossy(&state.stdout).trim().to_owned();
             match state.as_str() {
                 "running" | "degraded" => Ok(()),
-                _ => bail!("it is {state:?}"),
+                _ => bail!("the system state is {state:?}"),
             }
         })
         .await
@@ -241,7 +241,7 @@ impl<'a> Machine<'a> {
         let nspawn = &mut running.nspawn;
         wait_until(&format!("{name} is off"), MACHINE_TIMEOUT, || {
             let status = nspawn.try_wait();
-            async move { status?.map(drop).context("it runs") }
+            async move { status?.map(drop).context("the machine is still running") }
         })
         .await?;
         self.running = None;

@@ -16,6 +16,7 @@ use super::manual::{block, repository};
 use anyhow::{Context, Result, bail};
 use std::fs;
 
+/// The kind of a step, given by the character after `HOST`: `$`, `@`, `~` or `!`, in the order of the variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Command,

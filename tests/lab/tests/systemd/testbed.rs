@@ -70,7 +70,7 @@ impl Testbed {
         let init = children_of(namespace_process.id() as i32)
             .first()
             .copied()
-            .context("the holder's child")?;
+            .context("the namespace process has no child")?;
         // The PID makes the name unique even among the testbeds of one process.
         let name = format!("pgctl-site-{init}");
         Ok(Some(Testbed {
@@ -96,7 +96,7 @@ impl Testbed {
             .output()?;
         if !output.status.success() {
             bail!(
-                "no disk for n{number}: {}",
+                "could not create the disk of n{number}: {}",
                 String::from_utf8_lossy(&output.stderr).trim()
             );
         }

@@ -1,4 +1,5 @@
-//! The files of the unfinished copy. All access is on a blocking thread, with the rights of the server's account.
+//! Reads and writes the local files of an unfinished copy. All access runs on a blocking thread, with the privileges of
+//! the server's OS user.
 
 use super::CHUNK;
 use super::source::Entry;
@@ -19,7 +20,7 @@ pub(super) struct LocalCopy {
     old: Option<OldData>,
 }
 
-/// A data directory that was set aside.
+/// A previous data directory that was renamed instead of deleted. Its chunks can be reused.
 pub(in crate::backup) struct OldData {
     pub root: PathBuf,
     /// The suffix that was appended to the names of its tablespace directories.
@@ -28,7 +29,7 @@ pub(in crate::backup) struct OldData {
 
 pub(super) struct LocalChunk {
     pub content: Vec<u8>,
-    /// SHA-256.
+    /// The SHA-256 digest of `content`.
     pub digest: Vec<u8>,
     /// Whether the chunk comes from the old data directory, and is not in the copy yet.
     pub is_old: bool,

@@ -1,11 +1,12 @@
-//! Copies a running server, and transfers only what an interrupted copy or the old data directory lacks.
+//! Copies the data directory of a running server, and transfers only the chunks that are missing from an interrupted
+//! copy or from this node's old data directory.
 //!
-//! The result is a new base backup that begins at the source's latest checkpoint. No local file is
-//! trusted: a chunk is kept only if the source has the same bytes now. Full-page writes since that checkpoint repair
-//! what changes during the copy, and recovery is consistent at the source's WAL position after the last read.
+//! The result is a new base backup that begins at the source's latest checkpoint. No local file is trusted: a chunk is
+//! kept only if the source has the same bytes now. Full-page writes since that checkpoint repair pages that change
+//! during the copy. Recovery becomes consistent at the source's WAL position after the last read.
 //!
-//! The source is read through the functions that `pg_rewind` needs, in one session, so a restart of the source fails the
-//! attempt.
+//! The source is read through the SQL functions that `pg_rewind` also uses. All reads share one session, so a restart
+//! of the source fails the attempt.
 
 mod local;
 mod source;
@@ -33,14 +34,16 @@ const ACTION: &str = "resume the copy";
 const CHUNK: u64 = 1 << 20;
 /// How many chunk requests are in flight at once.
 const IN_FLIGHT: usize = 8;
-/// With fewer bytes, starting over is as fast.
+/// An interrupted copy is resumed only if it has at least this size. Below it, starting over is as fast.
 const MIN_RESUME_BYTES: u64 = 8 << 20;
-/// The corresponding threshold for an old data directory. It is higher, because every chunk must still be written.
+/// An old data directory is reused only if it has at least this size. The threshold is higher than `MIN_RESUME_BYTES`,
+/// because every chunk must still be written.
 const MIN_REUSE_BYTES: u64 = 64 << 20;
-/// The source keeps a WAL segment at least until its next checkpoint has ended.
+/// How often the source is checked for completed WAL segments. It keeps a segment at least until its next checkpoint
+/// has ended.
 const WAL_POLL: Duration = Duration::from_millis(500);
 
-/// Directories that a base backup contains empty.
+/// Directories that a base backup includes without their contents.
 const EMPTIED_DIRS: [&str; 8] = [
     "pg_dynshmem",
     "pg_notify",
@@ -72,7 +75,7 @@ impl Instance {
     pub(super) async fn interrupted_copy(&self, tablespaces: Vec<String>) -> Option<PathBuf> {
         let measured = self.run_blocking(move |instance| {
             let dir = instance.config().sibling_path(STAGING_SUFFIX);
-            // A link means that the copy was being moved into place.
+            // A symbolic link means that the finished copy was already being moved into place.
             if !dir.is_dir() || dir.is_symlink() || dir.join("pg_wal").is_symlink() {
                 return Ok(None);
             }
@@ -87,7 +90,8 @@ impl Instance {
         measured.await.ok().flatten()
     }
 
-    /// Returns the data directory that was set aside last, unless it is too small to be worth reusing.
+    /// Returns the old data directory that was most recently set aside (renamed instead of deleted), unless it is too
+    /// small to be worth reusing.
     pub(super) async fn reusable_data(&self) -> Option<OldData> {
         let measured = self.run_blocking(|instance| {
             let Some((root, suffix)) = instance.newest_aside() else {
@@ -121,7 +125,8 @@ impl Instance {
         let copy = Transfer {
             source,
             local: LocalCopy::new(dir, old),
-            // If a second source is damaged too, a standby is better than none.
+            // Skip verification if the previous copy found a damaged page. Even if this source is damaged too, a
+            // damaged standby is better than none.
             verifies_before: (start.has_checksums && !self.copy_found_damage()).then_some(start.redo),
             fetched: AtomicU64::new(0),
         };
@@ -150,12 +155,13 @@ impl Instance {
     }
 }
 
+/// One attempt to bring the local copy up to date with the source.
 struct Transfer {
     source: Source,
     local: LocalCopy,
-    /// Pages with an older LSN must have a valid checksum.
+    /// Pages with an LSN before this one must have a valid checksum. `None` disables verification.
     verifies_before: Option<Lsn>,
-    /// Bytes that differed, including WAL.
+    /// The number of bytes that were transferred because they differed, including WAL.
     fetched: AtomicU64,
 }
 
@@ -219,7 +225,7 @@ impl Transfer {
         let local = self.local.read(path, offset).await?;
         let digest = local.as_ref().map(|local| local.digest.clone());
         let mut block = 0;
-        // A read can overlap a write.
+        // Try twice, because a read that overlaps a write can return a torn page.
         for _ in 0..2 {
             let Some(mut chunk) = self.source.read(path, offset, digest.clone()).await? else {
                 return Ok(None);
@@ -252,7 +258,8 @@ impl Transfer {
 
     /// Makes the local files equal to the source's. Returns false if one of them has vanished.
     async fn sync_files(&self, files: &[Entry], progress: impl Fn(u64)) -> Result<bool, PgError> {
-        // The last chunk is never full by the listed size, so it finds the end of a file that was replaced meanwhile.
+        // By the listed size, the last requested chunk is always partial or empty. Reading it therefore finds the real
+        // end of a file that was replaced meanwhile.
         let chunks = (0..files.len()).flat_map(|index| {
             let last = files[index].size / CHUNK;
             (0..=last).map(move |number| (index, number * CHUNK, number == last))

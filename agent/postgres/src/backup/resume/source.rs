@@ -13,7 +13,7 @@ use tokio_postgres::Statement;
 const ACTION: &str = "read the files of the source server";
 const SQL_TIMEOUT: Duration = Duration::from_secs(120);
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// A read of the control file can overlap a write.
+/// How often to try reading the control file, because a read that overlaps a write returns a torn file.
 const CONTROL_FILE_TRIES: usize = 5;
 
 /// A file or a directory. Symbolic links are followed.
@@ -40,6 +40,7 @@ impl Entry {
     }
 }
 
+/// A part of a file on the source server.
 pub(super) struct Chunk {
     pub length: u64,
     /// `None` if the local file has the same bytes.
@@ -89,7 +90,8 @@ impl Source {
         Ok(rows.into_iter().next().unwrap_or_default())
     }
 
-    /// A recent checkpoint shortens the WAL that the copy needs. Not every source allows this role to request one.
+    /// Requests a checkpoint, which reduces the WAL that the copy needs. A permission error is ignored, because not
+    /// every source allows this role to request one.
     pub async fn request_checkpoint(&self) -> Result<(), PgError> {
         match self
             .session
@@ -120,7 +122,8 @@ impl Source {
         })
     }
 
-    /// Returns a position after which no data file contains a change, and up to which `pg_wal` has the WAL.
+    /// Returns a WAL position that covers every change in the source's data files, and up to which its `pg_wal` has the
+    /// WAL.
     pub async fn position(&self) -> Result<Position, PgError> {
         let sql = "SELECT coalesce(flushed, min_recovery_end_lsn), pg_walfile_name(flushed), min_recovery_end_timeline \
                    FROM (SELECT CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() END AS flushed \
@@ -203,7 +206,8 @@ impl Source {
             .collect()
     }
 
-    /// The chunk at `offset`, whose local copy has the SHA-256 `digest`. `None` if the file no longer exists.
+    /// Reads the chunk at `offset`. Its content is transferred only if it does not match `digest`, the SHA-256 of the
+    /// local chunk. Returns `None` if the file no longer exists.
     pub async fn read(
         &self,
         path: &str,

@@ -1,5 +1,5 @@
-//! Copies missing logical slots whenever a standby starts anyway, such as after a rewind. Otherwise it could be
-//! promoted before it has restarted to get them.
+//! Copies missing logical slots whenever a standby starts for another reason, such as after a rewind. Otherwise the
+//! standby would need an extra restart to get them, and could be promoted before that.
 
 use super::{SlotSettings, plan, state_file};
 use crate::{Instance, PgError, ServerConf};
@@ -10,7 +10,8 @@ use std::time::Duration;
 
 /// The longest that a start is delayed. After that, the periodic comparison copies the slots.
 const STAGING_TIMEOUT: Duration = Duration::from_secs(3);
-/// The shorter limit for consistent data, which a failover may be waiting for.
+/// The shorter limit for a data directory that is not a fresh base backup, because a failover may be waiting for that
+/// server.
 const CONSISTENT_STAGING_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Instance {

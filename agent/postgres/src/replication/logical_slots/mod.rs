@@ -54,6 +54,7 @@ pub(crate) fn mark_as_copy(data_dir: &Path, name: &str) -> Result<(), PgError> {
     durable_file::replace(&marker, "", 0o600).map(drop)
 }
 
+/// The standby's in-memory record of which logical slots it has copied, and which are still missing.
 #[derive(Default)]
 pub(crate) struct LogicalSlotCopies(Mutex<CopyState>);
 
@@ -62,7 +63,7 @@ struct CopyState {
     last_sync: Option<Instant>,
     /// The postmaster whose slots were last compared with the primary's.
     compared: Option<i32>,
-    /// The primary that was last queried, and every slot name that it has had since.
+    /// The primary that was last queried, and every slot name that has been seen on it.
     seen_on_primary: (Option<Upstream>, BTreeSet<String>),
     /// Since when each of the primary's slots has had no local copy.
     missing: BTreeMap<String, Instant>,
@@ -72,10 +73,11 @@ struct CopyState {
     installed: BTreeMap<String, SlotCopy>,
 }
 
-/// An installed copy of a slot.
+/// A slot copy that was written to `pg_replslot`.
 struct SlotCopy {
     at: Instant,
-    /// The data directory that received it. A rewind or a new copy of the directory loses its slots.
+    /// The ID of the data directory that received the copy. A data directory loses its slots when it is rewound or
+    /// reinitialized.
     data: Option<DataId>,
     /// How many earlier copies in that directory were lost.
     failures: usize,
@@ -185,7 +187,8 @@ impl Instance {
             );
             let missing = sync_plan.missing.iter().map(|slot| slot.name.clone());
             let since = |name: String| {
-                // A slot whose copy was invalidated has existed for long enough.
+                // If the slot had a copy that was invalidated, it is old enough already, so skip the wait for
+                // `MIN_SLOT_AGE`.
                 let had_copy = local_slots.iter().any(|copy| copy.name == name);
                 let since = inner.missing.get(&name).copied();
                 let since = since.or_else(|| {
@@ -221,10 +224,11 @@ impl Instance {
         Ok(())
     }
 
-    /// Drops the copies of slots that are not in `names`, the primary's slots `age` ago. Call this before a promotion.
+    /// Drops the copies of slots that are not in `names`. That list is the primary's slots as of `age` ago. Call this
+    /// before a promotion.
     ///
-    /// The periodic comparison may not have noticed yet that they were dropped, and on a primary they would retain WAL
-    /// forever.
+    /// The periodic comparison may not have noticed yet that a slot was dropped, and on a primary its copy would retain
+    /// WAL forever.
     pub async fn drop_slot_copies_except(&self, names: &[String], age: Duration) -> Result<(), PgError> {
         let data_dir = &self.config().data_dir;
         // Older versions have no logical slots of their own on a standby.

@@ -77,10 +77,11 @@ pub fn plan(
     plan
 }
 
-/// Returns whether an upgrade's slot must not survive a change of primary.
+/// Returns whether this is a major upgrade's slot that must not survive a change of primary.
 ///
-/// The subscriber may be ahead of the next primary, and would miss what that one writes instead, so its copy restarts.
-/// A failover slot is exempt, because PostgreSQL keeps the subscriber behind the synchronous standbys.
+/// The subscriber may be ahead of the next primary, and would miss the changes that the next primary writes at those
+/// positions. The upgrade therefore restarts its data copy. A failover slot is exempt, because PostgreSQL keeps its
+/// subscriber behind the synchronous standbys.
 fn is_tied_to_primary(slot: &LogicalSlot) -> bool {
     slot.name.starts_with(UPGRADE_SLOT_PREFIX) && !slot.failover
 }
@@ -177,6 +178,6 @@ mod tests {
             SlotSyncPlan::default()
         );
         let former = plan(&[slot("upgrade_5", 3)], &primary, false, &BTreeSet::new());
-        assert_eq!(former.remove, ["upgrade_5"], "it would retain WAL forever");
+        assert_eq!(former.remove, ["upgrade_5"], "a former primary's upgrade slot must be removed, or it retains WAL forever");
     }
 }

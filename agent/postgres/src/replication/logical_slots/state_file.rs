@@ -9,7 +9,7 @@ const CHECKSUM: std::ops::Range<usize> = 4..8;
 /// The checksum covers everything from this field on.
 const VERSION: std::ops::Range<usize> = 8..12;
 const DATABASE: std::ops::Range<usize> = 80..84;
-/// The format version of PostgreSQL 17 and 18, which has the `as_synced_copy` and `failover` flags at the offsets below.
+/// The format version of PostgreSQL 17 and 18, which has the `synced` and `failover` flags at the offsets below.
 const FAILOVER_FORMAT_VERSION: u32 = 5;
 const SYNCED: usize = 193;
 const FAILOVER: usize = 194;
@@ -45,7 +45,7 @@ pub fn any_logical(data_dir: &Path) -> bool {
         .any(|state| state.get(DATABASE).is_some_and(|database| database != [0; 4]))
 }
 
-/// Sets the `as_synced_copy` flag in the state file of a primary's slot, so that the standby synchronizes the copy itself.
+/// Sets the `synced` flag in the state file of a primary's slot, so that the standby synchronizes the copy itself.
 /// Returns `None` if it is not a failover slot, or the file is invalid.
 pub fn as_synced_copy(mut state: Vec<u8>) -> Option<Vec<u8>> {
     let number = |range: std::ops::Range<usize>| {

@@ -24,7 +24,8 @@ impl Instance {
             return Ok(());
         }
         let end = Lsn(fork.0 + MIN_GAP_BYTES);
-        // After a loss of data, a copy can be ahead of this server. Its consumer must get an error instead of a gap.
+        // If the failover lost data, a slot copy can be ahead of this server. Drop it, so that its consumer gets an
+        // error instead of silently missing changes.
         let sql = format!(
             "SELECT slot_name, pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
              WHERE slot_type = 'logical' AND NOT active AND (restart_lsn > '{fork}' OR confirmed_flush_lsn > '{end}')"
@@ -36,7 +37,7 @@ impl Instance {
                 "dropped a logical replication slot that needs WAL beyond this server's"
             );
         }
-        // A switch does nothing in an empty segment, so a record comes first.
+        // `pg_switch_wal` does nothing in an empty segment, so write a restore point record first.
         let sql = format!(
             "SELECT pg_create_restore_point('pgctl_promotion'), pg_switch_wal() WHERE pg_current_wal_insert_lsn() < '{end}'"
         );

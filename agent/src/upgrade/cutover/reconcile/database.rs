@@ -1,4 +1,5 @@
-//! The upgrade gate's checks and copies in one replicated database.
+//! Compares one replicated database between the clusters before a cutover or rollback, and copies what logical
+//! replication does not.
 
 use super::inventory::Inventory;
 use super::{Difference, Direction, large_objects};

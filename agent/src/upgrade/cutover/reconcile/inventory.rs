@@ -12,7 +12,9 @@ struct Item {
     rank: u8,
     /// `None` exempts the name from the comparison.
     definition: Option<String>,
+    /// The statement that creates the item, or gives it this definition.
     establish: Option<String>,
+    /// The statement that removes the item.
     remove: Option<String>,
 }
 
@@ -34,7 +36,8 @@ impl Mismatch<'_> {
         }
     }
 
-    /// Establishes by rising rank, then removes by falling rank: a role is dropped after its objects have a new owner.
+    /// The sort key. Items are created by rising rank, and then removed by falling rank: a role is dropped after its
+    /// objects have a new owner.
     fn order(&self) -> (bool, i16) {
         match (self.source, self.target) {
             (Some(wanted), _) => (false, i16::from(wanted.rank)),
@@ -106,7 +109,8 @@ impl Inventory {
     pub async fn apply_to(&self, target: &Session, sql: &str) -> Result<Vec<Difference>, String> {
         let mut present = Inventory::read(target, sql).await?;
         let mut errors = BTreeMap::new();
-        // One statement can change other items: a new owner takes over the former owner's privileges.
+        // Make two passes, because one statement can change other items: a new owner takes over the former owner's
+        // privileges.
         for _ in 0..2 {
             let mut changed = false;
             for mismatch in self.mismatches(&present) {
@@ -142,6 +146,7 @@ impl Inventory {
 mod tests {
     use super::*;
 
+    /// Builds an inventory from (rank, name, definition). The statements of an item are `+name` and `-name`.
     fn inventory(items: &[(u8, &str, Option<&str>)]) -> Inventory {
         let item = |&(rank, name, definition): &(u8, &str, Option<&str>)| {
             let item = Item {

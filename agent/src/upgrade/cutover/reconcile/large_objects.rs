@@ -10,7 +10,7 @@ const CONTENTS: &str =
 const PROPERTIES: &str = include_str!("large_objects.sql");
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Changes whenever a large object of the database does, without reading the contents.
+/// Returns a fingerprint that changes whenever a large object of the database does, without reading the contents.
 pub(super) async fn version(session: &Session) -> Result<String, String> {
     let sql = "SET LOCAL search_path = pg_catalog; \
         SELECT concat(count(*), ' ', sum(hashtextextended(concat(tableoid, xmin, ctid), 0))) FROM \
@@ -41,7 +41,8 @@ pub(super) async fn synchronize(from: &Session, to: &Session) -> Result<Vec<Diff
         .await
 }
 
-/// A copy that overlaps a write is repeated while clients are paused, because the [`version`] has changed.
+/// Copies one large object. A copy that overlaps a write is repeated while clients are paused, because the [`version`]
+/// has changed.
 async fn copy(from: &Session, to: &Session, oid: &str) -> Result<(), String> {
     let mut create = format!("SELECT pg_catalog.lo_create({oid});");
     for offset in (0..).step_by(CHUNK_BYTES) {

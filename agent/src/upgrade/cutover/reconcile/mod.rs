@@ -1,4 +1,4 @@
-//! The upgrade gate, which runs before every cutover and rollback.
+//! Reconciles the old and the new cluster before every cutover and rollback. This check is called the upgrade gate.
 //!
 //! While clients are still active, it copies everything that logical replication does not to the other cluster. Each
 //! remaining difference blocks the operation unless the operator accepts it by name.
@@ -28,7 +28,7 @@ const CONFIGURATION_TIMEOUT: Duration = Duration::from_secs(8);
 /// How many differences one message names.
 const MAX_DIFFERENCES_SHOWN: usize = 8;
 
-/// The parameters that limit the subscriptions of a server and are too low for `$DATABASES` more.
+/// Selects the parameters that limit a server's subscriptions and are too low for `$DATABASES` more subscriptions.
 pub(in crate::upgrade) const SUBSCRIBER_LIMITS: &str = "SELECT name, format('is %s, but reverse replication needs %s', setting, needed) \
     FROM pg_catalog.pg_settings, LATERAL (SELECT $DATABASES + (name = 'max_worker_processes')::int + \
       (SELECT count(*) FROM pg_catalog.pg_subscription WHERE subname <> 'pgctl_upgrade') AS needed) n \
@@ -41,6 +41,7 @@ pub(in crate::upgrade) enum Direction {
     Rollback,
 }
 
+/// Something that is not the same on both clusters, and could not be copied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::upgrade) struct Difference {
     /// `KIND:OBJECT`, as `--accept` takes it.
@@ -118,7 +119,8 @@ impl UpgradeGate<'_> {
     /// caller already knows.
     pub async fn pass(&self, mut found: Vec<Difference>) -> Result<GateSnapshot, String> {
         let (from, to) = tokio::try_join!(self.from.open("postgres"), self.to.open("postgres"))?;
-        // Objects need their roles first, and a role can be dropped only afterward.
+        // Apply the roles before the databases, whose objects need them. They are applied again below, because a role
+        // can be dropped only after its objects.
         self.apply_globals(self.read_globals(&from).await?, &to).await?;
         let bin_dir =
             find_bin_dir(self.executor.upgrade.bin_dir.as_deref(), self.executor.upgrade.to).await?;
@@ -195,7 +197,8 @@ impl UpgradeGate<'_> {
         self.require_accepted(&found)
     }
 
-    /// While some agents are outdated, nothing can be accepted, so differences are only reported.
+    /// Fails on differences that the operator has not accepted. While some agents are too old for `--accept`,
+    /// differences are only reported.
     fn require_accepted(&self, found: &[Difference]) -> Result<(), String> {
         match self.executor.state.level >= UPGRADE_GATE_LEVEL {
             true => require_accepted(self.executor.upgrade, found),
@@ -223,7 +226,8 @@ impl UpgradeGate<'_> {
         wanted.apply_to(to, &self.globals_query()).await
     }
 
-    /// Nodes can be configured differently, so both servers must be on the same one.
+    /// Compares the two clusters' configuration. It uses both servers on the same node if possible, because nodes can
+    /// be configured differently.
     async fn compare_configuration(&self, from: &Session) -> Result<configuration::ConfigComparison, String> {
         let to = match self.to.on_node_of(self.from).open("postgres").await {
             Ok(session) => session,

@@ -1,5 +1,5 @@
-//! Template databases are copied as a whole at the cutover. Replicating one would keep a session in it, and
-//! `CREATE DATABASE` fails while its template has a session.
+//! Copies template databases as a whole at the cutover of a major upgrade. Replicating one would keep a session in it,
+//! and `CREATE DATABASE` fails while its template has a session.
 
 use super::database::OBJECTS;
 use super::inventory::Inventory;
@@ -8,7 +8,7 @@ use crate::upgrade::primary::{query_pairs, query_without_timeout};
 use crate::upgrade::replication::schema::ClientPrograms;
 use agent_postgres::quote_name;
 
-/// The dump is held in memory.
+/// The size limit of a template database, because its dump is held in memory.
 pub(in crate::upgrade) const MAX_TEMPLATE_BYTES: u64 = 128 << 20;
 const TEMPLATES: &str = "SELECT datname, pg_catalog.pg_database_size(oid) FROM pg_catalog.pg_database \
                          WHERE datistemplate AND datallowconn AND datname <> 'template0'";

@@ -20,8 +20,8 @@ pub struct Case {
 const TABLE_SETUP: &str = "CREATE TABLE t (id int PRIMARY KEY, a int, b text, v varchar(10), n numeric(10,2), s timestamp(3), z timestamptz, \
                  c char(5), j json);";
 
-/// Cases in addition to the rules' examples: variants of H03, H04, H24, H50 and H51, and type changes that only update
-/// the catalog.
+/// Cases in addition to the examples of the lint rules: variants of the statements that rewrite or scan a table (rules
+/// H03, H04, H24, H50 and H51), and type changes that only update the catalog.
 const EXTRA_STATEMENTS: [&str; 40] = [
     "ALTER TABLE t ADD COLUMN x uuid DEFAULT gen_random_uuid()",
     "ALTER TABLE t ADD COLUMN x timestamptz DEFAULT clock_timestamp()",
@@ -124,8 +124,11 @@ async fn is_hazard(client: &Client, sql: &str) -> Result<bool> {
 }
 
 struct Relation {
+    /// The `relfilenode`, which changes when the table is rewritten.
     file: String,
+    /// The number of sequential scans.
     scans: u64,
+    /// This session holds a lock on the table that blocks writes.
     blocking_lock: bool,
 }
 

@@ -35,16 +35,20 @@ const SQUAWK_COUNTED_RULES: [&str; 3] = [
 pub struct Linter {
     pub name: String,
     pub hazards_found: usize,
+    /// The number of statements that rewrite a table, or scan one under a blocking lock.
     pub hazards: usize,
     /// False positives: harmless statements that were flagged.
     pub harmless_flagged: usize,
     pub harmless: usize,
     /// The false positives that are catalog-only type changes.
     pub type_changes_flagged: usize,
+    /// The number of harmless type changes.
     pub type_changes: usize,
     pub recall: f64,
     pub precision: f64,
+    /// The hazardous statements that were not flagged.
     pub missed: Vec<String>,
+    /// The harmless statements that were flagged.
     pub wrong: Vec<String>,
 }
 
@@ -80,7 +84,7 @@ pub fn compare(cases: &[Case], squawk: Option<&Path>) -> Result<Comparison> {
         let output = Command::new(program)
             .arg("--version")
             .output()
-            .context("squawk does not run")?;
+            .context("could not run squawk")?;
         let name = String::from_utf8_lossy(&output.stdout).trim().to_owned();
         linters.push(score(&name, cases, |case| flagged_by_squawk(program, case))?);
     }

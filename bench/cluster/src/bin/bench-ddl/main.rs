@@ -1,5 +1,6 @@
 //! `make bench-ddl`: measures how schema changes affect concurrent reads and writes, when run as plain SQL and as a
-//! rollout. Also compares the predictions of linters with the behavior of a real server. See `bench/README.md`.
+//! rollout (`pgctl ddl apply`). Also compares the predictions of linters with the behavior of a real server. See
+//! `bench/README.md`.
 
 #![allow(
     clippy::print_stdout,
@@ -21,19 +22,19 @@ use std::process::ExitCode;
 /// Measures schema changes and linters.
 #[derive(Parser)]
 struct Args {
-    /// Rows of the table that is changed.
+    /// Number of rows in the table to change.
     #[arg(long, default_value_t = 500_000)]
     rows: u64,
-    /// squawk's program (scripts/squawk-venv fetches it); left out without it.
+    /// Path to squawk, which scripts/squawk-venv installs (default: skip squawk).
     #[arg(long)]
     squawk: Option<PathBuf>,
-    /// The folder of PostgreSQL's programs (default: the newest that is found).
+    /// Directory of the PostgreSQL binaries (default: the newest installation).
     #[arg(long)]
     postgres: Option<PathBuf>,
     /// Measure the linters only.
     #[arg(long)]
     linters_only: bool,
-    /// Where the figures go.
+    /// File to write the results to.
     #[arg(long, default_value = "bench/results/ddl.json")]
     out: PathBuf,
 }

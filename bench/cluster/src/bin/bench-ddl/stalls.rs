@@ -1,4 +1,4 @@
-//! Runs each schema change as plain SQL and as a rollout, under concurrent reads and writes.
+//! Runs each schema change as plain SQL and as a rollout (`pgctl ddl apply`), under concurrent reads and writes.
 
 use crate::load::{Load, MaxLatency, connect};
 use anyhow::{Context, Result};

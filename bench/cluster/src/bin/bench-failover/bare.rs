@@ -176,11 +176,11 @@ impl System for Bare {
     }
 
     fn power_off(&mut self, _node: usize) -> Result<Mono> {
-        bail!("PostgreSQL alone does not detect a power loss")
+        bail!("PostgreSQL without a manager does not detect a power loss")
     }
 
     async fn power_on(&mut self, _node: usize) -> Result<()> {
-        bail!("PostgreSQL alone does not detect a power loss")
+        bail!("PostgreSQL without a manager does not detect a power loss")
     }
 
     async fn kill_postmaster(&mut self, node: usize) -> Result<Mono> {
@@ -197,7 +197,7 @@ impl System for Bare {
     }
 
     fn signal_agent(&self, _node: usize, _signal: Signal) -> Result<Mono> {
-        bail!("PostgreSQL alone has no agent")
+        bail!("PostgreSQL without a manager has no agent")
     }
 
     async fn switchover(&mut self, node: usize) -> Result<()> {

@@ -59,7 +59,8 @@ pub async fn start(
         )
         .await?;
     }
-    // Replay now waits for the reports. A lock conflict occurs with or without hot_standby_feedback, so in both systems.
+    // Replay now waits for the reports. A lock conflict occurs with or without `hot_standby_feedback`, so it affects
+    // both pgctl and Patroni.
     sql::query(primary, "VACUUM FULL bench_report").await?;
     Ok(clients)
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use lab::{History, Mono, Target, Writer, WriterOptions, wait_until};
 
+/// The number of clients per server.
 const PER_SERVER: u32 = 2;
 
 pub struct Clients(Vec<Writer>);

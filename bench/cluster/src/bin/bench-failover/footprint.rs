@@ -10,7 +10,8 @@ use lab::processes::Footprint;
 use crate::sample::{Samples, median};
 use crate::system::System;
 
-/// Covers two of Patroni's 10 s loops, and makes the kernel's 10 ms accounting granularity negligible.
+/// The length of the idle period to measure. It covers two of Patroni's 10 s loops, and makes the kernel's 10 ms
+/// accounting granularity negligible.
 const IDLE: Duration = Duration::from_secs(25);
 const MIB: f64 = 1024.0 * 1024.0;
 

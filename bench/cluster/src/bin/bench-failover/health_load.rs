@@ -90,7 +90,7 @@ async fn exchange(
     loop {
         line.clear();
         if stream.read_line(&mut line).await? == 0 {
-            bail!("closed before the answer's end");
+            bail!("the connection closed before the end of the response");
         }
         let text = line.trim_end().to_ascii_lowercase();
         if text.is_empty() {
@@ -119,5 +119,5 @@ async fn exchange(
     if keep_alive {
         *connection = Some(stream);
     }
-    status.context("no status")
+    status.context("the response has no status line")
 }

@@ -39,10 +39,10 @@ use crate::system::{Setup, System};
 /// Compares failover and switchover with Patroni.
 #[derive(Parser)]
 struct Args {
-    /// How many times everything is run; the report gives medians.
+    /// Number of runs; the report shows medians.
     #[arg(long, default_value_t = 1)]
     runs: u32,
-    /// Which systems take part, in this order in each run.
+    /// Systems to measure, in this order in each run.
     #[arg(
         long,
         value_delimiter = ',',
@@ -50,45 +50,45 @@ struct Args {
         default_value = "pgctl,pgctl-fastest,bare,patroni"
     )]
     systems: Vec<SystemKind>,
-    /// Which scenarios are run.
+    /// Scenarios to run.
     #[arg(long, value_delimiter = ',', value_enum, default_values_t = Scenario::value_variants().to_vec())]
     scenarios: Vec<Scenario>,
-    /// The folder of Patroni's programs (scripts/patroni-venv makes it).
+    /// Directory of the Patroni executables, which scripts/patroni-venv creates.
     #[arg(long, default_value = "target/patroni/bin")]
     patroni: PathBuf,
-    /// The folder of PostgreSQL's programs, for all systems (default: the newest that is found).
+    /// Directory of the PostgreSQL binaries for all systems (default: the newest installation).
     #[arg(long)]
     postgres: Option<PathBuf>,
-    /// How long a frozen agent is watched, in seconds.
+    /// How long to observe the cluster while an agent is frozen, in seconds.
     #[arg(long, default_value_t = 60)]
     frozen_for: u64,
-    /// How long a whole cluster is left alone before each fault, in seconds.
+    /// How long a healthy cluster runs undisturbed before each fault, in seconds.
     #[arg(long, default_value_t = 2)]
     settle: u64,
-    /// How often the primary loses power in each cluster; the other faults are repeated a third as often.
+    /// Number of power failures of the primary per cluster; the other faults are repeated a third as often.
     #[arg(long, default_value_t = 30)]
     rounds: u32,
-    /// The same for Patroni, whose failovers take most of the time (default: --rounds).
+    /// Number of rounds for Patroni, whose failovers take most of the time (default: --rounds).
     #[arg(long)]
     patroni_rounds: Option<u32>,
-    /// Runs pgbench beside the measured clients, at this many transactions per second.
+    /// Run pgbench concurrently with the measured clients, at this many transactions per second.
     #[arg(long)]
     pgbench: Option<u32>,
-    /// Where the figures go.
+    /// File to write the results to.
     #[arg(long, default_value = "bench/results/failover.json")]
     out: PathBuf,
 }
 
-/// A system with settings.
+/// A system under test and its configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 enum SystemKind {
-    /// pgctl as it comes.
+    /// pgctl with default settings.
     Pgctl,
-    /// Patroni as it comes.
+    /// Patroni with default settings.
     Patroni,
-    /// pgctl without a secret: neither TLS nor proofs among agents and servers.
+    /// pgctl without a cluster secret: no TLS or authentication among agents and servers.
     PgctlOpen,
-    /// PostgreSQL alone, with a scripted change of primary.
+    /// PostgreSQL without a manager, with a scripted change of primary.
     Bare,
     /// pgctl with the profile `lan-fastest`.
     PgctlFastest,

@@ -40,6 +40,7 @@ struct PatroniNode {
     agent: Option<Program>,
 }
 
+/// The cluster name, which Patroni calls `scope`.
 const SCOPE: &str = "bench";
 
 impl Patroni {
@@ -111,7 +112,7 @@ impl Patroni {
             if response.body.contains("true") {
                 Ok(())
             } else {
-                anyhow::bail!("it says {}", response.body)
+                anyhow::bail!("unexpected health response from etcd: {}", response.body)
             }
         })
         .await
@@ -163,7 +164,7 @@ impl System for Patroni {
         let primary = servers_in_sync(&self.servers()).await?;
         let response = http::get(self.nodes[primary].rest, "/primary", Duration::from_secs(2)).await?;
         if response.status != 200 {
-            anyhow::bail!("p{} is in sync and does not say that it is primary", primary + 1);
+            anyhow::bail!("the standbys are in sync, but the health endpoint of p{} does not report it as primary", primary + 1);
         }
         Ok(primary)
     }
@@ -190,7 +191,7 @@ impl System for Patroni {
         let host = &self.nodes[node].host;
         let pid = host
             .postmaster_pid(&host.dir().join("data"))
-            .context("no server runs there")?;
+            .context("PostgreSQL is not running on the node")?;
         let at = Mono::now();
         processes::signal(pid, Signal::SIGKILL)?;
         Ok(at)

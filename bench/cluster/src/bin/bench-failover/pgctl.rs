@@ -50,7 +50,7 @@ impl System for PgctlSystem {
     async fn start(&mut self) -> Result<()> {
         self.cluster.start().await?;
         self.cluster.wait_for_primary(DEADLINE).await?;
-        // Failovers in quick succession would otherwise measure the protection against flapping.
+        // Disable the minimum pause between failovers, so that repeated faults do not measure it.
         self.cluster
             .pgctl_ok(&["config", "set", "failover_pause_ms=0"])
             .await
@@ -62,7 +62,7 @@ impl System for PgctlSystem {
         // The health endpoint must agree with the servers' actual state.
         if !self.node(primary).endpoint_is_ok("/primary").await {
             anyhow::bail!(
-                "{} is in sync and does not say that it is primary",
+                "the standbys are in sync, but the health endpoint of {} does not report it as primary",
                 self.node(primary).name()
             );
         }
@@ -103,7 +103,7 @@ impl System for PgctlSystem {
 
     fn agent_pids(&self, node: usize) -> Vec<i32> {
         let processes = self.node(node).host().processes();
-        // This includes the guard, if it runs as a separate process.
+        // This includes the guard (which kills the server when the lease expires), if it runs as a separate process.
         processes
             .into_iter()
             .filter(|process| process.name.starts_with("pgctl"))

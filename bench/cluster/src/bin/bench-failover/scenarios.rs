@@ -1,4 +1,5 @@
-//! The benchmark scenarios: the fault that each injects and the values that it measures.
+//! The benchmark scenarios: the fault that each injects and the values that it measures. The main result is the write
+//! gap, the longest time in which no write was acknowledged.
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
@@ -22,24 +23,24 @@ const WARMUP_ROWS: u64 = 100;
 /// Transactions per second in the busy scenario, unless `--pgbench` is given.
 const BUSY_RATE: u32 = 200;
 
-/// One thing to do to a system.
+/// A fault to inject or a property to measure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Scenario {
-    /// Memory and processor time of the agents while nothing happens.
+    /// Memory and CPU usage of idle agents.
     Footprint,
     /// Requests per second and latency of the health endpoint.
     Health,
     /// A planned change of primary.
     Switchover,
-    /// SIGKILL to the server's main process.
+    /// SIGKILL to the postmaster.
     PostmasterKill,
-    /// The primary's whole machine loses power; later it comes back.
+    /// The primary's machine loses power and is restarted later.
     NodeKill,
-    /// SIGSTOP to the primary's agent, while its server goes on.
+    /// SIGSTOP to the primary's agent, while its server keeps running.
     AgentFrozen,
     /// Switchover and node kill under pgbench, without and with standby reports and a logical consumer.
     Busy,
-    /// The only standby, beside a witness, loses power.
+    /// The only standby loses power in a cluster of two data nodes and a witness.
     SilentStandby,
 }
 
@@ -53,7 +54,7 @@ pub struct Plan {
     /// How long a healthy cluster idles before each fault. A manager may delay a failover that closely follows another
     /// change, and that delay should not be measured.
     pub settle: Duration,
-    /// How often the primary loses power. The other faults are repeated a third as often.
+    /// The number of times that the primary loses power. The other faults are repeated a third as often.
     pub rounds: u32,
     /// An optional background load.
     pub pgbench: Option<Pgbench>,
@@ -150,12 +151,13 @@ async fn run_scenario<S: System>(
 }
 
 async fn in_sync<S: System>(system: &S) -> Result<usize> {
-    wait_until("all three are in sync", TIMEOUT, || system.in_sync()).await
+    wait_until("all nodes are in sync", TIMEOUT, || system.in_sync()).await
 }
 
 async fn settle<S: System>(system: &S, plan: &Plan) -> Result<()> {
     in_sync(system).await?;
-    // A cluster becomes healthy at a fixed phase of its period, so randomize the phase of the fault.
+    // A cluster always becomes healthy at the same point of its main loop, so wait for a random fraction of the loop's
+    // period before the fault.
     let phase = f64::from(RandomState::new().hash_one(0) as u16) / f64::from(u16::MAX);
     tokio::time::sleep(plan.settle + system.period().mul_f64(phase)).await;
     in_sync(system).await.map(drop)

@@ -18,7 +18,8 @@ pub struct Setup {
     pub data_nodes: usize,
 }
 
-/// A cluster of data nodes, numbered from 0. Each node has an agent and a server on its own host.
+/// A cluster of data nodes, numbered from 0. Each node has an agent and a server on its own host. Methods that return
+/// `Mono` report the monotonic time at which they injected the fault.
 pub trait System {
     fn host(&self, node: usize) -> &Host;
 

@@ -1,4 +1,4 @@
-//! Analyzes `ALTER DOMAIN` and `ALTER TYPE`.
+//! Analyzes `ALTER DOMAIN` and `ALTER TYPE`. Strings such as `H65` are lint rule IDs (see `docs/ddl-rules.md`).
 
 use super::super::lock::LockMode::Share;
 use super::super::{Analyzer, Severity};

@@ -1,4 +1,8 @@
-//! Tests expand and contract on real servers. The fixture runs the steps as a rollout would, without a cluster.
+//! Tests expand and contract on real servers. Expansion opens a new schema version (views in the schema `app_v2`) next
+//! to the tables that the old application uses. Contraction removes one of the two versions.
+//!
+//! The fixture runs the steps as the agent would in a rollout, but without a cluster. The role `app` owns the schema,
+//! and `program` is the application's role.
 
 mod partitions;
 mod prepared;
@@ -27,13 +31,13 @@ GRANT USAGE ON SCHEMA pgctl TO app; GRANT SELECT, INSERT, UPDATE, DELETE ON pgct
 pub struct Fixture {
     /// A superuser's session.
     pub admin: Client,
-    /// A session with the rollout role.
+    /// A session with the role `app`, which runs the steps.
     pub worker: Client,
 }
 
 impl Fixture {
     pub async fn new(server: &Server, setup: &str) -> Fixture {
-        let admin = server.connect().await.expect("a connection");
+        let admin = server.connect().await.expect("connecting to the server should succeed");
         admin
             .batch_execute(
                 "DROP SCHEMA IF EXISTS app_v3 CASCADE; DROP SCHEMA IF EXISTS app_v2 CASCADE; DROP SCHEMA IF EXISTS pgctl CASCADE; \
@@ -41,16 +45,16 @@ impl Fixture {
                  GRANT CREATE ON DATABASE postgres TO app;",
             )
             .await
-            .expect("a clean database");
-        server.prepare(&admin, "").await.expect("a schema");
+            .expect("the database should be cleaned up");
+        server.prepare(&admin, "").await.expect("the public schema should be recreated");
         admin
             .batch_execute("ALTER SCHEMA public OWNER TO app; GRANT USAGE ON SCHEMA public TO program")
             .await
-            .expect("rights");
-        admin.batch_execute(VERSIONS_TABLE_SQL).await.expect("a ledger");
-        let worker = server.connect().await.expect("a connection");
-        worker.batch_execute("SET ROLE app").await.expect("a role");
-        worker.batch_execute(setup).await.expect("the setup runs");
+            .expect("the privileges should be granted");
+        admin.batch_execute(VERSIONS_TABLE_SQL).await.expect("the version table should be created");
+        let worker = server.connect().await.expect("connecting to the server should succeed");
+        worker.batch_execute("SET ROLE app").await.expect("SET ROLE should succeed");
+        worker.batch_execute(setup).await.expect("the setup SQL should run");
         Fixture { admin, worker }
     }
 
@@ -69,7 +73,7 @@ impl Fixture {
         self.admin
             .batch_execute("RESET search_path")
             .await
-            .expect("a setting");
+            .expect("the search path should be reset");
         serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"))
     }
 
@@ -92,13 +96,15 @@ impl Fixture {
 
     pub async fn plan(&self, script: &str) -> Vec<Step> {
         let expansion = self.validate("app_v2", script, Overrides::default()).await;
-        let expansion = expansion.unwrap_or_else(|errors| panic!("refused: {errors:?}"));
-        steps(&expansion).expect("steps")
+        let expansion = expansion.unwrap_or_else(|errors| panic!("the change was rejected: {errors:?}"));
+        steps(&expansion).expect("the steps should be planned")
     }
 
+    /// Plans the contraction of the latest version. `unused_for_s` is how many seconds the removed version must have
+    /// been unused, or `None` to skip that check.
     pub async fn contraction(&self, keep: Keep, unused_for_s: Option<u64>) -> Result<Vec<Step>, Vec<String>> {
         let versions = self.versions().await;
-        let version = versions.last().expect("a version");
+        let version = versions.last().expect("a version should exist");
         let tables: Vec<String> = version
             .expansion
             .tables

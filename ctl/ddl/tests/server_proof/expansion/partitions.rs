@@ -1,4 +1,5 @@
-//! Tests expansion of partitioned tables, including partitions that are created during the rollout.
+//! Tests `pgctl ddl expand` on partitioned tables, including partitions that are created while it runs. The old
+//! application uses the table `parts`, and the new one the view `app_v2.parts`.
 
 use super::super::on_each_version;
 use super::{Fixture, error_message, query_value};
@@ -30,6 +31,7 @@ ALTER TABLE parts ALTER COLUMN amount TYPE int USING round(amount)::int, ALTER C
 ALTER TABLE parts RENAME COLUMN note TO remark;
 ";
 
+/// Returns the day, the old amount and the new amount of the row `id`, separated by spaces.
 async fn row(fixture: &Fixture, id: u32) -> String {
     let sql = format!("SELECT format('%s %s %s', day, amount, pgctl_new_amount) FROM parts WHERE id = {id}");
     fixture.query_value(&sql).await
@@ -52,8 +54,8 @@ fn expands_partitioned_table_with_row_movement() {
         assert_eq!(fixture.query_value(invalid).await, "0");
 
         // Both versions update rows and move them between partitions, with values that only the old type can represent.
-        let app = server.connect().await.expect("a connection");
-        app.batch_execute("SET ROLE program").await.expect("a role");
+        let app = server.connect().await.expect("connecting to the server should succeed");
+        app.batch_execute("SET ROLE program").await.expect("SET ROLE should succeed");
         for (id, sql, expected) in [
             (3, "UPDATE parts SET amount = 5.4 WHERE id = 3", "1 5.40 5"),
             (3, "UPDATE parts SET day = 3 WHERE id = 3", "3 5.40 5"),
@@ -94,7 +96,7 @@ fn expands_partitioned_table_with_row_movement() {
             .worker
             .batch_execute("CREATE TABLE parts_4 PARTITION OF parts FOR VALUES IN (4)")
             .await
-            .expect("a partition");
+            .expect("the partition should be created");
         fixture
             .admin
             .batch_execute(
@@ -102,29 +104,29 @@ fn expands_partitioned_table_with_row_movement() {
                  INSERT INTO parts_1 (day, id, amount) VALUES (1, 904, 1.7); RESET session_replication_role",
             )
             .await
-            .expect("rows");
+            .expect("the rows should be inserted");
         assert_eq!(row(&fixture, 903).await, "4 1.70 2");
         assert_eq!(row(&fixture, 904).await, "1 1.70 2");
         let differ = "SELECT count(*) FROM parts WHERE pgctl_new_amount IS DISTINCT FROM round(amount)";
         assert_eq!(fixture.query_value(differ).await, "0", "the versions differ");
 
         // A reader that names a partition directly also counts as usage.
-        let early = fixture.contraction(Keep::New, Some(1)).await.expect("steps");
+        let early = fixture.contraction(Keep::New, Some(1)).await.expect("the steps should be planned");
         tokio::time::sleep(std::time::Duration::from_millis(2_500)).await;
-        let reader = server.connect().await.expect("a connection");
+        let reader = server.connect().await.expect("connecting to the server should succeed");
         reader
             .batch_execute("BEGIN; SELECT count(*) FROM parts_2_low")
             .await
-            .expect("a reader");
-        let refused = fixture.run(&early).await.expect_err("it is in use");
+            .expect("the reading transaction should start");
+        let refused = fixture.run(&early).await.expect_err("contraction should fail while the removed version is in use");
         assert!(
             error_message(&refused).contains("parts_2_low"),
             "{}",
             error_message(&refused)
         );
-        reader.batch_execute("COMMIT").await.expect("a reader");
+        reader.batch_execute("COMMIT").await.expect("the reading transaction should commit");
 
-        let contraction = fixture.contraction(Keep::New, None).await.expect("steps");
+        let contraction = fixture.contraction(Keep::New, None).await.expect("the steps should be planned");
         fixture
             .run(&contraction)
             .await
@@ -156,10 +158,10 @@ fn expands_partitioned_table_with_row_movement() {
             .admin
             .batch_execute("DROP TABLE parts_4")
             .await
-            .expect("it goes");
-        assert_eq!(fixture.query_value(indexes).await, before, "the indexes");
+            .expect("the partition should be dropped");
+        assert_eq!(fixture.query_value(indexes).await, before, "the indexes must match those before the expansion");
         let seen = query_value(&app, "SELECT amount FROM app_v2.parts WHERE id = 900").await;
-        assert_eq!(seen, "8", "the views are still there");
+        assert_eq!(seen, "8", "the views must remain after the contraction");
     });
 }
 
@@ -181,21 +183,21 @@ fn abort_after_any_step_restores_partitioned_table() {
                 .unwrap_or_else(|error| panic!("after step {done}: {}", error_message(&error)));
             assert_eq!(fixture.schema().await, schema, "after {done} steps");
         }
-        fixture.run(&fixture.plan(CHANGE).await).await.expect("it opens");
+        fixture.run(&fixture.plan(CHANGE).await).await.expect("the new version should open");
         fixture
             .worker
             .batch_execute("CREATE INDEX own ON parts_1 (amount)")
             .await
-            .expect("an index");
+            .expect("the index should be created");
         let refused = fixture
             .contraction(Keep::New, None)
             .await
-            .expect_err("the index would be lost");
+            .expect_err("contraction should be rejected because it would drop the index");
         assert!(refused.join(" ").contains("the index own"), "{refused:?}");
         let rollback = fixture
             .contraction(Keep::Old, Some(1))
             .await
-            .expect("rollback steps");
+            .expect("the rollback should be planned");
         fixture
             .run(&rollback)
             .await
@@ -204,7 +206,7 @@ fn abort_after_any_step_restores_partitioned_table() {
             .worker
             .batch_execute("DROP INDEX own")
             .await
-            .expect("it goes");
+            .expect("the index should be dropped");
         assert_eq!(fixture.schema().await, schema, "the schema after the rollback");
     });
 }
@@ -241,9 +243,9 @@ fn partition_changes_during_expansion_leave_indexes_valid() {
             .worker
             .batch_execute(create_partition)
             .await
-            .expect("a partition");
-        fixture.step(&plan[0]).await.expect("the version is known");
-        let refused = fixture.step(&plan[1]).await.expect_err("it is not as planned");
+            .expect("the partition should be created");
+        fixture.step(&plan[0]).await.expect("the version should be registered");
+        let refused = fixture.step(&plan[1]).await.expect_err("the step should fail because the partitions changed after planning");
         assert!(
             error_message(&refused).contains("expand again"),
             "{}",
@@ -257,12 +259,12 @@ fn partition_changes_during_expansion_leave_indexes_valid() {
             .worker
             .batch_execute(create_partition)
             .await
-            .expect("a partition");
+            .expect("the partition should be created");
         fixture
             .worker
             .batch_execute("DROP TABLE parts_1; ALTER TABLE parts_2 DETACH PARTITION parts_2_low")
             .await
-            .expect("they go");
+            .expect("the partitions should be dropped and detached");
         run_skipping_missing_partitions(&fixture, &plan[3..]).await;
         assert_eq!(
             fixture
@@ -270,7 +272,7 @@ fn partition_changes_during_expansion_leave_indexes_valid() {
                 .await,
             "0"
         );
-        let contraction = fixture.contraction(Keep::New, None).await.expect("steps");
+        let contraction = fixture.contraction(Keep::New, None).await.expect("the steps should be planned");
         fixture
             .run(&contraction)
             .await
@@ -282,7 +284,7 @@ fn partition_changes_during_expansion_leave_indexes_valid() {
         let skipped = plan
             .iter()
             .position(|step| matches!(step.class, Class::CreateIndex { .. }))
-            .expect("an index");
+            .expect("the plan should contain an index build");
         let mut refused = None;
         for (number, step) in plan.iter().enumerate().filter(|(number, _)| *number != skipped) {
             if let Err(error) = fixture.step(step).await {
@@ -290,7 +292,7 @@ fn partition_changes_during_expansion_leave_indexes_valid() {
                 break;
             }
         }
-        let (number, why) = refused.expect("it does not open");
+        let (number, why) = refused.expect("the version should not open with an incomplete index");
         assert!(number > skipped && why.contains("janitor"), "{why}");
     });
 }

@@ -1,4 +1,5 @@
-//! Tests statements that applications prepared before a version is opened or contracted.
+//! Tests statements that applications prepared before `pgctl ddl expand` opens a new schema version (the views in
+//! `app_v2`) or `pgctl ddl contract` removes a version.
 
 use super::super::on_each_version;
 use super::side_by_side::{CHANGE, SETUP};
@@ -22,7 +23,7 @@ async fn assert_result_type_changed(client: &Client, name: &str) {
     let error = client
         .simple_query(&format!("EXECUTE {name}"))
         .await
-        .expect_err("its result has changed");
+        .expect_err("the prepared statement should fail because its result type changed");
     assert_eq!(error_message(&error), CHANGED, "{name}");
 }
 
@@ -30,20 +31,20 @@ async fn assert_result_type_changed(client: &Client, name: &str) {
 fn prepared_statements_survive_except_select_star_on_tables() {
     on_each_version(async |server| {
         let fixture = Fixture::new(&server, SETUP).await;
-        let old = server.connect().await.expect("a connection");
+        let old = server.connect().await.expect("connecting to the server should succeed");
         old.batch_execute(
             "SET ROLE program; PREPARE named AS SELECT id, amount, note FROM orders WHERE id = 1; \
              PREPARE written AS UPDATE orders SET amount = amount + 1 WHERE id = 2 RETURNING id, amount; \
              PREPARE star AS SELECT * FROM orders WHERE id = 1",
         )
         .await
-        .expect("statements");
+        .expect("the statements should be prepared");
         assert_executes(&old, &["named", "written", "star"]).await;
-        fixture.run(&fixture.plan(CHANGE).await).await.expect("it opens");
+        fixture.run(&fixture.plan(CHANGE).await).await.expect("the new version should open");
         assert_executes(&old, &["named", "written"]).await;
         assert_result_type_changed(&old, "star").await;
 
-        let new = server.connect().await.expect("a connection");
+        let new = server.connect().await.expect("connecting to the server should succeed");
         new.batch_execute(
             "SET ROLE program; SET search_path = app_v2, public; \
              PREPARE named AS SELECT id, amount, remark FROM orders WHERE id = 1; \
@@ -52,17 +53,17 @@ fn prepared_statements_survive_except_select_star_on_tables() {
              PREPARE star AS SELECT * FROM orders WHERE id = 1",
         )
         .await
-        .expect("statements");
+        .expect("the statements should be prepared");
         assert_executes(&new, &["named", "written", "changed", "star"]).await;
-        let contraction = fixture.contraction(Keep::New, None).await.expect("steps");
-        fixture.run(&contraction).await.expect("it is contracted");
+        let contraction = fixture.contraction(Keep::New, None).await.expect("the steps should be planned");
+        fixture.run(&contraction).await.expect("the contraction should succeed");
         assert_executes(&new, &["named", "written", "changed", "star"]).await;
         // The old application should be gone by now. If it is still running, it gets an error.
         assert_result_type_changed(&old, "written").await;
         fixture
-            .run(&fixture.contraction(Keep::Tables, None).await.expect("steps"))
+            .run(&fixture.contraction(Keep::Tables, None).await.expect("the steps should be planned"))
             .await
-            .expect("the views go");
+            .expect("the views should be dropped");
         assert_executes(&new, &["named", "changed"]).await;
         assert_result_type_changed(&new, "star").await;
     });

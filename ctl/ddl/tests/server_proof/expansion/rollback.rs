@@ -1,4 +1,5 @@
-//! Tests that aborting an expansion at any step restores the old schema and loses no writes.
+//! Tests that aborting `pgctl ddl expand` at any step restores the old schema and loses no writes. The old application
+//! uses the tables, and the new one the views in `app_v2`.
 
 use super::super::on_each_version;
 use super::side_by_side::{CHANGE, SETUP};
@@ -16,6 +17,7 @@ INSERT INTO app_v2.orders (id, customer, amount, remark, parcel) VALUES (5001, 2
 UPDATE app_v2.orders SET amount = amount * 2, parcel = NULL WHERE id = 5000;
 ";
 
+/// A query for a checksum of the rows as the old application sees them.
 const DATA: &str = "SELECT md5(string_agg(format('%s %s %s %s %s', id, customer, amount, note, parcel), ',' ORDER BY id)) FROM public.orders";
 
 #[test]
@@ -33,16 +35,16 @@ fn abort_after_any_step_restores_schema_and_keeps_rows() {
                     .await
                     .unwrap_or_else(|error| panic!("{:?}: {}", step.sql, error_message(&error)));
             }
-            fixture.admin.batch_execute(OLD_WRITES).await.expect("old writes");
+            fixture.admin.batch_execute(OLD_WRITES).await.expect("the old application's writes should succeed");
             let mut expected = "5000 250 9";
             if done == count {
-                fixture.admin.batch_execute(NEW_WRITES).await.expect("new writes");
+                fixture.admin.batch_execute(NEW_WRITES).await.expect("the new application's writes should succeed");
                 let seen = fixture
                     .query_value("SELECT format('%s %s', amount, parcel) FROM orders WHERE id = 5001")
                     .await;
                 assert_eq!(
                     seen, "726 11",
-                    "what the new program wrote, as the old one sees it"
+                    "the old application must see the new application's write, converted"
                 );
                 expected = "5000 500 ";
             }
@@ -52,7 +54,7 @@ fn abort_after_any_step_restores_schema_and_keeps_rows() {
                 .await
                 .unwrap_or_else(|error| panic!("after step {done}: {}", error_message(&error)));
             assert_eq!(fixture.schema().await, schema, "after {done} steps");
-            assert_eq!(fixture.query_value(DATA).await, data, "behind {done} steps");
+            assert_eq!(fixture.query_value(DATA).await, data, "the data changed when reverting {done} steps");
             let row = fixture
                 .query_value("SELECT format('%s %s %s', id, amount, parcel) FROM orders WHERE id = 5000")
                 .await;
@@ -69,19 +71,19 @@ fn removes_version_left_by_aborted_rollout() {
         for done in [1, 2, 3, count / 2, count - 1, count] {
             let fixture = Fixture::new(&server, SETUP).await;
             let plan = fixture.plan(CHANGE).await;
-            fixture.run(&plan[..done]).await.expect("steps");
-            fixture.admin.batch_execute(OLD_WRITES).await.expect("old writes");
+            fixture.run(&plan[..done]).await.expect("the steps should be planned and run");
+            fixture.admin.batch_execute(OLD_WRITES).await.expect("the old application's writes should succeed");
             let data = fixture.query_value(DATA).await;
             let rollback = fixture
                 .contraction(Keep::Old, Some(1))
                 .await
-                .expect("rollback steps");
+                .expect("the rollback should be planned");
             fixture
                 .run(&rollback)
                 .await
                 .unwrap_or_else(|error| panic!("after step {done}: {}", error_message(&error)));
             assert_eq!(fixture.schema().await, schema, "after {done} steps");
-            assert_eq!(fixture.query_value(DATA).await, data, "behind {done} steps");
+            assert_eq!(fixture.query_value(DATA).await, data, "the data changed when reverting {done} steps");
         }
     });
 }
@@ -90,14 +92,14 @@ fn removes_version_left_by_aborted_rollout() {
 fn rejects_rollback_in_use_and_incomplete_contraction() {
     on_each_version(async |server| {
         let fixture = Fixture::new(&server, SETUP).await;
-        fixture.run(&fixture.plan(CHANGE).await).await.expect("it opens");
-        fixture.admin.batch_execute(OLD_WRITES).await.expect("old writes");
-        fixture.admin.batch_execute(NEW_WRITES).await.expect("new writes");
+        fixture.run(&fixture.plan(CHANGE).await).await.expect("the new version should open");
+        fixture.admin.batch_execute(OLD_WRITES).await.expect("the old application's writes should succeed");
+        fixture.admin.batch_execute(NEW_WRITES).await.expect("the new application's writes should succeed");
         let rollback = fixture
             .contraction(Keep::Old, Some(5))
             .await
-            .expect("rollback steps");
-        let refused = fixture.run(&rollback).await.expect_err("it is in use");
+            .expect("the rollback should be planned");
+        let refused = fixture.run(&rollback).await.expect_err("contraction should fail while the removed version is in use");
         assert!(
             error_message(&refused).contains("new version was written to"),
             "{}",
@@ -109,31 +111,31 @@ fn rejects_rollback_in_use_and_incomplete_contraction() {
             .worker
             .batch_execute("CREATE INDEX since ON orders (amount, note)")
             .await
-            .expect("an index");
+            .expect("the index should be created");
         let refused = fixture
             .contraction(Keep::New, None)
             .await
-            .expect_err("the index would be lost");
+            .expect_err("contraction should be rejected because it would drop the index");
         assert!(refused.join(" ").contains("the index since"), "{refused:?}");
         fixture
             .worker
             .batch_execute("DROP INDEX since; CREATE VIEW v AS SELECT amount FROM orders")
             .await
-            .expect("a view");
+            .expect("the index should be dropped and the view created");
         let refused = fixture
             .contraction(Keep::New, None)
             .await
-            .expect_err("the view would be lost");
+            .expect_err("contraction should be rejected because it would drop the view");
         assert!(refused.join(" ").contains("view public.v"), "{refused:?}");
         fixture
             .worker
             .batch_execute("DROP VIEW v; DROP INDEX pgctl_new_orders_amount")
             .await
-            .expect("an index less");
+            .expect("the index should be dropped");
         let refused = fixture
             .contraction(Keep::New, None)
             .await
-            .expect_err("its twin is gone");
+            .expect_err("contraction should be rejected because the replacement index is missing");
         assert!(refused.join(" ").contains("orders_amount"), "{refused:?}");
         fixture
             .worker
@@ -143,7 +145,7 @@ fn rejects_rollback_in_use_and_incomplete_contraction() {
         let contraction = fixture
             .contraction(Keep::New, None)
             .await
-            .expect("neither is missed");
-        fixture.run(&contraction).await.expect("it is contracted");
+            .expect("contraction should be allowed once the index and its replacement are both dropped");
+        fixture.run(&contraction).await.expect("the contraction should succeed");
     });
 }

@@ -1,4 +1,6 @@
-//! Tests what each application version reads after the other has written.
+//! Tests what each application reads after the other has written, during `pgctl ddl expand`. The old application uses
+//! the table `t`, and the new one the view `app_v2.t`. `pgctl_new_a` is the added column that stores `a` in its new
+//! type.
 
 use super::super::on_each_version;
 use super::{Fixture, error_message, query_value};
@@ -26,11 +28,11 @@ async fn open(fixture: &Fixture) {
     let expansion = fixture
         .validate("app_v2", CHANGE, overrides)
         .await
-        .expect("it can be");
+        .expect("the change should pass validation");
     fixture
-        .run(&steps(&expansion).expect("steps"))
+        .run(&steps(&expansion).expect("the steps should be planned"))
         .await
-        .expect("it opens");
+        .expect("the new version should open");
 }
 
 #[test]
@@ -131,13 +133,13 @@ fn each_version_reads_writes_of_the_other() {
                 "SELECT format('%s|%s', o.a, n.a) FROM t o JOIN app_v2.t n ON n.id = o.id WHERE o.id = 3",
             )
             .await;
-            client.batch_execute("ROLLBACK").await.expect("back");
+            client.batch_execute("ROLLBACK").await.expect("ROLLBACK should succeed");
             assert_eq!(found, format!("{old}|{new}"), "{writes}");
         }
         // A write from a function with its own search path is attributed to the right version.
         let pinned = "CREATE FUNCTION public.pinned() RETURNS void LANGUAGE sql SET search_path = app_v2, public AS 'UPDATE t SET a = 83 WHERE id = 1'; \
                       SET search_path = public; SELECT public.pinned(); RESET search_path";
-        fixture.admin.batch_execute(pinned).await.expect("a function");
+        fixture.admin.batch_execute(pinned).await.expect("the function should be created and run");
         assert_eq!(
             fixture
                 .query_value("SELECT a || ' ' || touched FROM t WHERE id = 1")
@@ -154,7 +156,7 @@ fn each_version_reads_writes_of_the_other() {
             .admin
             .batch_execute("UPDATE app_v2.t SET a = 1e30 WHERE id = 1")
             .await;
-        assert!(refused.is_err(), "the value does not fit in the old column");
+        assert!(refused.is_err(), "a value that does not fit in the old column must be rejected");
     });
 }
 
@@ -163,36 +165,36 @@ fn renames_need_no_trigger_and_versions_can_be_chained() {
     on_each_version(async |server| {
         let fixture = Fixture::new(&server, SETUP).await;
         let change = "ALTER TABLE t RENAME COLUMN a TO amount; ALTER TABLE t RENAME TO things;";
-        fixture.run(&fixture.plan(change).await).await.expect("it opens");
+        fixture.run(&fixture.plan(change).await).await.expect("the new version should open");
         fixture
             .admin
             .batch_execute(
                 "INSERT INTO t VALUES (3, 5); UPDATE app_v2.things SET amount = amount + 1 WHERE id = 3",
             )
             .await
-            .expect("both");
+            .expect("writes through both versions should succeed");
         assert_eq!(fixture.query_value("SELECT a FROM t WHERE id = 3").await, "6");
         let count = "SELECT count(*) FROM pg_trigger WHERE tgrelid = 't'::regclass AND NOT tgisinternal";
-        assert_eq!(fixture.query_value(count).await, "1", "a trigger is not needed");
+        assert_eq!(fixture.query_value(count).await, "1", "a rename must not add a trigger");
         let broken = fixture
             .contraction(Keep::New, Some(1))
             .await
-            .expect_err("a trigger would break");
+            .expect_err("contraction should be rejected because a trigger uses the old column name");
         assert!(broken.join(" ").contains("trigger touch"), "{broken:?}");
         fixture
             .worker
             .batch_execute("DROP TRIGGER touch ON t")
             .await
-            .expect("it goes");
+            .expect("the trigger should be dropped");
         let again = fixture
             .validate("app_v3", change, Overrides::default())
             .await
-            .expect_err("one is open");
+            .expect_err("a second version should be rejected while the first is open");
         assert!(again.join(" ").contains("app_v2"), "{again:?}");
         fixture
-            .run(&fixture.contraction(Keep::New, Some(1)).await.expect("steps"))
+            .run(&fixture.contraction(Keep::New, Some(1)).await.expect("the steps should be planned"))
             .await
-            .expect("contracted");
+            .expect("the contraction should succeed");
         assert_eq!(
             fixture
                 .query_value("SELECT amount FROM public.things WHERE id = 3")
@@ -208,16 +210,16 @@ fn renames_need_no_trigger_and_versions_can_be_chained() {
                 Overrides::default(),
             )
             .await
-            .expect("the next");
+            .expect("the next version should pass validation");
         fixture
-            .run(&steps(&next).expect("steps"))
+            .run(&steps(&next).expect("the steps should be planned"))
             .await
-            .expect("it opens");
+            .expect("the new version should open");
         fixture
             .admin
             .batch_execute("UPDATE app_v2.things SET amount = 7 WHERE id = 3; INSERT INTO app_v3.things (id, amount) VALUES (4, 8)")
             .await
-            .expect("both");
+            .expect("writes through both versions should succeed");
         assert_eq!(
             fixture
                 .query_value("SELECT amount FROM app_v3.things WHERE id = 3")
@@ -231,9 +233,9 @@ fn renames_need_no_trigger_and_versions_can_be_chained() {
             "8"
         );
         fixture
-            .run(&fixture.contraction(Keep::New, None).await.expect("steps"))
+            .run(&fixture.contraction(Keep::New, None).await.expect("the steps should be planned"))
             .await
-            .expect("contracted");
+            .expect("the contraction should succeed");
         assert_eq!(
             fixture
                 .query_value("SELECT to_regclass('app_v2.things')::text IS NULL")
@@ -256,21 +258,21 @@ fn identity_column_continues_its_sequence() {
                      INSERT INTO t (b) VALUES ('a'), ('b'); GRANT SELECT, INSERT ON t TO program;";
         let fixture = Fixture::new(&server, setup).await;
         let plan = fixture.plan("ALTER TABLE t ALTER COLUMN id TYPE bigint").await;
-        fixture.run(&plan).await.expect("it opens");
-        let app = server.connect().await.expect("a connection");
-        app.batch_execute("SET ROLE program").await.expect("a role");
+        fixture.run(&plan).await.expect("the new version should open");
+        let app = server.connect().await.expect("connecting to the server should succeed");
+        app.batch_execute("SET ROLE program").await.expect("SET ROLE should succeed");
         let insert = |into: &str| format!("INSERT INTO {into} (b) VALUES ('c') RETURNING id");
         let mut last = 6;
         for into in ["t", "app_v2.t", "t", "app_v2.t"] {
-            let id: i64 = query_value(&app, &insert(into)).await.parse().expect("a number");
-            assert!(id > last && id % 5 == 1, "{id} behind {last}");
+            let id: i64 = query_value(&app, &insert(into)).await.parse().expect("the ID should be a number");
+            assert!(id > last && id % 5 == 1, "ID {id} does not continue the sequence after {last}");
             last = id;
         }
-        let contraction = fixture.contraction(Keep::New, None).await.expect("steps");
-        fixture.run(&contraction).await.expect("contracted");
+        let contraction = fixture.contraction(Keep::New, None).await.expect("the steps should be planned");
+        fixture.run(&contraction).await.expect("the contraction should succeed");
         for into in ["t", "app_v2.t"] {
-            let id: i64 = query_value(&app, &insert(into)).await.parse().expect("a number");
-            assert!(id > last && id % 5 == 1, "{id} behind {last}");
+            let id: i64 = query_value(&app, &insert(into)).await.parse().expect("the ID should be a number");
+            assert!(id > last && id % 5 == 1, "ID {id} does not continue the sequence after {last}");
             last = id;
         }
         for (sql, expected) in [
@@ -295,7 +297,7 @@ fn identity_column_continues_its_sequence() {
             app.batch_execute("INSERT INTO t (id) VALUES (1000)")
                 .await
                 .is_err(),
-            "it is ALWAYS"
+            "a GENERATED ALWAYS column must reject an explicit value"
         );
     });
 }

@@ -1,5 +1,6 @@
-//! Tests old and new applications writing concurrently through shared connections, from before the version opens until
-//! after it is contracted.
+//! Tests an old and a new application writing concurrently through shared connections, from before `pgctl ddl expand`
+//! until after `pgctl ddl contract`. The old application uses the tables, with amounts in cents. The new one uses the
+//! views in `app_v2`, with decimal amounts.
 
 use super::super::on_each_version;
 use super::{Fixture, error_message, query_value};
@@ -40,12 +41,12 @@ struct Pool {
 
 impl Pool {
     async fn transaction(&self, sql: &str) -> String {
-        let client = self.free.lock().await.recv().await.expect("a connection");
+        let client = self.free.lock().await.recv().await.expect("a connection should be available");
         let answer = client.simple_query(&format!("BEGIN; {sql}; COMMIT")).await;
         let answer = answer.unwrap_or_else(|error| panic!("{sql}: {}", error_message(&error)));
         self.release
             .send(client)
-            .unwrap_or_else(|_| panic!("the pool is there"));
+            .unwrap_or_else(|_| panic!("the pool was closed"));
         let value = answer.iter().rev().find_map(|message| match message {
             tokio_postgres::SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
             _ => None,
@@ -56,6 +57,7 @@ impl Pool {
 
 /// An application that uses either the old or the new version.
 struct Application {
+    /// Whether the application uses the new version.
     new: bool,
     pool: Arc<Pool>,
     stop: Arc<AtomicBool>,
@@ -103,12 +105,12 @@ impl Application {
                 1 + round % 10,
                 self.format_amount(cents)
             );
-            let id: u64 = self.transaction(&insert).await.parse().expect("an id");
+            let id: u64 = self.transaction(&insert).await.parse().expect("the ID should be a number");
             own_rows.insert(id, (cents, format!("r{round}")));
             let (chosen, row) = own_rows
                 .iter_mut()
-                .nth(usize::try_from(round * 7).expect("small") % usize::try_from(round).expect("small"))
-                .expect("a row");
+                .nth(usize::try_from(round * 7).expect("the round number should fit in usize") % usize::try_from(round).expect("small"))
+                .expect("the chosen row should exist");
             row.0 += 7;
             row.1.push('x');
             let update = format!(
@@ -151,9 +153,9 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
         let fixture = Fixture::new(&server, SETUP).await;
         let (back, free) = mpsc::unbounded_channel();
         for _ in 0..3 {
-            let client = server.connect().await.expect("a connection");
-            client.batch_execute("SET ROLE program").await.expect("a role");
-            back.send(client).unwrap_or_else(|_| panic!("the pool is there"));
+            let client = server.connect().await.expect("a connection should be available");
+            client.batch_execute("SET ROLE program").await.expect("SET ROLE should succeed");
+            back.send(client).unwrap_or_else(|_| panic!("the pool was closed"));
         }
         let pool = Arc::new(Pool {
             free: Mutex::new(free),
@@ -194,22 +196,22 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
         assert_eq!(fixture.query_value(differ).await, "0", "the versions differ");
 
         // Use of the old version is detected, first from its writes and then from a read-only session.
-        let early = fixture.contraction(Keep::New, Some(2)).await.expect("steps");
-        let refused = fixture.run(&early).await.expect_err("it is in use");
+        let early = fixture.contraction(Keep::New, Some(2)).await.expect("the steps should be planned");
+        let refused = fixture.run(&early).await.expect_err("contraction should fail while the old version is in use");
         assert!(
             error_message(&refused).contains("old version"),
             "{}",
             error_message(&refused)
         );
         stop_old.store(true, Ordering::Relaxed);
-        let (old_rows, old_rounds) = old.await.expect("the old program");
+        let (old_rows, old_rounds) = old.await.expect("the old application should not panic");
         tokio::time::sleep(Duration::from_millis(3_500)).await;
-        let reader = server.connect().await.expect("a connection");
+        let reader = server.connect().await.expect("a connection should be available");
         reader
             .batch_execute("BEGIN; SELECT count(*) FROM orders")
             .await
-            .expect("a reader");
-        let refused = fixture.run(&early).await.expect_err("it is in use");
+            .expect("the reader's statement should succeed");
+        let refused = fixture.run(&early).await.expect_err("contraction should fail while the old version is in use");
         assert!(
             error_message(&refused).contains("uses public.orders"),
             "{}",
@@ -217,7 +219,7 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
         );
         reader.batch_execute("COMMIT").await.expect("a reader");
 
-        let contraction = fixture.contraction(Keep::New, Some(2)).await.expect("steps");
+        let contraction = fixture.contraction(Keep::New, Some(2)).await.expect("the steps should be planned");
         for step in &contraction {
             fixture
                 .step(step)
@@ -230,7 +232,7 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
         })
         .await;
         stop_new.store(true, Ordering::Relaxed);
-        let (new_rows, new_rounds) = new.await.expect("the new program");
+        let (new_rows, new_rounds) = new.await.expect("the new application should not panic");
 
         assert_eq!(fixture.versions().await[0].state, State::Contracted);
         for (id, (cents, note)) in old_rows.iter().chain(&new_rows) {
@@ -246,18 +248,18 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
         let all = fixture
             .query_value("SELECT round(amount)::text FROM public.orders WHERE id = 1")
             .await;
-        assert_eq!(all, (old_rounds + new_rounds).to_string(), "additions to one row");
+        assert_eq!(all, (old_rounds + new_rounds).to_string(), "every increment of the shared row must be counted");
         let untouched = "SELECT count(*) FROM orders WHERE id BETWEEN 2 AND 1500 AND amount <> id / 100.0";
         assert_eq!(
             fixture.query_value(untouched).await,
             "0",
-            "rows that were never updated"
+            "rows that were never updated must have their converted values"
         );
         assert_final_schema(&fixture).await;
         fixture
-            .run(&fixture.contraction(Keep::Tables, None).await.expect("steps"))
+            .run(&fixture.contraction(Keep::Tables, None).await.expect("the steps should be planned"))
             .await
-            .expect("the views go");
+            .expect("the views should be dropped");
         assert_eq!(
             fixture
                 .query_value("SELECT count(*) FROM pg_namespace WHERE nspname = 'app_v2'")

@@ -1,4 +1,5 @@
-//! Tests that objects that cannot be migrated are reported by name, with a remedy, before anything changes.
+//! Tests that `pgctl ddl expand` reports objects that it cannot migrate by name, with a remedy, before anything
+//! changes.
 
 use super::super::on_each_version;
 use super::{Fixture, error_message};
@@ -188,11 +189,11 @@ fn rejects_objects_that_cannot_be_migrated() {
             .admin
             .batch_execute("CREATE PUBLICATION u FOR TABLE t")
             .await
-            .expect("a publication");
+            .expect("the publication should be created");
         let refused = fixture
             .validate("app_v2", change, Overrides::default())
             .await
-            .expect_err("published");
+            .expect_err("a published table should be rejected");
         assert!(refused.join(" ").contains("--subscribers-ready"), "{refused:?}");
         let overrides = Overrides {
             published: true,
@@ -201,16 +202,17 @@ fn rejects_objects_that_cannot_be_migrated() {
         fixture
             .validate("app_v2", change, overrides)
             .await
-            .expect("subscribers are ready");
-        // A publication's column list excludes the shadow columns, but the server refuses to drop a listed column.
+            .expect("the override should allow a published table");
+        // A publication's column list excludes the columns that the expansion adds, but the server refuses to drop a
+        // listed column.
         if server.version >= 15 {
             let listed = async |columns: &str| {
                 let sql = format!("DROP PUBLICATION u; CREATE PUBLICATION u FOR TABLE t ({columns})");
-                fixture.admin.batch_execute(&sql).await.expect("a publication");
+                fixture.admin.batch_execute(&sql).await.expect("the publication should be created");
                 fixture.validate("app_v2", change, Overrides::default()).await
             };
-            listed("id").await.expect("subscribers see nothing of it");
-            let refused = listed("id, a").await.expect_err("it names the column");
+            listed("id").await.expect("a column list without the changed column should be accepted");
+            let refused = listed("id, a").await.expect_err("a column list with the changed column should be rejected");
             assert!(
                 refused
                     .join(" ")
@@ -222,11 +224,11 @@ fn rejects_objects_that_cannot_be_migrated() {
             .admin
             .batch_execute("DROP PUBLICATION u; REVOKE CREATE ON DATABASE postgres FROM app; ALTER TABLE t OWNER TO program")
             .await
-            .expect("rights");
+            .expect("the privileges should be revoked");
         let refused = fixture
             .validate("app_v2", change, Overrides::default())
             .await
-            .expect_err("no rights");
+            .expect_err("a role without privileges should be rejected");
         assert!(refused.len() == 2, "{refused:?}");
     });
 }
@@ -293,9 +295,9 @@ fn invalid_conversions_fail_before_affecting_applications() {
                 Overrides::default(),
             )
             .await
-            .expect("it may be tried");
-        let plan = steps(&expansion).expect("steps");
-        let refused = fixture.run(&plan).await.expect_err("'x' is no number");
+            .expect("the change should pass validation");
+        let plan = steps(&expansion).expect("the steps should be planned");
+        let refused = fixture.run(&plan).await.expect_err("converting 'x' to an integer should fail");
         assert!(
             error_message(&refused).contains("invalid input syntax"),
             "{}",

@@ -1,4 +1,5 @@
-//! The rules for which procedures may start while another one is in progress.
+//! The rules for which procedures (long operations, such as a switchover or restore) may start while another one is in
+//! progress.
 //!
 //! Automatic failover is not a procedure, and nothing here can block it.
 
@@ -9,19 +10,23 @@ use crate::cluster::{ClusterState, Rejected, SitePhase, UpgradePhase};
 /// A condition of the cluster that can block a procedure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Condition {
+    /// An in-place restore is in progress.
     Restore,
     /// A switchover or manual failover.
     ChangeOfPrimary,
     /// Clients are being moved between versions, or `pg_upgrade` has stopped the cluster.
     Cutover,
+    /// A major upgrade is in progress, in any phase.
     Upgrade,
     /// The primary is shutting down for `site follow`.
     SiteChange,
+    /// The cluster is read-only and replicates from another cluster.
     StandbyCluster,
+    /// An operator has paused automatic promotions and restarts.
     Pause,
 }
 
-/// In the order in which they are reported.
+/// All conditions, in the order in which they are checked. Only the first that blocks a procedure is reported.
 const CONDITIONS: [Condition; 7] = [
     Condition::Restore,
     Condition::ChangeOfPrimary,
@@ -70,7 +75,8 @@ fn blocks(condition: Condition, procedure: ProcedureKind) -> Option<u64> {
         },
         Condition::StandbyCluster => match procedure {
             Restart | Upgrade | Rollout | Job(_) => new,
-            // The first three need a primary, and report that it is missing.
+            // A switchover, manual failover or restore needs a primary, and fails later with the error that there is
+            // none.
             Switchover | ManualFailover | Restore | Reinit | SiteFollow => None,
             SitePromote | PasswordRotation => None,
         },

@@ -1,4 +1,5 @@
-//! The commands that apply to procedures of every kind.
+//! The commands that pause, resume, cancel and report on procedures (long operations, such as a switchover or backup)
+//! of every kind.
 
 use super::tracking::truncate_text;
 use super::{
@@ -30,7 +31,8 @@ pub enum ProcedureControl {
 pub enum ProcedureCommand {
     /// An operator pauses, resumes or cancels a procedure.
     Control { id: u64, control: ProcedureControl },
-    /// The runner reports the result of the last attempt at the current step.
+    /// The agent that runs the procedure reports the result of its last attempt at the current step. `error` is `None`
+    /// after a success.
     Report {
         key: ProcedureKey,
         error: Option<StepError>,
@@ -43,7 +45,7 @@ pub enum ProcedureCommand {
         request: RequestId,
         old: Option<DataId>,
     },
-    /// Ends a reinitialization or a password rotation.
+    /// Ends a reinitialization or a password rotation. `failure` is `None` if it succeeded.
     End {
         key: ProcedureKey,
         failure: Option<String>,
@@ -205,7 +207,7 @@ impl ClusterState {
             }
             _ => self.set_paused(record, false, at),
         };
-        // The runner retries a failed step as soon as its error is cleared.
+        // The agent that runs the procedure retries a failed step as soon as its error is cleared.
         let cleared = self
             .procedures
             .find_mut(&record.key)
@@ -280,7 +282,8 @@ impl ClusterState {
             },
             ProcedureKind::Upgrade => self.request_upgrade_action(UpgradeRequest::Abort, at),
             ProcedureKind::SiteFollow => {
-                // No server follows the source cluster before the stop is confirmed, which ends the procedure.
+                // Canceling is safe: no server replicates from the source cluster until the primary's stop is
+                // confirmed, and that confirmation ends the procedure.
                 self.following = None;
                 self.record_event(at, "site-follow-canceled", why);
                 Ok(Applied::Done)

@@ -1,4 +1,5 @@
-//! Step errors and the retry policy.
+//! Errors in the steps of a procedure (a long operation, such as a switchover or backup), and the policy for retrying
+//! them.
 
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -80,7 +81,7 @@ pub struct Retry {
     pub class: ErrorClass,
     /// The delay before the next attempt; `None` if there is none.
     pub after: Option<Duration>,
-    /// Whether to record the error. Brief transient errors are normal.
+    /// Whether to store the error in the procedure's record. Brief transient errors are normal, and are not stored.
     pub record: bool,
 }
 

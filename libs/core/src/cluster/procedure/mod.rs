@@ -1,12 +1,13 @@
-//! Procedures: the long operations that operators and schedules start.
+//! Procedures: the long operations that operators and schedules start, such as a switchover or a backup.
 //!
-//! Each kind stores its own parameters and phase, in the format that released agents share. `status` describes all
-//! kinds in a common form, and `tracking` derives a [`ProcedureRecord`] from that after every command.
+//! Each kind stores its own parameters and phase, in a format that is compatible with released agents. The `status`
+//! module describes all kinds in a common form, from which the `tracking` module derives a [`ProcedureRecord`] after
+//! every command.
 //!
 //! Invariants, from [`PROCEDURE_LEVEL`] on:
 //!
 //! * A procedure is in progress exactly when it has a record without an outcome, whichever command started or ended it.
-//! * No procedure blocks an automatic failover, and none changes a role itself.
+//! * No procedure blocks an automatic failover, and none promotes or demotes a server itself.
 
 mod conflicts;
 mod control;

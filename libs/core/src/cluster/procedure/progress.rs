@@ -1,4 +1,5 @@
-//! Progress within a step. It is sent in node reports, not in the Raft log.
+//! Progress within one step of a long operation, such as the bytes copied so far. It is sent in the nodes' status
+//! reports, not in the Raft log.
 
 use super::ProcedureKind;
 use serde::{Deserialize, Serialize};
@@ -18,8 +19,9 @@ pub enum WorkUnit {
 pub struct WorkProgress {
     pub kind: ProcedureKind,
     pub unit: WorkUnit,
+    /// The amount of work completed, in `unit`.
     pub done: u64,
-    /// An estimate, if there is one.
+    /// The estimated total amount of work, if there is an estimate.
     pub total: Option<u64>,
     /// The value of `done` when the measurement started, which was `elapsed` ago.
     pub initial: u64,
@@ -27,7 +29,7 @@ pub struct WorkProgress {
 }
 
 impl WorkProgress {
-    /// Returns the average rate; `None` during the first second.
+    /// Returns the average rate in units per second; `None` during the first second.
     #[must_use]
     pub fn per_second(&self) -> Option<u64> {
         let units = u128::from(self.measured()?);

@@ -1,4 +1,4 @@
-//! The record that the replicated state keeps for a procedure of any kind.
+//! The record that the replicated state keeps for each procedure: a long operation, such as a switchover or backup.
 
 use super::{Reinit, StepError};
 use crate::cluster::JobKind;
@@ -14,13 +14,20 @@ pub enum ProcedureKind {
     Switchover,
     ManualFailover,
     Restart,
+    /// Replaces a standby's data directory with a new copy.
     Reinit,
+    /// An in-place point-in-time recovery.
     Restore,
+    /// A schema change in resumable steps.
     Rollout,
+    /// A major version upgrade of PostgreSQL.
     Upgrade,
+    /// Turns this cluster into a standby cluster of another one.
     SiteFollow,
+    /// Promotes a standby cluster.
     SitePromote,
     PasswordRotation,
+    /// A scheduled job, such as a backup.
     Job(JobKind),
 }
 
@@ -44,11 +51,13 @@ impl ProcedureKind {
     }
 }
 
-/// Identifies a procedure at every feature level.
+/// Identifies a procedure. Unlike a record's `id`, the key also exists in clusters whose agents are too old to keep
+/// records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcedureKey {
     pub kind: ProcedureKind,
-    /// The request that started it, or the name of a job. Empty for site changes, which do not store their request.
+    /// The ID of the request that started the procedure, or the ID of a job. Empty for `SiteFollow` and `SitePromote`,
+    /// which do not store their request.
     pub request: String,
 }
 
@@ -101,7 +110,7 @@ pub struct ProcedureOutcome {
     pub at: WallTime,
 }
 
-/// When the errors of a step were recorded, since it last made progress.
+/// When the first and the latest error of a step were recorded, since the step last made progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorTimes {
     pub first: WallTime,
@@ -111,7 +120,7 @@ pub struct ErrorTimes {
 /// One procedure, in progress or ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcedureRecord {
-    /// Counts from 1.
+    /// The number that identifies the procedure to operators, counted from 1.
     pub id: u64,
     pub key: ProcedureKey,
     /// The object of the procedure, for display.
@@ -127,14 +136,18 @@ pub struct ProcedureRecord {
     /// Valid while `error` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error_times: Option<ErrorTimes>,
-    /// The epoch whose promotion completes it, once that epoch has been granted.
+    /// Set once a new primary has been chosen and only its promotion is left: the epoch that was granted to that
+    /// primary.
     pub awaits: Option<Epoch>,
+    /// `None` while the procedure is in progress.
     pub outcome: Option<ProcedureOutcome>,
 }
 
-/// The records, and the state of the kinds that released agents do not replicate.
+/// All procedure records, and the state of reinitializations and password rotations, which older agents do not
+/// replicate.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Procedures {
+    /// The highest record ID assigned so far.
     pub last_id: u64,
     /// Oldest first.
     pub records: Vec<ProcedureRecord>,

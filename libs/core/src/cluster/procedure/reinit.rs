@@ -17,6 +17,7 @@ pub(crate) const PRIMARY_CHANGED: &str = "the primary changed before the data di
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reinit {
     pub request: RequestId,
+    /// Delete the old data directory instead of keeping it.
     pub delete_old_data: bool,
     /// The request is valid in this epoch only: the next primary may depend on the node's data.
     pub epoch: Epoch,
@@ -27,6 +28,7 @@ pub struct Reinit {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ReinitPhase {
+    /// The node has not touched its data directory yet.
     Requested,
     /// The node replaces the data directory `old`, which is `None` if the directory has no ID.
     Replacing {
@@ -119,7 +121,8 @@ impl ClusterState {
         }
     }
 
-    /// Ends the requests that must not take effect at some later time.
+    /// Cancels the reinitializations that a change in the cluster has overtaken, so that they cannot take effect
+    /// unexpectedly later.
     pub(super) fn end_obsolete_reinits(&mut self, at: WallTime) {
         let promotes = self
             .following

@@ -5,8 +5,10 @@
 pub struct RestartCandidate<N> {
     pub node: N,
     pub is_primary: bool,
+    /// Whether a changed parameter takes effect only after a restart.
     pub has_pending_restart: bool,
-    /// Whether a parameter was lowered whose value on a standby must not be lower than on the primary.
+    /// Whether a parameter such as `max_connections` was lowered. A standby's value must not be below the primary's, so
+    /// the primary must restart first.
     pub has_lowered: bool,
 }
 
@@ -15,14 +17,16 @@ pub struct RestartCandidate<N> {
 pub struct RestartSelection<'a, N> {
     /// Empty selects all data nodes.
     pub nodes: &'a [N],
+    /// Select only the servers that have a pending restart.
     pub only_pending: bool,
+    /// Restart the primary without a switchover.
     pub in_place: bool,
 }
 
 /// The servers to restart.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestartPlan<N> {
-    /// In their expected order.
+    /// The servers, in the order in which they are expected to restart.
     pub nodes: Vec<N>,
     /// The primary, if it is included.
     pub primary: Option<N>,

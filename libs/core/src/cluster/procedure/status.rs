@@ -1,4 +1,5 @@
-//! Describes the procedures in progress in a form that is common to all kinds.
+//! Describes the procedures (long operations, such as a switchover or backup) that are in progress, in a form that is
+//! common to all kinds.
 
 use super::{ErrorClass, ProcedureKey, ProcedureKind, ProcedureRecord, ProcedureState, ReinitPhase};
 use crate::cluster::{ClusterState, RestorePhase, RolloutPhase, SitePhase, SwitchoverPhase, UpgradePhase};
@@ -9,18 +10,19 @@ use crate::time::WallTime;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProcedureStatus {
     pub key: ProcedureKey,
+    /// The object of the procedure, for display, such as a node name.
     pub subject: String,
     pub step: String,
     pub state: ProcedureState,
     /// The current activity, or the event being waited for.
     pub detail: String,
-    /// The node that does the work; `None` for the coordinator.
+    /// The node that does the work; `None` if the coordinator, which runs on the Raft leader, does it.
     pub executor: Option<NodeId>,
     /// Completed and total steps, for kinds with a variable number of steps.
     pub steps: Option<(usize, usize)>,
-    /// When it starts, if it is scheduled.
+    /// The start time of a scheduled procedure.
     pub due: Option<WallTime>,
-    /// When it started, for kinds that store that.
+    /// When the procedure started, for the kinds that store their start time.
     pub(super) since: Option<WallTime>,
     /// Whether the record's `paused` flag can delay the next step.
     pub(super) can_pause: bool,

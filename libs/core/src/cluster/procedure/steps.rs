@@ -1,4 +1,5 @@
-//! The step functions of upgrades and scheduled jobs. For rollouts, see [`crate::rollout::next_move`].
+//! Chooses a node's next step in a major upgrade or a scheduled job. For schema rollouts, see
+//! [`crate::rollout::next_move`].
 
 use crate::cluster::{ClusterState, JobKind, UpgradePhase, UpgradeRequest};
 use crate::ids::{Epoch, NodeId};
@@ -8,7 +9,9 @@ use crate::ids::{Epoch, NodeId};
 pub enum UpgradeStep {
     /// Records a phase that needs no other work.
     Enter(UpgradePhase),
+    /// Creates the new cluster.
     Build,
+    /// Copies the data to the new cluster.
     Copy,
     /// Pauses the upgrade before a disk fills up.
     PauseForSpace,
@@ -16,6 +19,7 @@ pub enum UpgradeStep {
     Hold,
     /// Checks and maintains replication to the new cluster.
     Follow,
+    /// Switches the clients to the new cluster.
     CutOver,
     /// Maintains reverse replication, then executes the request, if there is one.
     Switched(Option<UpgradeRequest>),
@@ -27,6 +31,7 @@ pub enum UpgradeStep {
     Ready {
         cutover: bool,
     },
+    /// With `pg_upgrade`: converts the data files of the stopped server.
     Convert,
     /// With `pg_upgrade`: gives the converted data directory to the new cluster's agent.
     HandOver,
@@ -87,13 +92,14 @@ pub fn next_upgrade_step(
 /// A node's next action for a scheduled job that is assigned to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JobStep {
-    /// The role is part of the step, so that a promotion interrupts a job that reads the server.
+    /// Runs the job. `on_primary` is whether this node is the primary, or `None` if the job needs no server. A
+    /// promotion therefore changes the step, which interrupts a job that reads from the server.
     Run { on_primary: Option<bool> },
     /// Reports that the job has failed for this reason.
     Abandon(&'static str),
 }
 
-/// Returns the next step for the given `incarnation` of the agent on node `me`.
+/// Returns the next step for the agent on node `me`. `incarnation` is that agent's start counter.
 #[must_use]
 pub fn next_job_step(state: &ClusterState, kind: JobKind, me: NodeId, incarnation: u64) -> Option<JobStep> {
     let job = state.duties.running.get(&kind).filter(|job| job.node == me)?;

@@ -1,4 +1,5 @@
-//! Updates the procedure records after every command.
+//! Keeps the records of procedures (long operations, such as a switchover or backup) in step with the replicated state,
+//! after every command.
 
 use super::{
     PROCEDURE_LEVEL, ProcedureCommand, ProcedureKind, ProcedureOutcome, ProcedureRecord, ProcedureState,
@@ -8,7 +9,8 @@ use crate::cluster::{Cause, ClusterState, Command, JobOutcome, RolloutPhase};
 use crate::time::WallTime;
 use std::borrow::Cow;
 
-/// How many ended procedures are kept. Jobs are counted separately, so that they displace nothing else.
+/// How many ended procedures are kept. Scheduled jobs are counted separately, so that their records do not displace the
+/// others.
 const MAX_ENDED_RECORDS: usize = 30;
 /// The longest text in a record, in characters.
 const TEXT_MAX: usize = 1_000;
@@ -19,7 +21,7 @@ pub(super) fn truncate_text(text: &str) -> String {
 
 /// The result of a procedure that has no step left.
 enum Ending {
-    /// It has led to the current epoch, whose promotion completes it.
+    /// The procedure has chosen the current epoch's primary, and completes when that server is promoted.
     Promotion,
     Outcome(ProcedureState, String),
 }

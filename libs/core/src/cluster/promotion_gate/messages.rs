@@ -1,9 +1,11 @@
-//! Explains why a promotion could lose acknowledged commits.
+//! Builds the message for a promotion that is blocked because it could lose acknowledged commits.
 
 use super::node_names;
 use crate::cluster::{ClusterState, Pledged, Quorum, Replica};
 use crate::reason::Reason;
 
+/// Explains that the nodes in `released`, which have reported their final WAL positions, may lack a commit that was
+/// acknowledged under `rule`. `id` is the ID of the failed check.
 pub(super) fn uncovered(state: &ClusterState, rule: &Quorum, released: &Pledged, id: &str) -> Reason {
     let replica_names =
         |replicas: Vec<Replica>| node_names(state, replicas.into_iter().map(|replica| replica.node));

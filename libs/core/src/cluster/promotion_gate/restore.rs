@@ -1,4 +1,4 @@
-//! The checks that concern an in-place restore.
+//! The checks before a promotion that concern an in-place restore: a point-in-time recovery of the running cluster.
 
 use super::super::{Cause, ClusterState, EpochChange, Release, RestorePhase};
 use super::{accepted_loss, keeps_same_holder};
@@ -58,7 +58,8 @@ pub(super) fn no_restore_in_progress(state: &ClusterState, change: &EpochChange)
     )
 }
 
-/// After an in-place restore, positions in the old history are ahead of the restored one, but must not count.
+/// Checks that no compared WAL position is from before an in-place restore. Such positions are ahead of the restored
+/// one, but must not count.
 pub(super) fn data_is_on_restored_timeline(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "data-is-on-the-restored-line";
     let Some(restored) = state.restores.line else {

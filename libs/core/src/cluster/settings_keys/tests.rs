@@ -1,3 +1,5 @@
+//! Tests for reading and assigning cluster settings by name.
+
 use super::*;
 
 #[test]
@@ -9,7 +11,7 @@ fn every_setting_accepts_its_displayed_value() {
         assert_eq!(
             settings,
             Settings::default(),
-            "{} = {value} changed something",
+            "assigning {} = {value} changed the default settings",
             setting.name
         );
     }
@@ -17,20 +19,20 @@ fn every_setting_accepts_its_displayed_value() {
 
 #[test]
 fn every_field_has_a_key() {
-    let json = serde_json::to_value(Settings::default()).expect("plain data");
-    let fields = json.as_object().expect("a struct");
+    let json = serde_json::to_value(Settings::default()).expect("the settings serialize to JSON");
+    let fields = json.as_object().expect("the settings are a JSON object");
     // Fields that are not serialized at their default are covered by `changes_are_listed_and_reversible`.
     for field in fields.keys().filter(|field| *field != "version") {
         assert!(
             SETTING_KEYS.iter().any(|key| key.name == field),
-            "{field} is not in the table"
+            "{field} is missing from SETTING_KEYS"
         );
     }
-    for field in fields["timing"].as_object().expect("a struct").keys() {
+    for field in fields["timing"].as_object().expect("timing is a JSON object").keys() {
         let name = format!("timing.{field}");
         assert!(
             SETTING_KEYS.iter().any(|key| key.name == name),
-            "{name} is not in the table"
+            "{name} is missing from SETTING_KEYS"
         );
     }
 }
@@ -38,9 +40,9 @@ fn every_field_has_a_key() {
 #[test]
 fn profile_sets_all_timing_parameters() {
     let mut settings = Settings::default();
-    settings.assign("timing", "lan-fast").expect("a profile");
+    settings.assign("timing", "lan-fast").expect("lan-fast is a valid profile");
     assert_eq!(settings.timing, TimingProfile::LanFast.timing());
-    settings.assign("timing.promise_ms", "1100").expect("a number");
+    settings.assign("timing.promise_ms", "1100").expect("1100 is a valid duration");
     assert_eq!(SETTING_KEYS[0].value(&settings), "custom");
 }
 
@@ -57,9 +59,9 @@ fn changes_are_listed_and_reversible() {
             "# readers\nhost all reader 10.0.0.0/8 scram-sha-256\n\n",
         ),
     ] {
-        after.assign(key, value).expect("a setting");
+        after.assign(key, value).expect("the assignment is valid");
     }
-    after.validate().expect("nothing is wrong with it");
+    after.validate().expect("the changed settings are valid");
     let changes = before.changes_to(&after);
     let descriptions: Vec<String> = changes.iter().map(ToString::to_string).collect();
     assert_eq!(
@@ -73,8 +75,8 @@ fn changes_are_listed_and_reversible() {
     );
     for change in changes {
         match change.before {
-            Some(value) => after.assign(&change.key, &value).expect("a setting"),
-            None => after.unassign(&change.key).expect("a setting"),
+            Some(value) => after.assign(&change.key, &value).expect("the old value can be restored"),
+            None => after.unassign(&change.key).expect("the setting can be removed"),
         }
     }
     assert_eq!(after, before);
@@ -126,6 +128,6 @@ fn values_are_stored_in_the_form_that_released_agents_read() {
 fn an_unknown_key_suggests_the_postgres_prefix() {
     let error = Settings::default()
         .assign("work_mem", "64MB")
-        .expect_err("unknown");
+        .expect_err("work_mem is not a cluster setting");
     assert!(error.to_string().contains("postgres.work_mem"), "{error}");
 }

@@ -1,4 +1,5 @@
-//! Bootstrap: chooses the node that supplies the data directory, and grants it the first epoch.
+//! Bootstrap: chooses the node that supplies the data directory (the `creator`), and makes it the first primary by
+//! granting it the first epoch.
 
 use super::{ClusterAction, CoordinatorView, candidate, existing_data};
 use crate::cluster::{Cause, Command, EpochChange, Release, UPGRADE_LEVEL, promotion_gate};

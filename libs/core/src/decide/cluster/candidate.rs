@@ -1,4 +1,8 @@
-//! Chooses the next epoch's lease holder and its synchronous rule.
+//! Chooses the next primary, and the standbys that its commits will wait for (its synchronous rule).
+//!
+//! The choice is among the *pledged* nodes: those that have durably abandoned the old primary and reported their final
+//! WAL position. The result is a *grant*, the log entry that starts the next epoch. It must pass the safety checks in
+//! `promotion_gate`. See `docs/safety.md`, sections 3 and 4.
 
 use super::{CoordinatorView, ReleaseRound};
 use crate::cluster::{Cause, EpochChange, Release, SyncMode, SyncRule, UNKNOWN_LOSS, promotion_gate};
@@ -78,7 +82,8 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
         release.left_out = !position_is_valid(view, *node, release);
     }
     let mut chosen = grant_among(view, round, &valid, why);
-    // A switchover's target is kept only while it can be granted. It must not leave the cluster without a primary.
+    // Keep a switchover's target only if it passes the promotion gate. Insisting on it must not leave the cluster
+    // without a primary.
     let is_final = |change: &EpochChange| {
         change.cause == Cause::ManualFailover
             || ((view.state.switchover.is_some() || primary_after_aborted_restore(view) == Some(change.to))
@@ -163,8 +168,8 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
     chosen
 }
 
-/// Returns whether a node's position counts. WAL written without a grant never does. After an in-place restore, the old
-/// data does not, unless an operator accepts losing the restored data.
+/// Returns whether a node's WAL position may be compared with the others. WAL that a manually promoted server wrote
+/// never may. After an in-place restore, neither may the old data, unless an operator accepts losing the restored data.
 fn position_is_valid(view: &CoordinatorView<'_>, node: NodeId, release: &Release) -> bool {
     if view.state.files_consumed_by_upgrade(node) {
         return false;
@@ -194,7 +199,8 @@ pub(super) fn primary_after_aborted_restore(view: &CoordinatorView<'_>) -> Optio
         .then_some(holder)
 }
 
-/// Returns the fence receipt, unless a later incarnation of its agent is known, which the receipt does not cover.
+/// Returns the old primary's confirmation that its server has stopped, unless its agent is known to have restarted
+/// since. The receipt says nothing about a restarted agent.
 pub(super) fn current_receipt(view: &CoordinatorView<'_>) -> Option<FenceReceipt> {
     view.memory.receipt.filter(|receipt| {
         let known = view.reports.reports.get(&receipt.node);
@@ -280,6 +286,7 @@ pub(super) fn awaited_slot_owner(
     })
 }
 
+/// Returns whether unarchived WAL is filling the node's disk.
 fn fills_up(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     view.fresh_report(node).is_some_and(is_filling_up)
 }

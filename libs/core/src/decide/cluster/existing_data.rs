@@ -1,5 +1,5 @@
-//! Chooses among existing data directories at bootstrap. The others are rewound or follow it, so the chosen one must
-//! contain all of their WAL.
+//! Chooses among existing data directories at bootstrap. The other nodes will be rewound to the chosen one or follow
+//! it, so it must contain all of their WAL.
 
 use super::CoordinatorView;
 use crate::ids::NodeId;
@@ -8,6 +8,7 @@ use crate::reason::Reason;
 use crate::view::{PgObservation, Server};
 use std::cmp::Reverse;
 
+/// The hint for the operator when no data directory can be chosen safely.
 const KEEP_ONE: &str = "Nothing was changed. Decide which data directory to keep. On the other nodes, stop \
                         PostgreSQL and move the data directory away.";
 
@@ -18,7 +19,8 @@ struct Directory<'a> {
 }
 
 impl Directory<'_> {
-    /// Whether its own server wrote the end of its WAL. A base backup has the control file of its source.
+    /// Returns whether this directory's own server wrote the end of its WAL. The control file alone does not show that,
+    /// because a base backup has the control file of its source.
     fn was_primary(&self) -> bool {
         let in_recovery = self.pg.control.is_some_and(|control| {
             matches!(
@@ -29,14 +31,16 @@ impl Directory<'_> {
         !in_recovery && !self.pg.unrecovered
     }
 
-    /// The agent may be unable to log in to a server that it has not started.
+    /// Returns whether a primary is running on this directory. Also checks for a postmaster process, because the agent
+    /// may be unable to log in to a server that it has not started.
     fn is_running_primary(&self) -> bool {
         matches!(self.pg.server, Server::Primary(_))
             || (self.was_primary() && self.pg.postmaster_pid.is_some())
     }
 }
 
-/// The node whose data directory contains all others; `None` if no node has one. All have the same system identifier.
+/// Returns the node whose data directory contains the WAL of all the others; `None` if `with_data` is empty. All
+/// directories must have the same system identifier.
 pub(super) fn most_advanced(
     view: &CoordinatorView<'_>,
     with_data: &[(NodeId, &PgObservation)],

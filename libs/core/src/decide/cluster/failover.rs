@@ -1,4 +1,13 @@
-//! Failover: detects the end of the lease, collects pledges, evaluates the promotion gate and proposes the grant.
+//! Failover: detects that the primary's lease has ended, and promotes another node.
+//!
+//! 1. Each lease renewal *binds* a voter for a fixed time (its *promise*) to support no other primary. The epoch has
+//!    ended once a majority is no longer bound, or once the primary (the *lease holder*) confirms with a *fence
+//!    receipt* that its server has stopped.
+//! 2. In a *release round*, each node *pledges*: it durably abandons the old epoch, and reports its WAL position.
+//! 3. If the safety checks of the *promotion gate* pass, the coordinator proposes the *grant*, the log entry that names
+//!    the next primary.
+//!
+//! See `docs/safety.md`, sections 2 to 4.
 
 use super::{ClusterAction, CoordinatorView, ReleaseRound, candidate, stonith};
 use crate::cluster::{Cause, EpochChange, SwitchoverPhase, SyncRule, promotion_gate};
@@ -19,19 +28,20 @@ const RESPONSIVE_WITHIN: Duration = Duration::from_millis(750);
 const PLEDGE_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// The maximum age of a reply about a promise, or of a report about the lease.
 const LEASE_REPORT_MAX_AGE: Duration = Duration::from_millis(1_000);
-/// After an outage, a suspended primary has this long to resume its lease.
+/// After a network outage, a primary that was frozen instead of killed has this long to resume its lease.
 const RESUME_GRACE: Duration = Duration::from_millis(500);
 
 /// Whether the current epoch has ended.
 pub(super) enum Assessment<'a> {
+    /// The lease holder is presumed to still hold its lease.
     Serving,
     /// Not known yet. The decision polls the voters.
     Unknown(Decision<ClusterAction>),
     Ended(EndedEpoch<'a>),
 }
 
-/// An epoch whose lease holder has proved that its server has stopped, or to which a majority of the voters is no
-/// longer bound.
+/// An epoch that has ended: its lease holder has confirmed that its server has stopped, or a majority of the voters is
+/// no longer bound to it.
 pub(super) struct EndedEpoch<'a> {
     pub holder: NodeId,
     pub round: Option<&'a ReleaseRound>,
@@ -70,7 +80,7 @@ impl EndedEpoch<'_> {
 
 pub(super) fn assess<'a>(view: &'a CoordinatorView<'_>, holder: NodeId) -> Assessment<'a> {
     let next = view.state.epoch.next();
-    // A receipt from an earlier incarnation is void once the restarted agent holds the lease.
+    // A receipt from before the agent's restart is void once the restarted agent holds the lease.
     let receipt = view
         .memory
         .receipt
@@ -193,7 +203,8 @@ fn grant_or_wait(
         return decision;
     }
     if !responsive.is_empty() && view.now.since(round.started) < WAIT_FOR_ANSWERS {
-        // Their positions may be ahead, and they would enlarge the next synchronous set.
+        // Wait briefly for the responsive nodes: they may have more WAL, and they would enlarge the next synchronous
+        // set.
         let until = round.started.plus(WAIT_FOR_ANSWERS);
         return Decision {
             reasons: checks,
@@ -368,8 +379,9 @@ fn failover_delay(short_epochs: u32, longest_ms: u64) -> Duration {
     Duration::from_millis(doubled.min(longest_ms))
 }
 
-/// Resolves a pledge to the next epoch while the lease holder is healthy. That voter cannot support the holder until
-/// the epoch is granted, so it is granted to the holder itself, which continues without interruption.
+/// Handles a voter that has pledged to the next epoch although the lease holder is healthy. That voter can no longer
+/// renew the current epoch's lease. So the next epoch is granted to the same lease holder, which continues without
+/// interruption.
 pub(super) fn repair_orphaned_pledge(
     view: &CoordinatorView<'_>,
     holder: NodeId,

@@ -1,5 +1,5 @@
-//! Raises the feature level once every member's agent supports a higher one, and enables the features that need a
-//! migration.
+//! Raises the feature level, the protocol version that the cluster uses, once every member's agent supports a higher
+//! one. Also enables the features that need a migration.
 
 use super::failover::{holder_is_healthy, regrant_to_holder};
 use super::{ClusterAction, CoordinatorView};
@@ -33,15 +33,15 @@ pub(super) fn raise(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction
         let command = Command::RaiseLevel {
             level,
             at: view.wall,
-            // Keep a number that an operator has set meanwhile.
+            // Do not switch to `auto` if an operator has changed the settings since bootstrap.
             auto_standbys: view.state.auto_standbys && view.state.settings.version == 0,
         };
         Decision::execute("raise-feature-level", ClusterAction::Propose(command))
     })
 }
 
-/// Replaces a rule that identifies nodes by name with one that identifies data directories. This needs a new epoch,
-/// because a standby's `application_name` is fixed for an epoch.
+/// Replaces a synchronous rule that identifies its standbys by name with one that identifies their data directories.
+/// This needs a new epoch, because a standby's `application_name` is fixed for an epoch.
 pub(super) fn add_data_ids_to_rule(
     view: &CoordinatorView<'_>,
     holder: NodeId,

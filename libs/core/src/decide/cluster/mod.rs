@@ -1,7 +1,15 @@
 //! Decides what the cluster commits next. Runs on the Raft leader, the *coordinator*.
 //!
+//! A failover has three steps (see `docs/safety.md`, sections 2 to 4):
+//!
+//! 1. The coordinator waits until a majority of the voters is no longer *bound*: each renewal of the lease makes a
+//!    voter *promise* to support no other primary for a fixed time. A *fence receipt*, the old primary's confirmation
+//!    that its server has stopped, ends the wait early.
+//! 2. In a *release round*, each node *pledges*: it durably abandons the old epoch, and reports its WAL position.
+//! 3. The coordinator proposes a *grant*, the log entry that names the next epoch's primary (its *lease holder*).
+//!
 //! Safety does not depend on there being only one coordinator. Every grant is a compare-and-set, and is applied only if
-//! the promotion gate's result still holds.
+//! the result of its safety checks (the *promotion gate*) still holds.
 
 mod bootstrap;
 mod candidate;
@@ -108,13 +116,14 @@ pub struct ReleaseRound {
     pub pending: BTreeSet<NodeId>,
 }
 
-/// An action that the coordinator's driver executes.
+/// An action that the agent executes for the coordinator.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
 pub enum ClusterAction {
     /// Proposes a command to Raft.
     Propose(Command),
-    /// Asks every member how much longer it is bound by its promise. No member pledges.
+    /// Asks every member how much longer its promise keeps it from supporting the epoch `next`. This only queries: no
+    /// member pledges.
     AskBound {
         next: Epoch,
         receipt: Option<FenceReceipt>,
@@ -137,7 +146,7 @@ pub const REPORT_MAX_AGE: Duration = Duration::from_millis(3_000);
 /// A procedure fails if a node that it needs has not reported for this long.
 const NODE_LOST_AFTER: Duration = Duration::from_secs(300);
 
-/// The rule of the decision for a cluster with a healthy primary and nothing to do.
+/// The `Decision::rule` for a cluster with a healthy primary and nothing to do.
 pub const PRIMARY_HEALTHY_RULE: &str = "holder-is-well";
 
 /// Returns the coordinator's next actions.
@@ -200,7 +209,8 @@ impl CoordinatorView<'_> {
         silent_since.is_some_and(|since| self.now.since(since) > NODE_LOST_AFTER)
     }
 
-    /// Uses the node's own report, because the primary may not have noticed yet that an old connection is gone.
+    /// Returns whether `node` is a streaming standby. Uses the node's own report, because the primary may not have
+    /// noticed yet that an old connection is gone.
     fn is_streaming(&self, node: NodeId) -> bool {
         let pg = self.fresh_report(node).and_then(|report| report.pg.as_ref());
         let receiver = pg.and_then(|pg| match &pg.server {

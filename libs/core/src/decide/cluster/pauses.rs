@@ -1,5 +1,5 @@
-//! Ends a timed pause or maintenance when it expires. This takes precedence over all other decisions, because a
-//! failover may be waiting for the pause to end.
+//! Ends a pause of automatic failover, or a node's maintenance, when its end time is reached. This takes precedence
+//! over all other decisions, because a failover may be waiting for the pause to end.
 
 use super::{ClusterAction, CoordinatorView};
 use crate::cluster::Command;

@@ -1,4 +1,5 @@
-//! The information that the coordinator accumulates from node reports during the current epoch.
+//! Updates the coordinator's memory from the nodes' status reports. It tracks where the WAL of the primary (the *lease
+//! holder*) ends, which limits the data loss of a failover, and whether a majority of the voters is reachable.
 
 use super::CoordinatorMemory;
 use crate::cluster::ClusterState;
@@ -24,7 +25,7 @@ pub struct PrimaryWalEstimate {
     pub end: Option<Position>,
     /// When the lease holder itself last reported its end. A standby knows only what it has received.
     pub told: Option<MonoTime>,
-    /// The time of the last renewal that a voter has reported.
+    /// When the lease holder last renewed its lease, according to the voters' reports.
     pub lived: Option<MonoTime>,
 }
 
@@ -60,8 +61,9 @@ impl CoordinatorMemory {
         }
     }
 
-    /// Records that this node has become the coordinator after `previous`, which may be itself. Unless that was the
-    /// primary's node, the loss of the primary does not explain the change, but an outage does.
+    /// Records that this node has become the coordinator after `previous`, which may be itself. If `previous` was the
+    /// primary on another node, its failure explains the change. Any other change is treated as the end of a network
+    /// outage.
     pub fn on_leader_change(&mut self, previous: NodeId, state: &ClusterState, me: NodeId, now: MonoTime) {
         if state
             .holder

@@ -16,10 +16,11 @@ use crate::view::{NodeReport, Server};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+/// The ID of the check that `pgctl explain` shows when no node can run a due job.
 const ID: &str = "scheduled-work-has-a-node";
 /// A job is lost when it has been missing from its node's reports for this long.
 const LOST_AFTER: Duration = Duration::from_secs(30);
-/// The same for a sealed job, which may be writing its last object.
+/// Like `LOST_AFTER`, for a job that was cleared to publish its result (`sealed`) and may be writing its last object.
 const SEALED_LOST_AFTER: Duration = Duration::from_secs(180);
 /// The delay after a failed attempt, multiplied by the number of attempts.
 const RETRY_MS: u64 = 15_000;

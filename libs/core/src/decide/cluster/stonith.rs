@@ -1,5 +1,5 @@
-//! Powers off the machine of a lost lease holder, concurrently with the failover. The promotion gate decides whether a
-//! grant waits for it.
+//! STONITH: powers off the machine of a failed primary (the lease holder), concurrently with the failover. The checks
+//! in `promotion_gate` decide whether the promotion waits for the power-off.
 
 use super::{ClusterAction, CoordinatorView, ReleaseRound, candidate};
 use crate::cluster::{StonithMode, self_fencing_proof};
@@ -8,6 +8,7 @@ use crate::ids::NodeId;
 use crate::reason::Reason;
 use std::collections::BTreeMap;
 
+/// The ID of the check under which `pgctl explain` shows the power-off.
 const ID: &str = "fence-device-works";
 
 /// Adds a power-off of the lease holder to `decision`, if STONITH is enabled and the holder is not yet known to be
@@ -29,8 +30,8 @@ pub(super) fn add_power_off(
     }
     let name = view.name(holder);
     if holder == view.me {
-        // The lease holder's agent is this one, so it is alive and kills its server itself. That is faster, and its
-        // receipt is a stronger proof.
+        // The lease holder is this node, so its agent is alive and kills the server itself. That is faster than a
+        // power-off, and the agent's confirmation is a stronger proof.
         return decision;
     }
     let progress = view

@@ -1,4 +1,5 @@
-//! Bootstrap on a node: before the first epoch, one node runs `initdb` or supplies its existing data directory.
+//! This node's part in bootstrap: before the cluster has its first primary, one node (the `creator`) runs `initdb` or
+//! supplies its existing data directory.
 
 use super::{Decision, NodeAction, NodeView};
 use crate::cluster::Command;
@@ -63,7 +64,8 @@ fn bootstrap_here(view: &NodeView<'_>) -> Decision<NodeAction> {
             Ok(()) => Decision::execute("create-the-database", NodeAction::CreateDatabase),
             Err(at) => Decision::idle("creation-failed").recheck_at(at, "try to create the database again"),
         },
-        // A newly started agent may not have applied the later epochs yet.
+        // A rewind implies that the cluster was already bootstrapped, and that this newly started agent has not caught
+        // up with the log yet.
         Server::Down if view.memory.broken => Decision::wait(
             "data-broken",
             Reason::blocked(
@@ -80,8 +82,8 @@ fn bootstrap_here(view: &NodeView<'_>) -> Decision<NodeAction> {
         ),
         Server::Standby(_) => report_system_id(view),
         Server::Primary(_) if view.memory.keeps_running => report_system_id(view),
-        // An existing data directory that runs as a primary outside any epoch must restart as a standby, like every
-        // server.
+        // A server that is already running as a primary has no lease. It must restart as a standby and be promoted,
+        // like every server.
         Server::Primary(_) => Decision::execute(
             "end-the-ungoverned-server",
             NodeAction::Shutdown {

@@ -1,11 +1,12 @@
-//! Decisions while an operation is running on the server. The operation is not disturbed unless the server must be
-//! stopped.
+//! Decisions while the agent is running an operation on the server. The operation is not disturbed unless the server
+//! must be stopped.
 
 use super::{Decision, NodeAction, NodeView, fence_if_unhealthy, fenced, primary, unhealthy};
 use crate::reason::Reason;
 
-/// Decides while the operation `operation` is running. Observations may show a partial change, so no action is derived from
-/// them. Only a stop that an operator requested or the probes require is not postponed.
+/// Decides while `operation` is running. Observations may show a partial change, so ordinary decisions are postponed.
+/// The exception is killing the primary, when an operator's request, a recorded power-off or the health probes require
+/// it.
 #[must_use]
 pub fn decide_while_busy(view: &NodeView<'_>, operation: &str) -> Decision<NodeAction> {
     let is_holder = view.state.holder == Some(view.me) && view.lease.fenced < view.state.epoch;

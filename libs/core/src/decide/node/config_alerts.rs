@@ -1,4 +1,5 @@
-//! Alerts for configured behavior that is not in effect.
+//! Alerts in `pgctl explain` for configured behavior that is not in effect, such as a virtual IP that cannot be
+//! assigned.
 
 use super::NodeView;
 use crate::reason::Reason;
@@ -8,10 +9,14 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Effect {
+    /// Controlling PgBouncer.
     Poolers,
     VirtualIp,
+    /// Applying changed passwords of the agents' database roles.
     Passwords,
+    /// Forwarding the old ports to the new cluster of a major upgrade.
     ForwardedPorts,
+    /// Running the operator's hook programs.
     Hooks,
 }
 

@@ -10,6 +10,7 @@ use crate::units::Size;
 use crate::view::{NodeReport, Server};
 use serde::{Deserialize, Serialize};
 
+/// The ID of the check under which `pgctl explain` shows the chosen source.
 const ID: &str = "copy-spares-the-primary";
 /// The rule of the decision that waits until the repositories have been searched for a backup.
 pub const FIND_BACKUP_RULE: &str = "look-for-a-backup";

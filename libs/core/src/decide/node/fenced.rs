@@ -13,7 +13,7 @@ pub(super) fn decide(view: &NodeView<'_>, fence: &ManualFence) -> Decision<NodeA
         format!("Run \"pgctl unfence {}\".", view.state.name_of(view.me)),
     );
     if view.state.holder == Some(view.me) && view.lease.fenced < epoch {
-        // The fence receipt lets the other nodes fail over immediately.
+        // `Fence` also notifies the other nodes that the server has stopped, so they can fail over immediately.
         let why = "an operator fenced this node".to_owned();
         return Decision::execute("fenced-by-hand", NodeAction::Fence { epoch, why }).with_reason(reason);
     }

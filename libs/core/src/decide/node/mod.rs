@@ -3,6 +3,13 @@
 //! There is one way to become primary: a server always starts as a standby, and is promoted under a grant
 //! ([`primary`]). A server that is found writable without a grant is killed. Every other server follows the lease
 //! holder ([`standby`]), or waits.
+//!
+//! Terms (see `docs/safety.md`):
+//!
+//! * A *grant* is the log entry that starts an *epoch* and names its *lease holder*, the only node that may be primary.
+//! * A *pledge* is this node's durable commitment never to support an earlier epoch again.
+//! * A *fence receipt* confirms to the other nodes that this node's server has stopped.
+//! * The *guard* is a separate process that kills the server when the lease expires.
 
 mod bootstrap;
 mod busy;
@@ -99,7 +106,7 @@ pub struct LeaseView {
     /// The lease has expired and the server is frozen, but the lease can resume.
     #[serde(default)]
     pub suspended: bool,
-    /// The server was frozen until a moment ago, so its probes are still late.
+    /// The server was frozen until a moment ago, so its health probes are still overdue.
     #[serde(default)]
     pub just_resumed: bool,
     /// The guard still enforces a deadline of this epoch that an earlier agent gave it.
@@ -107,7 +114,8 @@ pub struct LeaseView {
     pub inherited: bool,
 }
 
-/// The state that the driver keeps between decisions. Losing it costs time, never safety.
+/// The state that the agent keeps between decisions. Losing the parts that are not stored on disk causes only delays,
+/// and is never unsafe.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct NodeMemory {
     /// The epoch in which this agent has started to accept writes.
@@ -125,10 +133,12 @@ pub struct NodeMemory {
     /// Rewinding to this epoch's lease holder failed repeatedly for a permanent cause, so the node must be
     /// reinitialized.
     pub rewind_failed: Option<Epoch>,
-    /// The WAL marker written after every WAL sender was notified of this rule.
+    /// During a change of the synchronous rule: the new rule, and the LSN of the WAL marker written after every WAL
+    /// sender was notified of it.
     pub sync_mark: Option<(SyncRule, Lsn)>,
     /// When each missing member of the synchronous set last confirmed WAL.
     pub absent_since: BTreeMap<NodeId, MonoTime>,
+    /// Tracks which standbys are still confirming WAL.
     #[serde(default)]
     pub presence: StandbyLiveness,
     /// Since when this standby has not been streaming although it has an upstream.
@@ -137,9 +147,9 @@ pub struct NodeMemory {
     pub recovery: RecoveryStallDetector,
     /// The switchover whose preparatory checkpoint has completed.
     pub checkpoint_for: Option<RequestId>,
-    /// Since when a writable server without a valid lease is being adopted.
+    /// Since when a newly started agent has been waiting for a lease for the primary that it found running.
     pub adopting_since: Option<MonoTime>,
-    /// When the last attempt of a long job failed. The next one is delayed.
+    /// When the last attempt of a long job, such as a copy or rewind, failed. The next one is delayed.
     pub job_failed_at: Option<MonoTime>,
     /// The number of consecutive failures of long jobs.
     #[serde(default)]
@@ -147,7 +157,7 @@ pub struct NodeMemory {
     /// The sources from which a copy has failed in this epoch.
     #[serde(default)]
     pub failed_rungs: BTreeSet<CopySource>,
-    /// The agent's incarnation.
+    /// The agent's incarnation: a counter of its starts.
     #[serde(default)]
     pub start: u64,
     /// The rolling restart for which this node's server was last started.
@@ -168,7 +178,7 @@ pub struct NodeMemory {
     /// Another agent has reported that this node was removed from the cluster.
     #[serde(default)]
     pub removed: bool,
-    /// The last error of each effect that is failing.
+    /// The last error of each integration that is failing, such as PgBouncer or the virtual IP.
     #[serde(default)]
     pub failing_effects: BTreeMap<Effect, String>,
 }
@@ -178,7 +188,7 @@ pub struct NodeMemory {
 pub struct RestoredData {
     /// The ID of the restore.
     pub id: RequestId,
-    /// The round whose target the data was restored to.
+    /// The number of the recovery target that the data was restored to (`InPlaceRestore::round`).
     pub round: u32,
     /// Whether the backup has been restored completely. Until then the data directory is empty, or still the old one.
     pub ready: bool,
@@ -275,7 +285,8 @@ pub enum NodeAction {
     Shutdown { epoch: Epoch },
     /// Runs a checkpoint before a switchover, which shortens the shutdown.
     Checkpoint { request: RequestId },
-    /// Writes a WAL marker after every WAL sender has been notified of the rule.
+    /// Writes a WAL marker after every WAL sender has been notified of the rule. `from_zero` is set if commits
+    /// previously waited for no standby, which requires a checkpoint first.
     MarkSync { rule: SyncRule, from_zero: bool },
     /// Proposes a command to Raft.
     Propose(Command),
@@ -341,8 +352,8 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
     }
     let divergence = ungranted_write(view);
     let mut decision = match (&view.pg.server, divergence) {
-        // A grant that this agent has not seen yet may explain the write. Do not start the server meanwhile, because a
-        // start as a standby would erase the evidence.
+        // A grant that this agent has not seen yet may explain why the server was writable. Do not start the server
+        // meanwhile, because a start as a standby would erase the evidence.
         (Server::Down, Some(why)) if !has_seen_all_grants(view) => {
             let reason = Reason::blocked(
                 "newest-epoch-known",
@@ -378,9 +389,10 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
     decision
 }
 
-/// Returns whether the state includes every epoch that this node may have been granted. A node is granted only epochs
-/// that it has pledged to. If its pledge is ahead, a newly started agent may have an outdated state until it has
-/// applied its own start entry.
+/// Returns whether this agent's copy of the state includes every epoch that this node may have been granted.
+///
+/// A node is granted only epochs that it has pledged to. So the copy is complete if it has reached the pledged epoch,
+/// or if it includes the log entry that records this agent's start.
 fn has_seen_all_grants(view: &NodeView<'_>) -> bool {
     let applied_start_entry = view.state.present.get(&view.me) == Some(&view.memory.start);
     view.pledge <= view.state.epoch || applied_start_entry

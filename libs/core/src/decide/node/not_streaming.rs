@@ -53,7 +53,8 @@ pub(super) fn remedy_for_upstream(view: &NodeView<'_>, name: &str, theirs: Optio
     }
 }
 
-/// Detects settings that are lower than the primary's. They pause replay whether or not the standby streams.
+/// Detects settings, such as `max_connections`, that are lower than the primary's. They pause replay whether or not the
+/// standby streams.
 pub(super) fn insufficient_settings(diagnosis: &StreamingDiagnosis) -> Option<Remedy> {
     let reason = || {
         Reason::blocked(
@@ -182,7 +183,7 @@ fn rejection_reason(sqlstate: &str, why: &str, name: &str) -> Reason {
     }
 }
 
-/// Finds the cause if the upstream is able to stream: it is then in this standby or in its slot.
+/// Finds the cause when the upstream is able to stream. The problem must then be this standby or its replication slot.
 fn local_cause(view: &NodeView<'_>, diagnosis: &StreamingDiagnosis, name: &str) -> Remedy {
     if let Some(outdated) = diagnosis.outdated {
         let version = |number: u32| format!("{}.{}", number / 10_000, number % 10_000);

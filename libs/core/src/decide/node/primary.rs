@@ -1,5 +1,8 @@
-//! Decisions on the lease holder's node. Its server is promoted and kept writable only under a valid lease, and is
-//! fenced otherwise.
+//! Decisions on the node of the lease holder, the only node that may be primary in the current epoch.
+//!
+//! Its server is promoted and kept writable only while a majority of the voters renews the lease. Otherwise it is
+//! *fenced*: all its processes are killed, and this node can be primary again only in a new epoch. A *grant* is the log
+//! entry that starts an epoch. See `docs/safety.md`, section 2.
 
 use super::{Conf, Decision, Grant, NodeAction, NodeView, sync, unhealthy};
 use crate::cluster::SwitchoverPhase;
@@ -83,7 +86,8 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
         ),
         Server::Primary(primary) => maintain_primary(view, primary),
         Server::NoData => wait_for_new_epoch(view),
-        // The shutdown has a deadline, and nothing else replaces a server that hangs at this step.
+        // Shut down for a switchover even if the server does not respond. The shutdown has a deadline, and nothing else
+        // would replace a server that hangs at this step.
         Server::Starting | Server::Unresponsive { .. } if !fenced && view.lease.valid && must_stop(view) => {
             stop_for_switchover(view)
         }
@@ -169,7 +173,8 @@ fn wait_for_new_epoch(view: &NodeView<'_>) -> Decision<NodeAction> {
     )
 }
 
-/// Returns a failed check if this node has no lease because it has no guard.
+/// Returns a failed check if this node has no lease because it has no guard, the process that kills the server when the
+/// lease expires.
 fn missing_guard_reason(view: &NodeView<'_>) -> Option<Reason> {
     let why = view.lease.unguarded.as_ref()?;
     Some(Reason::blocked(
@@ -359,12 +364,12 @@ fn maintain_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Node
     }
 }
 
-/// Decides about a writable server whose lease this agent does not hold yet, because an earlier incarnation left it
-/// running. It may keep running only if a majority still supports its epoch.
+/// Decides about a writable server whose lease this agent does not hold yet, because the agent has restarted while the
+/// server kept running. The server may continue only if a majority still supports its epoch.
 fn adopt(view: &NodeView<'_>) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
     let timing = view.state.settings.timing;
-    // An armed guard stops the server in time, however long this takes.
+    // A longer timeout is safe if the guard process still enforces the previous agent's deadline.
     let timeout = if view.lease.inherited {
         timing.lease() * 2
     } else {

@@ -6,20 +6,22 @@ use crate::view::{PgObservation, Server};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
+/// How long the control file of a starting server may stay unchanged before the server counts as stalled.
 pub(super) const STALLED_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct RecoveryStallDetector {
     /// The control file of a starting server, and since when it has been unchanged.
     unchanged: Option<(ControlFile, MonoTime)>,
-    /// The server has stalled, and has not accepted connections since.
+    /// Whether the server has stalled, and has not accepted connections since.
     has_stalled: bool,
 }
 
 impl RecoveryStallDetector {
     /// Updates the state. Call it with each observation.
     pub fn track(&mut self, pg: &PgObservation, now: MonoTime) {
-        // Only in archive recovery is no page ahead of the minimum recovery point.
+        // Consider only archive recovery. Only then is it certain that no data page is ahead of the minimum recovery
+        // point.
         let control = pg.control.filter(|it| {
             pg.server == Server::Starting
                 && it.state == ControlState::InArchiveRecovery

@@ -1,4 +1,4 @@
-//! Decides whether this node's data directory must be replaced.
+//! Decides whether this standby must be reinitialized: its data directory replaced with a new copy.
 
 use super::NodeView;
 use crate::view::Server;

@@ -4,7 +4,7 @@ use super::{Decision, NodeAction, NodeView};
 use crate::reason::Reason;
 use crate::view::Server;
 
-/// `None` while the node is a member.
+/// Returns the decision for a removed node; `None` while the node is a member.
 pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     if !view.memory.removed && !view.state.was_removed(view.me) {
         return None;

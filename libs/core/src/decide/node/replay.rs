@@ -13,8 +13,11 @@ pub enum ReplayUrgency {
     WritesWait,
 }
 
-/// Returns `None` while `max_standby_streaming_delay` applies as configured. `holder` is the lease holder's current
-/// report.
+/// Returns why replay on node `me` must not wait for queries; `None` if `max_standby_streaming_delay` applies as
+/// configured.
+///
+/// `pledge` is the latest epoch that this node has committed to. It is ahead of `state.epoch` during a failover.
+/// `holder` is the primary's current report.
 #[must_use]
 pub fn replay_urgency(
     state: &ClusterState,
@@ -47,7 +50,8 @@ pub fn replay_urgency(
         return (standby.replay < standby.position.lsn || standby.replay_paused)
             .then_some(ReplayUrgency::WritesWait);
     }
-    // The old primary can stand in for only one synchronous standby.
+    // After a switchover, the old primary replaces only one synchronous standby. With `k > 1`, the other members are
+    // needed too.
     let needed = synchronous && state.sync_rule().is_some_and(|rule| rule.k > 1);
     let switchover = state
         .switchover

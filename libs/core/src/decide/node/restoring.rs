@@ -1,5 +1,7 @@
-//! Node decisions during an in-place restore. Every server except the restored one is down, and this module never
-//! promotes that one. After the grant, the lease holder's ordinary rules promote it like any standby.
+//! Node decisions during an in-place restore (point-in-time recovery of the running cluster).
+//!
+//! Every server except the restored one is down, and this module never promotes that one. After the operator commits
+//! the restore, its node is granted a new epoch, and the `primary` module promotes it like any standby.
 
 use super::{Decision, NodeAction, NodeView, RestoredData};
 use crate::cluster::{ClusterState, Command, InPlaceRestore, RestoreCommand, RestorePhase, RestoreReached};
@@ -8,12 +10,13 @@ use crate::reason::Reason;
 use crate::time::WallTime;
 use crate::view::{Server, StandbyView};
 
+/// The ID of the check that `pgctl explain` shows as blocked during the restore.
 const ID: &str = "no-restore-in-the-way";
 
 impl RestoredData {
-    /// Returns whether a pledge may include the position of the restored data, which it may only after the operator has
-    /// committed the restore. That lasts past the grant, because the node needs another epoch if it fails before its
-    /// promotion.
+    /// Returns whether this node may offer the restored data's WAL position for a promotion, which requires that the
+    /// operator has committed the restore. It stays true after the node was granted an epoch, because the node needs
+    /// another one if it fails before its promotion.
     #[must_use]
     pub fn may_report_position(&self, state: &ClusterState) -> bool {
         let committing = state.restores.running.as_ref().is_some_and(|running| {
@@ -73,8 +76,8 @@ fn wait(view: &NodeView<'_>, detail: &str) -> Decision<NodeAction> {
     Decision::wait("restore-under-way", Reason::blocked(ID, detail, hint))
 }
 
-/// Stops the primary and issues the fence receipt, which lets the other nodes proceed immediately. `stopped` supplies
-/// the decision after that.
+/// Stops the primary and confirms that to the other nodes, which can then proceed immediately. Once the server has
+/// stopped, `stopped` supplies the decision.
 pub(super) fn stop_primary(
     view: &NodeView<'_>,
     why: &str,

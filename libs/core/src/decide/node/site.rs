@@ -1,5 +1,5 @@
-//! Node decisions in a standby cluster. The standby leader streams from the source cluster, the other nodes stream from
-//! it, and no node is promoted.
+//! Node decisions in a standby cluster: a read-only cluster that replicates from a source cluster. One node, the
+//! standby leader, streams from the source, the other nodes stream from it, and no node is promoted.
 
 use super::not_streaming::{self, Remedy};
 use super::{Conf, Decision, NodeAction, NodeView, restoring};
@@ -11,6 +11,7 @@ use crate::time::WallTime;
 use crate::view::{Server, StandbyView, Upstream};
 use std::time::Duration;
 
+/// The ID of the check that `pgctl explain` shows as blocked in a standby cluster.
 const ID: &str = "no-other-site-is-followed";
 /// How long to wait for one server of the source cluster before trying the next.
 const SOURCE_SERVER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -98,7 +99,7 @@ fn decide_for_server(
     }
 }
 
-/// A server that is not consistent yet can change its upstream only by a restart.
+/// Decides for a server that is still starting. Until it is consistent, it can change its upstream only by a restart.
 fn recover(view: &NodeView<'_>, wanted: &Conf) -> Decision<NodeAction> {
     let Some(diagnosis) = &view.pg.not_streaming else {
         return Decision::idle("server-starting");

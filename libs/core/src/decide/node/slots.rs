@@ -1,4 +1,5 @@
-//! Restarts a standby that lacks logical slots of the primary, so that it loads copies of them.
+//! Restarts a standby that lacks logical replication slots of the primary, because it loads the copies of those slots
+//! at startup.
 
 use super::{NodeAction, NodeView};
 use crate::decide::Decision;

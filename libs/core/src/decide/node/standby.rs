@@ -1,4 +1,5 @@
-//! Decisions on a node that is not the lease holder. It follows the lease holder, or is repaired until it can.
+//! Decisions on a node that is not the lease holder (the node chosen as primary). It follows the lease holder, or is
+//! repaired until it can.
 //!
 //! The options, cheapest first, are: keep following; start and follow; `pg_rewind`; reinitialize, with the old data
 //! directory set aside (`copy_source` chooses the source).
@@ -6,6 +7,9 @@
 //! Divergence is determined from the timeline history and the LSN while the server runs without an upstream, because
 //! only then is its end of WAL known. If a standby has not diverged but does not stream, the cause is diagnosed before
 //! any action (`not_streaming`).
+//!
+//! During a failover the node is `pledged`: it has durably abandoned the old primary and reported its WAL position. It
+//! must then stay disconnected, with its data unchanged, until the next primary is chosen.
 
 use super::not_streaming::{self, Remedy};
 use super::{Conf, Decision, NodeAction, NodeView, copy_source, recovery_stall, restarts, slots, unhealthy};
@@ -215,8 +219,9 @@ fn missing_wal_source(view: &NodeView<'_>, holder: NodeId) -> MissingWalSource {
     }
 }
 
-/// Local WAL can extend past the primary's fork, and the server would report that position as flushed. So it connects
-/// under a name that no synchronous rule lists, until `follow` has compared its end of WAL.
+/// Sets an `application_name` that no synchronous rule lists, until `follow` has compared the server's end of WAL with
+/// the primary's history. Local WAL can extend past the primary's fork, and the server would otherwise confirm that
+/// position as flushed.
 fn with_recovering_name(view: &NodeView<'_>, mut conf: Conf) -> Conf {
     if let Some(upstream) = conf
         .upstream
@@ -238,7 +243,8 @@ fn conf_for_stalled_recovery(view: &NodeView<'_>, holder: NodeId) -> Option<Conf
     }
 }
 
-/// Compares only the upstream's address, because other settings are no reason to interrupt a recovery.
+/// Returns whether the server already uses the upstream of `conf`. Compares only the address, because other settings
+/// are no reason to interrupt a recovery.
 fn has_upstream_of(view: &NodeView<'_>, conf: &Conf) -> bool {
     let address = |conf: &Conf| conf.upstream.as_ref().map(|it| (it.host.clone(), it.port));
     view.conf.as_ref().and_then(address) == address(conf)
@@ -570,7 +576,7 @@ fn reinitialize(view: &NodeView<'_>, holder: NodeId, why: &str) -> Decision<Node
 /// Returns whether the lease holder's server is writable on the epoch's timeline, and so can be copied.
 ///
 /// The copy normally waits for the epoch's first commit, unless that commit itself waits for a standby. In `strict`
-/// mode, there is none before the first copy.
+/// mode, no standby exists before the first copy.
 pub(super) fn holder_serves(view: &NodeView<'_>) -> bool {
     let first_commit_needs_standby = view.state.sync_rule().is_some_and(|rule| rule.k > 0);
     let promoted = view

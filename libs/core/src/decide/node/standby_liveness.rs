@@ -1,5 +1,7 @@
-//! The primary's record of when each standby last confirmed WAL. It affects only when the synchronous set changes; the
-//! protocol in [`super::sync`] is safe at any time.
+//! The primary's record of when each standby last confirmed WAL.
+//!
+//! The record only determines when an unresponsive standby leaves the synchronous set. Errors in it cannot lose
+//! commits, because the protocol in [`super::sync`] is safe whenever it runs.
 
 use super::NodeMemory;
 use crate::cluster::{ClusterState, SyncSite};
@@ -11,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Longer than the intervals between two observations and between two reports.
+/// The minimum time without a response before a standby counts as silent. It is longer than the interval between two
+/// observations of the server, and between two node reports.
 const MIN_SILENCE: Duration = Duration::from_millis(750);
 /// Allowance for the round trip of a lease renewal.
 const ROUND_TRIP: Duration = Duration::from_millis(100);
@@ -26,7 +29,8 @@ pub struct StandbyLiveness {
 }
 
 impl NodeMemory {
-    /// Updates `presence` and `absent_since` from an observation of the primary.
+    /// Updates `presence` and `absent_since` from an observation of the primary. `lease_left` is the remaining time of
+    /// this node's lease.
     pub fn track_standbys(
         &mut self,
         state: &ClusterState,

@@ -1,4 +1,5 @@
-//! Predicts which node could take over from this one. Checked before a valid lease is released.
+//! Predicts which node could take over as primary. The primary checks this before it voluntarily gives up a valid
+//! lease.
 
 use super::NodeView;
 use crate::cluster::{Pledged, Quorum, SyncMode};

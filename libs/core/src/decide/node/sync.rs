@@ -1,11 +1,15 @@
-//! Maintains the synchronous set, which changes in two log entries.
+//! Maintains the synchronous rule on the primary. The rule makes commits wait for `k` standbys out of the synchronous
+//! set, and changes in two log entries.
 //!
 //! * The replicated state always lists every rule that may be in effect. A new rule is committed (`SyncBegin`) before
 //!   the server gets it. An old rule is dropped (`SyncDone`) only when every commit that it may have acknowledged is on
 //!   `k` members of the new one.
-//! * The evidence is a WAL marker, written after the reload was confirmed. By then the postmaster has signaled every
-//!   WAL sender, and a sender reloads its configuration before it reads the reply that confirms the marker. Once all
-//!   connected senders have confirmed it, none releases a commit under the old rule.
+//! * The evidence is a marker record in the WAL, written after the server has confirmed the configuration reload. By
+//!   then the postmaster has signaled every WAL sender, and a sender reloads its configuration before it reads the
+//!   reply that confirms the marker. Once all connected senders have confirmed it, none releases a commit under the old
+//!   rule.
+//!
+//! See "Changing the rule" in `docs/safety.md`.
 
 use super::{Decision, NodeAction, NodeView};
 use crate::cluster::{Command, Replica, SyncMode, SyncRule};
@@ -98,7 +102,7 @@ fn with_wake(decision: Decision<NodeAction>, at: Option<MonoTime>) -> Decision<N
     }
 }
 
-/// Returns the standbys that stream under a name of this epoch.
+/// Returns the standbys that stream with an `application_name` of the current epoch.
 fn connections<'a>(
     view: &NodeView<'_>,
     primary: &'a PrimaryView,

@@ -1,10 +1,10 @@
 //! Rules for a server that is running but unhealthy.
 //!
-//! * **Hung server or stalled disk**: the server is fenced only on evidence that it serves no client, and only if
-//!   another node can take over. Anything less raises an alert.
-//! * **Full WAL volume**: the primary switches over to a node with free space. If there is none, it stays.
+//! * **Hung server or stalled disk**: the server is fenced (killed, so that a failover follows) only on evidence that
+//!   it serves no client, and only if another node can take over. Anything less raises an alert.
+//! * **Full WAL volume**: the primary switches over to a node with free space. If there is none, it stays the primary.
 //! * **Exhausted connections**: this is load, not failure, so it is only reported.
-//! * **Crash loop**: the lease is released, and restarts are delayed.
+//! * **Crash loop**: the node gives up the primary's lease, and restarts are delayed.
 //!
 //! The agent takes no action while the cluster is paused or the node is in maintenance, because an operator may be
 //! working on the server.
@@ -20,7 +20,7 @@ use crate::units::Size;
 use crate::view::Server;
 use std::time::Duration;
 
-/// The checks whose failure is a health problem of the node.
+/// The IDs of the checks whose failure is a health problem of the node.
 pub const HEALTH_CHECKS: [&str; 12] = [
     "server-works",
     "disk-takes-writes",
@@ -41,10 +41,10 @@ const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
 /// The interval after which a failed switchover is attempted again.
 const SWITCHOVER_RETRY_MS: u64 = 60_000;
 
-/// Decides whether the lease holder must fence its server although agent and server are running.
+/// Decides whether the primary must be killed because it hangs or its disk has stalled.
 ///
-/// Apart from the probe results, it uses no input that a hung disk or a busy node loop could make stale, so it can be
-/// called concurrently with that loop.
+/// Apart from the probe results, this function uses no input that a hung disk or a busy main loop could make stale, so
+/// it can be called concurrently with that loop.
 #[must_use]
 pub fn fence_if_unhealthy(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     if !serves_under_lease(view) || view.lease.just_resumed || no_action_hint(view).is_some() {

@@ -75,7 +75,7 @@ fn metrics_are_well_formed_and_follow_the_lease() {
         let page = respond("/metrics", "", &primary_snapshot(), now);
         assert_eq!(page.status, 200);
         for line in page.body.lines().filter(|line| !line.starts_with('#')) {
-            let (name, value) = line.rsplit_once(' ').expect("a name and a value");
+            let (name, value) = line.rsplit_once(' ').expect("each line has a name and a value");
             assert!(
                 name.starts_with("pgctl_") && name.contains("{scope=\"demo\",name=\"n1\""),
                 "{line}"

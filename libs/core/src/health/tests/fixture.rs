@@ -1,4 +1,5 @@
-//! Snapshots of nodes in each role.
+//! Test fixtures for the health endpoints: a four-node cluster, snapshots of its nodes in each role, and request
+//! helpers.
 
 use crate::cluster::{Member, MemberKind, Promotion, SyncRule};
 use crate::health::*;
@@ -161,6 +162,7 @@ pub(super) const NOW: RequestTime = RequestTime {
     mono: MonoTime(100_000),
 };
 
+/// Returns the time `by` after `NOW`.
 pub(super) fn later(by: Duration) -> RequestTime {
     RequestTime {
         reading: NOW.reading.plus(by),
@@ -226,7 +228,7 @@ pub(super) fn http_get(
 ) -> (u16, serde_json::Value) {
     let (path, query) = request.split_once('?').unwrap_or((request, ""));
     let answer = respond(path, query, snapshot, now);
-    (answer.status, serde_json::from_str(&answer.body).expect("JSON"))
+    (answer.status, serde_json::from_str(&answer.body).expect("the response body is JSON"))
 }
 
 #[track_caller]
@@ -235,6 +237,7 @@ pub(super) fn assert_status(request: &str, snapshot: &HealthSnapshot, expected: 
     assert_eq!(found, expected, "{request}: {body}");
 }
 
+/// Asserts that `/primary` returns 503, and that `reason` is the ID of the failed check.
 #[track_caller]
 pub(super) fn assert_primary_fails(snapshot: &HealthSnapshot, now: RequestTime, reason: &str) {
     let (status, body) = http_get("/primary", snapshot, now);

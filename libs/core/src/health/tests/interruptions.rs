@@ -1,11 +1,13 @@
-//! Health checks during a slow probe or a change of primary.
+//! Tests of the health checks during a slow probe or a change of primary.
 
 use super::fixture::*;
 use crate::health::*;
 use crate::view::{PrimaryView, Server, StandbyView};
 
+/// The request with which a load balancer selects standbys for read-only clients.
 const READERS: &str = "/replica?replication_state=streaming&lag=1MB";
 
+/// Returns the snapshot that follows `previous` when a probe at `now` observes `server`.
 fn next(previous: &HealthSnapshot, server: Server, now: RequestTime) -> HealthSnapshot {
     HealthSnapshot {
         last_known: LastKnown::after(previous),

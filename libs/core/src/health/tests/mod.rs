@@ -194,7 +194,7 @@ fn ignores_lease_of_other_epoch_or_holder() {
 fn checks_fail_when_probe_is_stale() {
     let soon = later(Duration::from_secs(3));
     let late = later(Duration::from_millis(3_001));
-    // The lease is still being renewed; only the driver and the server are hung.
+    // The lease is still being renewed; only the agent's main loop and the server are hung.
     let renewed = HealthSnapshot {
         lease: Some(HeldLease {
             epoch: Epoch(5),
@@ -325,8 +325,8 @@ fn witness_passes_only_liveness_and_readiness() {
 fn log_write_percentile_uses_nearest_rank() {
     let ms = Duration::from_millis;
     assert_eq!(LogWriteLatency::from_samples([]), None);
-    let few = LogWriteLatency::from_samples([ms(9), ms(4)]).expect("two writes");
+    let few = LogWriteLatency::from_samples([ms(9), ms(4)]).expect("there are two samples");
     assert_eq!((few.last, few.p99), (ms(4), ms(9)));
-    let many = LogWriteLatency::from_samples((1..=200).map(ms)).expect("writes");
+    let many = LogWriteLatency::from_samples((1..=200).map(ms)).expect("there are 200 samples");
     assert_eq!((many.last, many.p99), (ms(200), ms(198)));
 }

@@ -26,6 +26,7 @@ fn assessed(responding: &[NodeId], change: impl FnOnce(&mut ClusterState)) -> Sa
     assess(&state, |node| reports.get(&node))
 }
 
+/// Returns the losses that the cluster would not survive, each with its consequence.
 fn fatal(safety: &Safety) -> Vec<(&str, &str)> {
     let losses = safety.losses.iter().filter(|loss| !loss.survived);
     losses

@@ -17,7 +17,8 @@ pub struct Kind {
     pub start: fn(&mut World) -> Option<Command>,
     /// The operator's next command, if the procedure is in a phase that waits for one.
     pub next_command: fn(&mut World, &ClusterState) -> Option<Command>,
-    /// Whether a run without faults had the intended result. The state is that from before the start.
+    /// Whether a run without faults had the intended result. The second argument is the state before the procedure
+    /// started.
     pub succeeded: fn(&World, &ClusterState) -> bool,
 }
 
@@ -207,6 +208,7 @@ fn soon(world: &World) -> WallTime {
     WallTime(world.wall().0 + 1_000)
 }
 
+/// Returns whether another node has become primary since `before`, in an epoch with this `cause`.
 fn moved_by(world: &World, before: &ClusterState, cause: Cause) -> bool {
     let state = world.raft.newest();
     state.holder != before.holder
@@ -245,6 +247,7 @@ fn begin_restore(world: &mut World) -> Option<Command> {
     restore(world, RestoreCommand::Begin { node, target })
 }
 
+/// Returns the round of the restore in progress, if it is waiting for the operator to inspect the data.
 fn inspected_round(state: &ClusterState) -> Option<u32> {
     let running = state.restores.running.as_ref()?;
     (running.phase == RestorePhase::Inspecting).then_some(running.round)

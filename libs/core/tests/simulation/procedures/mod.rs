@@ -1,8 +1,8 @@
-//! Generic tests of every procedure kind in `kinds::KINDS`.
+//! Generic tests of every kind of procedure (a long operation, such as a switchover) in `kinds::KINDS`.
 //!
-//! A run without faults records the steps of a procedure, which are the commands that it commits. Each step is then the
-//! injection point of further runs with the same seed. Every run must pass all safety checks and end with a healthy
-//! cluster that acknowledges commits, has no procedure in progress and has no paused pooler.
+//! A run without faults records the steps of a procedure, which are the commands that it commits. Further runs with the
+//! same seed then inject a fault at each step. Every run must pass all safety checks and end with a healthy cluster
+//! that acknowledges commits, has no procedure in progress and has no paused pooler.
 //!
 //! `PGCTL_SIM_PROCEDURE_SEEDS` sets the number of seeds (default: 1). `PGCTL_SIM_CASE` replays the case whose name a
 //! failure has printed, and logs its events.

@@ -1,4 +1,4 @@
-//! One run of a procedure on a healthy cluster, with at most one injection.
+//! Runs one procedure on a healthy cluster, and injects at most one fault or operator command at a chosen step.
 
 use super::kinds::Kind;
 use crate::clock::{MS, Time};
@@ -10,19 +10,23 @@ use agent_core::ids::Epoch;
 use std::sync::Arc;
 
 const POLL: Time = 100 * MS;
-/// The promises from before the agents started have expired by then.
+/// The delay before the procedure starts. By then, the voters have finished the wait that follows an agent's start.
 const START_AFTER: Time = 2_000 * MS;
+/// How long the operator keeps a procedure paused.
 const PAUSE: Time = 3_000 * MS;
+/// The operator resubmits a command that has not reached the log after this time.
 const RESUBMIT_AFTER: Time = 700 * MS;
-/// A crashed agent restarts after one of these: within its lease, or after a failover.
+/// The possible downtimes of a crashed agent: shorter than its lease, or long enough for a failover.
 const AGENT_DOWNTIMES: [Time; 2] = [150 * MS, 3_000 * MS];
 /// A killed primary stays down for at least this long.
 const SHORTEST_OUTAGE: Time = 3_000 * MS;
-/// The others must acknowledge commits within this time. An upgrade waits 30 s for a silent node.
+/// The surviving nodes must acknowledge commits within this time. An upgrade waits 30 s for a silent node.
 const LONGEST_OUTAGE: Time = 45_000 * MS;
-/// The coordinator waits 180 s for a job that has sealed its claim.
+/// The time limit of a run. It exceeds the 180 s that the coordinator waits for a scheduled job that is about to
+/// publish its result.
 const FINISH_WITHIN: Time = 240_000 * MS;
 
+/// What happens at the chosen step.
 #[derive(Clone, Copy)]
 pub enum Injection {
     /// The proposing agent crashes, and the command is lost.
@@ -35,6 +39,7 @@ pub enum Injection {
     RepeatLate,
     /// The primary's machine fails while the command is in transit to the log.
     KillPrimaryBefore,
+    /// The primary's machine fails just after the command is committed.
     KillPrimaryAfter,
     /// The operator starts another procedure.
     Start(&'static Kind),
@@ -50,6 +55,7 @@ pub struct Step {
     pub command: Command,
 }
 
+/// A primary that was killed, with its epoch and the time of the kill.
 struct Outage {
     node: usize,
     epoch: Epoch,
@@ -63,9 +69,11 @@ pub struct Scenario {
     /// The state at the start of the procedure.
     pub before: Option<Arc<ClusterState>>,
     pub steps: Vec<Step>,
+    /// The number of commands since the start of the procedure.
     commands: usize,
     /// The operator's commands that are not in the log yet, and when each was last submitted.
     unanswered: Vec<(Command, Time)>,
+    /// The command that `Injection::RepeatLate` will commit again.
     late_copy: Option<Command>,
     /// The procedure that the operator has paused, and when to resume it.
     resume: Option<(u64, Time)>,
@@ -128,7 +136,8 @@ impl World {
         let Some(holder) = state.holder.filter(|_| self.convergence_blocker().is_empty()) else {
             return;
         };
-        // A restore returns to this backup, and discards the commits of the next moment.
+        // Take the backup to which a restore returns. The procedure starts at the next poll, so a restore has commits
+        // to discard.
         if self.copies.is_empty() {
             self.copies.extend(self.nodes[index(holder)].server.data);
             return;
@@ -191,7 +200,7 @@ impl World {
         scenario.commands += 1;
         let due = scenario.injection.take_if(|(step, _)| step.number == number);
         if let Some((step, _)) = &due {
-            assert_eq!(step.command, *command, "the run repeats the run without faults");
+            assert_eq!(step.command, *command, "the run must match the run without faults up to the injection");
             self.trace(|| format!("--- injection at step {number}"));
         }
         let injection = due.map(|(_, injection)| injection);
@@ -272,7 +281,7 @@ impl World {
         });
     }
 
-    /// Keeps the killed primary down until the others serve clients, unless they cannot be expected to.
+    /// Keeps the killed primary down until the surviving nodes serve clients, unless they cannot be expected to.
     fn watch_outage(&mut self) {
         let Some(outage) = self.scenario().outage.take() else {
             return;

@@ -23,7 +23,7 @@ use crate::world::World;
 use agent_core::cluster::{ClusterState, Command, MemberKind, RestorePhase};
 use agent_core::ids::Epoch;
 
-/// A fault that an agent once had, or could have. The generic procedure tests must find each.
+/// A bug that an agent once had, or could have. The generic procedure tests must find each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Defect {
     /// An agent resumes only the pooler pauses in its own memory.

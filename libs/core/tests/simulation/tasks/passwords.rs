@@ -12,16 +12,19 @@ use agent_core::ids::Epoch;
 use agent_core::redact::Secret;
 use agent_core::view::Progress;
 
-/// A new primary sets the password if its first commit takes this long.
+/// A new primary sets the password without waiting further if its first commit takes this long.
 const ROLES_AFTER: Time = 500 * MS;
 
 /// Every `ALTER ROLE`, on any timeline, oldest first.
 #[derive(Debug, Default)]
 pub struct Roles(Vec<(WalPoint, Secret)>);
 
+/// The memory of an agent's password task.
 #[derive(Debug, Default)]
 pub struct Task {
+    /// The password that the agent has last configured.
     known: Option<Secret>,
+    /// Since when a new primary has waited for its first commit to be acknowledged.
     first_commit_since: Option<Time>,
     /// The epoch after whose first commit this agent has set the password.
     ensured: Option<Epoch>,
@@ -64,6 +67,8 @@ impl World {
         }
     }
 
+    /// Configures the current password on the node's server, and runs `ALTER ROLE` on a primary that does not have it
+    /// yet.
     pub(super) fn apply_passwords(&mut self, node: usize, state: &ClusterState) {
         let (now, wanted) = (self.now, &state.secrets.replication_password);
         // The agent knows the password from its start, even if the server is busy then.

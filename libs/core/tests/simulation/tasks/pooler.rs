@@ -1,4 +1,7 @@
 //! Models one PgBouncer with one database, which every data node's agent controls (`integrations/pgbouncer`).
+//!
+//! An agent records a pause in the Raft log before it pauses the pooler, so that another agent can resume the pooler
+//! after a crash.
 
 use super::Defect;
 use crate::raft::id;
@@ -16,29 +19,38 @@ pub enum Owner {
     Upgrade,
 }
 
+/// The progress of a pause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pause {
+    /// The pause is not in effect yet.
     Pending,
+    /// The pause is recorded and in effect.
     Held,
+    /// The record was not accepted, or the lease expired first.
     Failed,
 }
 
+/// One agent's knowledge of the pooler.
 #[derive(Debug, Default)]
 pub struct Client {
+    /// The procedure that has requested a pause, and the progress of that pause.
     hold: Option<(Owner, Pause)>,
     /// This agent has paused the database, or is about to.
     paused: bool,
     /// The records for which this agent has resumed the database.
     resumed: BTreeMap<NodeId, PoolerPause>,
-    /// The last `Upgrade::new_turn` in which the new cluster accepted clients.
+    /// The last `Upgrade::new_turn` (the number of a change of client access) in which the new cluster accepted
+    /// clients.
     pub new_cluster_serves: Option<u64>,
 }
 
+/// Returns whether the record lists a database that has not been resumed yet.
 fn names_the_database(pause: &PoolerPause) -> bool {
     pause.pending(ADDRESS).is_some_and(|names| !names.is_empty())
 }
 
 impl World {
+    /// Returns whether the agent has a pending proposal to record a pause or its end.
     fn is_recording(&mut self, node: usize) -> bool {
         let mut proposals = self.agent(node).proposals.iter();
         proposals.any(|(_, command)| {
@@ -51,7 +63,7 @@ impl World {
 
     /// Starts the pause, or returns its progress. The owner must call `release_pooler` afterward.
     pub(super) fn pause_pooler(&mut self, node: usize, owner: Owner, state: &ClusterState) -> Pause {
-        // The whole-pooler pause of released agents is not modeled.
+        // Below this feature level, agents pause the whole pooler, which is not modeled.
         if state.level < POOLER_PAUSE_LEVEL {
             return Pause::Held;
         }
@@ -85,7 +97,7 @@ impl World {
     pub(super) fn pause_recorded(&mut self, node: usize, epoch: Epoch, accepted: bool) {
         let reading = self.reading(node);
         let lease = self.agent(node).holder.as_ref();
-        // After the lease, another agent may already have resumed the pooler for this record.
+        // Once the lease has expired, another agent may already have resumed the pooler for this record.
         let accepted = accepted && lease.is_some_and(|it| it.is_valid(reading) && it.epoch() == epoch);
         let client = &mut self.tasks(node).pooler;
         let Some((_, pause)) = &mut client.hold else {
@@ -107,6 +119,7 @@ impl World {
             .take_if(|(holder, _)| *holder == owner);
     }
 
+    /// Resumes the pooler and clears the pause records, once a cluster accepts clients and this agent holds no pause.
     pub(super) fn resume_pooler(&mut self, node: usize, state: &ClusterState) {
         let recording = self.is_recording(node);
         let client = &mut self.tasks(node).pooler;

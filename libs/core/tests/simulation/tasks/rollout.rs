@@ -1,4 +1,5 @@
-//! The rollout executor (`rollout/executor.rs`). Each step is one transaction that also writes its ledger row.
+//! Models the executor of a rollout, which is a schema change in resumable steps (`rollout/executor.rs`). Each step is
+//! one transaction that also writes its row in the ledger, the table of applied steps.
 
 use crate::clock::{MS, Time};
 use crate::postgres::CommitOrigin;
@@ -32,6 +33,7 @@ struct Row {
 pub struct Confirmation {
     /// The rollout, the epoch, the step, and whether it is applied or reverted.
     key: (RequestId, Epoch, u32, bool),
+    /// The earliest time at which the step counts as done.
     until: Time,
     lsn: u64,
     server_incarnation: u64,

@@ -1,5 +1,8 @@
-//! Models a scheduled job that the coordinator has assigned to a node (`archive/`). The node does the work, seals its
-//! claim, publishes the result and reports completion.
+//! Models a scheduled job that the coordinator has assigned to a node (`archive/`). The node does the work and seals
+//! its claim, which confirms in the Raft log that the job is still its own. It then publishes the result and reports
+//! completion.
+//!
+//! In serialized names, a job is called a duty.
 
 use crate::clock::{MS, Time};
 use crate::postgres::RunState;
@@ -9,6 +12,7 @@ use agent_core::cluster::{ClusterState, Command, JobCommand, JobOutcome, JobReco
 use agent_core::decide::cluster::{REPORT_MAX_AGE, is_reported};
 use agent_core::view::ArchiveReport;
 
+/// How long a job's work takes.
 const DURATION: Time = 600 * MS;
 
 /// The IDs of the published results.
@@ -17,6 +21,7 @@ pub struct Repository(Vec<String>);
 
 #[derive(Debug, Default)]
 pub struct Runner {
+    /// The IDs of the jobs that this agent has started.
     started: Vec<String>,
     running: Option<Job>,
 }
@@ -43,7 +48,8 @@ impl World {
         })
     }
 
-    /// The coordinator's record of jobs that do not report (`Coordinator::update_memory`).
+    /// Tracks since when each running job has been missing from its node's reports, as `Coordinator::update_memory`
+    /// does.
     pub fn track_silent_jobs(&mut self, node: usize, state: &ClusterState) {
         let now = self.nodes[node].clock.mono(self.now);
         let agent = self.agent(node);

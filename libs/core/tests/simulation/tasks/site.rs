@@ -1,5 +1,7 @@
-//! Models the other site of a planned move. It is a single server without agents. It has streamed all of this cluster's
-//! WAL, is promoted once this cluster has stopped, and stops writing before this cluster is promoted again.
+//! Models the source cluster, which this cluster follows while writes are moved to another site.
+//!
+//! The source cluster is a single server without agents. It has streamed all of this cluster's WAL, is promoted once
+//! this cluster has stopped, and stops writing before this cluster is promoted again.
 
 use crate::clock::{MS, Time};
 use crate::postgres::{Data, RunState, SYSTEM};
@@ -13,6 +15,7 @@ use agent_core::streaming_diagnosis::{StreamingDiagnosis, UpstreamAnswer};
 /// A pseudo node index that represents the source cluster.
 pub const SOURCE: usize = usize::MAX;
 
+/// How long the source cluster accepts writes after its promotion.
 const WRITES_FOR: Time = 1_500 * MS;
 
 #[derive(Debug)]
@@ -104,7 +107,7 @@ impl World {
         })
     }
 
-    /// The check of `pgctl site promote`.
+    /// Returns whether the safety check of `pgctl site promote` passes.
     pub fn may_promote_site(&self) -> bool {
         let Some(source) = &self.effects.source else {
             return false;

@@ -1,4 +1,7 @@
-//! The primary's preparation of a switchover: checkpoint, rehearsal and pooler pause (`driver/switchover.rs`).
+//! Models how the primary prepares a switchover (`driver/switchover.rs`).
+//!
+//! The primary rehearses: it runs a checkpoint and waits for the target to replay it, which estimates the write
+//! downtime. It repeats this until the estimate is acceptable, then pauses the connection pooler.
 
 use super::pooler::{Owner, Pause};
 use crate::clock::{MS, Time};
@@ -9,15 +12,21 @@ use agent_core::decide::cluster::switchover_checks;
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::view::{Preparation, Server};
 
+/// A rehearsal this short is not repeated.
 const QUICK: Time = 1_000 * MS;
+/// The longest acceptable rehearsal is `switchover_deadline_ms` divided by this.
 const DEADLINE_PER_PAUSE: Time = 6;
+/// How long clients stay paused if the coordinator does not proceed.
 const PAUSE_TIMEOUT: Time = 5_000 * MS;
 
 #[derive(Debug, Clone, Copy)]
 enum Stage {
     Checkpoint { began: Time, until: Time },
+    /// Waits for the target to replay up to the LSN `mark`. `began` is the start of the rehearsal.
     Replay { began: Time, mark: u64 },
+    /// Pauses the connection pooler.
     Pause,
+    /// Waits for the coordinator to proceed.
     Confirm { since: Time },
     Abort(&'static str),
 }
@@ -143,7 +152,8 @@ impl World {
         }
     }
 
-    /// Whether the target could take over at `mark` immediately.
+    /// Returns whether the switchover checks pass, and the target and enough synchronous standbys have replayed up to
+    /// the LSN `mark`.
     fn target_is_ready(
         &mut self,
         node: usize,

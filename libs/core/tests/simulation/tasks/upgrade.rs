@@ -12,7 +12,9 @@ use agent_core::cluster::{ClusterState, Command, Upgrade, UpgradeCommand, Upgrad
 use agent_core::ids::{Epoch, NodeId, RequestId};
 use std::collections::BTreeSet;
 
+/// The time limit for switching clients between the clusters.
 const CUTOVER_WITHIN: Time = 5_000 * MS;
+/// How long `pg_upgrade` takes.
 const PG_UPGRADE: Time = 500 * MS;
 
 /// The new version's data directory on one node.
@@ -30,7 +32,9 @@ pub struct NewCluster {
     upgrade: RequestId,
     /// The number of the last accepted change of client access.
     turn: u64,
+    /// Whether the new cluster is set to accept clients.
     serves: bool,
+    /// The nodes on which the new cluster's agent has stopped.
     stopped: BTreeSet<NodeId>,
 }
 
@@ -40,16 +44,20 @@ pub struct Executor {
     stopping_since: Option<Time>,
 }
 
-/// The epoch and the client admission number on which a step is based.
+/// The epoch and the number of the last change of client access (`turn`) that a step has seen.
 type Basis = (Epoch, u64);
 
 #[derive(Debug, Clone, Copy, Default)]
 enum Stage {
     #[default]
     Idle,
+    /// Pauses the connection pooler before entering the phase.
     Pausing(UpgradePhase, Basis),
+    /// Has proposed the phase at the given time, and waits until it is applied.
     Entering(UpgradePhase, Epoch, Time),
+    /// Switches clients to the other cluster, in a cutover or rollback that began at the given time.
     MovingClients(UpgradePhase, Basis, Time),
+    /// Runs `pg_upgrade` until the given time.
     Converting(Time),
 }
 
@@ -230,7 +238,8 @@ impl World {
         }
     }
 
-    /// Stops this node's agent of the new cluster, and reports that once its promises have expired.
+    /// Stops this node's agent of the new cluster, and reports the stop once any lease that the agent supported has
+    /// expired.
     fn stop_new_agent(&mut self, node: usize, state: &ClusterState, upgrade: &Upgrade) {
         let now = self.now;
         let since = *self.tasks(node).upgrade.stopping_since.get_or_insert(now);

@@ -1,8 +1,9 @@
-//! Compares a part with its index, for `pgctl backup verify`.
+//! Compares one part of a backup with its block index, for `pgctl backup verify`.
 
 use super::index::Run;
 
-/// Checks the hash of each stored block, and passes each run to `visit` with its path and first block.
+/// Checks the hash of each stored block. Passes each run of consecutive blocks to `visit`, with its file path and first
+/// block number.
 pub(crate) fn check_part(
     runs: &[Run],
     content: &[u8],

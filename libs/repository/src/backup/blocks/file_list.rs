@@ -1,4 +1,5 @@
-//! The directories, links and files of a backup, as a restore creates them. One JSON object per line.
+//! The file list of a backup: the directories, links and files that a restore creates. It is stored as one JSON object
+//! per line.
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::error::Error;
@@ -23,7 +24,8 @@ pub(super) enum ItemKind {
     File {
         bytes: u64,
         mode: u32,
-        /// The restored file does not have the checksum in the server's manifest.
+        /// The restored file is combined from several backups and may differ from the one that the server sent, so the
+        /// checksum in the server's manifest does not apply.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         combined: bool,
     },

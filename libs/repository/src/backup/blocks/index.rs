@@ -1,4 +1,5 @@
-//! The index of one part: which blocks it stores, and their hashes. `docs/repository.md` specifies the encoding.
+//! The index of one part of a backup: which blocks the part stores, and their hashes. `docs/repository.md` specifies
+//! the encoding.
 
 use super::BLOCK;
 use crate::backup::backup_metadata::Part;
@@ -11,7 +12,7 @@ use twox_hash::XxHash3_128;
 
 /// The number of indexes that are fetched concurrently.
 const CONCURRENCY: usize = 32;
-/// The offset of a run whose blocks are zeros and are not stored.
+/// The special offset that marks a run of all-zero blocks, which are not stored.
 const ZEROS: u32 = u32::MAX;
 /// The `PD_ALL_VISIBLE` bit in `pd_flags`. Without `wal_log_hints`, PostgreSQL sets it without a new LSN.
 const ALL_VISIBLE: u8 = 0x04;
@@ -25,6 +26,7 @@ pub(crate) struct Digest {
 }
 
 impl Digest {
+    /// The size of an encoded digest.
     pub(super) const BYTES: usize = 24;
 
     pub(super) fn of(block: &[u8], is_main_fork: bool) -> Digest {
@@ -62,14 +64,14 @@ impl Digest {
     }
 }
 
-/// Consecutive blocks of one file that are consecutive in the part.
+/// Consecutive blocks of one file that are also stored consecutively in the part.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Run {
     pub path: String,
     /// The file's size when it was read.
     pub file_bytes: u64,
     pub first_block: u32,
-    /// Position in the part. `None` for zeros.
+    /// The byte offset in the part. `None` for all-zero blocks, which are not stored.
     pub offset: Option<u32>,
     pub digests: Vec<Digest>,
 }
@@ -93,7 +95,7 @@ impl Run {
             .map(|start| start..start + self.bytes())
     }
 
-    /// Splits off the blocks for which `keep` is true, into runs of at most `max_blocks` blocks.
+    /// Returns the blocks for which `keep` is true, as runs of at most `max_blocks` blocks.
     pub(super) fn select(&self, max_blocks: usize, mut keep: impl FnMut(u64) -> bool) -> Vec<Run> {
         let mut runs: Vec<Run> = Vec::new();
         for (block, digest) in (self.first_block..).zip(&self.digests) {

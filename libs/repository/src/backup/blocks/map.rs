@@ -1,4 +1,4 @@
-//! Maps each block that a new backup need not store again to its digest.
+//! Holds the digests of the blocks that earlier backups have stored, so that a new backup can skip unchanged blocks.
 //!
 //! The digests take 0.3% of the database's size, so they are kept in an unlinked temporary file.
 
@@ -21,9 +21,11 @@ const DIGEST_BYTES: u64 = Digest::BYTES as u64;
 
 #[derive(Debug)]
 pub(crate) struct BlockMap {
+    /// The location of each file's digests in `table`, by path.
     slots: HashMap<Box<str>, Slot>,
-    /// A block without a record reads as the default digest, which no content has.
+    /// The digests. A block without a record reads as the default digest, which matches no content.
     table: File,
+    /// The number of bytes allocated in `table`.
     end: u64,
 }
 
@@ -115,6 +117,7 @@ impl BlockMap {
         offset
     }
 
+    /// Enlarges the slot of the run's file if the file has more blocks than the slot.
     fn grow(&mut self, run: &Run) -> io::Result<()> {
         let blocks = run.file_bytes.div_ceil(BLOCK);
         if self
@@ -130,6 +133,7 @@ impl BlockMap {
         self.table.write_all_at(&existing, offset)
     }
 
+    /// Stores the digests of `run`. A page's LSN is kept only if it is below `stable_below`.
     fn insert(&self, run: &Run, stable_below: u64) -> io::Result<()> {
         let Some(slot) = self.slots.get(&*run.path) else {
             return Ok(());

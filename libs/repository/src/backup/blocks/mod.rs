@@ -1,8 +1,9 @@
 //! Describes every backup as 8 KiB blocks with hashes.
 //!
-//! Each part of a backup has an index of the blocks that it stores. A block's content is the newest record for it in
-//! the backup's chain. Incremental backups, resumed backups, delta restores and resumed restores all compare hashes
-//! with these records, and transfer only the blocks that differ.
+//! A backup is stored in parts, and each part has an index with a record for each block that it stores. A block's
+//! content is that of its newest record in the backup's chain (the backup and its ancestors). Incremental backups,
+//! resumed backups, delta restores and resumed restores all compare hashes with these records, and transfer only the
+//! blocks that differ.
 
 mod check;
 mod file_list;

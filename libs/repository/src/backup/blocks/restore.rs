@@ -1,5 +1,5 @@
-//! Restores a chain of backups block by block. Each block is written once, from the newest backup that has it, and is
-//! fetched only if no local file has it.
+//! Restores a chain of backups (a full backup and its incremental backups) block by block. Each block is written once,
+//! from the newest backup that has it, and is fetched only if no local file has it.
 
 use super::file_list::{self, Item, ItemKind};
 use super::index::{self, Run};
@@ -26,8 +26,8 @@ use tokio::sync::Semaphore;
 
 /// The number of blocks that are decompressed, checked and written together, while they are in the CPU cache.
 const WINDOW_BLOCKS: usize = 64;
-/// Bounds on the number of parts fetched concurrently. Within them, a restore fetches as many as fit into `FETCH_BYTES`
-/// at the backup's compression ratio.
+/// Bounds on the number of parts fetched concurrently. Within these bounds, a restore fetches as many parts as fit into
+/// `FETCH_BYTES` at their average stored size.
 const STREAMS: Range<u64> = 4..12;
 const FETCH_BYTES: u64 = 96 << 20;
 const MAX_THREADS: usize = 8;
@@ -135,7 +135,7 @@ pub(crate) async fn restore(
     Ok(done)
 }
 
-/// Returns the bytes of `runs`, and how many of them were available locally.
+/// Restores `runs` from part `number`. Returns their size in bytes, and how many of those bytes were available locally.
 async fn restore_part(
     repository: &Repository,
     incarnation: &IncarnationKey,
@@ -196,7 +196,7 @@ fn target_files(items: &[Item]) -> Files {
     files.collect()
 }
 
-/// One bit per block, set once the record to restore it from is known.
+/// One bit per block of the restored files. A bit is set once a backup has been chosen to supply the block.
 struct ClaimedBlocks(Vec<u64>);
 
 impl ClaimedBlocks {
@@ -246,7 +246,7 @@ struct RestoreDisk {
     seed: Option<Seed>,
     files: Files,
     threads: Semaphore,
-    /// Workers hold the read lock.
+    /// Each worker holds the read lock while it runs, so canceling waits for the running workers.
     is_canceled: RwLock<bool>,
 }
 
@@ -392,7 +392,7 @@ impl RestoreDisk {
                 }
             }
             if runs.len() > 1 {
-                // Starts the writeback, so that the disk works before the final flush, which reports any error.
+                // Start the writeback now, so that the final flush has less to do. That flush reports any error.
                 let (start, end) = (runs[0].file_range().start, runs[runs.len() - 1].file_range().end);
                 let (start, length) = (start.cast_signed(), end.saturating_sub(start).cast_signed());
                 let _ = posix_fadvise(&file, start, length, PosixFadviseAdvice::POSIX_FADV_DONTNEED);

@@ -1,7 +1,8 @@
 //! Finds an interrupted backup whose parts a new backup can reuse.
 //!
 //! The new backup takes over the ID and adds parts. It reuses a block only if the server sends the same content again,
-//! and it deletes nothing. If the earlier writer is still running, one of the two fails on an existing object name.
+//! and it deletes nothing. If the earlier writer is still running, one of the two writers fails when it creates an
+//! object that already exists.
 
 use crate::backup::backup_metadata::{Part, readable_backups};
 use crate::error::Error;
@@ -15,7 +16,7 @@ use std::collections::BTreeSet;
 const RESUMABLE_MS: i64 = 86_400_000;
 const CONCURRENCY: usize = 32;
 
-/// A backup without metadata.
+/// An unfinished backup: it has parts, but no metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InterruptedBackup {
     pub id: String,
@@ -114,7 +115,8 @@ async fn resumable(
     }))
 }
 
-/// `None` unless every repository has the complete object, with the same content and under its current key.
+/// Returns the object's header if every repository has the complete object, with the same content and under its current
+/// encryption key.
 async fn common_header(repositories: &[Repository], key: &str) -> Result<Option<Header>, Error> {
     let mut common: Option<Header> = None;
     for repository in repositories {

@@ -11,10 +11,10 @@ use std::collections::VecDeque;
 /// The maximum size of a part before compression.
 const PART_BYTES: usize = 16 << 20;
 
-/// The content of the parts.
+/// Selects what the parts contain.
 #[derive(Debug)]
 pub(crate) enum Mode {
-    /// The archive of a full backup.
+    /// The server's unchanged tar archive, for a full backup.
     Archive,
     /// Only the blocks that differ from those in the map.
     Changes(BlockMap),
@@ -28,23 +28,30 @@ pub(crate) struct FinishedPart {
 pub(crate) struct Splitter {
     mode: Mode,
     buffer: Vec<u8>,
+    /// The index entries of the part in `buffer`.
     runs: Vec<Run>,
     file: Option<OpenFile>,
+    /// The encoded file list.
     pub list: Vec<u8>,
+    /// The parts that are waiting to be uploaded.
     pub finished: VecDeque<FinishedPart>,
     /// Buffers of stored parts. Reusing them avoids page faults.
     pub spare_buffers: Vec<Vec<u8>>,
 }
 
+/// The file of the archive that is being received.
 struct OpenFile {
     path: String,
     bytes: u64,
     is_main_fork: bool,
+    /// The digests of this file's blocks in earlier backups.
     stored_digests: Vec<Digest>,
+    /// A block was skipped because of its LSN although its bytes differ, so the restored file will not match the
+    /// manifest's checksum.
     combined: bool,
     /// The number of complete blocks received.
     received: u32,
-    /// Bytes of the next block, which are at the end of the buffer.
+    /// The number of bytes received of the next block. They are at the end of the buffer.
     pending: usize,
 }
 
@@ -115,7 +122,7 @@ impl Splitter {
             let digest = Digest::of(&self.buffer[start..], file.is_main_fork);
             match file.stored_digests.get(block as usize) {
                 Some(stored_digests) if stored_digests.hash == digest.hash => self.buffer.truncate(start),
-                // The same page from another node. Only hint bits and unused space differ.
+                // Another node has stored this page with the same LSN. Only hint bits and unused space differ.
                 Some(stored_digests)
                     if stored_digests.version != 0 && stored_digests.version == digest.version =>
                 {

@@ -1,4 +1,5 @@
-//! Backs up a model of a data directory, and compares each restore with it.
+//! Tests block-level backup and restore: backs up a model of a data directory, and compares each restore with the
+//! model.
 
 use super::{Seed, find_interrupted};
 use crate::backup::backup_metadata::{BackupMetadata, backups, chain};
@@ -23,9 +24,10 @@ const TABLE: &str = "base/1/100";
 /// The start LSN of every backup.
 const START: u64 = 0x40_0028;
 
+/// A model of a data directory: file contents by path.
 type Data = BTreeMap<String, Vec<u8>>;
 
-/// Returns an incompressible page.
+/// Returns an incompressible page with the LSN `lsn`, whose content is derived from `seed`.
 fn page(seed: u64, lsn: u64) -> Vec<u8> {
     let mut page = vec![0; PAGE];
     blake3::Hasher::new()
@@ -38,6 +40,7 @@ fn page(seed: u64, lsn: u64) -> Vec<u8> {
     page
 }
 
+/// Returns one page for each seed.
 fn pages(seeds: std::ops::Range<u64>) -> Vec<u8> {
     seeds
         .map(|seed| page(seed, 8 + 8 * (seed % 1000)))
@@ -45,6 +48,7 @@ fn pages(seeds: std::ops::Range<u64>) -> Vec<u8> {
         .concat()
 }
 
+/// Returns a data directory whose file `TABLE` has `count` pages.
 fn data(count: u64) -> Data {
     let mut control = vec![0; 512];
     control[..8].copy_from_slice(&SYSTEM.0.to_le_bytes());
@@ -57,7 +61,7 @@ fn data(count: u64) -> Data {
 }
 
 fn set_page(data: &mut Data, number: usize, page: &[u8]) {
-    data.get_mut(TABLE).expect("table")[number * PAGE..][..PAGE].copy_from_slice(page);
+    data.get_mut(TABLE).expect("the table file should exist")[number * PAGE..][..PAGE].copy_from_slice(page);
 }
 
 fn archive(data: &Data) -> Vec<u8> {
@@ -70,14 +74,14 @@ fn archive(data: &Data) -> Vec<u8> {
 
 fn read_tree(root: &Path, directory: &Path, into: &mut Data) {
     for path in fs::read_dir(directory)
-        .expect("directory")
-        .map(|it| it.expect("entry").path())
+        .expect("read the directory")
+        .map(|it| it.expect("read a directory entry").path())
     {
         if path.is_dir() {
             read_tree(root, &path, into);
         } else if !path.ends_with("backup_manifest") {
-            let name = path.strip_prefix(root).expect("inside").display().to_string();
-            into.insert(name, fs::read(path).expect("file"));
+            let name = path.strip_prefix(root).expect("the path should be under the root").display().to_string();
+            into.insert(name, fs::read(path).expect("read the file"));
         }
     }
 }
@@ -85,13 +89,14 @@ fn read_tree(root: &Path, directory: &Path, into: &mut Data) {
 struct Fixture {
     directory: tempfile::TempDir,
     repository: Repository,
+    /// The incarnation (cluster name and system identifier) under which the backups are stored.
     line: IncarnationKey,
 }
 
 impl Fixture {
     async fn new(compression: Codec, encrypted: bool) -> Fixture {
-        let directory = tempfile::tempdir().expect("directory");
-        let (path, key) = (directory.path().join("repository"), directory.path().join("key"));
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let (path, key) = (directory.path().join("create the repository directory"), directory.path().join("write the key file"));
         fs::create_dir(&path).expect("repository");
         fs::write(&key, "5a".repeat(32)).expect("key");
         let config = RepositoryConfig {
@@ -101,7 +106,7 @@ impl Fixture {
             ..RepositoryConfig::directory("test", path)
         };
         Fixture {
-            repository: Repository::open_to_write(&config, None).await.expect("opens"),
+            repository: Repository::open_to_write(&config, None).await.expect("open the repository"),
             line: IncarnationKey::new("demo", SYSTEM),
             directory,
         }
@@ -112,7 +117,7 @@ impl Fixture {
     }
 
     async fn writer(&self, id: &str, node: &str, parent: Option<&str>, reuse: BlockReuse) -> BackupWriter {
-        let all = backups(&self.repository, &self.line).await.expect("lists");
+        let all = backups(&self.repository, &self.line).await.expect("list the backups");
         let chain = parent.and_then(|parent| chain(&all, parent)).unwrap_or_default();
         let facts = BackupIdentity {
             id: id.to_owned(),
@@ -132,7 +137,7 @@ impl Fixture {
             ..reuse
         };
         let writer = BackupWriter::begin_with_reuse(std::slice::from_ref(&self.repository), facts, reuse);
-        writer.await.expect("begins")
+        writer.await.expect("begin the backup")
     }
 
     async fn back_up(
@@ -146,9 +151,9 @@ impl Fixture {
         let mut writer = self.writer(id, node, parent, reuse).await;
         // The pieces end in the middle of headers and blocks.
         for piece in archive(data).chunks(70_001) {
-            writer.write(piece).await.expect("writes");
+            writer.write(piece).await.expect("write the archive");
         }
-        writer.finish(2).await.expect("finishes")
+        writer.finish(2).await.expect("finish the backup")
     }
 
     async fn back_up_with_defaults(&self, id: &str, parent: Option<&str>, data: &Data) -> BackupMetadata {
@@ -163,7 +168,7 @@ impl Fixture {
         seed: Option<Seed>,
     ) -> Result<(Data, RestoreStats), crate::Error> {
         let into = &self.path(name);
-        fs::create_dir_all(into).expect("directory");
+        fs::create_dir_all(into).expect("create the destination");
         let destination = Destination {
             data_dir: into,
             mappings: &[],
@@ -180,9 +185,9 @@ impl Fixture {
         let (found, _) = self
             .restore(backup, "restored", false, None)
             .await
-            .expect("restores");
+            .expect("restore the backup");
         assert!(found == *expected, "backup {} differs", backup.id);
-        fs::remove_dir_all(self.path("restored")).expect("removes");
+        fs::remove_dir_all(self.path("restored")).expect("remove the restored directory");
     }
 
     fn object(&self, key: &str) -> PathBuf {
@@ -192,7 +197,7 @@ impl Fixture {
     async fn damaged_backup_keys(&self) -> Vec<String> {
         let verified = verify(&self.repository, &self.line, None, None, |_, _| ())
             .await
-            .expect("verifies");
+            .expect("verify the repository");
         let findings = verified
             .findings
             .into_iter()
@@ -261,7 +266,7 @@ async fn every_backup_of_a_random_history_restores_exactly() {
             let (found, _) = fixture
                 .restore(other, "delta", true, None)
                 .await
-                .expect("restores");
+                .expect("run the delta restore");
             assert!(found == *expected, "delta restore of {} differs", other.id);
         }
     }
@@ -277,17 +282,17 @@ async fn ignores_hint_bit_differences_only_when_safe() {
     fixture.back_up_with_defaults("full", None, &stored).await;
     let mut other = stored.clone();
     for number in 0..4 {
-        other.get_mut(TABLE).expect("table")[number * PAGE + 100] ^= 1;
+        other.get_mut(TABLE).expect("the table file should exist")[number * PAGE + 100] ^= 1;
     }
-    other.get_mut(TABLE).expect("table")[3 * PAGE + 10] = 4;
-    other.get_mut(&format!("{TABLE}_vm")).expect("map")[100] ^= 1;
+    other.get_mut(TABLE).expect("the table file should exist")[3 * PAGE + 10] = 4;
+    other.get_mut(&format!("{TABLE}_vm")).expect("the visibility map should exist")[100] ^= 1;
     let follows = |follows_chain, checksums| BlockReuse {
         follows_chain,
         checksums: Some(checksums),
         ..BlockReuse::default()
     };
 
-    // Page 1 may be torn, page 2 has no LSN, page 3 became all-visible, and the map changes without an LSN.
+    // Page 1 may be torn, page 2 has no LSN, page 3 became all-visible, and the visibility map changes without an LSN.
     let next = fixture
         .back_up("a", "n2", Some("full"), follows(true, false), &other)
         .await;
@@ -308,36 +313,36 @@ async fn ignores_hint_bit_differences_only_when_safe() {
 
 #[tokio::test]
 async fn a_released_server_increment_restores_with_a_warning_and_revives_no_truncated_pages() {
-    let directory = tempfile::tempdir().expect("directory");
+    let directory = tempfile::tempdir().expect("create a temporary directory");
     let path = directory.path().join("repository");
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/wal-summaries/repository");
     let mut objects = Data::new();
     read_tree(&fixture, &fixture, &mut objects);
     for (key, content) in objects {
-        fs::create_dir_all(path.join(&key).parent().expect("a parent")).expect("creates");
-        fs::write(path.join(key), content).expect("writes");
+        fs::create_dir_all(path.join(&key).parent().expect("the object should have a parent directory")).expect("create the object's directory");
+        fs::write(path.join(key), content).expect("copy the fixture object");
     }
     let config = RepositoryConfig::directory("test", path);
     let fixture = Fixture {
-        repository: Repository::open_to_write(&config, None).await.expect("opens"),
+        repository: Repository::open_to_write(&config, None).await.expect("open the repository"),
         line: IncarnationKey::new("demo", SYSTEM),
         directory,
     };
-    let all = backups(&fixture.repository, &fixture.line).await.expect("lists");
+    let all = backups(&fixture.repository, &fixture.line).await.expect("list the backups");
     let next = all
         .iter()
         .find(|entry| entry.id == "next")
-        .expect("exists")
+        .expect("the fixture should contain the backup")
         .clone();
     let verified = verify(&fixture.repository, &fixture.line, None, None, |_, _| ()).await;
-    let warning = crate::unreliable(&all, "next").expect("affected");
+    let warning = crate::unreliable(&all, "next").expect("the backup should be reported as unreliable");
     assert_eq!(warning.alternative, "short");
-    assert_eq!(verified.expect("verifies").warnings, [warning.to_string()]);
+    assert_eq!(verified.expect("verify the repository").warnings, [warning.to_string()]);
 
     let mut expected = data(2);
     expected
         .get_mut(TABLE)
-        .expect("table")
+        .expect("the table file should exist")
         .extend([vec![0; 2 * PAGE], page(99, 800)].concat());
     fixture.assert_restores_to(&next, &expected).await;
     let last = fixture
@@ -356,25 +361,25 @@ async fn delta_and_seeded_restores_read_only_changed_frames() {
         fixture
             .restore(&full, "old", false, None)
             .await
-            .expect("restores");
+            .expect("restore the backup");
         // Any read of the middle of the part now fails.
         let part = fixture.object(&fixture.line.part("full", 0));
-        let mut object = fs::read(&part).expect("part");
+        let mut object = fs::read(&part).expect("access the part file");
         object[100 * PAGE..300 * PAGE].fill(0);
         fs::write(&part, object).expect("part");
         assert!(fixture.restore(&full, "new", false, None).await.is_err());
         let mut table = expected[TABLE].clone();
         table[5 * PAGE + 9] ^= 1;
         table.truncate(398 * PAGE + 17);
-        fs::write(fixture.path("old").join(TABLE), table).expect("table");
-        fs::write(fixture.path("old").join("base/1/extra"), "x").expect("file");
+        fs::write(fixture.path("old").join(TABLE), table).expect("write the table file");
+        fs::write(fixture.path("old").join("base/1/extra"), "x").expect("write the extra file");
 
         let seed = Seed {
             data_dir: fixture.path("old"),
             suffix: String::new(),
         };
         for (name, delta, seed) in [("seeded", false, Some(seed)), ("old", true, None)] {
-            let (found, done) = fixture.restore(&full, name, delta, seed).await.expect("restores");
+            let (found, done) = fixture.restore(&full, name, delta, seed).await.expect("restore the backup");
             assert!(found == expected, "{name} differs");
             assert!(
                 (397 * PAGE as u64..398 * PAGE as u64).contains(&done.kept_bytes),
@@ -394,7 +399,7 @@ async fn an_interrupted_restore_continues() {
         fixture.path("away"),
     );
     let into = &fixture.path("data");
-    fs::create_dir(into).expect("directory");
+    fs::create_dir(into).expect("create the destination");
     let destination = Destination {
         data_dir: into,
         mappings: &[],
@@ -410,11 +415,11 @@ async fn an_interrupted_restore_continues() {
     )
     .await;
     assert!(failed.is_err() && crate::is_interrupted(into));
-    fs::rename(&part, &moved).expect("moves");
+    fs::rename(&part, &moved).expect("move the part away");
     let (found, _) = fixture
         .restore(&full, "data", false, None)
         .await
-        .expect("needs no part");
+        .expect("the resumed restore should not need the moved part");
     assert!(found == expected && !crate::is_interrupted(into));
     assert!(
         fixture.restore(&full, "data", false, None).await.is_err(),
@@ -430,31 +435,31 @@ async fn an_interrupted_backup_continues_with_current_content() {
     writer
         .write(&archive(&data)[..6400 * PAGE])
         .await
-        .expect("writes");
+        .expect("write the archive");
     while !(0..3).all(|number| fixture.object(&fixture.line.index("first", number)).exists()) {
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
     drop(writer);
-    fs::remove_file(fixture.object(&fixture.line.index("first", 1))).expect("removes");
+    fs::remove_file(fixture.object(&fixture.line.index("first", 1))).expect("remove the index");
     set_page(&mut data, 3, &page(7777, 8));
-    data.get_mut(TABLE).expect("table").truncate(6000 * PAGE);
+    data.get_mut(TABLE).expect("the table file should exist").truncate(6000 * PAGE);
 
     // A leftover that cannot be resumed, with an ID that sorts last.
     let leftover = fixture.object(&fixture.line.part("later", 0));
-    fs::create_dir_all(leftover.parent().expect("a parent")).expect("creates");
-    fs::write(&leftover, "").expect("writes");
+    fs::create_dir_all(leftover.parent().expect("the part should have a parent directory")).expect("create the leftover's directory");
+    fs::write(&leftover, "").expect("write the leftover");
     let repositories = std::slice::from_ref(&fixture.repository);
     let found = find_interrupted(repositories, &fixture.line, 0)
         .await
-        .expect("lists");
+        .expect("search for an interrupted backup");
     assert_eq!(
         find_interrupted(repositories, &fixture.line, i64::MAX)
             .await
             .expect("lists"),
         None,
-        "too old"
+        "an old backup must not be resumed"
     );
-    fs::remove_file(leftover).expect("removes");
+    fs::remove_file(leftover).expect("remove the leftover");
     let reuse = BlockReuse {
         interrupted: found,
         ..BlockReuse::default()
@@ -470,14 +475,14 @@ async fn an_interrupted_backup_continues_with_current_content() {
     assert_eq!(
         find_interrupted(repositories, &fixture.line, 0)
             .await
-            .expect("lists"),
+            .expect("search for an interrupted backup"),
         None
     );
 
     let copy = Fixture::new(Codec::Zstd, false).await;
     crate::copy(&fixture.repository, &copy.repository, &fixture.line, |_, _| ())
         .await
-        .expect("copies");
+        .expect("copy the repository");
     let next = copy.back_up_with_defaults("next", Some("first"), &data).await;
     assert_eq!(next.bytes, 0);
     copy.assert_restores_to(&next, &data).await;
@@ -492,7 +497,7 @@ async fn lost_index_is_reported_but_full_backup_restores() {
     set_page(&mut data, 3, &page(7777, 8));
     let next = fixture.back_up_with_defaults("next", Some("full"), &data).await;
     let key = fixture.line.index("full", 0);
-    fs::write(fixture.object(&key), "damaged").expect("index");
+    fs::write(fixture.object(&key), "damaged").expect("overwrite the index");
     assert_eq!(fixture.damaged_backup_keys().await, [key]);
     fixture.assert_restores_to(&full, &before).await;
     assert!(fixture.restore(&next, "next", false, None).await.is_err());
@@ -505,26 +510,26 @@ async fn a_torn_control_file_is_detected_and_replaced_by_the_next_attempt() {
     let mut valid = data(20);
     valid.insert("global/pg_control".to_owned(), control_file(1800, 292));
     let mut torn = valid.clone();
-    torn.get_mut("global/pg_control").expect("control file")[40] ^= 1;
+    torn.get_mut("global/pg_control").expect("the control file should exist")[40] ^= 1;
     for (id, parent) in [("full", None), ("next", Some("full"))] {
         let mut writer = fixture.writer(id, "n1", parent, BlockReuse::default()).await;
         for piece in archive(&torn).chunks(101) {
-            writer.write(piece).await.expect("writes");
+            writer.write(piece).await.expect("write the archive");
         }
         assert_eq!(writer.check_control_file(), ControlCheck::Torn);
         let reuse = BlockReuse {
-            interrupted: Some(writer.interrupt().await.expect("stores")),
+            interrupted: Some(writer.interrupt().await.expect("interrupt the backup")),
             ..BlockReuse::default()
         };
         let mut writer = fixture.writer(id, "n1", parent, reuse).await;
         writer.write(&archive(&valid)).await.expect("writes");
         assert_eq!(writer.check_control_file(), ControlCheck::Valid);
-        let backup = writer.finish(2).await.expect("finishes");
+        let backup = writer.finish(2).await.expect("finish the backup");
         fixture.assert_restores_to(&backup, &valid).await;
     }
     assert_eq!(fixture.damaged_backup_keys().await, [""; 0]);
 
-    // Earlier releases stored the file unchecked.
+    // Earlier releases stored the control file without checking it.
     fixture.back_up_with_defaults("old-full", None, &torn).await;
     fixture
         .back_up_with_defaults("old-next", Some("full"), &torn)

@@ -1,9 +1,13 @@
+//! Tests how a restore plan chooses its backup and timeline, and which targets it rejects.
+
 use super::*;
 use crate::backup::backup_metadata::tests::entry;
 use crate::wal::inventory::tests::{MIB, inventory_with};
 
+/// The history of timeline 2: it forks from timeline 1 just after the start of segment 10.
 const FORK: &[(u32, u64)] = &[(1, 10 * MIB + 5)];
 
+/// Returns the backups `old`, in segment 3, and `new`, in segment 7. They ended at 1,000 and 2,000 ms.
 fn two_backups() -> Vec<BackupMetadata> {
     vec![
         entry("old", 1, 3 * MIB + 40, 4 * MIB, 1_000),
@@ -25,7 +29,7 @@ fn chooses_newest_backup_before_target() {
         (RecoveryTarget::Lsn(Lsn(10 * MIB + 1)), "new", 2, 12),
         (RecoveryTarget::Lsn(Lsn(11 * MIB)), "new", 2, 12),
     ] {
-        let planned = plan(&two_backups(), &inventory, &target, None, None).expect("a plan");
+        let planned = plan(&two_backups(), &inventory, &target, None, None).expect("planning should succeed");
         assert_eq!(planned.backup, backup, "{target:?}");
         assert_eq!(planned.timeline, TimelineId(timeline), "{target:?}");
         assert_eq!(
@@ -37,7 +41,7 @@ fn chooses_newest_backup_before_target() {
         assert_eq!(
             explicit.timeline,
             TimelineId(2),
-            "{target:?}: the operator's choice"
+            "{target:?}: the timeline chosen by the operator must be used"
         );
     }
     for target in [
@@ -84,7 +88,7 @@ fn rejects_target_past_a_gap() {
 fn skips_backup_without_its_wal() {
     let inventory = inventory_with(&[(1, 3..=6)], &[]);
     let plan_of = |id| plan(&two_backups(), &inventory, &RecoveryTarget::Latest, id, None);
-    assert_eq!(plan_of(None).expect("the older one").backup, "old");
+    assert_eq!(plan_of(None).expect("the plan should fall back to the older backup").backup, "old");
     assert!(matches!(plan_of(Some("new")), Err(PlanError::Incomplete { .. })));
     assert!(matches!(plan_of(Some("none")), Err(PlanError::NoSuchBackup(_))));
     assert_eq!(
@@ -116,7 +120,7 @@ fn operator_can_choose_timeline() {
         None,
         Some(TimelineId(1)),
     )
-    .expect("a plan");
+    .expect("planning should succeed");
     assert_eq!(one.reach, inventory.segment_name(TimelineId(1), 14));
     let unknown = plan(
         &two_backups(),
@@ -137,7 +141,7 @@ fn backup_ending_after_fork_cannot_follow_new_timeline() {
     let mut backups = two_backups();
     backups.push(entry("across", 1, 9 * MIB, 11 * MIB, 3_000));
     let second = Some(TimelineId(2));
-    let chosen = plan(&backups, &inventory, &RecoveryTarget::Latest, None, second).expect("a plan");
+    let chosen = plan(&backups, &inventory, &RecoveryTarget::Latest, None, second).expect("planning should succeed");
     assert_eq!(chosen.backup, "new");
     let named = plan(
         &backups,
@@ -154,8 +158,8 @@ fn backup_ending_after_fork_cannot_follow_new_timeline() {
         Some("across"),
         None,
     )
-    .expect("a plan");
-    assert_eq!(own.timeline, TimelineId(1), "the operator's choice");
+    .expect("planning should succeed");
+    assert_eq!(own.timeline, TimelineId(1), "the plan must follow the timeline of the chosen backup");
 }
 
 #[test]
@@ -239,7 +243,7 @@ fn skips_incremental_backup_without_parent() {
     backups[1].parent = Some("gone".to_owned());
     assert_eq!(
         plan(&backups, &inventory, &RecoveryTarget::Latest, None, None)
-            .expect("the full one")
+            .expect("the plan should fall back to the full backup")
             .backup,
         "old"
     );

@@ -1,3 +1,5 @@
+//! Tests the mapping and checking of tablespace locations.
+
 use super::*;
 
 fn tablespace_at(oid: u32, location: &str) -> Tablespace {
@@ -9,7 +11,7 @@ fn tablespace_at(oid: u32, location: &str) -> Tablespace {
 }
 
 fn remaps(texts: &[&str]) -> Vec<TablespaceRemap> {
-    texts.iter().map(|text| text.parse().expect("a remap")).collect()
+    texts.iter().map(|text| text.parse().expect("the mapping should parse")).collect()
 }
 
 #[test]
@@ -19,14 +21,14 @@ fn maps_tablespaces_by_path_or_oid() {
         tablespace_at(16_385, "/srv/a=b"),
     ];
     let placed = |texts: &[&str]| {
-        let all = map_tablespaces(&tablespaces, &remaps(texts)).expect("placed");
+        let all = map_tablespaces(&tablespaces, &remaps(texts)).expect("map the tablespaces");
         all.into_iter()
             .map(|mapping| mapping.to.display().to_string())
             .collect::<Vec<_>>()
     };
     assert_eq!(placed(&[]), ["/srv/fast", "/srv/a=b"]);
-    assert_eq!(placed(&["/srv/fast/=/new/"]), ["/new", "/srv/a=b"], "by its path");
-    assert_eq!(placed(&["16385=/new"]), ["/srv/fast", "/new"], "by its OID");
+    assert_eq!(placed(&["/srv/fast/=/new/"]), ["/new", "/srv/a=b"], "a tablespace can be selected by its path");
+    assert_eq!(placed(&["16385=/new"]), ["/srv/fast", "/new"], "a tablespace can be selected by its OID");
     assert_eq!(placed(&[r"/srv/a\=b=/c\=d"]), ["/srv/fast", "/c=d"]);
     for text in ["", "=", "/a", "/a=", "=/a", "/a=/b=/c"] {
         assert!(text.parse::<TablespaceRemap>().is_err(), "{text:?}");
@@ -44,18 +46,18 @@ fn maps_tablespaces_by_path_or_oid() {
     let long = format!("16384=/{}", "x".repeat(MAX_LOCATION_BYTES));
     assert!(
         map_tablespaces(&tablespaces, &remaps(&[&long])).is_err(),
-        "too long for an archive"
+        "a path that is too long for a tar header must be rejected"
     );
     assert!(
         map_tablespaces(&[], &remaps(&["1=/a"]))
-            .expect_err("none")
+            .expect_err("mapping a nonexistent tablespace must fail")
             .contains("has none")
     );
 }
 
 #[test]
 fn rejects_occupied_or_overlapping_locations() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
+    let temp_dir = tempfile::tempdir().expect("create a directory");
     let at = |name: &str| temp_dir.path().join(name);
     for name in [
         "data",
@@ -66,7 +68,7 @@ fn rejects_occupied_or_overlapping_locations() {
     ] {
         fs::create_dir_all(at(name)).expect("a folder");
     }
-    std::os::unix::fs::symlink(at("data"), at("link")).expect("a link");
+    std::os::unix::fs::symlink(at("data"), at("link")).expect("create the symbolic link");
     let check_places = |mappings: &[&str]| {
         let mappings: Vec<TablespaceMapping> = mappings
             .iter()
@@ -96,8 +98,8 @@ fn rejects_occupied_or_overlapping_locations() {
             "{mappings:?}: {message}"
         );
     }
-    fs::write(at("file"), "x").expect("written");
-    assert!(check_places(&["file"]).is_err(), "not a directory");
+    fs::write(at("file"), "x").expect("write the file");
+    assert!(check_places(&["file"]).is_err(), "a regular file must be rejected as a location");
 }
 
 #[test]
@@ -120,40 +122,40 @@ fn restored_size_is_maximum_over_chain() {
 
 #[test]
 fn replay_cannot_create_tablespace_over_another_server() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
+    let temp_dir = tempfile::tempdir().expect("create a temporary directory");
     let at = |name: &str| temp_dir.path().join(name);
     let (data, mapping) = (at("data"), at("fast"));
-    fs::create_dir_all(data.join(PG_TBLSPC)).expect("folders");
+    fs::create_dir_all(data.join(PG_TBLSPC)).expect("create pg_tblspc");
     let check_creation = |is_temporary| check_replayed_creation(&data, 16_384, &mapping, is_temporary);
     assert_eq!(
         check_creation(false),
         Ok(()),
         "a missing directory is left for the server to report"
     );
-    fs::create_dir_all(mapping.join("PG_15_1.before-restore-x")).expect("folders");
+    fs::create_dir_all(mapping.join("PG_15_1.before-restore-x")).expect("create the set-aside directory");
     assert_eq!(check_creation(false), Ok(()));
-    assert!(check_creation(true).expect_err("outside").contains("temporary"));
-    fs::create_dir(mapping.join("PG_15_1")).expect("a folder");
+    assert!(check_creation(true).expect_err("a temporary restore must not write outside its directory").contains("temporary"));
+    fs::create_dir(mapping.join("PG_15_1")).expect("create the other server's directory");
     assert!(
         check_creation(false)
-            .expect_err("in use")
+            .expect_err("a location in use must be rejected")
             .contains("another server")
     );
     let link = data.join(PG_TBLSPC).join("16384");
-    std::os::unix::fs::symlink(&mapping, &link).expect("a link");
+    std::os::unix::fs::symlink(&mapping, &link).expect("create the symbolic link");
     assert_eq!(
         (check_creation(false), check_creation(true)),
         (Ok(()), Ok(())),
-        "its own"
+        "the server's own tablespace must be accepted"
     );
-    fs::remove_file(&link).expect("removed");
+    fs::remove_file(&link).expect("remove the symbolic link");
     std::os::unix::fs::symlink(at("elsewhere"), &link).expect("a link");
-    assert!(check_creation(false).expect_err("mapped").contains("restored to"));
+    assert!(check_creation(false).expect_err("a tablespace that was restored elsewhere must be rejected").contains("restored to"));
 }
 
 #[test]
 fn counts_space_once_per_file_system() {
-    let temp_dir = tempfile::tempdir().expect("a folder");
+    let temp_dir = tempfile::tempdir().expect("create a temporary directory");
     let placed = |to: PathBuf| TablespaceMapping {
         oid: 1,
         from: PathBuf::from("/x"),
@@ -165,7 +167,7 @@ fn counts_space_once_per_file_system() {
         7,
         &[placed(temp_dir.path().join("a/b"))],
     )
-    .expect("queries free space");
+    .expect("query the free space");
     assert_eq!(file_systems.len(), 1, "one file system");
     assert_eq!(
         (file_systems[0].needed_bytes, file_systems[0].places.len()),
@@ -175,7 +177,7 @@ fn counts_space_once_per_file_system() {
     let other = [placed(PathBuf::from("/proc/x"))];
     assert_eq!(
         required_space(temp_dir.path(), 7, &other)
-            .expect("queries free space")
+            .expect("query the free space")
             .len(),
         2
     );
@@ -186,7 +188,7 @@ fn only_links_to_tablespaces_are_followed() {
     let mut collector = TablespaceCollector::default();
     collector
         .record_link("pg_tblspc/16384", "/srv/fast")
-        .expect("a tablespace");
+        .expect("a tablespace link should be accepted");
     collector.record_file("pg_tblspc/16384/PG_15_1/5/1", 7);
     collector.record_file("base/5/1", 7);
     assert_eq!(

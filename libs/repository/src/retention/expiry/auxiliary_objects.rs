@@ -1,12 +1,13 @@
 //! Retention of auxiliary objects, meaning those other than backups and their WAL.
 //!
-//! * Objects in `quarantine/` and `diverged/` expire when they are older than the policy's `aside`.
-//! * A drill result expires when it is older than the policy's `evidence` and its backup is gone.
+//! * Damaged or conflicting objects in `quarantine/`, and WAL from past a timeline fork in `diverged/`, expire when
+//!   they are older than the policy's `aside` period.
+//! * The result of a restore drill expires when it is older than the policy's `evidence` period and its backup is gone.
 //! * A manual dump expires at its `keep_until_ms`. Without one, it is kept.
 //! * An unfinished dump expires after two days without a write.
 //!
-//! The data key of an expired item is deleted with it. WAL data keys are kept: each has only a few hundred bytes, and a
-//! running agent may be about to use it.
+//! The data key (encryption key) of an expired item is deleted with it. WAL data keys are kept: each has only a few
+//! hundred bytes, and a running agent may be about to use it.
 //!
 //! As with backups, items are marked first, and deleted after the grace period if they are still expired.
 
@@ -38,6 +39,7 @@ pub enum AuxiliaryKind {
 /// An auxiliary item that is to be deleted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ExpiringItem {
+    /// The kind of item.
     pub sort: AuxiliaryKind,
     /// The object's key, or the dump's ID.
     pub name: String,
@@ -70,6 +72,7 @@ struct ItemMarker {
 pub(super) struct AuxiliaryObjects {
     quarantine: Vec<ListedObject>,
     diverged: Vec<ListedObject>,
+    /// Each drill result, with the ID of the backup that it tested.
     drill_results: Vec<(ListedObject, String)>,
     dumps: Vec<Dump>,
     dump_objects: Vec<ListedObject>,
@@ -293,12 +296,12 @@ mod tests {
     fn in_days(days: i64) -> i64 {
         let now = std::time::SystemTime::now()
             .duration_since(std::time::UNIX_EPOCH)
-            .expect("after 1970");
-        i64::try_from(now.as_millis()).expect("fits") + days * DAY
+            .expect("the clock should be after 1970");
+        i64::try_from(now.as_millis()).expect("the time should fit into an i64") + days * DAY
     }
 
     async fn open(store: Arc<dyn ObjectStore>) -> Repository {
-        Repository::from_store(store).await.expect("opens")
+        Repository::from_store(store).await.expect("open the repository")
     }
 
     async fn dump(repository: &Repository, id: &str, keep_until_ms: Option<i64>, finishes: bool) {
@@ -307,12 +310,12 @@ mod tests {
             ..Dump::new(id, &incarnation())
         };
         let writer = DumpWriter::begin(std::slice::from_ref(repository), &incarnation(), metadata).await;
-        let mut writer = writer.expect("begins");
+        let mut writer = writer.expect("begin the dump");
         // For an unfinished dump, write a full part so that it is uploaded.
         let bytes = if finishes { 1000 } else { 16 << 20 };
-        writer.write(&vec![7; bytes]).await.expect("takes it");
+        writer.write(&vec![7; bytes]).await.expect("write the dump");
         if finishes {
-            writer.finish(1).await.expect("ends");
+            writer.finish(1).await.expect("finish the dump");
         }
     }
 
@@ -328,13 +331,13 @@ mod tests {
             repository
                 .create(key, Kind::Mark, &name, BTreeMap::new(), b"x".to_vec())
                 .await
-                .expect("is created");
+                .expect("create the object");
         }
         let found = br#"{"succeeded": true, "backup": "gone"}"#.to_vec();
         repository
             .put_drill_result(&incarnation(), "drill-1", found)
             .await
-            .expect("is kept");
+            .expect("store the drill result");
         dump(&repository, "kept", None, true).await;
         dump(&repository, "later", Some(in_days(1000)), true).await;
         dump(&repository, "over", Some(in_days(-1)), true).await;
@@ -351,9 +354,9 @@ mod tests {
                 .await;
             repository
                 .store
-                .create(&key, object.expect("is sealed"))
+                .create(&key, object.expect("encode the data key"))
                 .await
-                .expect("is created");
+                .expect("create the data key");
         }
         inner
     }
@@ -385,12 +388,12 @@ mod tests {
             (366, vec![Quarantine, Diverged, Evidence, Dump, UnfinishedDump]),
         ] {
             let before = keys(&inner).await;
-            let snapshot = run(&repository, in_days(days), true).await.expect("previews");
+            let snapshot = run(&repository, in_days(days), true).await.expect("preview retention");
             assert_eq!(kinds(&snapshot), expected, "after {days} days");
             assert_eq!(keys(&inner).await, before, "a preview changes nothing");
         }
         let before = keys(&inner).await;
-        let marked = run(&repository, in_days(366), false).await.expect("marks");
+        let marked = run(&repository, in_days(366), false).await.expect("run retention to mark");
         assert_eq!(marked.deleted.beside, 0);
         let with_marks = keys(&inner).await;
         assert!(
@@ -398,10 +401,10 @@ mod tests {
             "marking deletes nothing"
         );
         // A change of policy or clock removes a marker, and the grace period restarts.
-        run(&repository, in_days(91), false).await.expect("unmarks");
-        let again = run(&repository, in_days(368), false).await.expect("marks");
-        assert_eq!(again.deleted.beside, 4, "all but the drill result");
-        let last = run(&repository, in_days(370), false).await.expect("sweeps");
+        run(&repository, in_days(91), false).await.expect("run retention to unmark");
+        let again = run(&repository, in_days(368), false).await.expect("run retention to mark again");
+        assert_eq!(again.deleted.beside, 4, "all items but the drill result must be deleted");
+        let last = run(&repository, in_days(370), false).await.expect("run retention to delete");
         assert_eq!((last.deleted.beside, kinds(&last)), (1, vec![Evidence]));
         let remaining = keys(&inner).await;
         let mut expected: Vec<String> = before;
@@ -421,25 +424,25 @@ mod tests {
         let base = populated_store().await;
         let clean = Arc::new(base.fork());
         let repository = open(Arc::clone(&clean) as Arc<dyn ObjectStore>).await;
-        run(&repository, in_days(366), false).await.expect("marks");
-        run(&repository, in_days(368), false).await.expect("sweeps");
+        run(&repository, in_days(366), false).await.expect("run retention to mark");
+        run(&repository, in_days(368), false).await.expect("run retention to delete");
         let expected = keys(&clean).await;
         let mut crashes = 0;
         for effect in [false, true] {
             for calls in 1.. {
                 let inner = Arc::new(base.fork());
                 let repository = open(Arc::clone(&inner) as Arc<dyn ObjectStore>).await;
-                run(&repository, in_days(366), false).await.expect("marks");
+                run(&repository, in_days(366), false).await.expect("run retention to mark");
                 let victim = open(FaultyStore::crashing_after(&inner, calls + 2, effect)).await;
                 let swept = run(&victim, in_days(368), false).await;
                 let remaining = crate::dump::dumps(&repository, &incarnation())
                     .await
-                    .expect("lists");
+                    .expect("list the dumps");
                 for dump in &remaining {
                     let read = crate::dump::read_dump(&repository, dump, |_| Ok(())).await;
                     assert!(read.is_ok(), "killed at {calls}: {} is incomplete", dump.id);
                 }
-                run(&repository, in_days(368), false).await.expect("goes on");
+                run(&repository, in_days(368), false).await.expect("resume retention");
                 run(&repository, in_days(368), false).await.expect("goes on");
                 assert_eq!(keys(&inner).await, expected, "killed at {calls}, effect {effect}");
                 if swept.is_ok() {

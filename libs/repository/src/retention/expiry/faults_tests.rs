@@ -29,8 +29,8 @@ pub(super) fn incarnation() -> IncarnationKey {
 pub(super) fn days_from_now(days: i64) -> i64 {
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
-        .expect("after 1970");
-    i64::try_from(now.as_millis()).expect("fits") + days * DAY
+        .expect("the clock should be after 1970");
+    i64::try_from(now.as_millis()).expect("the time should fit into an i64") + days * DAY
 }
 
 /// Returns a tar archive of a data directory that needs WAL from `start` to `stop`.
@@ -48,6 +48,7 @@ fn archive(start: u64, stop: u64) -> Vec<u8> {
     .concat()
 }
 
+/// Takes a backup whose WAL is within segment number `segment`. A later segment gives a later backup time.
 pub(super) async fn back_up(
     repository: &Repository,
     id: &str,
@@ -62,7 +63,7 @@ pub(super) async fn back_up(
         from_standby: true,
         server_version: 180_000,
         segment_bytes: MIB,
-        begun_ms: days_from_now(0) + i64::try_from(segment).expect("small") * 1000,
+        begun_ms: days_from_now(0) + i64::try_from(segment).expect("the number should fit into an i64") * 1000,
         parent: parent.map(str::to_owned),
     };
     let ended_ms = identity.begun_ms + 500;
@@ -73,12 +74,13 @@ pub(super) async fn back_up(
     writer.finish(ended_ms).await
 }
 
-/// Returns a store with backups f1, i1, f2 and f3, WAL segments 1 to 20, and the leftovers of an interrupted backup.
+/// Returns a store with the full backups `f1`, `f2` and `f3`, the incremental backup `i1` based on `f1`, WAL segments 1
+/// to 20, and the leftovers of the interrupted backup `debris`.
 async fn populated_store() -> Arc<InMemory> {
     let inner = Arc::new(InMemory::new());
     let repository = Repository::from_store(Arc::clone(&inner) as Arc<dyn ObjectStore>)
         .await
-        .expect("opens");
+        .expect("open the repository");
     for number in 1..=20 {
         let segment = Segment::numbered(TimelineId(1), number, MIB);
         let key = incarnation().segment(segment);
@@ -91,7 +93,7 @@ async fn populated_store() -> Arc<InMemory> {
         repository
             .create(key, Kind::Segment, &name, BTreeMap::new(), content)
             .await
-            .expect("is created");
+            .expect("create the segment");
     }
     for (id, segment, parent) in [
         ("f1", 3, None),
@@ -99,7 +101,7 @@ async fn populated_store() -> Arc<InMemory> {
         ("f2", 9, None),
         ("f3", 15, None),
     ] {
-        back_up(&repository, id, segment, parent).await.expect("is made");
+        back_up(&repository, id, segment, parent).await.expect("take the backup");
     }
     let debris = incarnation().part("debris", 0);
     repository
@@ -111,7 +113,7 @@ async fn populated_store() -> Arc<InMemory> {
             b"half".to_vec(),
         )
         .await
-        .expect("is created");
+        .expect("create the leftover part");
     inner
 }
 
@@ -122,9 +124,10 @@ fn forked(inner: &InMemory) -> Arc<InMemory> {
 pub(super) async fn open(inner: &Arc<InMemory>) -> Repository {
     Repository::from_store(Arc::clone(inner) as Arc<dyn ObjectStore>)
         .await
-        .expect("opens")
+        .expect("open the repository")
 }
 
+/// Returns a policy that keeps only the newest backup.
 pub(super) fn policy(grace_days: i64) -> RetentionPolicy {
     RetentionPolicy {
         last: Some(1),
@@ -135,7 +138,7 @@ pub(super) fn policy(grace_days: i64) -> RetentionPolicy {
 
 /// Asserts that every listed backup has all its content and WAL. Returns the backup IDs.
 async fn assert_restorable(repository: &Repository, case: &str) -> BTreeSet<String> {
-    let present = inventory(repository, &incarnation()).await.expect("lists");
+    let present = inventory(repository, &incarnation()).await.expect("list the repository");
     let all = backups(repository, &incarnation()).await.expect("lists");
     for entry in &all {
         assert_eq!(entry.missing_wal(&present), [], "{case}: {} lacks WAL", entry.id);
@@ -158,7 +161,7 @@ async fn normalized_keys(inner: &InMemory) -> Vec<String> {
     let mut found = keys(inner).await;
     for key in &mut found {
         if key.contains("/expired/") {
-            key.truncate(key.rfind('/').expect("a folder"));
+            key.truncate(key.rfind('/').expect("the key should contain a directory"));
         }
     }
     found.dedup();
@@ -184,7 +187,7 @@ async fn expired_backups_are_marked_then_deleted_after_grace() {
         &|_| {},
     )
     .await
-    .expect("previews");
+    .expect("preview retention");
     assert_eq!(keys(&inner).await, before, "a preview changes nothing");
     let names: Vec<&str> = preview.going.iter().map(|going| going.backup.as_str()).collect();
     assert_eq!(names, ["f1", "i1", "f2", "debris"]);
@@ -199,17 +202,17 @@ async fn expired_backups_are_marked_then_deleted_after_grace() {
     assert_eq!(backups_of(preview.after), [["f3"]]);
     assert!(preview.wal_bytes > 0);
 
-    let first = run(&repository, days_from_now(3)).await.expect("runs");
+    let first = run(&repository, days_from_now(3)).await.expect("run retention");
     assert_eq!(first.deleted, DeletionSummary::default());
     assert_eq!(assert_restorable(&repository, "marked").await.len(), 4);
     assert_eq!(
         deletion_due_times(&repository, &incarnation())
             .await
-            .expect("lists")
+            .expect("list the marked backups")
             .len(),
         4
     );
-    let early = run(&repository, days_from_now(3) + DAY / 2).await.expect("runs");
+    let early = run(&repository, days_from_now(3) + DAY / 2).await.expect("run retention");
     assert_eq!(early.deleted, DeletionSummary::default());
     let second = run(&repository, days_from_now(5)).await.expect("runs");
     assert_eq!(second.deleted.backups, ["debris", "f2", "i1", "f1"]);
@@ -223,7 +226,7 @@ async fn expired_backups_are_marked_then_deleted_after_grace() {
             "{gone}: {keys:?}"
         );
     }
-    let third = run(&repository, days_from_now(6)).await.expect("runs");
+    let third = run(&repository, days_from_now(6)).await.expect("run retention");
     assert_eq!(third.deleted, DeletionSummary::default());
 }
 
@@ -231,7 +234,7 @@ async fn expired_backups_are_marked_then_deleted_after_grace() {
 async fn pin_during_grace_keeps_backup_and_its_parent() {
     let inner = populated_store().await;
     let repository = open(&inner).await;
-    run(&repository, days_from_now(3)).await.expect("marks");
+    run(&repository, days_from_now(3)).await.expect("run retention to mark");
     let new_pin = Pin {
         backup: "i1".to_owned(),
         until_ms: None,
@@ -241,17 +244,17 @@ async fn pin_during_grace_keeps_backup_and_its_parent() {
     };
     pin(&repository, &incarnation(), &new_pin)
         .await
-        .expect("is pinned");
-    let swept = run(&repository, days_from_now(5)).await.expect("sweeps");
+        .expect("pin the backup");
+    let swept = run(&repository, days_from_now(5)).await.expect("run retention to delete");
     assert_eq!(swept.deleted.backups, ["debris", "f2"]);
     assert_eq!(swept.rescued, ["f1", "i1"]);
     assert_eq!(assert_restorable(&repository, "pinned").await.len(), 3);
     assert_eq!(
         unpin(&repository, &incarnation(), "i1", true)
             .await
-            .expect("lists"),
+            .expect("unpin the backup"),
         0,
-        "no hold"
+        "the backup has no hold to remove"
     );
     assert_eq!(
         unpin(&repository, &incarnation(), "i1", false)
@@ -259,13 +262,13 @@ async fn pin_during_grace_keeps_backup_and_its_parent() {
             .expect("lists"),
         1
     );
-    let again = run(&repository, days_from_now(7)).await.expect("marks");
-    assert_eq!(again.deleted.backups, [""; 0], "a new grace begins");
-    run(&repository, days_from_now(9)).await.expect("sweeps");
+    let again = run(&repository, days_from_now(7)).await.expect("run retention to mark");
+    assert_eq!(again.deleted.backups, [""; 0], "a new grace period must begin");
+    run(&repository, days_from_now(9)).await.expect("run retention to delete");
     assert_eq!(assert_restorable(&repository, "swept").await.len(), 1);
     assert!(
         pin(&repository, &incarnation(), &new_pin).await.is_err(),
-        "it is gone"
+        "pinning a deleted backup must fail"
     );
 }
 
@@ -285,10 +288,10 @@ async fn keeps_only_backups_with_successful_drills() {
                 &evidence,
             )
             .await
-            .expect("is written");
+            .expect("write the drill result");
     }
-    run(&repository, days_from_now(3)).await.expect("marks");
-    run(&repository, days_from_now(5)).await.expect("sweeps");
+    run(&repository, days_from_now(3)).await.expect("run retention to mark");
+    run(&repository, days_from_now(5)).await.expect("run retention to delete");
     let remaining = assert_restorable(&repository, "proven").await;
     assert_eq!(remaining, ["f1", "f3", "i1"].map(str::to_owned).into());
 }
@@ -298,8 +301,8 @@ async fn crashed_expiry_keeps_backups_restorable_and_resumes() {
     let base = populated_store().await;
     let clean = forked(&base);
     let repository = open(&clean).await;
-    run(&repository, days_from_now(3)).await.expect("marks");
-    run(&repository, days_from_now(5)).await.expect("sweeps");
+    run(&repository, days_from_now(3)).await.expect("run retention to mark");
+    run(&repository, days_from_now(5)).await.expect("run retention to delete");
     let expected = normalized_keys(&clean).await;
     let mut crashes = 0;
     for effect in [false, true] {
@@ -307,7 +310,7 @@ async fn crashed_expiry_keeps_backups_restorable_and_resumes() {
             let inner = forked(&base);
             // Allow for the calls that opening the repository makes.
             let faulty = FaultyStore::crashing_after(&inner, calls + 10, effect);
-            let victim = Repository::from_store(faulty).await.expect("opens");
+            let victim = Repository::from_store(faulty).await.expect("open the repository");
             let marking = run(&victim, days_from_now(3)).await;
             let sweeping = match &marking {
                 Ok(_) => run(&victim, days_from_now(5)).await.map(drop),
@@ -321,9 +324,9 @@ async fn crashed_expiry_keeps_backups_restorable_and_resumes() {
             let remaining = assert_restorable(&repository, &case).await;
             assert!(remaining.contains("f3"), "{case}");
             if marking.is_err() {
-                assert_eq!(remaining.len(), 4, "{case}: gone without its grace");
+                assert_eq!(remaining.len(), 4, "{case}: a backup was deleted without a grace period");
             }
-            run(&repository, days_from_now(5)).await.expect("goes on");
+            run(&repository, days_from_now(5)).await.expect("resume retention");
             assert_restorable(&repository, &case).await;
             run(&repository, days_from_now(7)).await.expect("goes on");
             assert_restorable(&repository, &case).await;
@@ -342,24 +345,24 @@ async fn concurrent_runs_equal_one_run() {
     let base = populated_store().await;
     let clean = forked(&base);
     let repository = open(&clean).await;
-    run(&repository, days_from_now(3)).await.expect("marks");
-    run(&repository, days_from_now(5)).await.expect("sweeps");
+    run(&repository, days_from_now(3)).await.expect("run retention to mark");
+    run(&repository, days_from_now(5)).await.expect("run retention to delete");
     let expected = normalized_keys(&clean).await;
     for seed in 0..60 {
         let inner = forked(&base);
         let one = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed))
             .await
-            .expect("opens");
+            .expect("open the repository");
         let two = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed + 77_777))
             .await
             .expect("opens");
         for day in [3, 5] {
             let (a, b) = tokio::join!(run(&one, days_from_now(day)), run(&two, days_from_now(day)));
-            a.expect("runs");
+            a.expect("run retention concurrently");
             b.expect("runs");
             assert_restorable(&one, &format!("seed {seed} day {day}")).await;
         }
-        run(&one, days_from_now(7)).await.expect("cleans up");
+        run(&one, days_from_now(7)).await.expect("run retention to clean up");
         assert_eq!(normalized_keys(&inner).await, expected, "seed {seed}");
     }
 }
@@ -367,16 +370,16 @@ async fn concurrent_runs_equal_one_run() {
 #[tokio::test]
 async fn accepted_pin_survives_concurrent_sweep() {
     let base = populated_store().await;
-    run(&open(&base).await, days_from_now(3)).await.expect("marks");
+    run(&open(&base).await, days_from_now(3)).await.expect("run retention to mark");
     let (mut granted, mut refused) = (0, 0);
     for seed in 0..120 {
         let inner = forked(&base);
         let sweeper = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed))
             .await
-            .expect("opens");
+            .expect("open the repository");
         let pinner = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed + 99_999))
             .await
-            .expect("opens");
+            .expect("open the repository");
         let new_pin = Pin {
             backup: "f2".to_owned(),
             until_ms: None,
@@ -391,18 +394,18 @@ async fn accepted_pin_survives_concurrent_sweep() {
             pin(&pinner, &incarnation(), &new_pin).await
         };
         let (swept, pinned) = tokio::join!(run(&sweeper, days_from_now(5)), pinning);
-        swept.expect("runs");
+        swept.expect("run retention");
         let case = format!("seed {seed}: {pinned:?}");
         let remaining = assert_restorable(&pinner, &case).await;
         if pinned.is_ok() {
             granted += 1;
             assert!(remaining.contains("f2"), "{case}");
-            run(&pinner, days_from_now(8)).await.expect("runs");
+            run(&pinner, days_from_now(8)).await.expect("run retention");
             run(&pinner, days_from_now(10)).await.expect("runs");
             assert!(assert_restorable(&pinner, &case).await.contains("f2"), "{case}");
         } else {
             refused += 1;
-            assert_eq!(pins(&pinner, &incarnation()).await.expect("lists"), [], "{case}");
+            assert_eq!(pins(&pinner, &incarnation()).await.expect("list the pins"), [], "{case}");
         }
     }
     assert!(
@@ -414,16 +417,16 @@ async fn accepted_pin_survives_concurrent_sweep() {
 #[tokio::test]
 async fn finished_incremental_keeps_parent_despite_concurrent_sweep() {
     let base = populated_store().await;
-    run(&open(&base).await, days_from_now(3)).await.expect("marks");
+    run(&open(&base).await, days_from_now(3)).await.expect("run retention to mark");
     let (mut finished, mut refused) = (0, 0);
     for seed in 0..120 {
         let inner = forked(&base);
         let sweeper = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed))
             .await
-            .expect("opens");
+            .expect("open the repository");
         let writer = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed + 55_555))
             .await
-            .expect("opens");
+            .expect("open the repository");
         let writing = async {
             for _ in 0..seed * 6 {
                 tokio::task::yield_now().await;
@@ -431,7 +434,8 @@ async fn finished_incremental_keeps_parent_despite_concurrent_sweep() {
             back_up(&writer, "late", 10, Some("f2")).await
         };
         let sweeping = async {
-            // The writer compresses on other threads, so on a busy machine it would never win the race.
+            // In some runs, wait for the writer. It compresses on other threads, so on a busy machine it would
+            // otherwise never win the race.
             while seed % 4 == 0
                 && !keys(&inner)
                     .await
@@ -443,9 +447,9 @@ async fn finished_incremental_keeps_parent_despite_concurrent_sweep() {
             run(&sweeper, days_from_now(5)).await
         };
         let (swept, written) = tokio::join!(sweeping, writing);
-        swept.expect("runs");
+        swept.expect("run retention");
         let case = format!("seed {seed}: {written:?}");
-        let all = backups(&writer, &incarnation()).await.expect("lists");
+        let all = backups(&writer, &incarnation()).await.expect("list the backups");
         for entry in &all {
             assert!(
                 crate::backup::backup_metadata::chain(&all, &entry.id).is_some(),
@@ -484,26 +488,26 @@ async fn backup_deleted_as_abandoned_cannot_finish() {
     };
     let mut writer = BackupWriter::begin(std::slice::from_ref(&repository), identity)
         .await
-        .expect("begins");
+        .expect("begin the backup");
     let long = [
         tar::tests::entry("base/1", b'0', &vec![1; 17 << 20]),
         archive(15 * MIB + 40, 15 * MIB + 400),
     ]
     .concat();
-    writer.write(&long).await.expect("takes it");
+    writer.write(&long).await.expect("write the archive");
     // Wait until the first part is uploaded.
     while !keys(&inner).await.iter().any(|key| key.contains("slow/parts")) {
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
-    run(&repository, days_from_now(3)).await.expect("marks");
-    run(&repository, days_from_now(5)).await.expect("sweeps");
+    run(&repository, days_from_now(3)).await.expect("run retention to mark");
+    run(&repository, days_from_now(5)).await.expect("run retention to delete");
     assert!(
         !keys(&inner).await.iter().any(|key| key.contains("slow")),
-        "the abandoned backup was deleted"
+        "the abandoned backup must be deleted"
     );
     let late = writer.finish(days_from_now(5)).await;
     assert!(late.is_err(), "{late:?}");
-    let remaining = backups(&repository, &incarnation()).await.expect("lists");
+    let remaining = backups(&repository, &incarnation()).await.expect("list the backups");
     assert!(!remaining.iter().any(|entry| entry.id == "slow"));
 }
 
@@ -519,7 +523,7 @@ async fn running_backup_is_never_expired() {
         async move {
             // The store's clock dates all objects to now, so use a time in the distant future.
             let seen = expire(&repository, &incarnation(), &policy(0), i64::MAX / 2, &busy, true).await;
-            let going = seen.expect("previews").going.into_iter();
+            let going = seen.expect("preview retention").going.into_iter();
             going.map(|going| going.backup).collect::<Vec<String>>()
         }
     };
@@ -527,7 +531,7 @@ async fn running_backup_is_never_expired() {
     assert_eq!(
         expiring(&["debris"]).await,
         ["f1", "i1", "f2"],
-        "nothing but parts so far"
+        "a running backup that has only parts must be kept"
     );
     assert_eq!(
         expiring(&["i1"]).await,
@@ -543,7 +547,7 @@ async fn running_backup_is_never_expired() {
         false,
     )
     .await
-    .expect("goes");
+    .expect("run retention");
     assert_eq!(
         assert_restorable(&repository, "busy").await,
         BTreeSet::from(["f2".to_owned(), "f3".to_owned()])
@@ -555,7 +559,7 @@ async fn running_backup_is_never_expired() {
 async fn tolerates_many_pins_and_reports_slow_store() {
     let inner = populated_store().await;
     let repository = open(&inner).await;
-    run(&repository, days_from_now(3)).await.expect("marks");
+    run(&repository, days_from_now(3)).await.expect("run retention to mark");
     for _ in 0..100 {
         let kept = Pin {
             backup: "f3".to_owned(),
@@ -564,15 +568,15 @@ async fn tolerates_many_pins_and_reports_slow_store() {
             reason: String::new(),
             at_ms: 1,
         };
-        pin(&repository, &incarnation(), &kept).await.expect("is pinned");
+        pin(&repository, &incarnation(), &kept).await.expect("pin the backup");
     }
     // Reading the pins sequentially would exceed the time limit of the check.
     for (latency, is_deleted) in [(Duration::from_secs(1), true), (Duration::from_secs(10), false)] {
         let inner = forked(&inner);
         let slow = Repository::from_store(FaultyStore::slow(&inner, latency, Duration::ZERO))
             .await
-            .expect("opens");
-        let done = run(&slow, days_from_now(5)).await.expect("runs");
+            .expect("open the repository");
+        let done = run(&slow, days_from_now(5)).await.expect("run retention");
         let gone = done.deleted.backups.contains(&"f2".to_owned());
         assert_eq!(
             (gone, done.put_off.is_empty()),

@@ -22,17 +22,17 @@ async fn lists_only_needed_wal_directories() {
         inner
             .put(&key, PutPayload::from_static(b"WAL"))
             .await
-            .expect("memory stores");
+            .expect("store the segment");
     }
     let newest = 2 * SEGMENTS_PER_DIR + 10;
     for (id, segment) in [("old", 5), ("new", newest)] {
-        back_up(&repository, id, segment, None).await.expect("is made");
+        back_up(&repository, id, segment, None).await.expect("take the backup");
     }
 
     let (snapshot, _) =
         RetentionSnapshot::evaluate(&repository, &incarnation(), &[], &policy(0), days_from_now(3))
             .await
-            .expect("lists");
+            .expect("evaluate the policy");
     let mut listed: Vec<u64> = snapshot.inventory.segments[&TimelineId(1)]
         .iter()
         .map(|it| it / SEGMENTS_PER_DIR)
@@ -54,7 +54,7 @@ async fn lists_only_needed_wal_directories() {
         false,
     )
     .await
-    .expect("runs");
+    .expect("run retention");
     assert_eq!(expiry.deleted.backups, ["old"]);
     let mut remaining = keys(&inner).await;
     remaining.retain(|key| key.starts_with(&incarnation().wal()));

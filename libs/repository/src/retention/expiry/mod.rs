@@ -6,8 +6,8 @@
 //!
 //! The order of the steps matters:
 //! * The grace period follows the mark, so that a mistyped policy can be noticed before anything is deleted.
-//! * The "deletion begun" marker precedes the check for pins and incremental backups. Their writers also write first
-//!   and check afterward, so one always sees the other.
+//! * The "deletion begun" marker precedes the check for pins (which exempt a backup from retention) and incremental
+//!   backups. Their writers also write first and check afterward, so one side always sees the other.
 //! * Metadata is deleted before content, so that a restore never chooses a partly deleted backup.
 //! * Incremental backups are deleted before their parents, so that no chain loses its start.
 //! * Backups are deleted before WAL, and the policy is evaluated again in between, so that every listed backup keeps
@@ -42,7 +42,7 @@ use sweep::Sweeper;
 /// An unfinished backup counts as abandoned if it has not been written to for this long.
 const ABANDONED_BACKUP_MS: i64 = 2 * 86_400_000;
 
-/// Marks a backup for deletion.
+/// Marks a backup for deletion. It was marked at `marked_ms` and may be deleted at `due_ms`, both in Unix milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tombstone {
     pub backup: String,
@@ -84,6 +84,7 @@ pub struct DeletionSummary {
 /// The result of a retention run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ExpiryReport {
+    /// Which backups and WAL the policy keeps and expires.
     pub verdict: RetentionDecision,
     /// The backups to delete, in their state before this run.
     pub going: Vec<ExpiringBackup>,
@@ -96,9 +97,9 @@ pub struct ExpiryReport {
     pub put_off: Vec<DeferredDeletion>,
     /// The backups that were marked earlier but are now retained.
     pub rescued: Vec<String>,
-    /// The restore windows before this run. Only [`expire_with_progress`] determines them.
+    /// The time ranges that could be restored before this run. Only [`expire_with_progress`] determines them.
     pub before: Option<Vec<RestoreWindow>>,
-    /// The restore windows after all expired objects have been deleted.
+    /// The time ranges that can be restored after all expired objects have been deleted.
     pub after: Option<Vec<RestoreWindow>>,
 }
 
@@ -151,6 +152,7 @@ pub async fn expire_with_progress(
     .await
 }
 
+/// Runs retention. If the store is full, deletes a ballast file (space reserved for this case) and tries again.
 async fn expire_until_done(
     repository: &Repository,
     incarnation: &IncarnationKey,

@@ -1,4 +1,5 @@
-//! Reads the state of an incarnation that retention decisions are based on.
+//! Reads the repository state that retention decisions are based on, for one incarnation (one cluster name and system
+//! identifier).
 
 use super::{ABANDONED_BACKUP_MS, Tombstone};
 use crate::backup::backup_metadata::{BackupMetadata, backups};
@@ -13,16 +14,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The backups, WAL, pins and markers of an incarnation at one time.
 pub(super) struct RetentionSnapshot {
-    /// See [`RetentionInput::successors`].
+    /// The backups of the incarnation that replaced this one. See [`RetentionInput::successors`].
     pub successors: Vec<BackupMetadata>,
     pub backups: Vec<BackupMetadata>,
     /// The archived WAL, without the directories in which every segment is needed.
     pub inventory: Inventory,
+    /// The WAL directories that `inventory` omits.
     pub unlisted: UnlistedDirectories,
     pub pins: Vec<Pin>,
+    /// The successful restore drills.
     pub drill_proofs: Vec<DrillProof>,
     /// The IDs of backups that are in progress.
     pub running_backups: Vec<String>,
+    /// The deletion marks, by backup ID.
     pub tombstones: BTreeMap<String, Tombstone>,
     /// Maps each backup whose deletion has begun to the start time, by the store's clock.
     pub deletions_begun: BTreeMap<String, i64>,
@@ -33,6 +37,7 @@ pub(super) struct RetentionSnapshot {
 #[derive(Default)]
 pub(super) struct UnfinishedBackup {
     pub stored_bytes: u64,
+    /// When its newest object was written, in Unix milliseconds.
     pub newest_ms: i64,
 }
 

@@ -22,6 +22,7 @@ const CHECK_TIME_LIMIT: Duration = Duration::from_secs(60);
 /// A deletion that began this long ago counts as abandoned.
 const ABANDONED_DELETION_MS: i64 = 3_600_000;
 
+/// The state of one retention run while it marks and deletes objects.
 pub(super) struct Sweeper<'a> {
     pub repository: &'a Repository,
     pub incarnation: &'a IncarnationKey,
@@ -43,8 +44,8 @@ impl Sweeper<'_> {
     ) -> Result<(), Error> {
         for (id, since) in &snapshot.deletions_begun {
             if !snapshot.backups.iter().any(|entry| entry.id == *id) {
-                // The backup's writer may be about to write the metadata. It then checks for our marker, and deletes
-                // the metadata again.
+                // The backup's writer may be about to write the metadata. That is safe: the writer then finds the
+                // deletion marker, and deletes the metadata again.
                 self.delete_remains(id).await?;
             } else if rescued.contains(id) && since.saturating_add(ABANDONED_DELETION_MS) < self.now_ms {
                 self.repository

@@ -1,4 +1,4 @@
-//! Marks WAL that is no longer needed, and deletes it when it is due.
+//! The WAL part of retention: marks WAL that is no longer needed, and deletes it once the grace period has passed.
 
 use super::snapshot::RetentionSnapshot;
 use super::sweep::Sweeper;
@@ -109,7 +109,7 @@ async fn sweep(
     spans: &[SegmentRange],
 ) -> Result<(), Error> {
     let inventory = &snapshot.inventory;
-    // A marked backup can still be rescued, so it keeps its WAL until it is deleted.
+    // A backup that is marked for deletion can still be retained after all, so it keeps its WAL until it is deleted.
     let needed: Vec<SegmentRange> = snapshot
         .backups
         .iter()

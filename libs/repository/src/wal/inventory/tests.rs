@@ -1,8 +1,12 @@
+//! Tests gap detection and recovery ranges, and provides inventories for other tests.
+
 use super::*;
 use agent_core::pg::TimelineSwitch;
 
 pub(crate) const MIB: u64 = 1 << 20;
 
+/// Builds an inventory of 1 MiB segments. `segments` pairs a timeline with a range of archived segment numbers.
+/// `histories` pairs a timeline with its ancestors, each given as a timeline and the LSN at which it ends.
 pub(crate) fn inventory_with(
     segments: &[(u32, std::ops::RangeInclusive<u64>)],
     histories: &[(u32, &[(u32, u64)])],
@@ -26,6 +30,7 @@ pub(crate) fn inventory_with(
     inventory
 }
 
+/// Returns the timeline and the number of missing segments of each gap.
 fn gap_sizes(holes: &[WalGap]) -> Vec<(u32, u64)> {
     holes
         .iter()
@@ -49,7 +54,7 @@ fn fork_segment_is_not_a_gap_on_old_timeline() {
     for end in [10 * MIB, 10 * MIB + 1, 11 * MIB - 1] {
         let history: &[(u32, u64)] = &[(1, end)];
         let inventory = inventory_with(&[(1, 3..=9), (2, 10..=12)], &[(2, history)]);
-        assert_eq!(gap_sizes(&inventory.wal_gaps()), [], "left at {end}");
+        assert_eq!(gap_sizes(&inventory.wal_gaps()), [], "fork at {end}");
     }
 }
 
@@ -108,7 +113,7 @@ fn recovery_ranges_follow_timeline_history() {
     let inventory = inventory_with(&[(1, 3..=9), (3, 10..=14)], &[(2, second), (3, third)]);
     let spans = inventory
         .recovery_ranges(TimelineId(1), Lsn(4 * MIB), TimelineId(3))
-        .expect("a recovery path");
+        .expect("timeline 3 should be reachable");
     let span = |timeline, first, last| SegmentRange {
         timeline: TimelineId(timeline),
         first,
@@ -146,6 +151,6 @@ fn recovery_ranges_follow_timeline_history() {
     let with_gap = inventory_with(&[(1, 4..=5), (1, 7..=9), (3, 10..=14)], &[(3, third)]);
     let spans = with_gap
         .recovery_ranges(TimelineId(1), Lsn(4 * MIB), TimelineId(3))
-        .expect("a recovery path");
+        .expect("timeline 3 should be reachable");
     assert_eq!(with_gap.last_reachable_segment(&spans), Some((TimelineId(1), 5)));
 }

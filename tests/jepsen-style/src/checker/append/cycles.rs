@@ -11,7 +11,7 @@ struct Anomaly {
     other_edges: &'static [Dependency],
 }
 
-/// Ordered from most to least severe. Only the first kind found is reported.
+/// The anomalies under Adya's names, from most to least severe. Only the first kind found is reported.
 const ANOMALIES: [Anomaly; 8] = [
     Anomaly {
         name: "G0",
@@ -155,7 +155,8 @@ fn shortest_path(
     None
 }
 
-/// Formats a cycle as `c1/4 [...] -Ww-> c2/7 [...] -Rw-> (back to the first)`, omitting the time nodes.
+/// Formats a cycle as `c1/4 [...] -Ww-> c2/7 [...] -Rw-> (back to the first)`, omitting the graph's auxiliary nodes for
+/// points in time.
 fn describe_cycle(history: &History, cycle: &[(usize, Dependency)]) -> String {
     let mut text = String::new();
     for (node, dependency) in cycle {

@@ -19,11 +19,14 @@ pub enum Dependency {
 /// Transactions whose lists do not contradict each other.
 pub struct History<'a> {
     pub txns: &'a [Txn],
+    /// The final elements of each list.
     pub orders: &'a BTreeMap<u32, Vec<u64>>,
+    /// The index in `txns` of the transaction that appended each `(list, element)`.
     pub appended: &'a HashMap<(u32, u64), usize>,
 }
 
-/// The outgoing edges of each node. The first nodes are the transactions, and the rest are time nodes.
+/// The outgoing edges of each node. The first nodes are the transactions. The rest are time nodes, which stand for the
+/// commit times and encode the real-time order.
 pub struct Graph {
     pub edges: Vec<Vec<(usize, Dependency)>>,
 }

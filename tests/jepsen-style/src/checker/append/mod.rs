@@ -8,8 +8,9 @@
 //! * *rw*: A read a list before B appended its next element.
 //! * *real time*: B began after A's commit was acknowledged.
 //!
-//! A dependency cycle means that no serial order explains the observations. Anomalies use Adya's names, as far as lists
-//! can distinguish them.
+//! A dependency cycle means that no serial order explains the observations. Anomalies have Adya's names, as far as
+//! lists can distinguish them: G0 (write cycle), G1a (aborted read), G1b (intermediate read), G1c (circular information
+//! flow), G-single (read skew) and G2 (write skew).
 
 mod cycles;
 mod graph;

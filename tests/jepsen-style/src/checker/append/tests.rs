@@ -26,6 +26,7 @@ fn txn(label: &str, steps: &[Step]) -> Txn {
     }
 }
 
+/// Sets the times at which `txn` started and was acknowledged.
 fn at(invoked: Nanos, returned: Nanos, mut txn: Txn) -> Txn {
     (txn.invoked, txn.returned) = (invoked, returned);
     txn

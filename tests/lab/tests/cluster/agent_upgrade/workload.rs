@@ -1,5 +1,5 @@
 //! Work that agents of 0.3.0 begin and the upgraded agents finish: a backup chain in an encrypted repository, and a
-//! rollout.
+//! rollout (a schema change executed in resumable steps).
 
 use super::released_pgctl;
 use crate::archive::{RestoreHost, create_repository_dir, wait_until_archived};
@@ -11,7 +11,7 @@ use serde_json::Value;
 use std::fs;
 use std::path::Path;
 
-/// The backfill takes a quarter of an hour, unless `brake` is emptied.
+/// Creates the objects for `BACKFILL`, which takes a quarter of an hour unless the table `brake` is emptied.
 const SETUP: &str = "
 CREATE TABLE orders (id int PRIMARY KEY, touched int NOT NULL DEFAULT 0);
 INSERT INTO orders SELECT generate_series(1, 45000);
@@ -23,7 +23,8 @@ const UPDATED_ONCE: &str = "SELECT count(*) FILTER (WHERE touched = 1) || ' of '
 const WRITES: &str =
     "SELECT count(*) || ' ' || md5(string_agg(w::text, ',' ORDER BY w::text)) FROM lab_writes w";
 
-/// Builds a cluster whose only repository is encrypted. On the oldest PostgreSQL, every release compares blocks itself.
+/// Builds a cluster whose only repository is encrypted. It runs the oldest PostgreSQL, on which every pgctl release
+/// makes incremental backups by comparing blocks itself.
 pub(super) fn build(lab: &Lab, builder: ClusterBuilder) -> Result<Cluster> {
     let key = lab.dir().join("repository.key");
     fs::write(&key, "0f".repeat(32))?;
@@ -53,14 +54,14 @@ pub(super) async fn back_up(cluster: &Cluster, node: &str) -> Result<Value> {
 }
 
 pub(super) struct Workload {
-    /// The procedure's ID.
+    /// The procedure ID of the rollout.
     rollout: String,
     /// An incremental backup by a released agent.
     backup: String,
 }
 
 impl Workload {
-    /// Uses only the released binaries.
+    /// Takes a full backup, starts the rollout and takes an incremental backup, using only the binaries in `released`.
     pub(super) async fn start(cluster: &Cluster, released: &Path, primary: &str) -> Result<Workload> {
         let run = |args: &[&str]| -> Result<Value> {
             let output = released_pgctl(released, cluster, &[args, &["-o", "json"]].concat())?;
@@ -137,7 +138,7 @@ impl Workload {
             .pgctl_ok(&["backup", "verify", "--config", &cluster.config_path("n1")])
             .await?;
         let rescue = RestoreHost::new(cluster.lab(), cluster, "rescue").await?;
-        // The first replays the WAL that agents of both versions archived. The second uses the newest backup.
+        // The first restore replays the WAL that agents of both versions archived. The second uses the newest backup.
         for options in [&["--backup", self.backup.as_str()][..], &[]] {
             rescue.restore(options)?;
             rescue.start().await?;

@@ -1,4 +1,5 @@
-//! The rules that all step functions share: when work may start, deadlines, failure, and the recording of errors.
+//! Runs the step functions of procedures (long operations, such as a switchover or restore), and applies the rules that
+//! they share: when work may start, deadlines, failure, and the recording of errors.
 
 use super::step::{Start, Step, Wait};
 use super::{Primary, Procedure, command};

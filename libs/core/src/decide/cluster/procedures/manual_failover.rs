@@ -8,8 +8,8 @@ use crate::decide::cluster::{ClusterAction, CoordinatorView};
 use crate::ids::NodeId;
 use std::time::Duration;
 
-/// Waits for the primary to step down, which it does only for a running standby. The wait is limited, so that the
-/// request cannot take effect much later, when that node returns.
+/// Waits for the primary to step down, which it does only if the target is a running standby. The wait is limited, so
+/// that the request cannot take effect much later, when the target returns.
 pub(super) fn wait_for_step_down(
     view: &CoordinatorView<'_>,
     holder: NodeId,

@@ -1,7 +1,7 @@
-//! The procedures that the coordinator executes. Each kind has a pure step function, and [`ProcedureEvaluator`] handles deadlines
-//! and errors.
+//! The procedures (long operations, such as a switchover or restore) that the coordinator on the Raft leader executes.
+//! Each kind has a pure step function, and [`ProcedureEvaluator`] handles deadlines and errors.
 //!
-//! No step function bypasses the promotion gate to grant an epoch.
+//! No step function promotes a node without the safety checks in `promotion_gate`.
 
 mod evaluator;
 mod manual_failover;
@@ -36,7 +36,9 @@ use step::Step;
 pub(super) enum Primary<'a> {
     /// The cluster is bootstrapping, or is a standby cluster.
     None,
+    /// This node is the primary, and its lease has not ended.
     Serving(NodeId),
+    /// The primary's lease has ended, and no successor has been chosen yet.
     Ended(&'a EndedEpoch<'a>),
 }
 
@@ -44,7 +46,9 @@ pub(super) enum Primary<'a> {
 #[derive(Clone, Copy)]
 enum Procedure<'a> {
     Restore(&'a InPlaceRestore),
+    /// The cluster is becoming a standby cluster.
     SiteFollow,
+    /// The standby cluster is being promoted.
     SitePromote,
     /// The part of an upgrade with `pg_upgrade` during which the cluster is stopped.
     PgUpgrade(UpgradePhase),
@@ -167,7 +171,8 @@ impl<'a> Procedure<'a> {
         }
     }
 
-    /// Returns the rule and the command that end the procedure as failed; `None` if only an operator may end it.
+    /// Returns the decision's rule ID and the command that ends the procedure as failed; `None` if only an operator may
+    /// end it.
     fn failure(self, why: String, at: WallTime) -> Option<(&'static str, Command)> {
         Some(match self {
             Procedure::Switchover(running) => {

@@ -1,4 +1,5 @@
-//! Waits until the running servers use the new passwords.
+//! The coordinator's part of a password rotation: waits until every running server uses the new passwords of the
+//! agents' database roles.
 
 use super::step::{Step, Wait};
 use crate::cluster::{ProcedureRecord, StepError};
@@ -6,13 +7,14 @@ use crate::decide::Decision;
 use crate::decide::cluster::CoordinatorView;
 use crate::ids::NodeId;
 
-/// An agent that is down applies the passwords when it starts, so only running agents are waited for.
+/// Ends the rotation once all running agents have applied the passwords. An agent that is down applies them when it
+/// starts.
 pub(super) fn step(view: &CoordinatorView<'_>, record: &ProcedureRecord) -> Step {
     let applied = |node: NodeId| match view.fresh_report(node) {
         Some(report) => report
             .progress
             .is_some_and(|progress| progress.rotation == Some(record.id)),
-        // A new coordinator has not received any report yet.
+        // A silent standby is skipped, unless this coordinator is new and has not received its first report yet.
         None => {
             view.state.holder != Some(node)
                 && (view.reports.reports.contains_key(&node) || view.is_lost(node))

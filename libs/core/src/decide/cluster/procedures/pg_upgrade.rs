@@ -1,4 +1,4 @@
-//! Keeps the cluster stopped while `pg_upgrade` converts it: the old epoch ends, and no other one is granted.
+//! Keeps the cluster stopped while `pg_upgrade` converts it: the primary's lease ends, and no other node is promoted.
 
 use super::shutdown::{self, Shutdown};
 use super::step::{Step, Wait};
@@ -10,6 +10,7 @@ use crate::ids::NodeId;
 use crate::reason::Reason;
 use std::time::Duration;
 
+/// The ID of the check that `pgctl explain` shows as blocked during the upgrade.
 const ID: &str = "no-upgrade-in-the-way";
 /// If the converting node is silent for this long, clients return to the old version on another node.
 const CONVERTER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -76,7 +77,8 @@ pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, phase: Up
     )))
 }
 
-/// A new coordinator has received no reports yet, so it first waits for the full timeout.
+/// Returns whether `node` has not reported for `CONVERTER_TIMEOUT`. A new coordinator has received no reports yet, so
+/// it first waits for the full timeout.
 fn is_silent(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     let since = view.memory.epoch_since;
     since.is_some_and(|since| view.now.since(since) >= CONVERTER_TIMEOUT)

@@ -1,4 +1,5 @@
-//! Waits until a standby has replaced its data directory and is streaming.
+//! The coordinator's part of a reinitialization: waits until the standby has replaced its data directory and is
+//! streaming.
 
 use super::step::{Step, Wait};
 use crate::cluster::{PRIMARY_CHANGED, Reinit, ReinitPhase};

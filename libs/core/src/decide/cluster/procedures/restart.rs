@@ -85,7 +85,8 @@ fn start_next(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingResta
     let next = next_node(view, holder, rolling);
     Step::Start(Start {
         due: rolling.due,
-        // One slow shutdown can outlast the window, and the synchronous set must then still settle.
+        // One slow shutdown can outlast the scheduled time window. The restart then still continues, even if it must
+        // first wait for the synchronous set to settle.
         continues: has_begun(view) && (next.is_ok() || all_standbys_stream(view, holder)),
         command: match next {
             Ok(node) => Ok(("restart-next", command(RestartCommand::Begin { node }, view.wall))),
@@ -249,7 +250,7 @@ fn is_serving(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
     primary(view, holder).is_some() && view.state.promotion.is_some()
 }
 
-/// Returns whether a standby has replayed the start of the epoch, where the primary logged its lowered parameters. A
+/// Returns whether a standby has replayed the WAL from the primary's restart, which records the lowered parameters. A
 /// standby that restarts earlier starts with the old values.
 fn has_replayed_epoch_start(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     let pg = view.fresh_report(node).and_then(|report| report.pg.as_ref());

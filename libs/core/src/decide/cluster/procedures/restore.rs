@@ -1,4 +1,5 @@
-//! An in-place restore: the old epoch ends first, and an operator's commit grants the next one to the restored node.
+//! The coordinator's part of an in-place restore (point-in-time recovery of the running cluster). It first ends the
+//! primary's lease. Once the operator commits the restore, it makes the restored node the primary.
 
 use super::shutdown::{self, Shutdown};
 use super::step::{Step, Wait};
@@ -11,6 +12,7 @@ use crate::decide::cluster::{ClusterAction, CoordinatorView, candidate, stonith}
 use crate::ids::NodeId;
 use crate::reason::Reason;
 
+/// The ID of the check that `pgctl explain` shows as blocked during the restore.
 const ID: &str = "no-restore-in-the-way";
 
 pub(super) fn stopping(view: &CoordinatorView<'_>, holder: NodeId) -> Step {

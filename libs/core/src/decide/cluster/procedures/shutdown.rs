@@ -1,4 +1,5 @@
-//! The first step of the procedures that stop the whole cluster.
+//! The first step of the procedures that stop the whole cluster (an in-place restore, `pg_upgrade`, becoming a standby
+//! cluster): waits for the primary to shut down, and confirms that it cannot write again.
 
 use super::step::{Step, Wait};
 use crate::cluster::Command;
@@ -11,9 +12,13 @@ use std::collections::BTreeSet;
 
 /// The texts with which a procedure explains that its primary is shutting down.
 pub(super) struct Shutdown {
+    /// The rule ID of the waiting decision.
     pub rule: &'static str,
+    /// The ID of the blocked check.
     pub reason: &'static str,
+    /// The end of the sentence "primary is shutting down ...".
     pub purpose: &'static str,
+    /// The command with which an operator cancels the procedure.
     pub cancel: &'static str,
 }
 
@@ -35,8 +40,8 @@ impl Shutdown {
     }
 }
 
-/// Commits `stopped` once a majority of the voters has released the epoch. From then on, no server of that epoch can
-/// be writable, whatever its agent does.
+/// Proposes the command that `stopped` builds, once a majority of the voters has durably withdrawn its support for the
+/// current epoch. From then on, no server of that epoch can be writable, whatever its agent does.
 pub(super) fn confirm(
     view: &CoordinatorView<'_>,
     ended: &EndedEpoch<'_>,

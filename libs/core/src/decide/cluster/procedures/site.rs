@@ -1,4 +1,5 @@
-//! Turns a cluster into a standby cluster, and promotes one.
+//! The coordinator's steps for turning this cluster into a read-only standby of another cluster, and for promoting such
+//! a standby cluster.
 
 use super::shutdown::{self, Shutdown};
 use super::step::{Step, Wait};
@@ -9,6 +10,7 @@ use crate::decide::cluster::{CoordinatorView, bootstrap, site};
 use crate::ids::NodeId;
 use crate::reason::Reason;
 
+/// The ID of the check that `pgctl explain` shows as blocked meanwhile.
 const ID: &str = "no-other-site-is-followed";
 
 pub(super) fn stopping(view: &CoordinatorView<'_>, holder: NodeId) -> Step {

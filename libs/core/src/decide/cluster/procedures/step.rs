@@ -1,4 +1,5 @@
-//! The result of a step function, which the coordinator's procedure evaluator executes.
+//! The next step of a procedure (a long operation, such as a switchover). Each kind's step function returns a `Step`,
+//! and `ProcedureEvaluator` executes it.
 
 use crate::cluster::{Command, STEP_DEADLINE, StepError};
 use crate::decide::Decision;
@@ -12,6 +13,7 @@ use std::time::Duration;
 pub(super) enum Step {
     /// The coordinator has nothing to do.
     Idle,
+    /// A decision to execute immediately.
     Execute(Decision<ClusterAction>),
     /// Work that disrupts clients or a node. A pause, a conflict or the schedule can delay it.
     Start(Start),
@@ -20,15 +22,17 @@ pub(super) enum Step {
     Fail(String),
 }
 
+/// Work that is ready to start, subject to pauses, conflicts and its schedule.
 pub(super) struct Start {
-    /// The rule and the command that start the work, or the condition that prevents it.
+    /// The decision's rule ID and the command that start the work, or the condition that prevents it.
     pub command: Result<(&'static str, Command), Wait>,
     /// The scheduled time, if there is one.
     pub due: Option<WallTime>,
-    /// The work continues a procedure that started in its time window, and may outlast that window.
+    /// Whether the work continues a procedure that started in its time window, and so may outlast that window.
     pub continues: bool,
 }
 
+/// A step that is waiting, with the limits on that wait.
 pub(super) struct Wait {
     /// The checks for `pgctl explain`, and any requests to repeat meanwhile.
     pub decision: Decision<ClusterAction>,
@@ -38,7 +42,7 @@ pub(super) struct Wait {
     pub deadline: Option<Duration>,
     /// The procedure fails if one of these nodes is lost.
     pub needs: Vec<NodeId>,
-    /// When the procedure fails, and why.
+    /// The time at which the wait makes the procedure fail, and the failure message.
     pub limit: Option<(MonoTime, String)>,
 }
 
@@ -70,7 +74,7 @@ impl Wait {
         }
     }
 
-    /// Creates a wait for work that the node loop of `node` executes and retries. `failure` is the error of its last
+    /// Creates a wait for work that the agent of `node` executes and retries. `failure` is the error of its last
     /// attempt.
     pub fn on_node(
         view: &CoordinatorView<'_>,
@@ -85,7 +89,7 @@ impl Wait {
             _ if report.is_none() => Some(format!("node \"{name}\" is not reporting")),
             failure => failure.map(|why| format!("node \"{name}\": {why}")),
         };
-        // A new attempt can take hours.
+        // No deadline applies while a new attempt is running, because it can take hours.
         let attempting = pg.is_some_and(|pg| matches!(pg.server, Server::Busy { .. }));
         Wait {
             error: message.map(StepError::retry),

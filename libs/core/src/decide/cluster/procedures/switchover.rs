@@ -197,8 +197,9 @@ pub fn switchover_checks(
     vec![alive, streams, member, voters_can_release(view, to)]
 }
 
-/// Checks that the target and a majority of the voters could release the lease immediately. A restarted agent releases
-/// nothing during its quarantine, and the cluster would have no primary for that long.
+/// Checks that the target and a majority of the voters could agree to a new primary immediately. A restarted agent has
+/// forgotten which lease it supported, so it refuses until that lease must have expired (its `quarantine`). The cluster
+/// would have no primary for that long.
 fn voters_can_release(view: &CheckInputs<'_>, to: NodeId) -> Reason {
     const ID: &str = "voters-may-release";
     let free = |node: &NodeId| {
