@@ -73,7 +73,9 @@ mod tests {
     fn fails_instead_of_wrapping_around() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         fs::write(dir.path().join("incarnation"), u64::MAX.to_string()).expect("writable");
-        let error = next(dir.path()).expect_err("the counter is exhausted").to_string();
+        let error = next(dir.path())
+            .expect_err("the counter is exhausted")
+            .to_string();
         assert!(
             error.contains("incarnation") && error.contains("state directory"),
             "{error}"

@@ -202,7 +202,9 @@ mod tests {
             priority,
             to: Vec::new(),
         };
-        lines.write_all(text.as_bytes()).expect("writing to a vector cannot fail");
+        lines
+            .write_all(text.as_bytes())
+            .expect("writing to a vector cannot fail");
         String::from_utf8(lines.to).expect("text")
     }
 

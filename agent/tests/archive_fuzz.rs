@@ -116,7 +116,8 @@ fn garbage_is_not_archived_and_causes_no_outage() {
         cluster_id: "c".to_owned(),
         ..ArchiveView::default()
     };
-    let _archive = Archive::start(config, Arc::new(EmptySource), move || view.clone()).expect("start the archive");
+    let _archive =
+        Archive::start(config, Arc::new(EmptySource), move || view.clone()).expect("start the archive");
     let begun = Instant::now();
     while !socket.exists() {
         assert!(begun.elapsed() < TIMEOUT, "the archive socket was not created");

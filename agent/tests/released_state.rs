@@ -41,7 +41,10 @@ fn assert_state_loads(fixture: &str) {
         fs::copy(file.path(), dir.path().join(file.file_name())).expect("copied");
     }
     let identity = fs::read_to_string(dir.path().join("identity.json")).expect("text");
-    let identity = identity.lines().nth(1).expect("the content follows the checksum line");
+    let identity = identity
+        .lines()
+        .nth(1)
+        .expect("the content follows the checksum line");
     let identity: serde_json::Value = serde_json::from_str(identity).expect("JSON");
     let config = StartConfig {
         state_dir: dir.path().to_owned(),

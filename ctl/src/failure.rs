@@ -187,8 +187,8 @@ mod tests {
 
     #[test]
     fn a_rejected_credential_gets_its_own_hint() {
-        let expired =
-            trust::authentication_error(&std::io::Error::other("CertificateExpired")).expect("an expired certificate should be an authentication error");
+        let expired = trust::authentication_error(&std::io::Error::other("CertificateExpired"))
+            .expect("an expired certificate should be an authentication error");
         let tried = ["n1: connection timed out".to_owned(), format!("n2: {expired}")];
         assert!(connection_failure(&tried).1.contains("--secret-file"));
         assert!(connection_failure(&tried[..1]).1.contains("--endpoint"));

@@ -92,6 +92,9 @@ mod tests {
         complete.write(b"whole").expect("could not write the file");
         complete.finish().expect("could not finish the file");
         assert!(NewFile::create(&path, 0o600).is_err());
-        assert_eq!(std::fs::read(&path).expect("the finished file should still exist"), b"whole");
+        assert_eq!(
+            std::fs::read(&path).expect("the finished file should still exist"),
+            b"whole"
+        );
     }
 }

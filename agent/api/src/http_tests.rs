@@ -189,7 +189,10 @@ async fn serves_tls_and_plaintext_on_one_port() {
         .await
         .expect("open");
     let tls = pg_client::tls::Tls::verifying(&certificate).expect("load the CA certificate");
-    let mut stream = tls.connect("localhost", stream).await.expect("verify the server's certificate");
+    let mut stream = tls
+        .connect("localhost", stream)
+        .await
+        .expect("verify the server's certificate");
     stream.write_all(request).await.expect("send the request");
     let mut response = Vec::new();
     // The server may close the connection without a TLS `close_notify`.

@@ -122,11 +122,24 @@ mod tests {
             ArchiveView::from_state(state, NodeId(me), Epoch(pledge)).follows
         };
         assert!(follows(&state, 2, 5), "a standby must follow the primary");
-        assert!(!follows(&state, 2, 6), "a node that has pledged to a later epoch must not follow");
-        assert!(!follows(&state, 1, 5), "the lease holder must not follow, even before its promotion");
+        assert!(
+            !follows(&state, 2, 6),
+            "a node that has pledged to a later epoch must not follow"
+        );
+        assert!(
+            !follows(&state, 1, 5),
+            "the lease holder must not follow, even before its promotion"
+        );
         let peers = ArchiveView::from_state(&state, NodeId(2), Epoch(5)).peers;
-        assert_eq!(peers, ["n3:1", "n1:1"], "peers must list standbys first and omit the witness");
+        assert_eq!(
+            peers,
+            ["n3:1", "n1:1"],
+            "peers must list standbys first and omit the witness"
+        );
         state.holder = None;
-        assert!(!follows(&state, 2, 5), "no node may follow while there is no primary");
+        assert!(
+            !follows(&state, 2, 5),
+            "no node may follow while there is no primary"
+        );
     }
 }

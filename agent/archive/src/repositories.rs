@@ -342,7 +342,10 @@ mod tests {
             let long_ago = Instant::now()
                 .checked_sub(RECHECK_INTERVAL)
                 .expect("the uptime should exceed the recheck interval");
-            *repositories.slots[0].last_check.lock().expect("the lock should not be poisoned") = long_ago;
+            *repositories.slots[0]
+                .last_check
+                .lock()
+                .expect("the lock should not be poisoned") = long_ago;
             *repositories.slots[0].last_error() = None;
             repositories
                 .open_all(&incarnation)
@@ -367,7 +370,14 @@ mod tests {
             .await
             .expect("reinitialize the repository");
         assert_ne!(first, second);
-        assert_eq!(open_id().await.expect("open the reinitialized repository"), second);
-        assert_eq!(repositories.rows()[0].1, second, "the new repository ID must be recorded");
+        assert_eq!(
+            open_id().await.expect("open the reinitialized repository"),
+            second
+        );
+        assert_eq!(
+            repositories.rows()[0].1,
+            second,
+            "the new repository ID must be recorded"
+        );
     }
 }

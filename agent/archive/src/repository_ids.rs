@@ -71,7 +71,12 @@ mod tests {
     fn damaged_file_is_not_treated_as_empty() {
         let dir = tempfile::tempdir().expect("create a temporary directory");
         let known = RepositoryIds::new(dir.path());
-        assert!(known.all().expect("read the IDs from an empty directory").is_empty());
+        assert!(
+            known
+                .all()
+                .expect("read the IDs from an empty directory")
+                .is_empty()
+        );
         known.add("near", "1").expect("record the ID");
         known.add("far", "2").expect("kept");
         assert_eq!(known.all().expect("read the IDs")["near"], "1");
@@ -79,9 +84,14 @@ mod tests {
         let intact = std::fs::read(&path).expect("read the file");
         for length in 0..intact.len() - 1 {
             std::fs::write(&path, &intact[..length]).expect("truncate the file");
-            let why = known.all().expect_err("a truncated file must be rejected").to_string();
+            let why = known
+                .all()
+                .expect_err("a truncated file must be rejected")
+                .to_string();
             assert!(why.contains("repositories.json"), "{why}");
-            known.add("near", "3").expect_err("adding to a damaged file must fail, or the other ID would be lost");
+            known
+                .add("near", "3")
+                .expect_err("adding to a damaged file must fail, or the other ID would be lost");
         }
     }
 }

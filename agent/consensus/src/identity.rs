@@ -190,7 +190,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("temp dir");
         let identity_store = IdentityStore::open(dir.path(), "n1").expect("opens");
         assert_eq!(identity_store.get(), None);
-        identity_store.assign(identity("a", 1)).await.expect("the first assignment succeeds");
+        identity_store
+            .assign(identity("a", 1))
+            .await
+            .expect("the first assignment succeeds");
         identity_store
             .assign(identity("a", 1))
             .await

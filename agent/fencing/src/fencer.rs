@@ -287,7 +287,10 @@ mod tests {
     async fn kills_processes_that_could_commit_after_shutdown() {
         let (fencer, attempts) = fencer(0, false);
         let fenced = fencer.on_shutdown(Epoch(3), Some(END)).await;
-        assert_eq!(fenced.clean_end, None, "a killed server may have written WAL beyond its recorded shutdown");
+        assert_eq!(
+            fenced.clean_end, None,
+            "a killed server may have written WAL beyond its recorded shutdown"
+        );
         assert_eq!(attempts.load(Ordering::SeqCst), 1);
         // Without a recorded shutdown, no process may finish.
         let (fencer, attempts) = self::fencer(0, true);

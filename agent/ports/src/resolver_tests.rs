@@ -38,7 +38,11 @@ impl ScriptedResolver {
     fn answer(&self, name: &str, nth: usize, answer: Answer) {
         let lookups = self.lookups.lock().expect("not poisoned");
         let found = lookups.iter().filter(|(requested, _)| requested == name).nth(nth);
-        found.expect("the lookup has started").1.send(answer).expect("the lookup is waiting for its result");
+        found
+            .expect("the lookup has started")
+            .1
+            .send(answer)
+            .expect("the lookup is waiting for its result");
     }
 }
 
@@ -174,6 +178,10 @@ async fn first_connection_waits_and_reports_lookup_failure() {
         tokio::task::yield_now().await;
     }
     scripted.answer("n:7", 0, Err(io::Error::other("no such name")));
-    let refused = calling.await.expect("no panic").err().expect("the connection fails without an address");
+    let refused = calling
+        .await
+        .expect("no panic")
+        .err()
+        .expect("the connection fails without an address");
     assert!(refused.to_string().contains("n:7"), "{refused}");
 }

@@ -132,7 +132,8 @@ mod tests {
 
     #[test]
     fn pairs_hosts_with_ports() {
-        let site = parse("host=a,b port=5433 user=u password='p w' sslmode=require", "").expect("the connection string is valid");
+        let site = parse("host=a,b port=5433 user=u password='p w' sslmode=require", "")
+            .expect("the connection string is valid");
         assert_eq!(site.servers, [("a".to_owned(), 5433), ("b".to_owned(), 5433)]);
         assert_eq!((site.user.as_str(), site.password.expose()), ("u", "p w"));
         assert_eq!(site.tls.len(), 1);
@@ -140,7 +141,10 @@ mod tests {
         let site = parse("postgres://u:p@a:1,b:2/x", "second").expect("fine");
         assert_eq!(site.servers, [("a".to_owned(), 1), ("b".to_owned(), 2)]);
         assert_eq!(site.slot.as_deref(), Some("second"));
-        assert!(!format!("{site:?}").contains("p\""), "the debug output contains the password");
+        assert!(
+            !format!("{site:?}").contains("p\""),
+            "the debug output contains the password"
+        );
     }
 
     #[test]

@@ -396,8 +396,11 @@ headers = { Authorization = "Bearer hunter2" }
             "{dump}"
         );
         assert!(!format!("{:?}", loaded.config).contains("hunter2"));
-        read(&dump[dump.find("[fencing]").expect("the dump has this section")..dump.find("[log]").expect("shown")])
-            .expect("the dumped section is valid");
+        read(
+            &dump[dump.find("[fencing]").expect("the dump has this section")
+                ..dump.find("[log]").expect("shown")],
+        )
+        .expect("the dumped section is valid");
     }
 
     #[test]

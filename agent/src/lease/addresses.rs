@@ -243,7 +243,11 @@ mod tests {
             at("10.0.0.1:7"),
             ClockReading::default(),
         );
-        assert_eq!(peer_addresses(&book), [at("10.0.0.1:7")], "each address is listed once");
+        assert_eq!(
+            peer_addresses(&book),
+            [at("10.0.0.1:7")],
+            "each address is listed once"
+        );
     }
 
     #[test]

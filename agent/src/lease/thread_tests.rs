@@ -82,7 +82,9 @@ fn state(peers: &[&str]) -> ClusterState {
         awaits_data: false,
         follows: None,
     };
-    state.apply(&bootstrap).expect("the bootstrap command is accepted");
+    state
+        .apply(&bootstrap)
+        .expect("the bootstrap command is accepted");
     state.apply_voters(1, &[ids().take(peers.len()).collect()]);
     state.epoch = Epoch(1);
     state.holder = Some(NodeId(1));

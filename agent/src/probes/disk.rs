@@ -205,7 +205,9 @@ mod tests {
         assert!(disk.free_bytes.is_some() && disk.total_bytes > 0, "{disk:?}");
         assert_eq!(
             disk.ballast_bytes,
-            std::fs::metadata(&ballast).expect("the ballast file exists").len()
+            std::fs::metadata(&ballast)
+                .expect("the ballast file exists")
+                .len()
         );
         assert_eq!(both.inspect(0).ballast_bytes, 0);
         assert!(!ballast.exists());

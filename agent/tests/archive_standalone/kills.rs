@@ -96,7 +96,9 @@ fn archive_next(node: &TestNode, done: &mut u64) -> bool {
 async fn assert_archived(node: &TestNode, done: u64, context: &str) {
     let incarnation = IncarnationKey::new("alone", SYSTEM);
     for config in node.repositories() {
-        let repository = Repository::open(&config).await.expect("open the initialized repository");
+        let repository = Repository::open(&config)
+            .await
+            .expect("open the initialized repository");
         let stored = inventory(&repository, &incarnation).await.expect("lists");
         // Later segments may be present in any order, because they are archived ahead.
         let missing = (1..=done).find(|number| !stored.has(TimelineId(1), *number));
@@ -201,7 +203,12 @@ fn acknowledged_segments_survive_random_kills() {
                 |_, _| {},
             )
             .await;
-            assert_eq!(read.expect("verify the repository").findings, [], "{}", config.name);
+            assert_eq!(
+                read.expect("verify the repository").findings,
+                [],
+                "{}",
+                config.name
+            );
         }
     });
     assert!(

@@ -116,11 +116,7 @@ fn misses_are_not_cached() {
     wait_for("it archives", || node.push(1) == "ok\n");
     let get = |number| node.request(&format!("get {}", name(number)));
     for number in 5..8 {
-        assert_eq!(
-            get(number),
-            b"absent\n",
-            "neither repository has the segment"
-        );
+        assert_eq!(get(number), b"absent\n", "neither repository has the segment");
         put(&node, number);
         let expected = [format!("content {MIB}\n").as_bytes(), &content(number, 0)].concat();
         assert!(get(number) == expected, "a miss was remembered");
@@ -144,7 +140,11 @@ fn timeline_existence_follows_cluster_state() {
         String::from_utf8_lossy(&answer).into_owned()
     };
     // A server treats the first absent timeline number as unused.
-    assert_ne!(follow(3), "absent\n", "timeline 3 is reserved, even without a history file");
+    assert_ne!(
+        follow(3),
+        "absent\n",
+        "timeline 3 is reserved, even without a history file"
+    );
     assert_eq!(follow(4), "absent\n", "timeline 4 is unused");
     let text = "1\t0/500000\tbefore\n2\t0/600000\tbefore\n";
     std::fs::write(node.wal().join("00000003.history"), text).expect("written");
@@ -280,5 +280,8 @@ fn shutdown_does_not_wait_for_unresponsive_store() {
     node.wait_for_socket();
     node.write(1, &content(1, 0));
     let reply = node.push(1);
-    assert!(reply.contains("server shutdown"), "the push waited for the store: {reply}");
+    assert!(
+        reply.contains("server shutdown"),
+        "the push waited for the store: {reply}"
+    );
 }

@@ -129,7 +129,10 @@ impl TestNode {
         fs::write(&path, content).expect("written");
         // File timestamps have a resolution of milliseconds. A real server never rewrites a segment that quickly, so
         // make each mtime distinct.
-        let file = fs::File::options().write(true).open(&path).expect("open the segment");
+        let file = fs::File::options()
+            .write(true)
+            .open(&path)
+            .expect("open the segment");
         let written = file.metadata().and_then(|metadata| metadata.modified());
         let later = Duration::from_secs(WRITES.fetch_add(1, Ordering::Relaxed));
         file.set_modified(written.expect("read the mtime") + later)

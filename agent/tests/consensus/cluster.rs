@@ -45,7 +45,10 @@ async fn single_node_stays_leader_while_idle() {
     let agent = nodes[0].start(&members);
     let handle = agent.handle().await;
     wait_for_bootstrap(&handle).await;
-    eventually("the only voter to become the leader", || handle.leads().then_some(())).await;
+    eventually("the only voter to become the leader", || {
+        handle.leads().then_some(())
+    })
+    .await;
     // There are no followers to reply, so just wait for longer than any leader lease.
     let until = std::time::Instant::now() + Duration::from_secs(3);
     while std::time::Instant::now() < until {
@@ -129,7 +132,10 @@ async fn interrupted_bootstrap_resumes_with_same_cluster_id() {
         let third = nodes[2].start(&members);
         let first = nodes[0].start(&members);
         let identity_file = nodes[0].state_dir().join(agent_consensus::IDENTITY_FILE);
-        eventually("the identity file of the bootstrapping node", || identity_file.exists().then_some(())).await;
+        eventually("the identity file of the bootstrapping node", || {
+            identity_file.exists().then_some(())
+        })
+        .await;
         tokio::time::sleep(Duration::from_millis(delay)).await;
         third.kill().await;
         first.kill().await;

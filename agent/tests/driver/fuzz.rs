@@ -114,7 +114,10 @@ pub async fn assert_fuzzing_is_harmless(nodes: &Nodes) {
             }
         }
     }
-    assert!(accepted > 0 && refused > 0, "{accepted} accepted, {refused} refused");
+    assert!(
+        accepted > 0 && refused > 0,
+        "{accepted} accepted, {refused} refused"
+    );
     let after = nodes.log.state();
     assert_eq!(
         (after.epoch, after.holder, after.timeline),

@@ -122,7 +122,9 @@ fn renewal_stalled_before_activation_has_expired() {
         let server = echo("127.0.0.1:0");
         let mut filter = PacketFilter::attach(table_id(server), clock_stalling_after(1)).expect("a table");
         filter.close().expect("close the filter");
-        filter.open_until(from_now(300)).expect("a stall after the last clock reading is undetectable");
+        filter
+            .open_until(from_now(300))
+            .expect("a stall after the last clock reading is undetectable");
         assert_closed(server);
         // The filter still works afterward.
         filter.open_until(from_now(60_000)).expect("a new lease");

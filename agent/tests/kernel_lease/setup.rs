@@ -17,7 +17,10 @@ use std::process::Command;
 fn started(server: SocketAddr) -> KernelLease {
     let leasing = KernelLeaseSetup::start(FencePolicy::Required, table_id(server), clock::read);
     let leasing = leasing.expect("nf_tables is usable in a private network namespace");
-    leasing.handle().expect("a required kernel lease is enabled").clone()
+    leasing
+        .handle()
+        .expect("a required kernel lease is enabled")
+        .clone()
 }
 
 fn request_state(lease: &KernelLease, epoch: u64, desired: FilterState) -> FilterStatus {
@@ -93,7 +96,8 @@ fn probe_leaves_no_table_and_blocks_nothing() {
     in_network_namespace("a_trial", || {
         let server = echo("127.0.0.1:0");
         let mut client = Client::connect(server).expect("connect without a filter");
-        probe(&table_id(server), Box::new(clock::read)).expect("nf_tables is usable in a private network namespace");
+        probe(&table_id(server), Box::new(clock::read))
+            .expect("nf_tables is usable in a private network namespace");
         assert_eq!(client.round_trip("one").expect("an answer"), "one");
         let tables = Command::new("nft")
             .args(["list", "tables"])
@@ -108,7 +112,8 @@ fn probe_leaves_no_table_and_blocks_nothing() {
 fn process_without_the_capability() {
     let server = SocketAddr::from(([127, 0, 0, 1], 5432));
     let start = |policy| KernelLeaseSetup::start(policy, table_id(server), clock::read);
-    let automatic = start(FencePolicy::Automatic).expect("the automatic policy tolerates a missing capability");
+    let automatic =
+        start(FencePolicy::Automatic).expect("the automatic policy tolerates a missing capability");
     assert!(
         matches!(
             automatic,
@@ -118,7 +123,9 @@ fn process_without_the_capability() {
         automatic.report()
     );
     assert_eq!(automatic.report().state, FenceLayerState::Missing);
-    let required = start(FencePolicy::Required).err().expect("the required policy must fail without the capability");
+    let required = start(FencePolicy::Required)
+        .err()
+        .expect("the required policy must fail without the capability");
     assert!(required.to_string().contains("CAP_NET_ADMIN"), "{required}");
     assert!(matches!(start(FencePolicy::Off), Ok(KernelLeaseSetup::Off)));
 }

@@ -21,7 +21,10 @@ async fn until_up(pg: &Instance, conf: &ServerConf) -> PgObservation {
             Server::Down => drop(pg.start(conf).await),
             _ => {}
         }
-        assert!(started.elapsed() < TIMEOUT, "the server did not start: {observation:#?}");
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "the server did not start: {observation:#?}"
+        );
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
 }
@@ -188,6 +191,10 @@ fn former_standbys_slot_releases_its_xmin() {
         let before = primary.value(kept).await;
         primary.pg.ensure_slots(&slots).await.unwrap();
         assert_eq!(primary.value(held).await, "0");
-        assert_eq!(primary.value(kept).await, before, "the slot must still retain its WAL");
+        assert_eq!(
+            primary.value(kept).await,
+            before,
+            "the slot must still retain its WAL"
+        );
     });
 }

@@ -179,7 +179,10 @@ impl Node {
             if condition(&observation) {
                 return observation;
             }
-            assert!(started.elapsed() < TIMEOUT, "timed out waiting for {what}: {observation:#?}");
+            assert!(
+                started.elapsed() < TIMEOUT,
+                "timed out waiting for {what}: {observation:#?}"
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }

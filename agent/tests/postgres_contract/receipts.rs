@@ -40,7 +40,10 @@ fn finds_server_after_data_directory_is_renamed() {
         assert_eq!(next.pg.adopt().await, None);
         let config = &node.config;
         let guard = TreeKiller::for_server("no group", "of it", data_dir, &config.state_dir);
-        assert!(guard.refresh_and_count() >= 5, "the guard does not find the server's processes");
+        assert!(
+            guard.refresh_and_count() >= 5,
+            "the guard does not find the server's processes"
+        );
         assert!(alive(pid));
         assert!(fence(guard).await.unwrap() >= 5);
         assert!(!alive(pid));
@@ -112,7 +115,10 @@ fn processes_may_finish_after_clean_shutdown() {
     crate::fixture::on_each_version(|fixture| async move {
         let primary = fixture.primary("n1", 2).await;
         let standby = fixture.standby_of(&primary, "n2").await;
-        assert!(!primary.pg.killer().is_only_finishing(), "the server is still serving clients");
+        assert!(
+            !primary.pg.killer().is_only_finishing(),
+            "the server is still serving clients"
+        );
         let stopped = primary.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
         assert!(stopped.clean_end.is_some());
         // A client that connects now is rejected by a short-lived process, so poll.

@@ -19,7 +19,9 @@ async fn wait_for_diagnosis(
             observation.not_streaming.as_ref().is_some_and(&condition)
         })
         .await;
-    observation.not_streaming.expect("the condition matched a diagnosis")
+    observation
+        .not_streaming
+        .expect("the condition matched a diagnosis")
 }
 
 fn refused_with(code: &str) -> impl Fn(&StreamingDiagnosis) -> bool {

@@ -59,7 +59,11 @@ fn nodes_keep_tablespaces_in_separate_locations() {
             message.contains("tablespace_map") && message.contains("another server"),
             "{message}"
         );
-        assert_eq!(sorted(&fast).len(), 1, "the refused copy must not create anything in the location");
+        assert_eq!(
+            sorted(&fast).len(),
+            1,
+            "the refused copy must not create anything in the location"
+        );
 
         let mapped_location = unmapped.config.data_dir.with_file_name("fast");
         let second = node_with_tablespace_map(&fixture, "n2", &fast, &mapped_location);
@@ -117,7 +121,11 @@ fn nodes_keep_tablespaces_in_separate_locations() {
         first.pg.start(&conf(Some(second.upstream("n1")))).await.unwrap();
         wait_for_catch_up(&first, &second).await;
         assert_eq!(first.value(ROWS).await, "10 55");
-        assert_eq!(sorted(&fast).len(), 2, "expected the set-aside directory and the new copy");
+        assert_eq!(
+            sorted(&fast).len(),
+            2,
+            "expected the set-aside directory and the new copy"
+        );
         assert_eq!(sorted(&mapped_location).len(), 1);
     });
 }

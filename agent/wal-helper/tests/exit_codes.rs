@@ -23,7 +23,9 @@ fn fake_agent(socket: &Path, reply: &'static [u8]) -> thread::JoinHandle<String>
     thread::spawn(move || {
         let (stream, _) = listener.accept().expect("the helper connects");
         let mut request = String::new();
-        BufReader::new(&stream).read_line(&mut request).expect("the helper sends a request");
+        BufReader::new(&stream)
+            .read_line(&mut request)
+            .expect("the helper sends a request");
         // The client may already have disconnected.
         let _ = (&stream).write_all(reply);
         request
@@ -85,7 +87,9 @@ fn get_reports_absent_only_if_agent_does() {
                 format!("{request_verb} 00000002.history\n")
             );
             assert_eq!(std::fs::read(&into).ok().as_deref(), content, "{reply:?}");
-            let file_count = std::fs::read_dir(dir.path()).expect("the directory is readable").count();
+            let file_count = std::fs::read_dir(dir.path())
+                .expect("the directory is readable")
+                .count();
             assert_eq!(
                 file_count,
                 1 + usize::from(content.is_some()),
@@ -130,11 +134,17 @@ fn helper_dies_on_sigterm() {
         // The helper sends its request, and waits for a reply that never comes.
         let (stream, _) = silent.accept().expect("the helper connects");
         let mut request = String::new();
-        BufReader::new(&stream).read_line(&mut request).expect("the helper sends a request");
+        BufReader::new(&stream)
+            .read_line(&mut request)
+            .expect("the helper sends a request");
         let kill_status = Command::new("kill").arg(waiting.id().to_string()).status();
         assert!(kill_status.expect("kill runs").success());
         let exit_status = waiting.wait().expect("the helper exits");
-        assert_eq!(exit_status.signal(), Some(15), "{verb}: the helper must die on SIGTERM, because the server waits for it");
+        assert_eq!(
+            exit_status.signal(),
+            Some(15),
+            "{verb}: the helper must die on SIGTERM, because the server waits for it"
+        );
         assert!(!into.exists(), "{verb}");
     }
 }

@@ -40,7 +40,9 @@ fn fake_agent(socket: &Path, reply: Vec<u8>) -> thread::JoinHandle<()> {
         for _ in 0..2 {
             let (stream, _) = listener.accept().expect("the helper connects");
             let mut request = String::new();
-            BufReader::new(&stream).read_line(&mut request).expect("the helper sends a request");
+            BufReader::new(&stream)
+                .read_line(&mut request)
+                .expect("the helper sends a request");
             // The client may already have disconnected.
             let _ = (&stream).write_all(&reply);
         }
@@ -80,7 +82,9 @@ fn garbage_means_neither_archived_nor_absent() {
             other => panic!("exit code {other:?} for {reply:?}"),
         }
         running.join().expect("the fake agent received both requests");
-        let file_count = std::fs::read_dir(dir.path()).expect("the directory is readable").count();
+        let file_count = std::fs::read_dir(dir.path())
+            .expect("the directory is readable")
+            .count();
         assert_eq!(
             file_count,
             1 + usize::from(into.exists()),

@@ -107,7 +107,9 @@ fn compare(args: &Args) -> Result<()> {
             args.rounds,
             measure::load_average()
         );
-        workspace.drain_baseline(&mut samples).context("could not measure archiving with a no-op command")?;
+        workspace
+            .drain_baseline(&mut samples)
+            .context("could not measure archiving with a no-op command")?;
         workspace
             .drain_floor(&mut samples)
             .context("could not measure archiving with a stub archiver")?;

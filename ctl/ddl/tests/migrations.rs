@@ -134,7 +134,11 @@ fn tracks_rewrites_and_scans_across_renames() {
         ),
     ] {
         let analyzed = analyzed(&[("1.sql", sql)], schema(dump));
-        let last = &analyzed[0].statements.last().expect("the script should contain a statement").verdict;
+        let last = &analyzed[0]
+            .statements
+            .last()
+            .expect("the script should contain a statement")
+            .verdict;
         assert_eq!(!last.rewrites.is_empty(), rewrites, "{sql}: {last:?}");
         assert_eq!(!last.scans.is_empty(), scans, "{sql}: {last:?}");
     }

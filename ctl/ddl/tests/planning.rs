@@ -77,11 +77,17 @@ fn substitutes_safer_form_unless_as_written() {
     let sql = "SELECT 1;\nCREATE INDEX ON orders (amount);";
     let safer = steps(sql);
     assert!(safer[1].rewritten);
-    assert_eq!(safer[1].line, 2, "the step must report its line in the original script");
+    assert_eq!(
+        safer[1].line, 2,
+        "the step must report its line in the original script"
+    );
     let Class::CreateIndex { index, .. } = &safer[1].class else {
         panic!("{:?}", safer[1])
     };
-    assert_eq!(index, "orders_amount_idx1", "the generated index name must be unused");
+    assert_eq!(
+        index, "orders_amount_idx1",
+        "the generated index name must be unused"
+    );
     assert_eq!(
         safer[1].sql,
         ["CREATE INDEX CONCURRENTLY orders_amount_idx1 ON orders (amount)"]
@@ -183,10 +189,16 @@ fn keeps_explicit_schema_regardless_of_search_path() {
         ("public.orders", "orders_expr_idx"),
         ("public.orders", "orders_expr_idx1"),
     ];
-    assert_eq!(built, expected, "the schema must be kept, and each index must get a distinct name");
+    assert_eq!(
+        built, expected,
+        "the schema must be kept, and each index must get a distinct name"
+    );
     assert_eq!(all[4].undo, ["ALTER TABLE public.orders DROP CONSTRAINT \"C d\""]);
     assert_eq!(all[4].scans, Vec::<String>::new());
-    assert_eq!(all[4].locks[0].0, "public.orders", "the lock must name the schema, because the agent looks up the relation by this name");
+    assert_eq!(
+        all[4].locks[0].0, "public.orders",
+        "the lock must name the schema, because the agent looks up the relation by this name"
+    );
 }
 
 #[test]

@@ -264,7 +264,8 @@ mod tests {
         };
         assert_eq!(check_test_results(&test, false), Ok(()));
         test.results[1] = test_result("n3", "", "no route");
-        let failure = check_test_results(&test, false).expect_err("the test should fail because n3 cannot reach the device");
+        let failure = check_test_results(&test, false)
+            .expect_err("the test should fail because n3 cannot reach the device");
         assert_eq!(failure.code(), 1);
         assert!(
             format!("{failure:?}").contains("n3 could not query"),

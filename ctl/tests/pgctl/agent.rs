@@ -69,7 +69,11 @@ impl Control for Agent {
 
     async fn get_cluster(&self, _: Request<wire::GetClusterRequest>) -> Result<Response<Cluster>, Status> {
         Ok(Response::new(
-            self.script.lock().expect("the script lock is poisoned").cluster.clone(),
+            self.script
+                .lock()
+                .expect("the script lock is poisoned")
+                .cluster
+                .clone(),
         ))
     }
     async fn check_reachability(
@@ -95,7 +99,12 @@ impl Control for Agent {
         request: Request<wire::EventsRequest>,
     ) -> Result<Response<Self::EventsStream>, Status> {
         let from = request.into_inner().from;
-        let events = self.script.lock().expect("the script lock is poisoned").events.clone();
+        let events = self
+            .script
+            .lock()
+            .expect("the script lock is poisoned")
+            .events
+            .clone();
         let (sender, receiver) = tokio::sync::mpsc::channel(events.len().max(1));
         for event in events.into_iter().filter(|event| event.number >= from) {
             sender.try_send(Ok(event)).expect("the channel has capacity");
@@ -112,7 +121,13 @@ impl Control for Agent {
         &self,
         _: Request<wire::PreviewFailoverRequest>,
     ) -> Result<Response<FailoverRisk>, Status> {
-        Ok(Response::new(self.script.lock().expect("the script lock is poisoned").risk.clone()))
+        Ok(Response::new(
+            self.script
+                .lock()
+                .expect("the script lock is poisoned")
+                .risk
+                .clone(),
+        ))
     }
     async fn failover(
         &self,
@@ -282,7 +297,11 @@ impl Control for Agent {
         _: Request<wire::TestFenceRequest>,
     ) -> Result<Response<wire::FenceTest>, Status> {
         Ok(Response::new(
-            self.script.lock().expect("the script lock is poisoned").fence_test.clone(),
+            self.script
+                .lock()
+                .expect("the script lock is poisoned")
+                .fence_test
+                .clone(),
         ))
     }
 }
@@ -297,7 +316,9 @@ pub struct RunningAgent {
 pub fn start(agent: Agent) -> RunningAgent {
     let (stop, stopped) = oneshot::channel::<()>();
     let listener = TcpListener::bind("127.0.0.1:0").expect("could not bind a port");
-    listener.set_nonblocking(true).expect("could not set up the socket");
+    listener
+        .set_nonblocking(true)
+        .expect("could not set up the socket");
     let address = listener.local_addr().expect("could not get the local address");
     let service = ControlServer::new(agent.clone());
     std::thread::spawn(move || {
@@ -306,8 +327,9 @@ pub fn start(agent: Agent) -> RunningAgent {
             .build()
             .expect("could not start the async runtime");
         runtime.block_on(async {
-            let incoming =
-                TcpListenerStream::new(tokio::net::TcpListener::from_std(listener).expect("could not set up the socket"));
+            let incoming = TcpListenerStream::new(
+                tokio::net::TcpListener::from_std(listener).expect("could not set up the socket"),
+            );
             let shutdown = async {
                 let _ = stopped.await;
             };

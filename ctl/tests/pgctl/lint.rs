@@ -51,7 +51,8 @@ fn sarif_lists_rules_locations_and_levels() {
 #[test]
 fn threshold_sets_exit_code_without_hiding_findings() {
     let dir = script_dir();
-    std::fs::write(dir.path().join("up.sql"), "ALTER TABLE t DISABLE TRIGGER ALL;").expect("could not write the file");
+    std::fs::write(dir.path().join("up.sql"), "ALTER TABLE t DISABLE TRIGGER ALL;")
+        .expect("could not write the file");
     for (threshold, expected) in [("danger", 0), ("warning", 1), ("advice", 1)] {
         let output = lint(dir.path(), &["--threshold", threshold, "up.sql"]);
         assert_eq!(code(&output), expected, "{threshold}: {}", out(&output));
@@ -81,7 +82,8 @@ fn finds_config_file_and_options_override_it() {
     let named = lint(dir.path(), &["--config", "other.toml", "up.sql"]);
     assert!(out(&named).contains("H45"), "{}", out(&named));
     // DETACH CONCURRENTLY requires PostgreSQL 14, so the suggestion depends on the version.
-    std::fs::write(dir.path().join("up.sql"), "ALTER TABLE p DETACH PARTITION c;").expect("could not write the file");
+    std::fs::write(dir.path().join("up.sql"), "ALTER TABLE p DETACH PARTITION c;")
+        .expect("could not write the file");
     let by_file = out(&lint(dir.path(), &["up.sql"]));
     let by_option = out(&lint(dir.path(), &["--pg", "18", "up.sql"]));
     assert!(
@@ -276,7 +278,8 @@ fn rejects_oversized_file_without_reading_it_all() {
 #[test]
 fn rejects_invalid_schema_file() {
     let dir = script_dir();
-    std::fs::write(dir.path().join("s.sql"), "SELECT 1;\nthis is no schema").expect("could not write the file");
+    std::fs::write(dir.path().join("s.sql"), "SELECT 1;\nthis is no schema")
+        .expect("could not write the file");
     let output = lint(dir.path(), &["--schema", "s.sql", "up.sql"]);
     assert_eq!(code(&output), 2, "{}", out(&output));
     assert!(
@@ -300,7 +303,8 @@ fn reads_directory_in_migration_order_without_down_migrations() {
     let dir = tempfile::tempdir().expect("could not create a directory");
     let write = |name: &str, text: &str| {
         let path = dir.path().join(name);
-        std::fs::create_dir_all(path.parent().expect("the path should have a parent directory")).expect("could not create the directory");
+        std::fs::create_dir_all(path.parent().expect("the path should have a parent directory"))
+            .expect("could not create the directory");
         std::fs::write(path, text).expect("could not write the file");
     };
     write("m/V10__index.sql", "CREATE INDEX i ON new (a);");
@@ -370,7 +374,8 @@ fn reads_diesel_and_sqitch_directories_in_order() {
     let dir = tempfile::tempdir().expect("could not create a directory");
     let write = |path: &str, text: &str| {
         let path = dir.path().join(path);
-        std::fs::create_dir_all(path.parent().expect("the path should have a parent directory")).expect("could not create the directory");
+        std::fs::create_dir_all(path.parent().expect("the path should have a parent directory"))
+            .expect("could not create the directory");
         std::fs::write(path, text).expect("could not write the file");
     };
     let (table, index) = ("CREATE TABLE n (id int, a int);", "CREATE INDEX n_a ON n (a);");
@@ -394,7 +399,11 @@ fn reads_diesel_and_sqitch_directories_in_order() {
         );
     }
     let since = ["--since", "2017-08-31-230457_index", "diesel"];
-    assert_eq!(code(&lint(dir.path(), &since)), 1, "an index on an already deployed table should be a danger");
+    assert_eq!(
+        code(&lint(dir.path(), &since)),
+        1,
+        "an index on an already deployed table should be a danger"
+    );
 }
 
 #[test]

@@ -154,7 +154,15 @@ fn switchover_continues_on_another_agent_with_same_request_id() {
     });
     let output = pgctl(&[failing.address, finishing.address], &["switchover", "--yes"]);
     assert_eq!(code(&output), 0, "{}", err(&output));
-    let requests = |running: &RunningAgent| running.agent.script.lock().expect("the script lock is poisoned").requests.clone();
+    let requests = |running: &RunningAgent| {
+        running
+            .agent
+            .script
+            .lock()
+            .expect("the script lock is poisoned")
+            .requests
+            .clone()
+    };
     assert_eq!(requests(&failing), requests(&finishing));
 }
 
@@ -167,7 +175,15 @@ fn switchover_requires_confirmation() {
     let output = pgctl(&[running.address], &["switchover"]);
     assert_eq!(code(&output), 2);
     assert!(err(&output).contains("--yes"), "{}", err(&output));
-    assert!(running.agent.script.lock().expect("the script lock is poisoned").requests.is_empty());
+    assert!(
+        running
+            .agent
+            .script
+            .lock()
+            .expect("the script lock is poisoned")
+            .requests
+            .is_empty()
+    );
 }
 
 #[test]
@@ -193,7 +209,15 @@ fn failover_shows_risk_and_requires_accepting_data_loss() {
         "{}",
         err(&refused)
     );
-    assert!(running.agent.script.lock().expect("the script lock is poisoned").requests.is_empty());
+    assert!(
+        running
+            .agent
+            .script
+            .lock()
+            .expect("the script lock is poisoned")
+            .requests
+            .is_empty()
+    );
     let preview = json(&pgctl(
         &[running.address],
         &["failover", "--to", "n2", "--preview", "-o", "json"],
@@ -466,7 +490,11 @@ fn fence_test_reports_result_of_every_agent() {
         ..Script::default()
     });
     let table = pgctl(&[running.address], &["fence", "test", "n2"]);
-    assert_eq!(code(&table), 1, "the test should fail because n3 cannot reach the device");
+    assert_eq!(
+        code(&table),
+        1,
+        "the test should fail because n3 cannot reach the device"
+    );
     assert!(out(&table).contains("no route to 10.0.9.2"), "{}", out(&table));
     assert!(err(&table).contains("n3 could not query"), "{}", err(&table));
     let document = json(&pgctl(&[running.address], &["fence", "test", "n2", "-o", "json"]));

@@ -27,14 +27,19 @@ impl Site {
                 ..RepositoryConfig::directory(name, directory)
             };
             runtime.block_on(async {
-                let shared = Repository::open_to_write(&config, None).await.expect("could not open the repository");
+                let shared = Repository::open_to_write(&config, None)
+                    .await
+                    .expect("could not open the repository");
                 for (cluster, incarnation, id) in clusters {
                     let line = IncarnationKey::from_parts(cluster, incarnation);
                     let owner = Owner {
                         cluster_id: (*id).to_owned(),
                         at_ms: 1,
                     };
-                    let owned = [shared.owned_by(&line, &owner).await.expect("could not claim the archive")];
+                    let owned = [shared
+                        .owned_by(&line, &owner)
+                        .await
+                        .expect("could not claim the archive")];
                     let writer = DumpWriter::begin(&owned, &line, Dump::new("d", &line)).await;
                     let mut writer = writer.expect("could not begin the dump");
                     writer.write(b"rows").await.expect("could not write the data");

@@ -17,7 +17,11 @@ fn write_dump(paths: [&Path; 2]) {
         for (name, path) in ["near", "far"].into_iter().zip(paths) {
             fs::create_dir(path).expect("could not create a directory");
             let config = RepositoryConfig::directory(name, path);
-            repositories.push(Repository::open_to_write(&config, None).await.expect("could not open the repository"));
+            repositories.push(
+                Repository::open_to_write(&config, None)
+                    .await
+                    .expect("could not open the repository"),
+            );
         }
         let incarnation = IncarnationKey::from_parts("demo", "7");
         let dump = Dump {
@@ -69,19 +73,29 @@ fn emptied_repository_is_reinitialized_and_refilled() {
         err(&unconfirmed)
     );
     assert!(err(&unconfirmed).contains("mounted"), "{}", err(&unconfirmed));
-    assert_eq!(code(&run("repo adopt --lost --yes", &[])), 2, "--lost should require --repository if several are configured");
+    assert_eq!(
+        code(&run("repo adopt --lost --yes", &[])),
+        2,
+        "--lost should require --repository if several are configured"
+    );
 
     run_ok("repo adopt --repository near --lost --yes", &[]);
     let copied = json(&run_ok(copy, &["-o", "json"]));
     assert_eq!(copied[0]["dumps"][0], DUMP);
     run_ok("backup verify --repository near", &[]);
     let again = json(&run_ok(copy, &["-o", "json"]));
-    assert_eq!(again[0]["objects"], 0, "existing objects should not be copied again");
+    assert_eq!(
+        again[0]["objects"], 0,
+        "existing objects should not be copied again"
+    );
     let restored = path_of("shop.dump");
     let words = format!(
         "dump restore {DUMP} --repository near -o json --file {}",
         restored.display()
     );
     assert_eq!(json(&run_ok(&words, &[]))["bytes"], ROWS.len());
-    assert_eq!(fs::read(&restored).expect("could not read the restored dump"), ROWS);
+    assert_eq!(
+        fs::read(&restored).expect("could not read the restored dump"),
+        ROWS
+    );
 }

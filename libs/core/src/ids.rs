@@ -105,7 +105,10 @@ mod tests {
             by_node: BTreeMap::from([(NodeId(1), NodeId(2)), (NodeId(u64::MAX), NodeId(0))]),
         };
         let json = serde_json::to_string(&value).expect("the value serializes");
-        assert_eq!(serde_json::from_str::<Tagged>(&json).expect("the JSON deserializes"), value);
+        assert_eq!(
+            serde_json::from_str::<Tagged>(&json).expect("the JSON deserializes"),
+            value
+        );
     }
 
     #[test]

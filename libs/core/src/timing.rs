@@ -314,7 +314,11 @@ mod tests {
             window(TimingProfile::Default, 1),
             Some(Duration::from_millis(1_194))
         );
-        assert_eq!(window(TimingProfile::Default, 2), None, "the remaining keepalive window is below the minimum");
+        assert_eq!(
+            window(TimingProfile::Default, 2),
+            None,
+            "the remaining keepalive window is below the minimum"
+        );
         assert_eq!(window(TimingProfile::LanFast, 1), None);
         assert_eq!(window(TimingProfile::Wan, 8), Some(Duration::from_millis(882)));
         assert_eq!(window(TimingProfile::Wan, 9), None);

@@ -358,7 +358,10 @@ fn level_0_grant_has_only_released_fields() {
         };
         let command = Command::ChangeEpoch(Box::new(change.clone().with_gate_decision(&state, &[])));
         let mut found = BTreeSet::new();
-        keys(&serde_json::to_value(command).expect("serialize the command"), &mut found);
+        keys(
+            &serde_json::to_value(command).expect("serialize the command"),
+            &mut found,
+        );
         // Ignore the enum tag and node IDs.
         found.retain(|key| key != "do" && key.parse::<u64>().is_err());
         found

@@ -16,14 +16,20 @@ type ContactLog = Arc<Mutex<Vec<&'static str>>>;
 /// Starts a server that rejects every client with SQLSTATE `code`, and records its name on each connection.
 async fn rejecting_server(name: &'static str, code: &str, contacted: &ContactLog) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let port = listener.local_addr().expect("the listener should have an address").port();
+    let port = listener
+        .local_addr()
+        .expect("the listener should have an address")
+        .port();
     let fields = format!("SFATAL\0C{code}\0Mit is {name}\0\0");
     let length = u32::try_from(fields.len() + 4).expect("the message length should fit in u32");
     let response = [b"E", &length.to_be_bytes()[..], fields.as_bytes()].concat();
     let contacted = Arc::clone(contacted);
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            contacted.lock().expect("the mutex should not be poisoned").push(name);
+            contacted
+                .lock()
+                .expect("the mutex should not be poisoned")
+                .push(name);
             let _ = stream.read(&mut [0; 500]).await;
             let _ = stream.write_all(&response).await;
         }
@@ -34,7 +40,10 @@ async fn rejecting_server(name: &'static str, code: &str, contacted: &ContactLog
 /// Returns a port without a listener.
 async fn closed_port() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    listener.local_addr().expect("the listener should have an address").port()
+    listener
+        .local_addr()
+        .expect("the listener should have an address")
+        .port()
 }
 
 #[tokio::test]
@@ -47,8 +56,16 @@ async fn tries_next_host_unless_login_is_rejected() {
     let string =
         format!("host=127.0.0.1,127.0.0.1,127.0.0.1,127.0.0.1 port={ports} user=ann sslmode=disable");
     let server = resolve(&string).expect("the connection string should be valid");
-    let refused = server.connect().await.map(drop).expect_err("the attempt should be rejected").to_string();
-    assert_eq!(*contacted.lock().expect("the mutex should not be poisoned"), ["starting", "strict"]);
+    let refused = server
+        .connect()
+        .await
+        .map(drop)
+        .expect_err("the attempt should be rejected")
+        .to_string();
+    assert_eq!(
+        *contacted.lock().expect("the mutex should not be poisoned"),
+        ["starting", "strict"]
+    );
     assert!(
         refused.contains("it is strict") && refused.contains("it is starting"),
         "{refused}"
@@ -68,7 +85,9 @@ async fn rejects_unsupported_options() {
     }
     let usual = "min_protocol_version=3.0 replication=off gssencmode=prefer channel_binding=require sslcrl=x";
     assert_eq!(
-        resolve(usual).expect("the connection string should be valid").ineffective_options(),
+        resolve(usual)
+            .expect("the connection string should be valid")
+            .ineffective_options(),
         ["gssencmode"]
     );
 }
@@ -83,7 +102,12 @@ async fn requirepeer_rejects_socket_of_other_user() {
         dir.path().display()
     );
     let server = resolve(&string).expect("the connection string should be valid");
-    let refused = server.connect().await.map(drop).expect_err("the attempt should be rejected").to_string();
+    let refused = server
+        .connect()
+        .await
+        .map(drop)
+        .expect_err("the attempt should be rejected")
+        .to_string();
     assert!(refused.contains("actual peer user name"), "{refused}");
 }
 
@@ -91,13 +115,26 @@ async fn requirepeer_rejects_socket_of_other_user() {
 /// client sends after the startup packet.
 async fn scripted(response: &'static [u8]) -> (Target, tokio::task::JoinHandle<Vec<u8>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let port = listener.local_addr().expect("the listener should have an address").port();
+    let port = listener
+        .local_addr()
+        .expect("the listener should have an address")
+        .port();
     let task = tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.expect("a client should connect");
-        for _ in 4..stream.read_u32().await.expect("the client should send the packet length") {
-            stream.read_u8().await.expect("the client should send a startup packet");
+        for _ in 4..stream
+            .read_u32()
+            .await
+            .expect("the client should send the packet length")
+        {
+            stream
+                .read_u8()
+                .await
+                .expect("the client should send a startup packet");
         }
-        stream.write_all(response).await.expect("the response should be sent");
+        stream
+            .write_all(response)
+            .await
+            .expect("the response should be sent");
         stream.shutdown().await.expect("the stream should shut down");
         let mut rest = Vec::new();
         let _ = stream.read_to_end(&mut rest).await;
@@ -122,7 +159,12 @@ async fn a_forbidden_method_gets_no_password() {
             .map(drop)
             .expect_err(value);
         assert!(matches!(error.last, Error::Authentication(_)), "{error}");
-        assert!(received.await.expect("the mock server should not panic").is_empty());
+        assert!(
+            received
+                .await
+                .expect("the mock server should not panic")
+                .is_empty()
+        );
     }
 }
 
@@ -130,7 +172,11 @@ async fn a_forbidden_method_gets_no_password() {
 async fn an_incomplete_scram_exchange_is_rejected() {
     let (target, _task) =
         scripted(b"R\0\0\0\x17\0\0\0\x0aSCRAM-SHA-256\0\0R\0\0\0\x08\0\0\0\0Z\0\0\0\x05I").await;
-    let error = target.connect().await.map(drop).expect_err("the login should be rejected");
+    let error = target
+        .connect()
+        .await
+        .map(drop)
+        .expect_err("the login should be rejected");
     assert!(matches!(error.last, Error::Authentication(_)), "{error}");
 }
 
@@ -139,7 +185,12 @@ async fn a_login_sends_only_the_startup_packet() {
     let (target, received) = scripted(b"R\0\0\0\x08\0\0\0\0Z\0\0\0\x05I").await;
     let connection = target.connect().await.expect("the login should succeed");
     assert!(connection.into_driver().await.is_ok());
-    assert!(received.await.expect("the mock server should not panic").is_empty());
+    assert!(
+        received
+            .await
+            .expect("the mock server should not panic")
+            .is_empty()
+    );
 }
 
 #[tokio::test]
@@ -154,6 +205,11 @@ async fn ping_classifies_responses_as_libpq_does() {
     for (response, expected) in cases {
         let (target, received) = scripted(response).await;
         assert_eq!(target.ping().await, expected);
-        assert!(received.await.expect("the mock server should not panic").is_empty());
+        assert!(
+            received
+                .await
+                .expect("the mock server should not panic")
+                .is_empty()
+        );
     }
 }

@@ -220,7 +220,9 @@ mod tests {
             .expect_err("reinitializing a nonempty repository must fail")
             .to_string();
         assert!(why.contains("pgctl repo adopt --repository near"), "{why}");
-        let adopted = adopt(&config, Some(repository.id())).await.expect("adopt the repository");
+        let adopted = adopt(&config, Some(repository.id()))
+            .await
+            .expect("adopt the repository");
         assert_eq!(adopted, (repository.id().to_owned(), true));
     }
 }

@@ -27,8 +27,13 @@ impl Fixture {
         let mut config = RepositoryConfig::directory("main", location);
         change(dir.path(), &mut config);
         let incarnation = IncarnationKey::new("demo", SYSTEM);
-        let opened = Repository::open_to_write(&config, None).await.expect("open the repository");
-        let repository = opened.with_wal_data_key(&incarnation).await.expect("create the WAL data key");
+        let opened = Repository::open_to_write(&config, None)
+            .await
+            .expect("open the repository");
+        let repository = opened
+            .with_wal_data_key(&incarnation)
+            .await
+            .expect("create the WAL data key");
         Fixture {
             folder: dir,
             config,
@@ -96,7 +101,8 @@ fn segment(number: u64, fill: u8) -> WalFileContent {
 }
 
 fn history(timeline: u32, text: &str) -> WalFileContent {
-    WalFileContent::check(WalName::History(TimelineId(timeline)), SYSTEM, text.into()).expect("the history file should be valid")
+    WalFileContent::check(WalName::History(TimelineId(timeline)), SYSTEM, text.into())
+        .expect("the history file should be valid")
 }
 
 #[tokio::test]
@@ -124,7 +130,9 @@ async fn put_round_trips_and_is_idempotent() {
                 .expect("check for the segment")
         );
     }
-    let reader = Repository::open(&fixture.config).await.expect("open the repository");
+    let reader = Repository::open(&fixture.config)
+        .await
+        .expect("open the repository");
     let fetched = reader
         .get_wal(&fixture.incarnation, file.name)
         .await
@@ -206,7 +214,8 @@ async fn partial_segments_of_two_nodes_do_not_conflict() {
         };
         let mut content = vec![fill; 1 << 20];
         content[..40].copy_from_slice(&page_header(&complete));
-        WalFileContent::check(WalName::Partial(name), SYSTEM, content).expect("the partial segment should be valid")
+        WalFileContent::check(WalName::Partial(name), SYSTEM, content)
+            .expect("the partial segment should be valid")
     };
     for node in ["n1", "n2"] {
         for fill in [1, 2] {
@@ -244,7 +253,11 @@ async fn diverged_wal_is_stored_separately() {
         diverged: true,
         ..fixture.source("n1")
     };
-    fixture.repository.put_wal(&file, &source).await.expect("archive the segment");
+    fixture
+        .repository
+        .put_wal(&file, &source)
+        .await
+        .expect("archive the segment");
     assert_eq!(fixture.names("diverged/n1").len(), 1);
     let get = fixture.repository.get_wal(&fixture.incarnation, file.name).await;
     assert!(
@@ -345,7 +358,13 @@ async fn misnamed_object_is_not_served() {
     let put = fixture.repository.put_wal(&six, &fixture.source("n1")).await;
     assert!(matches!(put, Ok(PutOutcome::Repaired(_))), "{put:?}");
     let repaired = fixture.repository.get_wal(&fixture.incarnation, six.name).await;
-    assert_eq!(repaired.expect("the repaired segment should be intact").header.hash, six.hash());
+    assert_eq!(
+        repaired
+            .expect("the repaired segment should be intact")
+            .header
+            .hash,
+        six.hash()
+    );
 }
 
 #[tokio::test]
@@ -372,14 +391,20 @@ async fn lost_mount_is_not_reported_as_missing_object() {
         }
         assert!(Repository::open(&fixture.config).await.is_err());
         let writer = Repository::open_to_write(&fixture.config, Some(fixture.repository.id())).await;
-        assert!(writer.is_err(), "a writer must not initialize a new repository on the wrong disk");
+        assert!(
+            writer.is_err(),
+            "a writer must not initialize a new repository on the wrong disk"
+        );
     }
     let other = Repository::open_to_write(&fixture.config, None)
         .await
         .expect("initialize a new repository");
     assert_ne!(other.id(), fixture.repository.id());
     let known = Repository::open_to_write(&fixture.config, Some(fixture.repository.id())).await;
-    assert!(known.is_err(), "a different repository must not be mistaken for the old one");
+    assert!(
+        known.is_err(),
+        "a different repository must not be mistaken for the old one"
+    );
 }
 
 #[tokio::test]
@@ -409,7 +434,9 @@ async fn encrypted_wal_needs_the_key_it_was_written_with() {
         .put_wal(&file, &fixture.source("n1"))
         .await
         .expect("archive the segment");
-    let reader = Repository::open(&fixture.config).await.expect("open the repository");
+    let reader = Repository::open(&fixture.config)
+        .await
+        .expect("open the repository");
     let fetched = reader
         .get_wal(&fixture.incarnation, file.name)
         .await
@@ -424,7 +451,10 @@ async fn encrypted_wal_needs_the_key_it_was_written_with() {
         .await
         .expect("create the WAL data key");
     assert_eq!(
-        other.put_wal(&file, &fixture.source("n2")).await.expect("archive the segment"),
+        other
+            .put_wal(&file, &fixture.source("n2"))
+            .await
+            .expect("archive the segment"),
         PutOutcome::AlreadyStored
     );
 
@@ -480,7 +510,9 @@ async fn full_disk_leaves_no_partial_object_and_recovers() {
     let mut config = RepositoryConfig::directory("main", &disk.0);
     config.compression = repository::Codec::None;
     let incarnation = IncarnationKey::new("demo", SYSTEM);
-    let repository = Repository::open_to_write(&config, None).await.expect("open the repository");
+    let repository = Repository::open_to_write(&config, None)
+        .await
+        .expect("open the repository");
     let source = WalSource {
         incarnation: incarnation.clone(),
         node: "n1".to_owned(),
@@ -502,7 +534,10 @@ async fn full_disk_leaves_no_partial_object_and_recovers() {
             }
         }
     }
-    assert_eq!(stored, 2, "4 MiB must hold the ballast files and exactly two 1 MiB segments");
+    assert_eq!(
+        stored, 2,
+        "4 MiB must hold the ballast files and exactly two 1 MiB segments"
+    );
     let archived = repository::inventory(&repository, &incarnation)
         .await
         .expect("list the archived WAL");

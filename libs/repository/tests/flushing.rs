@@ -26,9 +26,13 @@ fn segment() -> WalFileContent {
 #[tokio::test]
 #[ignore = "a process that another test starts"]
 async fn process_that_archives() {
-    let dir = PathBuf::from(std::env::var(DIR_VARIABLE).expect("the parent test should set the directory variable"));
+    let dir = PathBuf::from(
+        std::env::var(DIR_VARIABLE).expect("the parent test should set the directory variable"),
+    );
     let config = RepositoryConfig::directory("main", dir.join("repository"));
-    let repository = Repository::open_to_write(&config, None).await.expect("open the repository");
+    let repository = Repository::open_to_write(&config, None)
+        .await
+        .expect("open the repository");
     let source = WalSource {
         incarnation: IncarnationKey::new("demo", SYSTEM),
         node: "n1".to_owned(),
@@ -36,7 +40,10 @@ async fn process_that_archives() {
         now: String::new(),
         diverged: false,
     };
-    repository.put_wal(&segment(), &source).await.expect("archive the segment");
+    repository
+        .put_wal(&segment(), &source)
+        .await
+        .expect("archive the segment");
     std::fs::write(dir.join("answered"), "").expect("write the success marker");
 }
 
@@ -77,7 +84,8 @@ fn segment_and_directory_are_flushed_before_success() {
     let flush = |call: &str| call.contains(" fsync(") || call.contains(" fdatasync(");
     let named_at =
         find(&|call: &str| (call.contains(" link") || call.contains(" rename")) && call.contains(name));
-    let named_at = named_at.unwrap_or_else(|| panic!("the segment was never given its final name: {calls:#?}"));
+    let named_at =
+        named_at.unwrap_or_else(|| panic!("the segment was never given its final name: {calls:#?}"));
     let content = find(&|call: &str| flush(call) && call.contains(name));
     assert!(
         content.is_some_and(|at| at < named_at),
@@ -88,5 +96,8 @@ fn segment_and_directory_are_flushed_before_success() {
         .iter()
         .skip(named_at)
         .position(|call| flush(call) && call.contains("/wal/00000001/00000000>"));
-    assert!(dir.is_some(), "the directory was not flushed after the file got its final name: {calls:#?}");
+    assert!(
+        dir.is_some(),
+        "the directory was not flushed after the file got its final name: {calls:#?}"
+    );
 }

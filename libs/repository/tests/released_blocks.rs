@@ -17,8 +17,15 @@ fn hash_files(root: &Path, directory: &Path, hashes: &mut Hashes) {
         if path.is_dir() {
             hash_files(root, &path, hashes);
         } else if !path.ends_with("backup_manifest") {
-            let name = path.strip_prefix(root).expect("the path should be under the root").display().to_string();
-            hashes.insert(name, blake3::hash(&fs::read(&path).expect("read the file")).to_string());
+            let name = path
+                .strip_prefix(root)
+                .expect("the path should be under the root")
+                .display()
+                .to_string();
+            hashes.insert(
+                name,
+                blake3::hash(&fs::read(&path).expect("read the file")).to_string(),
+            );
         }
     }
 }
@@ -42,11 +49,16 @@ async fn block_level_backups_of_48344fd7_restore_exactly() {
         };
         let repository = Repository::open(&config).await.expect("open the repository");
         let claim = owner(&repository, &incarnation).await.expect("read the owner");
-        assert_eq!(claim.expect("the fixture should have an owner").1.cluster_id, "released");
+        assert_eq!(
+            claim.expect("the fixture should have an owner").1.cluster_id,
+            "released"
+        );
         let verified = verify(&repository, &incarnation, None, None, |_, _| ()).await;
         assert_eq!(verified.expect("verify the repository").findings, [], "{name}");
 
-        let all = backups(&repository, &incarnation).await.expect("list the backups");
+        let all = backups(&repository, &incarnation)
+            .await
+            .expect("list the backups");
         assert!(all.iter().map(|backup| &backup.id).eq(expected.keys()), "{name}");
         let delta = scratch.path().join("delta");
         fs::create_dir(&delta).expect("create the destination");

@@ -61,7 +61,9 @@ struct Fixture {
 
 impl Fixture {
     async fn new() -> Fixture {
-        let store = ScriptedStore::start(Ipv4Addr::LOCALHOST).await.expect("start the mock store");
+        let store = ScriptedStore::start(Ipv4Addr::LOCALHOST)
+            .await
+            .expect("start the mock store");
         let repository = Repository::open_to_write(&config(&store, "b"), None).await;
         Fixture {
             repository: repository.expect("open the repository"),
@@ -125,7 +127,10 @@ async fn lost_reply_is_not_a_conflict() {
             Behavior::Serve
         }
     });
-    fixture.put(&file).await.expect("a retry should recognize its own earlier write");
+    fixture
+        .put(&file)
+        .await
+        .expect("a retry should recognize its own earlier write");
     assert!(fixture.fetches_intact(&file).await.expect("fetch the segment"));
     let other = fixture.put(&segment(1, 2)).await;
     assert!(matches!(other, Err(Error::Conflict { .. })), "{other:?}");
@@ -141,7 +146,10 @@ async fn tolerates_throttling_and_delays() {
     });
     for number in 1..4 {
         let file = segment(number, 1);
-        fixture.put(&file).await.expect("the call should eventually succeed");
+        fixture
+            .put(&file)
+            .await
+            .expect("the call should eventually succeed");
         assert!(fixture.fetches_intact(&file).await.expect("in the end"));
     }
 }
@@ -213,8 +221,18 @@ async fn damaged_segment_is_rejected_and_repaired_from_other_repository() {
             name(file),
         )
         .await;
-        assert_eq!(is_repaired.expect("try to repair the segment"), needs_repair, "{}", file.name);
-        assert!(fixture.fetches_intact(file).await.expect("the segment should be intact"));
+        assert_eq!(
+            is_repaired.expect("try to repair the segment"),
+            needs_repair,
+            "{}",
+            file.name
+        );
+        assert!(
+            fixture
+                .fetches_intact(file)
+                .await
+                .expect("the segment should be intact")
+        );
     }
     let beyond = repair_segment(
         &fixture.repository,
@@ -223,7 +241,10 @@ async fn damaged_segment_is_rejected_and_repaired_from_other_repository() {
         name(&segment(9, 1)),
     )
     .await;
-    assert!(!beyond.expect("try to repair the segment"), "no repository has the segment");
+    assert!(
+        !beyond.expect("try to repair the segment"),
+        "no repository has the segment"
+    );
     let verified = verify(&fixture.repository, &fixture.incarnation, None, None, |_, _| {}).await;
     assert_eq!(verified.expect("verify the repository").findings, []);
     assert!(

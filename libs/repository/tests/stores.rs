@@ -64,7 +64,10 @@ impl Emulator {
         while TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err() {
             let ended = emulator.child.try_wait().expect("poll the emulator");
             assert!(ended.is_none(), "{program} exited: {ended:?}");
-            assert!(begun.elapsed() < START_TIMEOUT, "{program} did not start listening");
+            assert!(
+                begun.elapsed() < START_TIMEOUT,
+                "{program} did not start listening"
+            );
             std::thread::sleep(Duration::from_millis(50));
         }
         Some(emulator)
@@ -181,7 +184,9 @@ async fn azure_satisfies_store_contract() {
 
 #[tokio::test]
 async fn gcs_satisfies_store_contract() {
-    let store = ScriptedStore::start(Ipv4Addr::LOCALHOST).await.expect("start the mock store");
+    let store = ScriptedStore::start(Ipv4Addr::LOCALHOST)
+        .await
+        .expect("start the mock store");
     let config = |prefix: &str| {
         let mut config = config_without_location();
         config.gcs = Some(Gcs {
@@ -220,10 +225,16 @@ async fn check_store_contract(config: RepositoryConfig, empty_location: Reposito
         diverged: false,
     };
     let (first, second) = (history(2, "1\t0/500000\tx\n"), history(2, "1\t0/600000\tx\n"));
-    let put = repository.put_wal(&first, &source).await.expect("archive the history file");
+    let put = repository
+        .put_wal(&first, &source)
+        .await
+        .expect("archive the history file");
     assert!(matches!(put, PutOutcome::Written(_)));
     assert_eq!(
-        repository.put_wal(&first, &source).await.expect("archive the same file again"),
+        repository
+            .put_wal(&first, &source)
+            .await
+            .expect("archive the same file again"),
         PutOutcome::AlreadyStored
     );
     let refused = repository.put_wal(&second, &source).await;
@@ -237,7 +248,10 @@ async fn check_store_contract(config: RepositoryConfig, empty_location: Reposito
         .get_wal(&incarnation, WalName::History(TimelineId(3)))
         .await;
     assert!(missing.is_err_and(|error| error.is_missing()));
-    let incarnations = repository.incarnations("demo").await.expect("list the incarnations");
+    let incarnations = repository
+        .incarnations("demo")
+        .await
+        .expect("list the incarnations");
     assert_eq!(incarnations, std::slice::from_ref(&incarnation));
     let archived = repository::inventory(&repository, &incarnation)
         .await

@@ -48,7 +48,9 @@ mod tests {
             let mut params = CertificateParams::default();
             params.not_before = date_time_ymd(year, 11, 23) + Duration::from_secs(45_296);
             let expected = u64::try_from(params.not_before.unix_timestamp() * 1_000).ok();
-            let certificate = params.self_signed(&key).expect("the certificate should be created");
+            let certificate = params
+                .self_signed(&key)
+                .expect("the certificate should be created");
             assert_eq!(unix_ms(certificate.der()), expected);
         }
         assert_eq!(unix_ms(&[0x30, 0x82, 1]), None);

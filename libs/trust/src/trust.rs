@@ -143,7 +143,11 @@ mod tests {
     /// Returns an agent's policy with a fixed secret. `plaintext` is whether it also allows plaintext connections.
     fn with_secret(plaintext: bool) -> Trust {
         let file = tempfile::NamedTempFile::new().expect("a temporary file");
-        std::fs::write(&file, Secret::parse_file(SECRET).expect("the secret should be valid")[0].to_line()).expect("the secret file should be written");
+        std::fs::write(
+            &file,
+            Secret::parse_file(SECRET).expect("the secret should be valid")[0].to_line(),
+        )
+        .expect("the secret file should be written");
         let credentials = Credentials::open(file.path(), Principal::Agent).expect("a secret");
         Trust {
             credentials: Some(Arc::new(credentials)),
@@ -157,7 +161,9 @@ mod tests {
     /// Exchanges one byte between `client` and `server`, and returns whether the connection was encrypted.
     async fn exchange_byte(client: &Trust, server: &Trust) -> Result<bool, String> {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let address = listener.local_addr().expect("the listener should have an address");
+        let address = listener
+            .local_addr()
+            .expect("the listener should have an address");
         let serve = async {
             loop {
                 let (stream, _) = listener.accept().await.expect("a client should connect");
@@ -211,15 +217,22 @@ mod tests {
     #[tokio::test]
     async fn plaintext_client_gets_a_hint() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let address = listener.local_addr().expect("the listener should have an address");
+        let address = listener
+            .local_addr()
+            .expect("the listener should have an address");
         let ask = async {
-            let mut stream = TcpStream::connect(address).await.expect("the listener should accept the connection");
+            let mut stream = TcpStream::connect(address)
+                .await
+                .expect("the listener should accept the connection");
             stream
                 .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
                 .await
                 .expect("the write should succeed");
             let mut answer = Vec::new();
-            stream.read_to_end(&mut answer).await.expect("the response should be read");
+            stream
+                .read_to_end(&mut answer)
+                .await
+                .expect("the response should be read");
             answer
         };
         let closed = with_secret(false);

@@ -47,7 +47,9 @@ fn run(name: &str, arguments: &[&str]) -> Result<(Value, String)> {
 #[test]
 fn a_short_run_holds() -> Result<()> {
     let (summary, log) = run("jepsen", &["--nemeses", "all", "--time", TIME])?;
-    let faults = summary["faults"].as_array().context("the summary has no list of faults")?;
+    let faults = summary["faults"]
+        .as_array()
+        .context("the summary has no list of faults")?;
     let injected = faults.iter().filter(|fault| fault["note"].is_null());
     ensure!(injected.count() >= 10, "too few faults were injected:\n{log}");
     for workload in [
@@ -61,7 +63,10 @@ fn a_short_run_holds() -> Result<()> {
         let acked = summary["acked_of"][workload].as_u64().unwrap_or(0);
         ensure!(acked >= 500, "{workload}: {acked}\n{log}");
     }
-    for (fault, reason) in summary["skipped"].as_object().context("the summary has no list of skipped faults")? {
+    for (fault, reason) in summary["skipped"]
+        .as_object()
+        .context("the summary has no list of skipped faults")?
+    {
         lab::skip(&format!("fault-{fault}"), reason);
     }
     eprintln!("{log}");
@@ -72,7 +77,9 @@ fn a_short_run_holds() -> Result<()> {
 fn a_short_run_with_an_operator_holds() -> Result<()> {
     let arguments = ["--operator", "all,no-upgrade", "--pace", "200", "--time", "60"];
     let (summary, log) = run("jepsen-operator", &arguments)?;
-    let findings = summary["findings"].as_array().context("the summary has no list of findings")?;
+    let findings = summary["findings"]
+        .as_array()
+        .context("the summary has no list of findings")?;
     for checker in ["operator", "proxies", "subscriber", "standby cluster", "restore"] {
         let ran = |finding: &Value| finding["checker"] == checker && finding["looked_at"].as_u64() > Some(0);
         ensure!(findings.iter().any(ran), "{checker} checked nothing:\n{log}");

@@ -175,16 +175,23 @@ async fn signals_reach_the_program_itself() -> Result<()> {
         Path::new("/bin/sleep"),
         &["infinity"],
     )?;
-    let pid = wait_until("the program is running", DEADLINE, || async { program.pid().context("no pid") }).await?;
+    let pid = wait_until("the program is running", DEADLINE, || async {
+        program.pid().context("no pid")
+    })
+    .await?;
     program.signal(Signal::SIGSTOP)?;
     let state = || lab::processes::ProcessInfo::read(pid).map(|process| process.state);
     wait_until("the program is stopped", DEADLINE, || async {
-        (state() == Some('T')).then_some(()).context("the program is not stopped")
+        (state() == Some('T'))
+            .then_some(())
+            .context("the program is not stopped")
     })
     .await?;
     program.signal(Signal::SIGCONT)?;
     wait_until("the program resumes", DEADLINE, || async {
-        (state() == Some('S')).then_some(()).context("the program has not resumed")
+        (state() == Some('S'))
+            .then_some(())
+            .context("the program has not resumed")
     })
     .await?;
     program.signal(Signal::SIGSTOP)?;

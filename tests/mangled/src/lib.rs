@@ -10,18 +10,40 @@ use proptest::sample::Index;
 #[derive(Debug, Clone)]
 enum Fault<T> {
     /// Flips one bit of an item.
-    Flip { at: Index, bit: u32 },
+    Flip {
+        at: Index,
+        bit: u32,
+    },
     /// Truncates the input.
-    Cut { at: Index },
+    Cut {
+        at: Index,
+    },
     /// Removes a range.
-    Drop { from: Index, to: Index },
+    Drop {
+        from: Index,
+        to: Index,
+    },
     /// Inserts a copy of a range at `at`.
-    Repeat { from: Index, to: Index, at: Index },
+    Repeat {
+        from: Index,
+        to: Index,
+        at: Index,
+    },
     /// Exchanges two adjacent ranges.
-    Swap { from: Index, middle: Index, to: Index },
-    Insert { at: Index, items: Vec<T> },
+    Swap {
+        from: Index,
+        middle: Index,
+        to: Index,
+    },
+    Insert {
+        at: Index,
+        items: Vec<T>,
+    },
     /// Overwrites a range with zero bytes or spaces.
-    Blank { from: Index, to: Index },
+    Blank {
+        from: Index,
+        to: Index,
+    },
 }
 
 /// An element of the input: a byte or a character.
@@ -206,7 +228,10 @@ mod tests {
         let strategy = bytes(b"a valid input");
         let same = (0..1_000)
             .filter(|_| {
-                let value = strategy.new_tree(&mut runner).expect("could not generate a test case").current();
+                let value = strategy
+                    .new_tree(&mut runner)
+                    .expect("could not generate a test case")
+                    .current();
                 value == b"a valid input"
             })
             .count();

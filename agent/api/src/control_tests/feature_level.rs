@@ -23,7 +23,9 @@ async fn feature_level_status(rig: &ControlFixture) -> (u64, u64, Vec<(String, S
         .await
         .expect("get the cluster status")
         .into_inner();
-    let level = cluster.feature_level.expect("the status includes the feature level");
+    let level = cluster
+        .feature_level
+        .expect("the status includes the feature level");
     let held_back = level.held_back_by.into_iter().map(|by| (by.node, by.why));
     (level.level, level.newest, held_back.collect())
 }

@@ -41,7 +41,11 @@ async fn fences_and_unfences_a_standby() {
     };
     let first = rig.service.unfence_node(unfence("u1")).await.expect("unfenced");
     assert!(first.into_inner().changed);
-    let again = rig.service.unfence_node(unfence("u2")).await.expect("unfencing twice succeeds");
+    let again = rig
+        .service
+        .unfence_node(unfence("u2"))
+        .await
+        .expect("unfencing twice succeeds");
     assert!(!again.into_inner().changed);
 }
 
@@ -50,7 +54,10 @@ async fn fencing_primary_requires_confirmation() {
     let rig = control_fixture();
     let unconfirmed = rig.service.fence_node(fence("n1", false)).await;
     assert_rejected(unconfirmed, Code::FailedPrecondition, "is-the-primary");
-    rig.service.fence_node(fence("n1", true)).await.expect("the confirmed request succeeds");
+    rig.service
+        .fence_node(fence("n1", true))
+        .await
+        .expect("the confirmed request succeeds");
     assert!(rig.consensus.state().fenced.contains_key(&N1));
 }
 
@@ -95,7 +102,9 @@ async fn fence_test_queries_peers_and_powers_off() {
         .service
         .test_fence(test_fence_request("n1", false, false))
         .await;
-    let status_test = status_test.expect("a status query needs no confirmation").into_inner();
+    let status_test = status_test
+        .expect("a status query needs no confirmation")
+        .into_inner();
     let agents: Vec<&str> = status_test
         .results
         .iter()
@@ -111,7 +120,11 @@ async fn fence_test_queries_peers_and_powers_off() {
         .await;
     assert_rejected(unconfirmed, Code::FailedPrecondition, "is-the-primary");
     let power_off = rig.service.test_fence(test_fence_request("n1", true, true)).await;
-    let power_off = power_off.expect("the confirmed request succeeds").into_inner().turned_off.expect("done");
+    let power_off = power_off
+        .expect("the confirmed request succeeds")
+        .into_inner()
+        .turned_off
+        .expect("done");
     assert_eq!((power_off.by.as_str(), power_off.power.as_str()), ("n2", "off"));
     let no_peer = rig
         .service

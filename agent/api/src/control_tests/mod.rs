@@ -360,7 +360,12 @@ async fn events_stream_from_offset_and_follow() {
             .service
             .events(Request::new(wire::EventsRequest { from, follow }))
     };
-    let reply: Vec<_> = events(1, false).await.expect("open the event stream").into_inner().collect().await;
+    let reply: Vec<_> = events(1, false)
+        .await
+        .expect("open the event stream")
+        .into_inner()
+        .collect()
+        .await;
     assert_eq!(reply.len(), 1);
     let mut stream = events(2, true).await.expect("open the event stream").into_inner();
     note("two");
@@ -379,6 +384,10 @@ async fn explain_includes_cluster_and_node_checks() {
         .expect("explain succeeds")
         .into_inner();
     assert_eq!(reply.cluster[0].id, "lease-is-over");
-    let local_node = reply.nodes.iter().find(|node| node.node == "n3").expect("the reply includes the local node");
+    let local_node = reply
+        .nodes
+        .iter()
+        .find(|node| node.node == "n3")
+        .expect("the reply includes the local node");
     assert_eq!(local_node.gates[0].id, "follows-holder");
 }

@@ -59,7 +59,12 @@ async fn aborted_switchover_reports_reason() {
         (progress.phase.as_str(), progress.message.as_str()),
         ("failed", "n2 lags")
     );
-    assert!(!progress.outcome.expect("the last message has an outcome").succeeded);
+    assert!(
+        !progress
+            .outcome
+            .expect("the last message has an outcome")
+            .succeeded
+    );
 }
 
 #[tokio::test]
@@ -73,8 +78,17 @@ async fn repeated_switchover_request_is_deduplicated() {
     assert_eq!(rig.consensus.proposals(), 1);
     rig.grant(N2, Cause::Switchover);
     rig.open_gate();
-    let mut third = rig.switchover("s1", "n2").await.expect("the retry succeeds after the switchover");
-    assert!(next(&mut third).await.outcome.expect("the last message has an outcome").succeeded);
+    let mut third = rig
+        .switchover("s1", "n2")
+        .await
+        .expect("the retry succeeds after the switchover");
+    assert!(
+        next(&mut third)
+            .await
+            .outcome
+            .expect("the last message has an outcome")
+            .succeeded
+    );
 }
 
 fn set_report(rig: &ControlFixture, report: NodeReport) {
@@ -163,7 +177,13 @@ async fn lossy_failover_requires_accepting_data_loss() {
     rig.grant(N2, Cause::ManualFailover);
     assert_eq!(next(&mut stream).await.phase, "granted");
     rig.open_gate();
-    assert!(next(&mut stream).await.outcome.expect("the last message has an outcome").succeeded);
+    assert!(
+        next(&mut stream)
+            .await
+            .outcome
+            .expect("the last message has an outcome")
+            .succeeded
+    );
 }
 
 #[tokio::test]

@@ -95,7 +95,8 @@ mod tests {
         let highest = |range: RangeInclusive<u64>| *range.end();
         let chosen =
             |entries: &[BackupMetadata], archived: &Inventory, random: fn(RangeInclusive<u64>) -> u64| {
-                let (plan, expected) = choose(entries, archived, DrillTarget::Older, random).expect("a restore plan should exist");
+                let (plan, expected) = choose(entries, archived, DrillTarget::Older, random)
+                    .expect("a restore plan should exist");
                 (plan.backup, expected)
             };
         let no_gap = inventory_with(&[2..=12]);
@@ -114,14 +115,19 @@ mod tests {
         );
         let with_gap = inventory_with(&[2..=4, 6..=12]);
         let first = &entries[..2];
-        assert_eq!(chosen(first, &with_gap, highest), at("first", 4), "the target must be before the WAL gap");
+        assert_eq!(
+            chosen(first, &with_gap, highest),
+            at("first", 4),
+            "the target must be before the WAL gap"
+        );
         let end = ("newest".to_owned(), entries[2].stop);
         assert_eq!(
             chosen(only_newest, &inventory_with(&[9..=9]), lowest),
             end,
             "without later WAL, the target must be the end of the backup"
         );
-        let (plan, expected) = choose(&entries, &no_gap, DrillTarget::Newest, lowest).expect("a restore plan should exist");
+        let (plan, expected) =
+            choose(&entries, &no_gap, DrillTarget::Newest, lowest).expect("a restore plan should exist");
         assert_eq!((plan.backup, expected), at("newest", 12));
         assert!(choose(&[], &no_gap, DrillTarget::Older, lowest).is_err());
     }

@@ -253,7 +253,10 @@ mod tests {
         let waiting = std::thread::spawn(move || sleeper.wait());
         let begun = Instant::now();
         while processes_in(&dir.join("data")).is_empty() {
-            assert!(begun.elapsed() < Duration::from_secs(20), "the process did not start");
+            assert!(
+                begun.elapsed() < Duration::from_secs(20),
+                "the process did not start"
+            );
             std::thread::sleep(POLL_INTERVAL);
         }
         stop_and_remove(&dir).expect("remove the leftovers");

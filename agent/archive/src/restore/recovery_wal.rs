@@ -314,7 +314,11 @@ mod tests {
             ended: true,
             ..ReplayProgress::default()
         };
-        assert_eq!(progress.last_segment(), None, "the end cannot be reached before a segment is served");
+        assert_eq!(
+            progress.last_segment(),
+            None,
+            "the end cannot be reached before a segment is served"
+        );
         for number in [4, 4, 5, 6, 6, 6, 6] {
             progress.record_served(segment(number));
             assert_eq!(progress.last_segment(), None, "{number}");
@@ -322,7 +326,11 @@ mod tests {
         progress.record_served(segment(6));
         assert_eq!(progress.last_segment(), Some(segment(6)));
         progress.record_served(segment(7));
-        assert_eq!(progress.last_segment(), None, "a new segment must reset the end detection");
+        assert_eq!(
+            progress.last_segment(),
+            None,
+            "a new segment must reset the end detection"
+        );
         progress.ended = true;
         assert_eq!(progress.last_segment(), Some(segment(7)));
     }

@@ -320,7 +320,8 @@ mod tests {
             std::fs::write(dir.path().join(LIST_FILE), damage).expect("write the damaged list");
             let list = DiscardList::open(dir.path());
             let kept = list.damaged().expect("the damage should be detected");
-            list.add("b").expect("adding should work after the damaged list is set aside");
+            list.add("b")
+                .expect("adding should work after the damaged list is set aside");
             let again = DiscardList::open(dir.path());
             assert_eq!(again.names(), Ok(vec!["b".to_owned()]), "{damage:?}");
             assert_eq!(
@@ -328,7 +329,10 @@ mod tests {
                 Some(kept.clone()),
                 "{damage:?}: the damage must still be known after a restart"
             );
-            assert_eq!(std::fs::read(&kept).expect("the damaged file should be kept"), damage.as_bytes());
+            assert_eq!(
+                std::fs::read(&kept).expect("the damaged file should be kept"),
+                damage.as_bytes()
+            );
             again.mark_damage_reported().expect("mark the damage as reported");
             assert_eq!(DiscardList::open(dir.path()).damaged(), None, "{damage:?}");
         }
@@ -347,6 +351,7 @@ mod tests {
         let list = DiscardList::open(other.path());
         assert!(list.names().is_err() && list.add("c").is_err());
         std::fs::remove_dir(other.path().join(LIST_FILE)).expect("remove the directory");
-        list.add("c").expect("adding should work once the list is readable");
+        list.add("c")
+            .expect("adding should work once the list is readable");
     }
 }

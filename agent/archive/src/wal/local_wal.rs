@@ -53,9 +53,15 @@ mod tests {
         let status = dir.path().join("pg_wal/archive_status");
         fs::create_dir_all(&status).expect("create the status directory");
         let name = WalName::parse("000000010000000000000004").expect("the WAL file name should parse");
-        assert!(!is_complete(dir.path(), name), "a missing segment must not be complete");
+        assert!(
+            !is_complete(dir.path(), name),
+            "a missing segment must not be complete"
+        );
         fs::write(wal_path(dir.path(), name), "recycled").expect("write the segment");
-        assert!(!is_complete(dir.path(), name), "a segment without a status file must not be complete");
+        assert!(
+            !is_complete(dir.path(), name),
+            "a segment without a status file must not be complete"
+        );
         fs::write(status.join(format!("{name}.done")), "").expect("write the status file");
         assert!(is_complete(dir.path(), name));
         assert_eq!(

@@ -88,8 +88,9 @@ mod tests {
         let dir = tempfile::tempdir().expect("create a directory");
         let status = dir.path().join("pg_wal/archive_status");
         std::fs::create_dir_all(&status).expect("a folder");
-        let name =
-            |number: usize| WalName::parse(&format!("0000000100000000{number:08X}")).expect("the segment name should parse");
+        let name = |number: usize| {
+            WalName::parse(&format!("0000000100000000{number:08X}")).expect("the segment name should parse")
+        };
         let marker = |number| status.join(format!("{}.ready", name(number)));
         (0..200).for_each(|number| std::fs::write(marker(number), "").expect("write the status file"));
         let (mut backlog, mut reused) = (Backlog::default(), 0);

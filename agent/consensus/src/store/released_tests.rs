@@ -79,7 +79,10 @@ fn check_log(release: &str) {
     assert_eq!(expected["timeline"], state.timeline.0);
     assert_eq!(
         expected["holder"],
-        state.holder.map(|node| state.name_of(node)).expect("the cluster has a lease holder")
+        state
+            .holder
+            .map(|node| state.name_of(node))
+            .expect("the cluster has a lease holder")
     );
     assert_eq!(expected["cluster_id"], state.cluster_id);
     assert_eq!(
@@ -112,7 +115,8 @@ fn released_snapshots_round_trip() {
 }
 
 fn check_snapshot(release: &str) {
-    let snapshot = snapshot_file::read(&fixture(release, SNAPSHOT_FILE), SNAPSHOT_FILE).expect("the released snapshot is intact");
+    let snapshot = snapshot_file::read(&fixture(release, SNAPSHOT_FILE), SNAPSHOT_FILE)
+        .expect("the released snapshot is intact");
     let state = wire::decode_state(&snapshot.snapshot).expect("the released state can be decoded");
     assert!(state.epoch.0 > 1 && state.members.len() == 3);
     assert_eq!(json(&wire::to_json(&state)), json(&snapshot.snapshot));

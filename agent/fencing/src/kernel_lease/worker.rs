@@ -365,7 +365,8 @@ mod tests {
             ] {
                 apply_with_repair(&mut filter, first).expect("the first state is applied");
                 flush();
-                apply_with_repair(&mut filter, then).expect("the second state is applied to a recreated table");
+                apply_with_repair(&mut filter, then)
+                    .expect("the second state is applied to a recreated table");
                 let listed = Command::new("nft")
                     .args(["list", "ruleset"])
                     .output()

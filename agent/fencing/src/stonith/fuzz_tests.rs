@@ -80,7 +80,9 @@ fn garbage_response_never_means_power_off() {
             // it.
             Ok((Power::Off, _)) => assert!(text.contains(" 200") && text.contains("off"), "{text}"),
             Ok((Power::On, _)) => on += 1,
-            Err(DeviceError::Timeout { .. }) => panic!("timed out although the device closed the connection: {text}"),
+            Err(DeviceError::Timeout { .. }) => {
+                panic!("timed out although the device closed the connection: {text}")
+            }
             Err(_) => failed += 1,
         }
     }

@@ -59,10 +59,19 @@ fn device(method: FenceMethod) -> FenceDevice {
 async fn fence_agent_powers_off_and_confirms() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let stonith = agent(script(dir.path(), &well_behaved(dir.path())));
-    let (power, _) = stonith.status("n1", LONG_TIMEOUT).await.expect("the status query succeeds");
+    let (power, _) = stonith
+        .status("n1", LONG_TIMEOUT)
+        .await
+        .expect("the status query succeeds");
     assert_eq!(power, Power::On);
-    assert!(!dir.path().join("off").exists(), "a status query must not power off the machine");
-    let proof = stonith.power_off("n1", LONG_TIMEOUT).await.expect("the power-off succeeds");
+    assert!(
+        !dir.path().join("off").exists(),
+        "a status query must not power off the machine"
+    );
+    let proof = stonith
+        .power_off("n1", LONG_TIMEOUT)
+        .await
+        .expect("the power-off succeeds");
     assert_eq!((proof.exit_code, proof.output.as_str()), (Some(2), "Status: OFF"));
     let again = stonith
         .power_off("n1", LONG_TIMEOUT)
@@ -131,7 +140,10 @@ async fn bad_exit_code_fails_with_secrets_masked() {
 async fn an_agent_killed_by_a_signal_is_a_failure() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let stonith = agent(script(dir.path(), "kill -9 $$"));
-    let error = stonith.power_off("n1", LONG_TIMEOUT).await.expect_err("the fence agent was killed");
+    let error = stonith
+        .power_off("n1", LONG_TIMEOUT)
+        .await
+        .expect_err("the fence agent was killed");
     assert!(matches!(error, DeviceError::Failed { .. }), "{error}");
 }
 
@@ -181,7 +193,10 @@ async fn hung_agent_is_killed_with_its_children() {
 #[tokio::test]
 async fn missing_program_is_an_error() {
     let stonith = agent(PathBuf::from("/nowhere/fence_nothing"));
-    let error = stonith.status("n1", LONG_TIMEOUT).await.expect_err("the program does not exist");
+    let error = stonith
+        .status("n1", LONG_TIMEOUT)
+        .await
+        .expect_err("the program does not exist");
     assert!(matches!(error, DeviceError::NotStarted { .. }), "{error}");
 }
 
@@ -215,7 +230,10 @@ async fn command_gets_node_and_action_in_environment() {
     let program = script(dir.path(), &body);
     let arguments = vec!["now".to_owned()];
     let stonith = Stonith::new(vec![device(FenceMethod::Command { program, arguments })]);
-    let proof = stonith.power_off("n1", LONG_TIMEOUT).await.expect("the power-off succeeds");
+    let proof = stonith
+        .power_off("n1", LONG_TIMEOUT)
+        .await
+        .expect("the power-off succeeds");
     assert_eq!(proof.exit_code, Some(2));
     assert_eq!(
         std::fs::read_to_string(dir.path().join("off")).expect("written"),
@@ -272,7 +290,10 @@ fn call_with_ca(base: &str, ca_file: Option<std::path::PathBuf>) -> Stonith {
 #[tokio::test]
 async fn http_device_is_polled_until_off() {
     let base = http_device(vec![ACCEPTED, IS_ON, IS_OFF]).await;
-    let proof = call(&base).power_off("n1", LONG_TIMEOUT).await.expect("the power-off succeeds");
+    let proof = call(&base)
+        .power_off("n1", LONG_TIMEOUT)
+        .await
+        .expect("the power-off succeeds");
     assert_eq!(
         (proof.exit_code, proof.output.as_str()),
         (None, "HTTP 200 power=off")

@@ -185,7 +185,10 @@ fn resets_between_lease_expiry_and_promise_expiry() {
     let (mut fixture, sent) = Fixture::renewed_for_a_while();
     fixture.advance(10_000);
     let timing: Timing = fixture.lease.timing;
-    let reset = fixture.fake.with(|kernel| kernel.reset_at).expect("the watchdog resets the machine");
+    let reset = fixture
+        .fake
+        .with(|kernel| kernel.reset_at)
+        .expect("the watchdog resets the machine");
     assert!(
         reset >= sent + timing.lease_ms,
         "sent at {sent}, reset at {reset}"
@@ -201,7 +204,10 @@ fn resets_between_lease_expiry_and_promise_expiry() {
 fn stalled_agent_is_reset_before_promise_expiry() {
     let (fixture, sent) = Fixture::renewed_for_a_while();
     fixture.fake.with(|kernel| kernel.advance(10_000));
-    let reset = fixture.fake.with(|kernel| kernel.reset_at).expect("the watchdog resets the machine");
+    let reset = fixture
+        .fake
+        .with(|kernel| kernel.reset_at)
+        .expect("the watchdog resets the machine");
     assert!(
         reset + 100 <= sent + fixture.lease.timing.promise_ms,
         "sent at {sent}, reset at {reset}"
@@ -250,7 +256,10 @@ fn longer_promise_applies_only_after_renewal() {
         ..fixture.lease.timing
     };
     fixture.advance(10_000);
-    let reset = fixture.fake.with(|kernel| kernel.reset_at).expect("the watchdog resets the machine");
+    let reset = fixture
+        .fake
+        .with(|kernel| kernel.reset_at)
+        .expect("the watchdog resets the machine");
     assert!(
         reset + 100 <= sent + 2_300,
         "sent at {sent}, reset at {reset}: the voters are bound for 2,300 ms"
@@ -326,7 +335,10 @@ fn clean_agent_stop_disarms_device() {
     let watchdog = Watchdog::start(Box::new(fake.clone()), 1, false, move || view).expect("a thread");
     let began = Instant::now();
     while watchdog.report().state != WatchdogState::Armed {
-        assert!(began.elapsed() < Duration::from_secs(60), "the watchdog was not armed in time");
+        assert!(
+            began.elapsed() < Duration::from_secs(60),
+            "the watchdog was not armed in time"
+        );
         std::thread::sleep(Duration::from_millis(5));
     }
     watchdog.stop();

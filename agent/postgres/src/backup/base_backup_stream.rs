@@ -274,9 +274,14 @@ mod tests {
     use super::*;
 
     fn row(values: &[Option<&str>]) -> Vec<u8> {
-        let mut row = u16::try_from(values.len()).expect("the column count fits in 16 bits").to_be_bytes().to_vec();
+        let mut row = u16::try_from(values.len())
+            .expect("the column count fits in 16 bits")
+            .to_be_bytes()
+            .to_vec();
         for value in values {
-            let length = value.map_or(-1, |value| i32::try_from(value.len()).expect("the value's length fits in 32 bits"));
+            let length = value.map_or(-1, |value| {
+                i32::try_from(value.len()).expect("the value's length fits in 32 bits")
+            });
             row.extend(length.to_be_bytes());
             row.extend(value.unwrap_or_default().as_bytes());
         }

@@ -244,7 +244,10 @@ mod tests {
         ]
         .concat();
         for step in [1, 511, 512, 513, 100_000] {
-            assert!(merged(step) == expected, "the output differs for chunks of {step} bytes");
+            assert!(
+                merged(step) == expected,
+                "the output differs for chunks of {step} bytes"
+            );
         }
     }
 
@@ -260,11 +263,17 @@ mod tests {
                 .add_tablespace(1, &format!("/{}", "x".repeat(NAME_MAX)))
                 .is_err()
         );
-        assert!(merger.finish().is_err(), "a backup without a manifest must be rejected");
+        assert!(
+            merger.finish().is_err(),
+            "a backup without a manifest must be rejected"
+        );
         let file = entry("a", FILE, "", b"content");
         merger.begin(Some(1)).expect("begins");
         merger.feed(&file[..600]).expect("the chunk is accepted");
-        assert!(merger.begin(None).is_err(), "an archive that ends inside a file must be rejected");
+        assert!(
+            merger.begin(None).is_err(),
+            "an archive that ends inside a file must be rejected"
+        );
         let mut merger = Merger::default();
         merger.begin(None).expect("begins");
         merger
@@ -273,6 +282,8 @@ mod tests {
         let mut merger = Merger::default();
         merger.begin(Some(1)).expect("begins");
         let long = entry(&"x".repeat(NAME_MAX), FILE, "", b"");
-        merger.feed(&long).expect_err("a name that is too long with its prefix must be rejected");
+        merger
+            .feed(&long)
+            .expect_err("a name that is too long with its prefix must be rejected");
     }
 }

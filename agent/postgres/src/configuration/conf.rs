@@ -476,7 +476,11 @@ mod tests {
         let read: Vec<String> = lines
             .iter()
             .map(|line| {
-                let file = line.file.strip_prefix(dir.path()).expect("the file is inside the temporary directory").display();
+                let file = line
+                    .file
+                    .strip_prefix(dir.path())
+                    .expect("the file is inside the temporary directory")
+                    .display();
                 format!("{file}:{} {}={}", line.number, line.name, line.value)
             })
             .collect();

@@ -178,7 +178,8 @@ mod tests {
             ),
         );
         put("etc/15/main/conf.d/10.conf", "work_mem = 7MB\n".to_owned());
-        let (config_file, settings) = find_configuration(&path("data"), &path("etc")).expect("the configuration is found");
+        let (config_file, settings) =
+            find_configuration(&path("data"), &path("etc")).expect("the configuration is found");
         assert_eq!(config_file, path("etc/15/main/postgresql.conf"));
         assert_eq!(settings["work_mem"], "7MB");
         assert_eq!(find_configuration(&path("etc"), &path("etc")), None);

@@ -442,7 +442,8 @@ mod tests {
         let aside = fixture.data("aside", &[("1", "a")]);
         fixture.fill("a", "old");
         let restored = fixture.data("data", &[("1", "a")]);
-        remove_restored(&restored, Some((&aside, SUFFIX)), 15).expect("removal succeeds with nothing to remove");
+        remove_restored(&restored, Some((&aside, SUFFIX)), 15)
+            .expect("removal succeeds with nothing to remove");
         move_back(&aside, SUFFIX, 15).expect("moving back succeeds with nothing to move");
         assert_eq!(fixture.content_at("a", ""), text("old"));
     }
@@ -478,11 +479,15 @@ mod tests {
         };
         let staging_dir = begin();
         remove_unfinished(&staging_dir, STAGING_NAME, 15).expect("removed");
-        assert!(!fixture.at(&staging_name).exists(), "a copy that was interrupted while staging must be removed");
+        assert!(
+            !fixture.at(&staging_name).exists(),
+            "a copy that was interrupted while staging must be removed"
+        );
         fs::remove_dir_all(&staging_dir).expect("removed");
 
         let staging_dir = begin();
-        let leftover_dirs = install_staged(&staging_dir, STAGING_NAME, 15).expect("the staged tablespaces are installed");
+        let leftover_dirs =
+            install_staged(&staging_dir, STAGING_NAME, 15).expect("the staged tablespaces are installed");
         assert_eq!(leftover_dirs, [fixture.at(&staging_name)]);
         assert_eq!(fixture.content_at("a", ""), text("copied"));
         assert_eq!(
@@ -499,7 +504,8 @@ mod tests {
 
         fixture.fill("a", "another's");
         let staging_dir = begin();
-        install_staged(&staging_dir, STAGING_NAME, 15).expect_err("another server's tablespace must not be overwritten");
+        install_staged(&staging_dir, STAGING_NAME, 15)
+            .expect_err("another server's tablespace must not be overwritten");
         remove_unfinished(&staging_dir, STAGING_NAME, 15).expect("removed");
         assert_eq!(
             fixture.content_at("a", ""),

@@ -126,12 +126,20 @@ mod tests {
         let newer = || newer_tablespace(&data, &copy).expect("both data directories are readable");
         assert_eq!(newer(), None);
         link(&data, "16384", &fast);
-        assert_eq!(newer(), Some(fast.clone()), "a tablespace that the copy lacks must be detected");
+        assert_eq!(
+            newer(),
+            Some(fast.clone()),
+            "a tablespace that the copy lacks must be detected"
+        );
         link(&copy, "16384", &fast.join(COPY_SUBDIR));
         assert_eq!(newer(), None);
         let slow = dir.path().join("slow");
         link(&data, "16385", &slow);
         link(&copy, "16385", &slow);
-        assert_eq!(newer(), Some(slow), "a tablespace that the copy shares with the server must be detected");
+        assert_eq!(
+            newer(),
+            Some(slow),
+            "a tablespace that the copy shares with the server must be detected"
+        );
     }
 }

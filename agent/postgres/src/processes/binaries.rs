@@ -189,7 +189,8 @@ mod tests {
     #[test]
     fn error_lists_the_searched_directories() {
         let empty = tempfile::tempdir().expect("a directory");
-        let error = Binaries::find(Some(empty.path()), Path::new("/nowhere")).expect_err("an empty directory has no binaries");
+        let error = Binaries::find(Some(empty.path()), Path::new("/nowhere"))
+            .expect_err("an empty directory has no binaries");
         assert!(
             error.to_string().contains(&empty.path().display().to_string()),
             "{error}"

@@ -296,7 +296,8 @@ mod tests {
     #[test]
     fn test_process_is_not_a_server() {
         let this_process = Process::read(std::process::id().cast_signed()).expect("this process");
-        let dir = DirId::of(&std::env::current_dir().expect("a directory")).expect("the directory has an identity");
+        let dir =
+            DirId::of(&std::env::current_dir().expect("a directory")).expect("the directory has an identity");
         assert!(!this_process.serves(dir));
         assert!(this_process.still_alive());
     }
@@ -310,7 +311,8 @@ mod tests {
         };
         assert!(born_at(Some(5)).matches(&born_at(Some(5))));
         assert!(!born_at(Some(5)).matches(&born_at(Some(6))));
-        let released: DirId = serde_json::from_str(r#"{"device":1,"inode":2}"#).expect("the format of release 0.3.0 is readable");
+        let released: DirId = serde_json::from_str(r#"{"device":1,"inode":2}"#)
+            .expect("the format of release 0.3.0 is readable");
         assert!(released.matches(&born_at(Some(6))));
         assert!(!released.matches(&DirId { inode: 3, ..released }));
     }

@@ -293,10 +293,19 @@ mod tests {
             removable_before: None,
         };
         assert!(backlog.includes(own, Lsn(0x30), false));
-        assert!(!backlog.includes(own, Lsn(0x40), false), "a segment after the fork must not be archived");
-        assert!(!backlog.includes(next, Lsn(0x40), false), "a segment of the new primary must not be archived");
+        assert!(
+            !backlog.includes(own, Lsn(0x40), false),
+            "a segment after the fork must not be archived"
+        );
+        assert!(
+            !backlog.includes(next, Lsn(0x40), false),
+            "a segment of the new primary must not be archived"
+        );
         backlog.history = None;
-        assert!(!backlog.includes(own, Lsn(0x10), false), "no segment may be archived while the fork is unknown");
+        assert!(
+            !backlog.includes(own, Lsn(0x10), false),
+            "no segment may be archived while the fork is unknown"
+        );
         backlog.removable_before = Some(Lsn(0x10));
         for always in [false, true] {
             assert!(backlog.includes(own, Lsn(0x10), always));

@@ -212,7 +212,10 @@ mod tests {
         assert!(partial(20_001, 20_001 - 80, 16_384));
         assert!(!partial(80, 0, 8192), "a complete record");
         assert!(!partial(0, 0, 8192), "zeroed WAL");
-        assert!(!partial(20_001, 12, 16_384), "the next page does not continue this record");
+        assert!(
+            !partial(20_001, 12, 16_384),
+            "the next page does not continue this record"
+        );
         assert!(!partial(20_001, 20_001 - 80, 9000), "not at a page boundary");
     }
 

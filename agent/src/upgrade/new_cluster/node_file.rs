@@ -376,7 +376,9 @@ timing = "wan"
         assert_eq!(new.http.listen.port(), 8009);
         assert_eq!(new.bootstrap.sync_remove_after_ms, 1_234);
         assert_eq!(new.bootstrap.timing, state.settings.timing);
-        let postgres = new.postgres.expect("the new configuration has a [postgres] section");
+        let postgres = new
+            .postgres
+            .expect("the new configuration has a [postgres] section");
         assert_eq!(postgres.data_dir, Path::new("/var/lib/postgresql/main-18"));
         assert_eq!(postgres.listen.port(), 5433);
         let parameter = |name: &str| postgres.parameters.get(name).map(String::as_str);

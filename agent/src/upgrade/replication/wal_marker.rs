@@ -136,7 +136,13 @@ mod tests {
             !passed(worker(1, 90), worker(1, 100)),
             "the worker may still be applying the last commit"
         );
-        assert!(!passed(worker(1, 90), worker(2, 101)), "the position of a different worker proves nothing");
-        assert!(!passed(worker(1, 101), worker(1, 200)), "a worker that was already ahead of the publisher proves nothing");
+        assert!(
+            !passed(worker(1, 90), worker(2, 101)),
+            "the position of a different worker proves nothing"
+        );
+        assert!(
+            !passed(worker(1, 101), worker(1, 200)),
+            "a worker that was already ahead of the publisher proves nothing"
+        );
     }
 }

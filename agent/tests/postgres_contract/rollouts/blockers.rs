@@ -75,6 +75,9 @@ fn cancels_only_configured_blockers() {
             "{}",
             harness.message()
         );
-        assert!(named.rows("COMMIT").await.is_err(), "the matching session must have been terminated");
+        assert!(
+            named.rows("COMMIT").await.is_err(),
+            "the matching session must have been terminated"
+        );
     });
 }

@@ -45,7 +45,10 @@ fn backfill_updates_only_selected_rows_once() {
             harness.observer().query_value("SELECT sum(day) FROM days").await,
             "600"
         );
-        assert!(harness.request_undo(), "undo must be accepted, because no row was changed");
+        assert!(
+            harness.request_undo(),
+            "undo must be accepted, because no row was changed"
+        );
         assert_eq!(harness.run_agent(&CrashPlan::none()).await, ABORTED);
 
         let steps = harness.plan("UPDATE ONLY base SET x = 1").await;
@@ -75,7 +78,10 @@ fn failed_backfill_reports_partial_effect() {
             .observer()
             .query_value("SELECT count(*) FROM orders WHERE touched = 1")
             .await;
-        assert!(!harness.request_undo(), "undo must be refused, because updated rows cannot be reverted");
+        assert!(
+            !harness.request_undo(),
+            "undo must be refused, because updated rows cannot be reverted"
+        );
         assert!(harness.observer().abort(false));
         assert_eq!(harness.run_agent(&CrashPlan::none()).await, ABORTED);
         let message = harness.message();

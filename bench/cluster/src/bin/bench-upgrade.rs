@@ -75,7 +75,12 @@ fn test_data_sql(rows: u64) -> String {
 
 async fn measure(args: &Args) -> Result<()> {
     let dirs = binaries::postgres_bin_dirs()?;
-    let (old, new) = (dirs[0].clone(), dirs.last().context("no PostgreSQL installation was found")?.clone());
+    let (old, new) = (
+        dirs[0].clone(),
+        dirs.last()
+            .context("no PostgreSQL installation was found")?
+            .clone(),
+    );
     let (from, to) = (binaries::major_version(&old), binaries::major_version(&new));
     ensure!(from != to, "an upgrade needs two versions");
     let offline = pg_upgrade_downtime(&old, &new, args.rows).await?;
@@ -171,7 +176,9 @@ async fn measure(args: &Args) -> Result<()> {
             .pgctl_ok(&["upgrade", action, "--yes", "-o", "json"])
             .await?;
         let output: Value = serde_json::from_str(&output)?;
-        let pause = output["pause_ms"].as_u64().context("the output has no pause_ms")?;
+        let pause = output["pause_ms"]
+            .as_u64()
+            .context("the output has no pause_ms")?;
         writer.wait_for_ack_after(Mono::now(), DEADLINE).await?;
         cutover_windows.push((at, Mono::now()));
         eprintln!("{action}: {pause} ms");
@@ -188,7 +195,11 @@ async fn measure(args: &Args) -> Result<()> {
             serving = Some(*server);
         }
     }
-    let verdict = verify(serving.context("neither the old nor the new cluster has a primary")?, &history).await?;
+    let verdict = verify(
+        serving.context("neither the old nor the new cluster has a primary")?,
+        &history,
+    )
+    .await?;
     let gaps = gaps(&history, &cutover_windows);
     let results = json!({
         "from": from,

@@ -6,9 +6,7 @@ use crate::model::TypeName;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TypeChangeCost {
     /// Only the system catalog changes. If `same_operators` is true, indexes on the column are not rebuilt.
-    Free {
-        same_operators: bool,
-    },
+    Free { same_operators: bool },
     /// Between timestamp and timestamptz. No rewrite is needed if the session's time zone is UTC, but indexes are
     /// rebuilt.
     FreeInUtc,

@@ -378,7 +378,12 @@ mod tests {
         let parts = update_parts("UPDATE ONLY t SET (\"A\", b) = (1, 2), c[1] = f(3, 4)").expect("an update");
         assert_eq!(parts.table, "ONLY t", "ONLY must be preserved");
         assert_eq!(parts.columns, ["A", "b", "c"]);
-        assert_eq!(update_parts("UPDATE t SET a = 1").expect("the UPDATE should be split").filter, "");
+        assert_eq!(
+            update_parts("UPDATE t SET a = 1")
+                .expect("the UPDATE should be split")
+                .filter,
+            ""
+        );
         for other in [
             "UPDATE t x SET a = 1",
             "UPDATE t SET a = 1 FROM u WHERE u.id = t.id",

@@ -59,19 +59,11 @@ pub enum Class {
         if_exists: bool,
     },
     /// `DROP INDEX CONCURRENTLY`.
-    DropIndex {
-        index: String,
-        if_exists: bool,
-    },
+    DropIndex { index: String, if_exists: bool },
     /// `REINDEX CONCURRENTLY`.
-    Reindex {
-        relation: String,
-    },
+    Reindex { relation: String },
     /// `DETACH PARTITION ... CONCURRENTLY`.
-    Detach {
-        parent: String,
-        child: String,
-    },
+    Detach { parent: String, child: String },
     /// An `UPDATE` that runs in separately committed batches. `set` and `filter` are the text after `SET` and `WHERE`.
     Backfill {
         table: String,

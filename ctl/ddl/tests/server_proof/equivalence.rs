@@ -281,7 +281,9 @@ async fn schema_after(server: &Server, client: &Client, script: &str) -> Result<
         .expect("the settings should be reset");
     let mut snapshot = Vec::new();
     for sql in SNAPSHOT {
-        let found = rows(client, sql).await.expect("the schema snapshot query should succeed");
+        let found = rows(client, sql)
+            .await
+            .expect("the schema snapshot query should succeed");
         snapshot.extend(found.iter().map(|row| row.join(" | ")));
     }
     client
@@ -341,7 +343,10 @@ fn safer(version: u16, sql: &str, expected_fix: ExpectedFix) -> Result<String, S
 #[test]
 fn shadow_column_stays_in_sync_and_replaces_original() {
     on_each_version(async |server| {
-        let client = server.connect().await.expect("connecting to the server should succeed");
+        let client = server
+            .connect()
+            .await
+            .expect("connecting to the server should succeed");
         let setup = "CREATE TABLE \"T\" (id int, \"Old\" text, g int GENERATED ALWAYS AS (id + 1) STORED);
                     INSERT INTO \"T\" VALUES (1, '1'), (2, '2');";
         for (since, sql, column, expected) in [
@@ -367,17 +372,29 @@ fn shadow_column_stays_in_sync_and_replaces_original() {
                 .findings
                 .iter()
                 .find(|finding| finding.safe_sql.contains("TRIGGER"));
-            let safe = &suggestion.expect("a finding should suggest SQL with a trigger").safe_sql;
-            server.prepare(&client, setup).await.expect("the table should be created");
+            let safe = &suggestion
+                .expect("a finding should suggest SQL with a trigger")
+                .safe_sql;
+            server
+                .prepare(&client, setup)
+                .await
+                .expect("the table should be created");
             for segment in split(safe) {
                 client.batch_execute(segment.text).await.expect(segment.text);
                 if segment.text.starts_with("CREATE TRIGGER") {
                     let written = "INSERT INTO \"T\" VALUES (3, '3')";
-                    client.batch_execute(written).await.expect("the row should be inserted");
+                    client
+                        .batch_execute(written)
+                        .await
+                        .expect("the row should be inserted");
                 }
             }
             let found = rows(&client, &format!("SELECT {column} FROM \"T\" ORDER BY id")).await;
-            assert_eq!(found.expect("the query should succeed").concat(), expected, "{sql}");
+            assert_eq!(
+                found.expect("the query should succeed").concat(),
+                expected,
+                "{sql}"
+            );
         }
     });
 }
@@ -385,7 +402,10 @@ fn shadow_column_stays_in_sync_and_replaces_original() {
 #[test]
 fn safer_sql_produces_the_same_schema() {
     on_each_version(async |server| {
-        let client = server.connect().await.expect("connecting to the server should succeed");
+        let client = server
+            .connect()
+            .await
+            .expect("connecting to the server should succeed");
         let mut failures = Vec::new();
         let supported = SCRIPTS.iter().filter(|(_, since, _)| *since <= server.version);
         for (expected_fix, sql) in supported

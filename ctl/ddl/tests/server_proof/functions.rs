@@ -30,8 +30,15 @@ fn function_table_matches_every_server() {
     let known = Mutex::new(read(&stored));
     on_each_version(async |server| {
         let client = server.connect().await.expect("a connection should be available");
-        let rows = rows(&client, FUNCTIONS).await.expect("the function query should succeed");
-        assert!(rows.len() > 2000, "PostgreSQL {} lists only {} functions", server.version, rows.len());
+        let rows = rows(&client, FUNCTIONS)
+            .await
+            .expect("the function query should succeed");
+        assert!(
+            rows.len() > 2000,
+            "PostgreSQL {} lists only {} functions",
+            server.version,
+            rows.len()
+        );
         let mut known = known.lock().expect("the mutex should not be poisoned");
         for row in rows {
             known.entry(row[1].clone()).or_default().push(row[0].clone());

@@ -106,7 +106,10 @@ fn differences(analyzed: &AnalyzedStatement, trace: &server::Trace, truncates: b
 #[test]
 fn analysis_matches_server_behavior() {
     on_each_version(async |server| {
-        let client = server.connect().await.expect("connecting to the server should succeed");
+        let client = server
+            .connect()
+            .await
+            .expect("connecting to the server should succeed");
         let mut failures = Vec::new();
         let mut proved = 0;
         for (name, setup, sql) in examples(server.version) {
@@ -146,7 +149,10 @@ fn analysis_matches_server_behavior() {
 #[test]
 fn the_safer_sql_runs() {
     on_each_version(async |server| {
-        let client = server.connect().await.expect("connecting to the server should succeed");
+        let client = server
+            .connect()
+            .await
+            .expect("connecting to the server should succeed");
         let mut failures = Vec::new();
         let mut ran = 0;
         for (name, setup, sql) in examples(server.version) {
@@ -178,7 +184,11 @@ fn the_safer_sql_runs() {
                     .expect("the settings should be reset");
             }
         }
-        assert!(ran > 30, "only {ran} suggestions were run on PostgreSQL {}", server.version);
+        assert!(
+            ran > 30,
+            "only {ran} suggestions were run on PostgreSQL {}",
+            server.version
+        );
         assert!(
             failures.is_empty(),
             "on {}:\n{}",

@@ -37,7 +37,10 @@ fn identifiers_match_the_system_catalog() {
             let sql = format!("CREATE TABLE {name} ({name} serial UNIQUE)");
             server.prepare(&client, &sql).await.expect("the SQL should run");
             let query = "SELECT relname FROM pg_class WHERE relnamespace = 'public'::regnamespace";
-            let stored = rows(&client, query).await.expect("the query should succeed").concat();
+            let stored = rows(&client, query)
+                .await
+                .expect("the query should succeed")
+                .concat();
             let catalog = schema(&sql);
             let known = catalog
                 .tables
@@ -149,7 +152,10 @@ fn a_foreign_key_on_a_new_table_scans_only_if_it_has_rows() {
         ] {
             let sql = format!("CREATE TABLE n {definition}; {change}");
             let trace = server.trace(&client, &sql).await.expect("the SQL should run");
-            let last = check(&sql).statements.pop().expect("the script should contain a statement");
+            let last = check(&sql)
+                .statements
+                .pop()
+                .expect("the script should contain a statement");
             assert_eq!(last.verdict.scans.is_empty(), trace.scanned.is_empty(), "{sql}");
         }
     });

@@ -48,9 +48,11 @@ impl Server {
             .prefix("pgctl-ddl-")
             .tempdir()
             .expect("the temporary directory should be created");
-        std::fs::set_permissions(home.path(), std::fs::Permissions::from_mode(0o755)).expect("the directory's permissions should be set");
+        std::fs::set_permissions(home.path(), std::fs::Permissions::from_mode(0o755))
+            .expect("the directory's permissions should be set");
         let server_dir = home.path().join("own");
-        user.make_dir(&server_dir).expect("the server directory should be created");
+        user.make_dir(&server_dir)
+            .expect("the server directory should be created");
         let run = |program: &str| {
             let mut command = Command::new(bin_dir.join(program));
             command

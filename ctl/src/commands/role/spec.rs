@@ -341,6 +341,12 @@ mod tests {
         let rules = rules.expect("the rules should be generated");
         let last = rules.last().expect("the last rule should set the password");
         assert!(last.statement.contains("SCRAM"));
-        assert!(!last.redacted.as_ref().expect("the password rule should have a redacted form").contains("SCRAM"));
+        assert!(
+            !last
+                .redacted
+                .as_ref()
+                .expect("the password rule should have a redacted form")
+                .contains("SCRAM")
+        );
     }
 }

@@ -79,12 +79,17 @@ mod tests {
             })
         };
         assert!(with_key("no").is_err());
-        let (current, wrong) = (with_key("0f").expect("the key file should be valid"), with_key("1f").expect("valid"));
+        let (current, wrong) = (
+            with_key("0f").expect("the key file should be valid"),
+            with_key("1f").expect("valid"),
+        );
         let line = IncarnationKey::from_parts("main", "7");
         let accepts =
             async |config: &RepositoryConfig| check(std::slice::from_ref(config), &line).await.is_ok();
         assert!(accepts(&keyless).await);
-        let repository = Repository::open_to_write(&current, None).await.expect("could not open the repository");
+        let repository = Repository::open_to_write(&current, None)
+            .await
+            .expect("could not open the repository");
         repository
             .with_wal_data_key(&line)
             .await

@@ -22,13 +22,9 @@ pub enum Applied {
     /// The state already had the requested value.
     Unchanged,
     /// The ID assigned to a new member.
-    Member {
-        node: NodeId,
-    },
+    Member { node: NodeId },
     /// A new epoch was granted.
-    Epoch {
-        epoch: Epoch,
-    },
+    Epoch { epoch: Epoch },
 }
 
 /// The reason why a command was rejected. The state is unchanged.

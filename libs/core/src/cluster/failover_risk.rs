@@ -336,7 +336,11 @@ mod tests {
         ]);
         let choose = |state: &ClusterState| choose_target(state, &reports.view(), |node| reports.age(node));
         assert_eq!(choose(&state(1, &[N2, N3])), Ok(N3));
-        assert_eq!(choose(&state(1, &[N2])), Ok(N2), "n3 is not a synchronous standby");
+        assert_eq!(
+            choose(&state(1, &[N2])),
+            Ok(N2),
+            "n3 is not a synchronous standby"
+        );
         let mut restricted = state(1, &[N2, N3]);
         restricted.maintenance.insert(N3);
         assert_eq!(choose(&restricted), Ok(N2));

@@ -150,8 +150,8 @@ mod tests {
 
     #[test]
     fn tags_are_decoded() {
-        let query =
-            Query::parse("tag_zone=eu%2Dwest&tag_note=a+b&&replication_state=streaming").expect("the query is valid");
+        let query = Query::parse("tag_zone=eu%2Dwest&tag_note=a+b&&replication_state=streaming")
+            .expect("the query is valid");
         assert_eq!(query.tags["zone"], "eu-west");
         assert_eq!(query.tags["note"], "a b");
         assert!(query.streaming);
@@ -159,8 +159,18 @@ mod tests {
 
     #[test]
     fn rejects_misspelled_parameters() {
-        assert_eq!(Query::parse("lga=1MB").expect_err("the parameter name is misspelled").parameter, "lga");
-        assert_eq!(Query::parse("tag_=1").expect_err("the tag name is missing").parameter, "tag_");
+        assert_eq!(
+            Query::parse("lga=1MB")
+                .expect_err("the parameter name is misspelled")
+                .parameter,
+            "lga"
+        );
+        assert_eq!(
+            Query::parse("tag_=1")
+                .expect_err("the tag name is missing")
+                .parameter,
+            "tag_"
+        );
         assert_eq!(Query::parse("mode=fast").expect_err("no such mode").value, "fast");
     }
 

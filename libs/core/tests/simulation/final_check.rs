@@ -15,7 +15,10 @@ use agent_core::ids::Epoch;
 pub enum FinalCheck {
     Pending,
     /// The node `primary`, which was the primary in `epoch`, has been made to fail.
-    Running { primary: usize, epoch: Epoch },
+    Running {
+        primary: usize,
+        epoch: Epoch,
+    },
     Finished,
 }
 

@@ -240,10 +240,7 @@ fn stonith_compensates_for_unsafe_lease_timing() {
     let seeds = env_number("PGCTL_SIM_STONITH_SEEDS").unwrap_or(1_000);
     let mutant = Some(Mutant::PromiseAsShortAsLease);
     let caught = (0..seeds).any(|seed| run(seed, mutant).violation.is_some());
-    assert!(
-        caught,
-        "the test proves nothing: no seed fails without STONITH"
-    );
+    assert!(caught, "the test proves nothing: no seed fails without STONITH");
     let violations = sweep_with_stonith(seeds, mutant);
     assert!(violations.is_empty(), "{violations:?}");
 }

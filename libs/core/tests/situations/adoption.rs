@@ -42,7 +42,9 @@ fn adoption_grants_epoch_on_current_timeline() {
         system_id: SYSTEM,
         at: WallTime(0),
     };
-    state.apply(&adopt).expect("the creator adopts its data directory");
+    state
+        .apply(&adopt)
+        .expect("the creator adopts its data directory");
     let runs = || vec![report(N1, primary(at(5, 300), 100, 0, &[]))];
     let early = decide_for_all(&coordinator_view(N1, &state, runs()));
     assert!(

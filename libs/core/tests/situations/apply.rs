@@ -67,7 +67,9 @@ fn grant_increments_epoch_and_reserves_new_timeline() {
 #[test]
 fn only_one_concurrent_grant_wins() {
     let mut state = serving(SyncMode::Quorum);
-    state.apply(&grant(N2, 1, 300)).expect("the first grant is accepted");
+    state
+        .apply(&grant(N2, 1, 300))
+        .expect("the first grant is accepted");
     let before = state.clone();
     assert!(matches!(
         state.apply(&grant(N3, 1, 300)),

@@ -182,7 +182,10 @@ fn failed_primary_is_skipped_if_standbys_have_commits() {
     );
     let change = granted(assert_rule(&view, "grant-epoch"));
     assert_eq!(change.to, N2);
-    assert!(change.released.contains_key(&N1), "the old primary's release must still count");
+    assert!(
+        change.released.contains_key(&N1),
+        "the old primary's release must still count"
+    );
     let view = after_the_fence(&state, &[(N1, pledged_at(2, 900)), (N2, pledged_at(2, 300))]);
     assert_eq!(
         granted(assert_rule(&view, "grant-epoch")).to,
@@ -347,7 +350,11 @@ fn switchover_aborts_when_the_target_lags() {
 #[test]
 fn switchover_prefers_target_unless_it_lacks_commits() {
     let mut state = switching(SyncMode::Quorum);
-    state.switchover.as_mut().expect("a switchover is in progress").phase = SwitchoverPhase::Stopping;
+    state
+        .switchover
+        .as_mut()
+        .expect("a switchover is in progress")
+        .phase = SwitchoverPhase::Stopping;
     let view = after_the_fence(
         &state,
         &[

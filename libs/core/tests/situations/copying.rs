@@ -93,19 +93,23 @@ fn copies_standby_without_suitable_backup() {
         stop: Lsn(100),
         ..backup()
     }));
-    assert_eq!(source(&view), "backup b1", "the backup ends before the timeline fork");
-    let far = empty(&state, 300 * MIB);
     assert_eq!(
-        source(&far),
-        "n3",
-        "the WAL to replay is larger than a copy"
+        source(&view),
+        "backup b1",
+        "the backup ends before the timeline fork"
     );
+    let far = empty(&state, 300 * MIB);
+    assert_eq!(source(&far), "n3", "the WAL to replay is larger than a copy");
     let mut far = empty(&state, 300 * MIB);
     far.backup = Some(Some(RestorableBackup {
         bytes: 400 * MIB,
         ..backup()
     }));
-    assert_eq!(source(&far), "backup b1", "a copy is larger than the WAL to replay");
+    assert_eq!(
+        source(&far),
+        "backup b1",
+        "a copy is larger than the WAL to replay"
+    );
     let mut failed = empty(&state, 300);
     failed.memory.failed_rungs.insert(CopySource::Repository);
     assert_eq!(source(&failed), "n3");

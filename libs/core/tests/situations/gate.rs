@@ -39,13 +39,7 @@ fn blocked_checks(state: &ClusterState, change: &EpochChange) -> Vec<String> {
     promotion_gate::check(state, change)
         .into_iter()
         .filter(|gate| !gate.open)
-        .inspect(|gate| {
-            assert!(
-                !gate.next.is_empty(),
-                "blocked check {} has no hint",
-                gate.id
-            )
-        })
+        .inspect(|gate| assert!(!gate.next.is_empty(), "blocked check {} has no hint", gate.id))
         .map(|gate| gate.id)
         .collect()
 }

@@ -203,7 +203,11 @@ fn ungranted_writes_on_granted_timeline_force_reinit() {
     assert_decides(&view, "set-data-aside", &["SetDataAside"]);
     // The server was promoted manually twice, and the first promotion took the timeline number that was granted next.
     view.memory.lineage = Some(Epoch(1));
-    view.pg.control.as_mut().expect("the server has a control file").timeline = TimelineId(4);
+    view.pg
+        .control
+        .as_mut()
+        .expect("the server has a control file")
+        .timeline = TimelineId(4);
     assert_decides(&view, "set-data-aside", &["SetDataAside"]);
 }
 
@@ -211,7 +215,11 @@ fn ungranted_writes_on_granted_timeline_force_reinit() {
 fn waits_for_unknown_grant_before_marking_diverged() {
     let state = serving(SyncMode::Quorum);
     let mut view = node_view(N2, &state, down());
-    view.pg.control.as_mut().expect("the server has a control file").state = ControlState::InProduction;
+    view.pg
+        .control
+        .as_mut()
+        .expect("the server has a control file")
+        .state = ControlState::InProduction;
     // The node pledged to epoch 2, was granted it, and restarted with the state of epoch 1.
     view.pledge = Epoch(2);
     assert_decides(&view, "wait-for-the-newest-epoch", &[]);
@@ -223,7 +231,11 @@ fn waits_for_unknown_grant_before_marking_diverged() {
 fn unstarted_copy_is_not_diverged() {
     let state = serving(SyncMode::Quorum);
     let mut view = node_view(N2, &state, down());
-    view.pg.control.as_mut().expect("the server has a control file").state = ControlState::InProduction;
+    view.pg
+        .control
+        .as_mut()
+        .expect("the server has a control file")
+        .state = ControlState::InProduction;
     view.pg.unrecovered = true;
     assert_decides(&view, "start-to-compare", &["Start"]);
 }
@@ -232,7 +244,10 @@ fn unstarted_copy_is_not_diverged() {
 fn crash_before_first_checkpoint_is_not_divergence() {
     let state = serving(SyncMode::Quorum);
     let mut pg = down();
-    pg.control.as_mut().expect("the server has a control file").timeline = TimelineId(1);
+    pg.control
+        .as_mut()
+        .expect("the server has a control file")
+        .timeline = TimelineId(1);
     assert_decides(&node_view(N1, &state, pg), "server-died", &["Fence"]);
 }
 

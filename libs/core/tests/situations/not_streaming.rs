@@ -292,7 +292,11 @@ fn starting_server_reports_what_blocks_it() {
         view
     };
     let replaying = decide(&starting(1, removed(Some(false))));
-    assert_eq!(outcome(&replaying), ("server-has-replayed", "wait"), "replay is making progress");
+    assert_eq!(
+        outcome(&replaying),
+        ("server-has-replayed", "wait"),
+        "replay is making progress"
+    );
     assert!(
         replaying.reasons[0].found.contains("consistent state"),
         "{replaying:?}"

@@ -104,7 +104,10 @@ fn at_most_one_cluster_accepts_writes() {
     request_action(&mut state, UpgradeRequest::Cutover).expect("request the cutover");
     assert!(may_be_granted(&state));
     reach(&mut state, UpgradePhase::Stopping).expect("enter the Stopping phase");
-    assert!(report_stopped(&mut state, &[N3]).is_err(), "one of three voters is not a majority");
+    assert!(
+        report_stopped(&mut state, &[N3]).is_err(),
+        "one of three voters is not a majority"
+    );
     assert!(
         reach(&mut state, UpgradePhase::Switched).is_err(),
         "the old primary may still write"
@@ -164,7 +167,8 @@ fn reverted_upgrade_keeps_old_version_and_reason() {
     assert_eq!((upgrade.note.as_deref(), upgrade.order), (Some("no room"), None));
 
     let mut state = converting();
-    request_action(&mut state, UpgradeRequest::Abort).expect("an abort is allowed before the new version accepts clients");
+    request_action(&mut state, UpgradeRequest::Abort)
+        .expect("an abort is allowed before the new version accepts clients");
     assert!(may_be_granted(&state));
 }
 
@@ -189,7 +193,10 @@ fn primary_shuts_down_before_standbys_stop() {
     assert_eq!(stops, Some(NodeAction::Stop));
     let mut down = node_view(N1, &state, observed(Server::Down, ControlState::ShutDown, 2));
     down.lease.fenced = state.epoch;
-    assert!(decide(&down).actions.is_empty(), "the server must stay down while pg_upgrade uses its files");
+    assert!(
+        decide(&down).actions.is_empty(),
+        "the server must stay down while pg_upgrade uses its files"
+    );
 }
 
 #[test]

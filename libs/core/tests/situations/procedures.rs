@@ -1,9 +1,11 @@
 //! Tests the records of procedures (long operations, such as switchovers), and the pause, resume and cancel controls
 //! that apply to every kind.
 
+mod reinit;
+
 use crate::fixtures::{
-    N1, N2, N3, at, coordinator_view, down, healthy_holder, nodes, pledged_at, primary, request, rule,
-    serving, standby,
+    N1, N2, N3, at, coordinator_view, healthy_holder, nodes, pledged_at, primary, request, rule, serving,
+    standby,
 };
 use crate::restore::{reached, target_lsn};
 use agent_core::cluster::ProcedureControl::{Cancel, Pause, Resume};
@@ -397,103 +399,6 @@ fn with_data(data: Option<u32>, pg: PgObservation) -> PgObservation {
         data: data.map(DataId),
         ..pg
     }
-}
-
-#[test]
-fn a_reinit_replaces_the_data_directory_exactly_once() {
-    let mut state = started("reinit");
-    let begin = |old| ProcedureCommand::BeginReinit {
-        node: N2,
-        request: request("first"),
-        old,
-    };
-    let mut canceled = state.clone();
-    control(&mut canceled, Cancel).unwrap();
-    assert!(apply_procedure(&mut canceled, begin(Some(DataId(7)))).is_err());
-
-    for old in [None, Some(7)] {
-        let mut state = state.clone();
-        apply_procedure(&mut state, begin(old.map(DataId))).unwrap();
-        // After a crash before the rename, and after one during the copy.
-        assert!(state.reinit_due(N2, &with_data(old, down())).is_some());
-        assert_eq!(
-            apply_procedure(&mut state, begin(old.map(DataId))),
-            Ok(Applied::Unchanged)
-        );
-        let copy = PgObservation {
-            unrecovered: true,
-            ..with_data(None, down())
-        };
-        assert!(state.reinit_due(N2, &copy).is_none());
-        assert!(state.reinit_due(N2, &with_data(Some(8), down())).is_none());
-        assert!(apply_procedure(&mut state, begin(Some(DataId(8)))).is_err());
-    }
-
-    apply_procedure(&mut state, begin(Some(DataId(7)))).unwrap();
-    let end = |data| {
-        let mut view = healthy(&state);
-        view.reports.reports.get_mut(&N2).unwrap().1.pg =
-            Some(with_data(Some(data), standby(at(2, 300), true)));
-        proposal(&view)
-    };
-    assert_eq!(end(7), None);
-    let end = end(8).unwrap();
-    state.apply(&end).unwrap();
-    assert_eq!(first_state(&state), Succeeded);
-}
-
-#[test]
-fn a_reinit_that_cannot_start_ends_and_never_runs_later() {
-    let mut promoted = started("reinit");
-    grant(&mut promoted, Cause::Failover, N2);
-    let mut failed_over = started("reinit");
-    grant(&mut failed_over, Cause::Failover, N3);
-    let mut stuck = started("reinit");
-    let late = CoordinatorView {
-        wall: WallTime(AT.0 + 3_600_000),
-        ..healthy(&stuck)
-    };
-    let end = proposal(&late).unwrap();
-    stuck.apply(&end).unwrap();
-    for state in [promoted, failed_over, stuck] {
-        assert_eq!(first_state(&state), Failed);
-        assert!(state.reinit_due(N2, &down()).is_none());
-    }
-}
-
-#[test]
-fn a_reinit_yields_to_a_failover_and_to_a_site_promotion() {
-    let mut state = started("reinit");
-    let old = with_data(Some(7), down());
-    apply_procedure(
-        &mut state,
-        ProcedureCommand::BeginReinit {
-            node: N2,
-            request: request("first"),
-            old: old.data,
-        },
-    )
-    .unwrap();
-    let mut failed_over = state.clone();
-    grant(&mut failed_over, Cause::Failover, N3);
-    assert!(failed_over.reinit_due(N2, &old).is_none());
-
-    state.apply(&start("site-follow", "follow")).unwrap();
-    let stopped = SiteCommand::Stopped {
-        epoch: state.epoch,
-        released: nodes(&[N1, N2]),
-    };
-    for command in [stopped, SiteCommand::TakeOver] {
-        assert!(state.reinit_due(N2, &old).is_some());
-        state
-            .apply(&Command::Site {
-                request: None,
-                act: command,
-                at: AT,
-            })
-            .unwrap();
-    }
-    assert!(state.reinit_due(N2, &old).is_none());
 }
 
 #[test]

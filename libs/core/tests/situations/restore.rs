@@ -308,7 +308,10 @@ fn only_restored_history_is_promoted_after_commit() {
     state
         .apply(&Command::ChangeEpoch(Box::new(accepted)))
         .expect("granted");
-    assert_eq!(state.restores.line, None, "the old timeline history must count again");
+    assert_eq!(
+        state.restores.line, None,
+        "the old timeline history must count again"
+    );
 }
 
 #[test]
@@ -418,7 +421,9 @@ fn rejects_invalid_restore_requests() {
         node: N2,
         at: WallTime(0),
     };
-    state.apply(&remove).expect_err("the restoring node cannot be removed");
+    state
+        .apply(&remove)
+        .expect_err("the restoring node cannot be removed");
     apply_restore(&mut state, Some("d"), RestoreCommand::Commit { round: 1 })
         .expect_err("the recovery target has not been reached");
 }

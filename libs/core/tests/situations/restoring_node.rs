@@ -253,7 +253,11 @@ fn step_forward_continues_and_step_back_restarts() {
             },
         )
         .expect("a step");
-        assert!(!running(&state).expect("the restore is in progress").continues_replay());
+        assert!(
+            !running(&state)
+                .expect("the restore is in progress")
+                .continues_replay()
+        );
     }
     let mut state = restoring(RestorePhase::Inspecting);
     apply_restore(

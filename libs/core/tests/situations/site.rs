@@ -74,8 +74,15 @@ fn follows_only_after_own_primary_has_stopped() {
     );
     apply_site(&mut state, stopped(&[N2, N3])).expect("a majority suffices to stop");
     assert!(state.is_standby_cluster() && state.holder.is_none() && state.sync.is_empty());
-    assert_eq!(state.creator, Some(N1), "the former primary has all WAL, so it must be the lead");
-    assert!(!format!("{state:?}").contains("secret\""), "the debug output contains the password");
+    assert_eq!(
+        state.creator,
+        Some(N1),
+        "the former primary has all WAL, so it must be the lead"
+    );
+    assert!(
+        !format!("{state:?}").contains("secret\""),
+        "the debug output contains the password"
+    );
 }
 
 #[test]

@@ -83,13 +83,7 @@ fn blocked_checks(state: &ClusterState, change: &EpochChange) -> Vec<String> {
         .into_iter()
         .filter(|gate| !gate.open);
     gates
-        .inspect(|gate| {
-            assert!(
-                !gate.next.is_empty(),
-                "blocked check {} has no hint",
-                gate.id
-            )
-        })
+        .inspect(|gate| assert!(!gate.next.is_empty(), "blocked check {} has no hint", gate.id))
         .map(|gate| gate.id)
         .collect()
 }
@@ -154,7 +148,11 @@ fn holders_receipt_or_pledge_replaces_proof() {
     let state = stonith_required();
     let mut with_receipt = to_n2();
     with_receipt.receipt = Some(receipt(1, N1));
-    assert_eq!(blocked_checks(&state, &with_receipt), NONE, "the old primary's receipt must replace the proof");
+    assert_eq!(
+        blocked_checks(&state, &with_receipt),
+        NONE,
+        "the old primary's receipt must replace the proof"
+    );
     for other in [receipt(0, N1), receipt(1, N3)] {
         with_receipt.receipt = Some(other);
         assert_eq!(
@@ -461,7 +459,11 @@ fn node_missing_required_watchdog_is_not_granted() {
     let mut view = lost_holder(&state);
     view.memory.receipt = Some(receipt(1, N1));
     let without = |view: &mut CoordinatorView<'_>, node: NodeId| {
-        let (_, report) = view.reports.reports.get_mut(&node).expect("the node has a report");
+        let (_, report) = view
+            .reports
+            .reports
+            .get_mut(&node)
+            .expect("the node has a report");
         report.watchdog = watchdog(WatchdogState::Absent, true);
     };
     without(&mut view, N2);

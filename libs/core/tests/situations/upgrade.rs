@@ -239,8 +239,12 @@ fn upgrade_needs_feature_level_and_controls_admission() {
         },
         at: AT,
     };
-    state.apply(&admit).expect_err("only the upgrade may change client access");
-    state.apply(&order).expect_err("a cutover is rejected before the data is copied");
+    state
+        .apply(&admit)
+        .expect_err("only the upgrade may change client access");
+    state
+        .apply(&order)
+        .expect_err("a cutover is rejected before the data is copied");
 }
 
 #[test]
@@ -249,7 +253,9 @@ fn aborted_upgrade_is_remembered() {
     let abort = upgrade(UpgradeCommand::Order {
         order: UpgradeRequest::Abort,
     });
-    state.apply(&abort).expect("an abort is allowed before the cutover");
+    state
+        .apply(&abort)
+        .expect("an abort is allowed before the cutover");
     let aborting = reach(&state, UpgradePhase::Aborting);
     state.apply(&aborting).expect("enter the Aborting phase");
     let gone = upgrade(UpgradeCommand::Gone {

@@ -215,8 +215,11 @@ mod tests {
     fn system_roots_default_to_verify_full() {
         let nowhere = environment(&[], Path::new("/nowhere"));
         let mode = |text: &str| {
-            let found =
-                effective_options(&Options::parse(text).expect("the connection string should be valid"), &nowhere).expect("valid options");
+            let found = effective_options(
+                &Options::parse(text).expect("the connection string should be valid"),
+                &nowhere,
+            )
+            .expect("valid options");
             lookup(&found, "sslmode").map(|(value, _)| value.to_owned())
         };
         assert_eq!(mode("sslrootcert=system").as_deref(), Some("verify-full"));
@@ -231,7 +234,10 @@ mod tests {
     fn invalid_service_file_error_names_the_line() {
         let home = tempfile::tempdir().expect("a temporary directory");
         let file = home.path().join("services");
-        let environment = environment(&[("PGSERVICEFILE", file.to_str().expect("the path should be UTF-8"))], home.path());
+        let environment = environment(
+            &[("PGSERVICEFILE", file.to_str().expect("the path should be UTF-8"))],
+            home.path(),
+        );
         let given = Options::parse("service=app").expect("the connection string should be valid");
         let refused = |text: &str| {
             std::fs::write(&file, text).expect("the file should be written");

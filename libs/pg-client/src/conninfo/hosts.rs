@@ -155,7 +155,9 @@ mod tests {
             ("host=a port=x", "invalid port number"),
             ("host=a port=65536", "invalid port number"),
         ] {
-            let why = parse_hosts(text).expect_err("the attempt should be rejected").to_string();
+            let why = parse_hosts(text)
+                .expect_err("the attempt should be rejected")
+                .to_string();
             assert!(why.contains(expected), "{text}: {why}");
         }
     }

@@ -68,8 +68,13 @@ mod tests {
     fn uses_hash_of_signature_algorithm() {
         let signed = |algorithm| {
             let key = rcgen::KeyPair::generate_for(algorithm).expect("a private key should be available");
-            let params = rcgen::CertificateParams::new(vec!["db".to_owned()]).expect("the certificate name should be valid");
-            params.self_signed(&key).expect("signing should succeed").der().to_vec()
+            let params = rcgen::CertificateParams::new(vec!["db".to_owned()])
+                .expect("the certificate name should be valid");
+            params
+                .self_signed(&key)
+                .expect("signing should succeed")
+                .der()
+                .to_vec()
         };
         for (algorithm, hash) in [
             (&rcgen::PKCS_ECDSA_P256_SHA256, Some(&SHA256)),

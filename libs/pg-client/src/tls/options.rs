@@ -255,7 +255,8 @@ mod tests {
 
     fn ca_certificate() -> String {
         let key = rcgen::KeyPair::generate().expect("a private key should be available");
-        let params = rcgen::CertificateParams::new(vec!["db".to_owned()]).expect("the certificate name should be valid");
+        let params = rcgen::CertificateParams::new(vec!["db".to_owned()])
+            .expect("the certificate name should be valid");
         params.self_signed(&key).expect("signing should succeed").pem()
     }
 
@@ -270,7 +271,11 @@ mod tests {
         ] {
             assert_eq!(files.tls(mode).is_ok(), works, "{mode}");
         }
-        let why = files.tls("verify-full").err().expect("the attempt should be rejected").to_string();
+        let why = files
+            .tls("verify-full")
+            .err()
+            .expect("the attempt should be rejected")
+            .to_string();
         assert!(why.contains(".postgresql/root.crt"), "{why}");
         let root = home.path().join(".postgresql/root.crt");
         fs::write(&root, "nothing of use").expect("the file should be written");
@@ -288,14 +293,23 @@ mod tests {
     fn rejects_key_readable_by_others() {
         let (home, files) = home();
         let key = rcgen::KeyPair::generate().expect("a private key should be available");
-        let params = rcgen::CertificateParams::new(vec!["ann".to_owned()]).expect("the certificate name should be valid");
+        let params = rcgen::CertificateParams::new(vec!["ann".to_owned()])
+            .expect("the certificate name should be valid");
         let certificate = home.path().join(".postgresql/postgresql.crt");
-        fs::write(certificate, params.self_signed(&key).expect("signing should succeed").pem()).expect("the file should be written");
+        fs::write(
+            certificate,
+            params.self_signed(&key).expect("signing should succeed").pem(),
+        )
+        .expect("the file should be written");
         let file = home.path().join(".postgresql/postgresql.key");
-        assert!(files.tls("require").is_err(), "a client certificate without a key must be rejected");
+        assert!(
+            files.tls("require").is_err(),
+            "a client certificate without a key must be rejected"
+        );
         fs::write(&file, key.serialize_pem()).expect("the file should be written");
         for (mode, works) in [(0o644, false), (0o600, true)] {
-            fs::set_permissions(&file, fs::Permissions::from_mode(mode)).expect("the permissions should be set");
+            fs::set_permissions(&file, fs::Permissions::from_mode(mode))
+                .expect("the permissions should be set");
             assert_eq!(files.tls("require").is_ok(), works, "{mode:o}");
         }
     }

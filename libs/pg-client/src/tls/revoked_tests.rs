@@ -29,7 +29,8 @@ impl TestCa {
     }
 
     fn server(&self) -> TlsAcceptor {
-        let mut params = CertificateParams::new(vec!["db".to_owned()]).expect("the certificate name should be valid");
+        let mut params =
+            CertificateParams::new(vec!["db".to_owned()]).expect("the certificate name should be valid");
         params.serial_number = Some(SerialNumber::from(SERIAL));
         let key = KeyPair::generate().expect("a private key should be available");
         let signed = params.signed_by(&key, &self.0).expect("signing should succeed");
@@ -39,7 +40,9 @@ impl TestCa {
             .expect("the default TLS versions should be supported")
             .with_no_client_auth()
             .with_single_cert(vec![signed.der().clone()], key);
-        TlsAcceptor::from(Arc::new(config.expect("the server certificate should be accepted")))
+        TlsAcceptor::from(Arc::new(
+            config.expect("the server certificate should be accepted"),
+        ))
     }
 
     /// Returns a revocation list in PEM format that revokes the serial number `revoked` and expires on January 1 of the
@@ -59,7 +62,10 @@ impl TestCa {
             revoked_certs: vec![revoked],
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        list.signed_by(&self.0).expect("signing should succeed").pem().expect("the list should encode as PEM")
+        list.signed_by(&self.0)
+            .expect("signing should succeed")
+            .pem()
+            .expect("the list should encode as PEM")
     }
 }
 
@@ -75,7 +81,9 @@ async fn rejects_revoked_server_certificate() {
         let (client, server) = tokio::io::duplex(20_000);
         let acceptor = ca.server();
         tokio::spawn(async move { acceptor.accept(server).await.map(drop) });
-        let tls = options.tls("verify-full").expect("the TLS options should be valid");
+        let tls = options
+            .tls("verify-full")
+            .expect("the TLS options should be valid");
         tls.connect("db", client)
             .await
             .map(drop)

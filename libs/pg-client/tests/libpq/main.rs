@@ -325,8 +325,11 @@ fn validates_option_values_like_libpq() {
         "connect_timeout=99999999999",
     ] {
         let text = format!("host=/nowhere {text}");
-        let options =
-            effective_options(&Options::parse(&text).expect("the connection string should be valid"), &environment).expect("valid options");
+        let options = effective_options(
+            &Options::parse(&text).expect("the connection string should be valid"),
+            &environment,
+        )
+        .expect("valid options");
         let ours = check(&options).err().map(|error| error.to_string());
         let theirs = libpq_validation_error(libpq, &text);
         if text.ends_with("sslmode=''") {

@@ -105,7 +105,10 @@ async fn by_pgctl(text: &str) -> Outcome {
     let client = Client::new(connection).await.expect(text);
     let sql = "SELECT inet_server_port(), ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
     let row = client.rows(sql).await.expect(text).concat();
-    Ok((row[0].clone().expect("the server should report its port"), row[1].as_deref() == Some("t")))
+    Ok((
+        row[0].clone().expect("the server should report its port"),
+        row[1].as_deref() == Some("t"),
+    ))
 }
 
 struct Server {
@@ -128,7 +131,10 @@ impl Server {
             &port.to_string(),
         ]);
         let server = Server {
-            process: postgres.stdout(Stdio::null()).spawn().expect("postgres should start"),
+            process: postgres
+                .stdout(Stdio::null())
+                .spawn()
+                .expect("postgres should start"),
             port,
         };
         let begun = Instant::now();
@@ -155,7 +161,8 @@ async fn connections_have_the_same_outcome_as_with_libpq() {
     let parent = tempfile::tempdir().expect("the directory should be created");
     std::fs::set_permissions(parent.path(), std::fs::Permissions::from_mode(0o755)).expect("chmod");
     let directory = parent.path().join("servers");
-    user.make_dir(&directory).expect("the directory should be created");
+    user.make_dir(&directory)
+        .expect("the directory should be created");
     let command = |program: &Path| {
         let mut command = Command::new(program);
         command
@@ -187,7 +194,14 @@ async fn connections_have_the_same_outcome_as_with_libpq() {
             .replace("$PRIMARY", &primary.port.to_string())
             .replace("$STANDBY", &standby.port.to_string())
             .replace("$P521", &p521.port.to_string())
-            .replace("$CLOSED", &closed.local_addr().expect("the socket should have an address").port().to_string())
+            .replace(
+                "$CLOSED",
+                &closed
+                    .local_addr()
+                    .expect("the socket should have an address")
+                    .port()
+                    .to_string(),
+            )
             .replace("$DIR", &directory.to_string_lossy());
         let (ours, theirs) = (by_pgctl(&text).await, by_libpq(libpq, &text));
         if ours.as_ref().ok() != theirs.as_ref().ok() || ours.is_ok() != case.starts_with('+') {

@@ -233,7 +233,11 @@ pub(crate) mod tests {
             Ok(())
         }
         fn content(&mut self, _: &Entry, piece: &[u8]) -> Result<(), String> {
-            self.0.last_mut().expect("an entry should have begun").1.extend_from_slice(piece);
+            self.0
+                .last_mut()
+                .expect("an entry should have begun")
+                .1
+                .extend_from_slice(piece);
             Ok(())
         }
         fn end(&mut self, _: &Entry) -> Result<(), String> {
@@ -282,7 +286,10 @@ pub(crate) mod tests {
         );
         let mut bad = archive.clone();
         bad[520] ^= 1;
-        assert!(parse_in_chunks(&bad, 512).is_err(), "a corrupted header must be rejected");
+        assert!(
+            parse_in_chunks(&bad, 512).is_err(),
+            "a corrupted header must be rejected"
+        );
     }
 
     #[test]
@@ -292,7 +299,9 @@ pub(crate) mod tests {
             archive.truncate(BLOCK_BYTES + length);
             archive.extend([0; 2 * BLOCK_BYTES]);
             assert_eq!(
-                parse_in_chunks(&archive, 100).expect("parse the complete archive")[0].1.len(),
+                parse_in_chunks(&archive, 100).expect("parse the complete archive")[0]
+                    .1
+                    .len(),
                 length
             );
             assert!(
@@ -300,7 +309,10 @@ pub(crate) mod tests {
                 "a truncated archive must be rejected"
             );
             archive.push(1);
-            assert!(parse_in_chunks(&archive, 100).is_err(), "data after the end marker must be rejected");
+            assert!(
+                parse_in_chunks(&archive, 100).is_err(),
+                "data after the end marker must be rejected"
+            );
         }
     }
 
@@ -321,7 +333,9 @@ pub(crate) mod tests {
         }
         let mut longest = Longest(0);
         let file = entry("base/1", b'0', &vec![7; WRITE_MAX * 2]);
-        TarParser::default().feed(&file, &mut longest).expect("parse the archive");
+        TarParser::default()
+            .feed(&file, &mut longest)
+            .expect("parse the archive");
         assert_eq!(longest.0, WRITE_MAX);
     }
 

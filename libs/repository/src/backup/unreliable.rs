@@ -97,7 +97,11 @@ mod tests {
                 assert_eq!(unreliable(&all, "1").is_some(), is_affected, "{parent} {child}");
             }
             let compared = chain_of(&[(parent, Some(false)), (child, Some(true))]);
-            assert_eq!(unreliable(&compared, "1"), None, "a backup from pgctl's block comparison must be reliable");
+            assert_eq!(
+                unreliable(&compared, "1"),
+                None,
+                "a backup from pgctl's block comparison must be reliable"
+            );
         }
     }
 

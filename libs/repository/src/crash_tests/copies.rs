@@ -14,7 +14,9 @@ async fn with_empty_destination() -> Fixture {
     let near = fixture.open().await.remove(0);
     let near = std::slice::from_ref(&near);
     for (id, ended_ms) in [("b1", 1_000), ("b2", 2_000)] {
-        back_up(near, id, ended_ms, CONTENT).await.expect("create the backup or dump");
+        back_up(near, id, ended_ms, CONTENT)
+            .await
+            .expect("create the backup or dump");
     }
     dump(near, "by-hand", 1_500).await.expect("is made");
     let hold = Pin {
@@ -24,7 +26,9 @@ async fn with_empty_destination() -> Fixture {
         reason: String::new(),
         at_ms: 1,
     };
-    pin(&near[0], &incarnation(), &hold).await.expect("pin the backup");
+    pin(&near[0], &incarnation(), &hold)
+        .await
+        .expect("pin the backup");
     Fixture {
         stores: vec![Arc::clone(&fixture.stores[0]), Arc::default()],
         ..fixture
@@ -62,7 +66,9 @@ async fn copy_resumes_after_any_crash() {
         let is_unexpected =
             |finding: &&Finding| finding.wrong != DefectKind::Missing || finding.why.contains("backup");
         assert_eq!(partial.findings.iter().find(is_unexpected), None, "{case}");
-        let copied = copy(near, far, &incarnation(), |_, _| {}).await.expect("resume the copy");
+        let copied = copy(near, far, &incarnation(), |_, _| {})
+            .await
+            .expect("resume the copy");
         assert_eq!(copied.left_out, [], "{case}");
         assert_eq!(assert_intact_and_pinned(case, far).await, ["b1", "b2"], "{case}");
         assert_eq!(verified_dump_ids(case, far).await, ["by-hand"], "{case}");

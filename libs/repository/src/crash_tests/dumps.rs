@@ -62,7 +62,9 @@ async fn crashed_dump_is_atomic_and_its_leftovers_are_deleted() {
         dump(&repositories, "dump-2-1-shop-0", 2_000)
             .await
             .expect("write the dump");
-        delete_old_dumps(&repositories, 1).await.expect("delete the old dumps");
+        delete_old_dumps(&repositories, 1)
+            .await
+            .expect("delete the old dumps");
         for repository in &repositories {
             assert_eq!(
                 verified_dump_ids(case, repository).await,
@@ -84,10 +86,14 @@ async fn deleting_dumps_survives_any_crash() {
         .enumerate()
     {
         let ended_ms = 1_000 * i64::try_from(number).expect("the number should fit into an i64");
-        dump(&base.open().await, id, ended_ms + 1).await.expect("write the dump");
+        dump(&base.open().await, id, ended_ms + 1)
+            .await
+            .expect("write the dump");
     }
     let clean = base.fork();
-    delete_old_dumps(&clean.open().await, 1).await.expect("delete the old dumps");
+    delete_old_dumps(&clean.open().await, 1)
+        .await
+        .expect("delete the old dumps");
     let expected = clean.normalized_keys().await;
     let check = async |case: &str, fixture: &Fixture| {
         let repositories = fixture.open().await;
@@ -98,7 +104,9 @@ async fn deleting_dumps_survives_any_crash() {
                 "{case}: {remaining:?}"
             );
         }
-        delete_old_dumps(&repositories, 1).await.expect("resume deleting the old dumps");
+        delete_old_dumps(&repositories, 1)
+            .await
+            .expect("resume deleting the old dumps");
         assert_eq!(fixture.normalized_keys().await, expected, "{case}");
     };
     let crashes = base

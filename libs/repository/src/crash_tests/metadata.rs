@@ -54,7 +54,9 @@ async fn data_keys_stay_readable_during_rekey() {
             "far",
             Arc::clone(&rekeyed.stores[1]) as Arc<dyn object_store::ObjectStore>,
         );
-        rekey_in(&store, &new, &old, |_| {}).await.expect("resume the key rotation");
+        rekey_in(&store, &new, &old, |_| {})
+            .await
+            .expect("resume the key rotation");
         let far = rekeyed.open().await.remove(1);
         assert_eq!(assert_intact(case, &far, CONTENT).await, ["b1"], "{case}");
     };
@@ -77,7 +79,10 @@ async fn repair_never_deletes_without_replacing() {
         let base = base.fork();
         for key in &damaged {
             let key = Key::from(key.as_str());
-            let got = base.stores[index].get(&key).await.expect("the object should exist");
+            let got = base.stores[index]
+                .get(&key)
+                .await
+                .expect("the object should exist");
             let object: Bytes = got.bytes().await.expect("read the object");
             let mut object = object.to_vec();
             let at = object.len() - 2;
@@ -148,7 +153,10 @@ async fn acknowledged_pins_survive_and_leftovers_are_removable() {
         let repositories = fixture.open().await;
         let granted = std::mem::take(&mut *granted.lock().expect("the lock should not be poisoned"));
         for (index, repository) in repositories.iter().enumerate() {
-            let present = pins(repository, &incarnation()).await.expect("list the pins").len();
+            let present = pins(repository, &incarnation())
+                .await
+                .expect("list the pins")
+                .len();
             assert!(present >= usize::from(index < granted), "{case}");
             pin(repository, &incarnation(), &new_pin)
                 .await
@@ -241,11 +249,20 @@ async fn discarded_wal_is_recorded_once_despite_retries() {
 async fn writer_recreates_deleted_data_key_and_detects_emptied_repository() {
     let fixture = Fixture::new().await;
     let writer = fixture.open().await.remove(1);
-    let writer = writer.with_wal_data_key(&incarnation()).await.expect("create the WAL data key");
-    for listed in writer.list(&incarnation().keys()).await.expect("list the data keys") {
+    let writer = writer
+        .with_wal_data_key(&incarnation())
+        .await
+        .expect("create the WAL data key");
+    for listed in writer
+        .list(&incarnation().keys())
+        .await
+        .expect("list the data keys")
+    {
         writer.delete(&listed.key).await.expect("delete the data key");
     }
-    put(&writer, &segment(7, 1), "n1").await.expect("archive the segment");
+    put(&writer, &segment(7, 1), "n1")
+        .await
+        .expect("archive the segment");
     let reads = async || {
         let reader = fixture.open().await.remove(1);
         reader.get_wal(&incarnation(), segment(7, 1).name).await.is_ok()
@@ -257,7 +274,10 @@ async fn writer_recreates_deleted_data_key_and_detects_emptied_repository() {
             .await
             .expect("check the data key")
     );
-    assert!(reads().await, "the segment must be readable once its key is restored");
+    assert!(
+        reads().await,
+        "the segment must be readable once its key is restored"
+    );
     assert!(
         !writer
             .ensure_data_key(&incarnation())

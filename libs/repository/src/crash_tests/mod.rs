@@ -65,7 +65,9 @@ impl Fixture {
         };
         for repository in fixture.open().await {
             for number in 3..=6 {
-                put(&repository, &segment(number, 1), "n1").await.expect("archive the segment");
+                put(&repository, &segment(number, 1), "n1")
+                    .await
+                    .expect("archive the segment");
             }
         }
         fixture
@@ -248,7 +250,10 @@ fn is_startable(case: &str, into: &Path, base: &[u8]) -> bool {
         "{case}: the server could start without recovery.signal"
     );
     let found = fs::read(into.join("base/1")).unwrap_or_default();
-    assert!(found == base, "{case}: the server could start with the wrong content");
+    assert!(
+        found == base,
+        "{case}: the server could start with the wrong content"
+    );
     true
 }
 
@@ -257,7 +262,9 @@ async fn assert_intact(case: &str, repository: &Repository, base: &[u8]) -> Vec<
     let verified = verify(repository, &incarnation(), None, None, |_, _| {}).await;
     let verified = verified.expect("verify the repository");
     assert_eq!(verified.findings, [], "{case}: {}", repository.name());
-    let archived = crate::inventory(repository, &incarnation()).await.expect("list the repository");
+    let archived = crate::inventory(repository, &incarnation())
+        .await
+        .expect("list the repository");
     let mut ids = Vec::new();
     for entry in list_backups(repository, &incarnation()).await.expect("lists") {
         assert_eq!(entry.missing_wal(&archived), [], "{case}: {} lacks WAL", entry.id);

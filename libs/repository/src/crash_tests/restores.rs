@@ -39,7 +39,11 @@ async fn crashed_restore_is_unstartable_and_can_be_repeated() {
             };
             let check = async |case: &str, fixture: &Fixture| {
                 let into = into();
-                let begun = into.exists() && fs::read_dir(&into).expect("list the destination").next().is_some();
+                let begun = into.exists()
+                    && fs::read_dir(&into)
+                        .expect("list the destination")
+                        .next()
+                        .is_some();
                 if !begun {
                     return;
                 }

@@ -45,9 +45,14 @@ async fn archive_all(
         for (number, (file, source)) in files.iter().enumerate() {
             match repository.put_wal(file, source).await {
                 Ok(PutOutcome::Written(_) | PutOutcome::AlreadyStored | PutOutcome::Repaired(_)) => {
-                    acknowledged.lock().expect("the lock should not be poisoned").push((index, number));
+                    acknowledged
+                        .lock()
+                        .expect("the lock should not be poisoned")
+                        .push((index, number));
                 }
-                Ok(PutOutcome::Superseded(damage)) => panic!("an intact segment was reported as damaged: {damage}"),
+                Ok(PutOutcome::Superseded(damage)) => {
+                    panic!("an intact segment was reported as damaged: {damage}")
+                }
                 Err(error) if is_conflict(&error) => {}
                 Err(error) => return Err(error),
             }
@@ -64,14 +69,22 @@ async fn acknowledged_wal_survives_and_the_rest_can_be_archived() {
     archive_all(&clean.open().await, &files, &all)
         .await
         .expect("archive all files");
-    assert_eq!(all.lock().expect("the lock should not be poisoned").len(), 10, "all files but the conflicting one must be acknowledged");
+    assert_eq!(
+        all.lock().expect("the lock should not be poisoned").len(),
+        10,
+        "all files but the conflicting one must be acknowledged"
+    );
     let expected = clean.normalized_keys().await;
     let acknowledged: Mutex<Vec<(usize, usize)>> = Mutex::default();
     let operation =
         async |repositories: &[Repository]| archive_all(repositories, &files, &acknowledged).await;
     let check = async |case: &str, fixture: &Fixture| {
         let repositories = fixture.open().await;
-        let answered: Vec<(usize, usize)> = acknowledged.lock().expect("the lock should not be poisoned").drain(..).collect();
+        let answered: Vec<(usize, usize)> = acknowledged
+            .lock()
+            .expect("the lock should not be poisoned")
+            .drain(..)
+            .collect();
         for (index, number) in answered {
             let (file, source) = &files[number];
             let is_archived = repositories[index].has_wal(file, source).await;
@@ -86,7 +99,11 @@ async fn acknowledged_wal_survives_and_the_rest_can_be_archived() {
         archive_all(&repositories, &files, &again)
             .await
             .expect("archive all files");
-        assert_eq!(again.lock().expect("the lock should not be poisoned").len(), 10, "{case}");
+        assert_eq!(
+            again.lock().expect("the lock should not be poisoned").len(),
+            10,
+            "{case}"
+        );
         assert_eq!(fixture.normalized_keys().await, expected, "{case}");
         for repository in &repositories {
             assert_intact(case, repository, b"").await;

@@ -199,7 +199,12 @@ mod tests {
             assert_eq!(read(&out).len(), size as usize, "{name}");
             assert_eq!(read(&out), read(&dir), "{name}");
         }
-        assert_eq!(fs::read_dir(out.path()).expect("list the extracted files").count(), sizes.len());
+        assert_eq!(
+            fs::read_dir(out.path())
+                .expect("list the extracted files")
+                .count(),
+            sizes.len()
+        );
         let again = extract_directory_dump(&repository, &dump, out.path()).await;
         assert!(again.is_err(), "existing files must not be overwritten");
     }

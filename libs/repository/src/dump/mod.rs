@@ -338,7 +338,10 @@ mod tests {
         }
         run("dump-3-1-shop-0", 0, false).await;
         let remaining = async || -> Vec<String> {
-            let remaining = dumps(&repository, &incarnation).await.expect("list the dumps").into_iter();
+            let remaining = dumps(&repository, &incarnation)
+                .await
+                .expect("list the dumps")
+                .into_iter();
             remaining.map(|dump| dump.id).collect()
         };
         for id in ["dump-1-1-shop-0", "dump-2-1-shop-0", "wal"] {
@@ -357,7 +360,10 @@ mod tests {
             .await
             .expect("expire the dumps");
         assert_eq!(deleted, 2);
-        let keys = repository.list(&incarnation.keys()).await.expect("list the data keys");
+        let keys = repository
+            .list(&incarnation.keys())
+            .await
+            .expect("list the data keys");
         assert_eq!(
             keys.len(),
             2,
@@ -372,7 +378,10 @@ mod tests {
             .expect("expire the dumps");
         assert_eq!(deleted, 2, "an older dump and an unfinished one must be deleted");
         assert_eq!(remaining().await, ["by-hand", "dump-3-2-a-b-0"]);
-        let dumps_prefix = repository.list(&incarnation.dumps()).await.expect("list the dump objects");
+        let dumps_prefix = repository
+            .list(&incarnation.dumps())
+            .await
+            .expect("list the dump objects");
         assert_eq!(dumps_prefix.len(), 4, "{dumps_prefix:?}");
     }
 }

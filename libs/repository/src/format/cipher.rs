@@ -201,10 +201,18 @@ mod tests {
             let sealed = seal(&key, &salt, b"header", &plain).expect("encrypt the content");
             assert_eq!(sealed.len(), sealed_length(length));
             assert_eq!(open(&key, &salt, b"header", &sealed), Some(plain));
-            assert_eq!(open(&key, &salt, b"heeder", &sealed), None, "a different header must be rejected");
+            assert_eq!(
+                open(&key, &salt, b"heeder", &sealed),
+                None,
+                "a different header must be rejected"
+            );
             let mut bad = sealed.clone();
             bad[length / 2] ^= 1;
-            assert_eq!(open(&key, &salt, b"header", &bad), None, "a corrupted byte must be rejected");
+            assert_eq!(
+                open(&key, &salt, b"header", &bad),
+                None,
+                "a corrupted byte must be rejected"
+            );
             assert_eq!(
                 open(&key, &salt, b"header", &sealed[..sealed.len() - 1]),
                 None,
@@ -220,7 +228,11 @@ mod tests {
         let mut swapped = sealed[CHUNK_BYTES + TAG_BYTES..2 * (CHUNK_BYTES + TAG_BYTES)].to_vec();
         swapped.extend_from_slice(&sealed[..CHUNK_BYTES + TAG_BYTES]);
         swapped.extend_from_slice(&sealed[2 * (CHUNK_BYTES + TAG_BYTES)..]);
-        assert_eq!(open(&key, &salt, b"", &swapped), None, "reordered chunks must be rejected");
+        assert_eq!(
+            open(&key, &salt, b"", &swapped),
+            None,
+            "reordered chunks must be rejected"
+        );
     }
 
     #[test]

@@ -139,7 +139,9 @@ mod tests {
         for codec in [Codec::None, Codec::Zstd, Codec::Lz4] {
             for content in [&content[..], &[]] {
                 let payload = codec.compress(content, 1).expect("compress the content");
-                let decompressed = codec.decompress(&payload, content.len()).expect("decompress the content");
+                let decompressed = codec
+                    .decompress(&payload, content.len())
+                    .expect("decompress the content");
                 assert!(decompressed == content, "{codec:?}");
                 assert!(
                     codec.decompress(&payload, content.len() + 1).is_err(),

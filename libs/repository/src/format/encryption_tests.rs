@@ -64,7 +64,12 @@ impl Fixture {
 
     /// Counts the objects that contain `ROWS` in plaintext.
     async fn readable_objects(&self) -> usize {
-        let all = self.open(NO_KEY).await.list("").await.expect("list the repository");
+        let all = self
+            .open(NO_KEY)
+            .await
+            .list("")
+            .await
+            .expect("list the repository");
         let is_readable = |key: &str| {
             let object = fs::read(self.path(key)).expect("read the object");
             object.windows(ROWS.len()).any(|window| window == ROWS)
@@ -132,10 +137,14 @@ async fn only_the_current_key_writes_whether_the_record_is_intact_missing_or_dam
     let source = source.open(NO_KEY).await;
     for record in ["intact", "missing", "damaged"] {
         let fixture = Fixture::new();
-        fixture.archiver(1).await.expect("the first key should be accepted");
+        fixture
+            .archiver(1)
+            .await
+            .expect("the first key should be accepted");
         match record {
             "missing" => fixture.remove_record(),
-            "damaged" => fs::write(fixture.path(&incarnation().encryption()), "rot").expect("damage the encryption record"),
+            "damaged" => fs::write(fixture.path(&incarnation().encryption()), "rot")
+                .expect("damage the encryption record"),
             _ => {}
         }
         let before = fixture.open(1).await.list("").await.expect("list the repository");
@@ -162,7 +171,9 @@ async fn only_the_current_key_writes_whether_the_record_is_intact_missing_or_dam
             before,
             "{record}"
         );
-        dump(&fixture.open(1).await, "d").await.expect("the current key should be accepted");
+        dump(&fixture.open(1).await, "d")
+            .await
+            .expect("the current key should be accepted");
         let found = inspect(&fixture.config(NO_KEY)).await.expect("lists");
         assert_eq!(found.lines[0].current_key, Some(secret(1).id()), "{record}");
         assert_eq!(fixture.readable_objects().await, 0);
@@ -173,7 +184,10 @@ async fn only_the_current_key_writes_whether_the_record_is_intact_missing_or_dam
 async fn open_writers_stop_when_the_repository_becomes_encrypted() {
     for by_released_version in [false, true] {
         let fixture = Fixture::new();
-        let keyless = fixture.archiver(NO_KEY).await.expect("an unencrypted repository should accept a writer without a key");
+        let keyless = fixture
+            .archiver(NO_KEY)
+            .await
+            .expect("an unencrypted repository should accept a writer without a key");
         archive(&keyless, 3).await.expect("archive the segment");
         let running = begin_dump(&keyless, "d").await.expect("begin the dump");
         fixture.archiver(1).await.expect("adding a key should succeed");
@@ -196,7 +210,9 @@ async fn a_rotation_stops_writers_with_the_old_key() {
     rekey(&fixture.config(2), &secret(3), |_| {})
         .await
         .expect_err("a rotation with the wrong old key must fail");
-    archive(&outdated, 4).await.expect("a failed rotation should leave the old key valid");
+    archive(&outdated, 4)
+        .await
+        .expect("a failed rotation should leave the old key valid");
     rekey(&fixture.config(2), &secret(1), |_| {})
         .await
         .expect("rotate the key");
@@ -212,7 +228,9 @@ async fn a_rotation_stops_writers_with_the_old_key() {
 #[tokio::test]
 async fn several_keys_of_a_released_version_stay_valid_until_a_rotation() {
     let fixture = Fixture::new();
-    dump(&fixture.open(1).await, "first").await.expect("store the dump");
+    dump(&fixture.open(1).await, "first")
+        .await
+        .expect("store the dump");
     fixture.remove_record();
     let wrapped = crate::format::keys::wrap(&secret(2), &secret(9), "wal-0").expect("wrap the data key");
     let second = fixture.open(2).await;
@@ -254,7 +272,10 @@ async fn new_incarnations_need_a_key_and_existing_unencrypted_clusters_continue(
         .expect("store the drill result");
     fixture.archiver(1).await.expect("open the repository");
     for accepted in [older, IncarnationKey::from_parts("older", "2")] {
-        keyless.check_key(&accepted).await.expect("a cluster that was never encrypted should need no key");
+        keyless
+            .check_key(&accepted)
+            .await
+            .expect("a cluster that was never encrypted should need no key");
     }
     for new in [
         IncarnationKey::from_parts("prod", "8"),

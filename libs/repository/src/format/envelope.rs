@@ -235,7 +235,8 @@ mod tests {
         for encoding in encodings() {
             let key = encoding.key.as_ref().map(|(_, key)| key);
             let about = BTreeMap::from([("node".to_owned(), "n1".to_owned())]);
-            let object = seal(Kind::Segment, "name", about, &content, None, &encoding).expect("encode the object");
+            let object =
+                seal(Kind::Segment, "name", about, &content, None, &encoding).expect("encode the object");
             let (header, decoded) = open(&object, key).expect("decode the object");
             assert!(decoded == content && header.name == "name");
             for at in 0..object.len() {
@@ -255,7 +256,10 @@ mod tests {
                 );
             }
             let longer = [&object[..], b"x"].concat();
-            assert!(open(&longer, key).is_err(), "a trailing byte must be rejected: {encoding:?}");
+            assert!(
+                open(&longer, key).is_err(),
+                "a trailing byte must be rejected: {encoding:?}"
+            );
         }
     }
 

@@ -313,8 +313,15 @@ mod tests {
             for piece in wanted.chunks(1_000) {
                 delta_file.feed(piece).expect("write the new content");
             }
-            assert_eq!(delta_file.finish().expect("finish the file"), kept_bytes, "{case}");
-            assert!(fs::read(&path).expect("read the restored file") == wanted, "{case}");
+            assert_eq!(
+                delta_file.finish().expect("finish the file"),
+                kept_bytes,
+                "{case}"
+            );
+            assert!(
+                fs::read(&path).expect("read the restored file") == wanted,
+                "{case}"
+            );
         }
     }
 
@@ -345,12 +352,14 @@ mod tests {
         std::os::unix::fs::symlink("/tmp", into.join("pg_wal")).expect("create the symbolic link");
         assert!(refused("a link").contains("is a symbolic link"));
         fs::remove_file(into.join("pg_wal")).expect("remove the symbolic link");
-        prepare(&into, SystemId(7), &[]).expect("an unused directory with the same system identifier should be accepted");
+        prepare(&into, SystemId(7), &[])
+            .expect("an unused directory with the same system identifier should be accepted");
         assert!(
             !into.join(CONTROL_FILE).exists(),
             "an unfinished restore must not be startable"
         );
         prepare(&into, SystemId(7), &[]).expect("an interrupted restore resumes");
-        prepare(&into, SystemId(8), &[]).expect_err("a marker with another system identifier must be rejected");
+        prepare(&into, SystemId(8), &[])
+            .expect_err("a marker with another system identifier must be rejected");
     }
 }

@@ -420,7 +420,9 @@ mod tests {
             now: String::new(),
             diverged: false,
         };
-        let put = repository.put_wal(&file.expect("the segment should be valid"), &source).await;
+        let put = repository
+            .put_wal(&file.expect("the segment should be valid"), &source)
+            .await;
         put.expect("archive the segment");
         let (valid_bytes, end) = (500, Lsn(10 * MIB + 500));
         let order = RecoveryPlan {
@@ -444,9 +446,13 @@ mod tests {
             let fetched = order
                 .fetch(&repository, WalName::Segment(segment(1, number)))
                 .await;
-            fetched.expect("the fetch should succeed").map(|fetched| fetched.content)
+            fetched
+                .expect("the fetch should succeed")
+                .map(|fetched| fetched.content)
         };
-        let got = fetch(10).await.expect("the segment should come from the next timeline");
+        let got = fetch(10)
+            .await
+            .expect("the segment should come from the next timeline");
         assert_eq!(got.len(), content.len());
         assert_eq!(got[..valid_bytes], content[..valid_bytes]);
         assert!(

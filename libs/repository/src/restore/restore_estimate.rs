@@ -315,7 +315,10 @@ mod tests {
         let (plan, entry, inventory) = fixture(RecoveryTarget::Immediate);
         let speed = drill_speed(10_000, 100 << 20, 5_000, 50);
         let estimate = RestoreEstimate::new(&plan, &entry, 600 << 20, &inventory, Some(&speed));
-        let times = estimate.times.as_ref().expect("the estimate should have durations");
+        let times = estimate
+            .times
+            .as_ref()
+            .expect("the estimate should have durations");
         assert_eq!((times.restore_ms, times.recovery_ms), (60_000, 100));
         let lines = estimate.lines();
         assert_eq!(
@@ -333,6 +336,12 @@ mod tests {
         // A drill that replayed no WAL must not cause a division by zero.
         let speed = drill_speed(10, 1, 0, 0);
         let estimate = RestoreEstimate::new(&plan, &entry, u64::MAX, &inventory, Some(&speed));
-        assert_eq!(estimate.times.expect("the estimate should have durations").restore_ms, u64::MAX);
+        assert_eq!(
+            estimate
+                .times
+                .expect("the estimate should have durations")
+                .restore_ms,
+            u64::MAX
+        );
     }
 }

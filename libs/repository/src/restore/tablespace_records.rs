@@ -128,7 +128,11 @@ mod tests {
             let mut second = vec![0; SEGMENT];
             second[2..4].copy_from_slice(&(FIRST_IS_CONTRECORD | LONG_HEADER).to_le_bytes());
             let rest = &creation[visible..];
-            second[16..20].copy_from_slice(&u32::try_from(rest.len()).expect("the length should fit into a u32").to_le_bytes());
+            second[16..20].copy_from_slice(
+                &u32::try_from(rest.len())
+                    .expect("the length should fit into a u32")
+                    .to_le_bytes(),
+            );
             second[36..40].copy_from_slice(&u32::try_from(PAGE).expect("short").to_le_bytes());
             second[LONG_HEADER_BYTES..LONG_HEADER_BYTES + rest.len()].copy_from_slice(rest);
             let found = match visible > RMID_OFFSET {

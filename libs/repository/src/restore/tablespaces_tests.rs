@@ -29,7 +29,9 @@ impl Fixture {
         let dir = tempfile::tempdir().expect("create a directory");
         fs::create_dir(dir.path().join("repository")).expect("a folder");
         let config = RepositoryConfig::directory("near", dir.path().join("repository"));
-        let repository = Repository::open_to_write(&config, None).await.expect("open the repository");
+        let repository = Repository::open_to_write(&config, None)
+            .await
+            .expect("open the repository");
         Fixture {
             folder: dir,
             repository,
@@ -70,7 +72,9 @@ impl Fixture {
             parent: parent.map(str::to_owned),
         };
         let repositories = std::slice::from_ref(&self.repository);
-        let mut writer = BackupWriter::begin(repositories, identity).await.expect("begin the backup");
+        let mut writer = BackupWriter::begin(repositories, identity)
+            .await
+            .expect("begin the backup");
         for file in files.iter().chain(&end) {
             writer.write(file).await.expect("write the archive");
         }

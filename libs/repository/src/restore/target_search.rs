@@ -500,7 +500,11 @@ pub(crate) mod tests {
         let located = fixture
             .locate_target(&RecoveryTarget::Name("nightly".to_owned()), None)
             .await;
-        assert_eq!(located, Some((1, Some(3))), "the first restore point after the backup must be found");
+        assert_eq!(
+            located,
+            Some((1, Some(3))),
+            "the first restore point after the backup must be found"
+        );
     }
 
     #[tokio::test]

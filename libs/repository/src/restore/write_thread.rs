@@ -168,7 +168,9 @@ mod tests {
         let (visitor, begins, proceed_sender) = pausing_visitor(false);
         let writer = WriteThread::spawn(visitor).expect("spawn the thread");
         assert!(writer.write(files(1)).await);
-        begins.recv_timeout(TIMEOUT).expect("the thread should begin the first file");
+        begins
+            .recv_timeout(TIMEOUT)
+            .expect("the thread should begin the first file");
         assert!(writer.write(files(1)).await, "the second file must be queued");
         let canceled = Arc::clone(&writer.canceled);
         let dropping = std::thread::spawn(move || drop(writer));

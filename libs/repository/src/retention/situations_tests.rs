@@ -143,7 +143,11 @@ fn within_keeps_whole_period_restorable() {
     assert_eq!((kept.as_str(), wal), ("b3 b4 b5 b6", vec![(1, 0, 81)]));
     let decision = week().decide(&within("3d"));
     assert_eq!(decision.kept[0].reasons, [KeepReason::BeginsWindow]);
-    assert_eq!(week().outcome(&within("0s")).0, "b6", "an empty period must still keep the newest backup");
+    assert_eq!(
+        week().outcome(&within("0s")).0,
+        "b6",
+        "an empty period must still keep the newest backup"
+    );
     assert_eq!(week().outcome(&within("52w")).0, "b0 b1 b2 b3 b4 b5 b6");
 }
 
@@ -339,7 +343,10 @@ fn abandoned_timelines_expire_by_time_not_number() {
     assert_eq!(wal, [(1, 0, 39), (2, 40, 59), (3, 20, 24)]);
     // A `within` period in which timeline 2 was active keeps the backup that restores it.
     let (kept, _) = fixture.outcome(&within("40h"));
-    assert_eq!(kept, "a c d", "backup a must be kept for timeline 3, and backup c for timeline 2");
+    assert_eq!(
+        kept, "a c d",
+        "backup a must be kept for timeline 3, and backup c for timeline 2"
+    );
 }
 
 #[test]
@@ -382,7 +389,11 @@ fn incomplete_backup_is_kept_but_not_counted() {
         "b6 lacks segment 154"
     );
     fixture.now_hour += 10 * HOURS_PER_DAY;
-    assert_eq!(fixture.outcome(&last(1)).0, "b5 b6", "an incomplete backup must be kept while no newer one is complete");
+    assert_eq!(
+        fixture.outcome(&last(1)).0,
+        "b5 b6",
+        "an incomplete backup must be kept while no newer one is complete"
+    );
     fixture.backups.push(backup("b7", 1, 160));
     assert_eq!(fixture.outcome(&last(1)).0, "b7");
 }

@@ -172,7 +172,9 @@ mod tests {
                 .await
                 .expect("record the successor");
         }
-        let found = predecessors(&repository, &lines[2]).await.expect("list the predecessors");
+        let found = predecessors(&repository, &lines[2])
+            .await
+            .expect("list the predecessors");
         assert_eq!(found, [lines[1].clone(), lines[0].clone()]);
     }
 
@@ -196,7 +198,10 @@ mod tests {
             let foreign = foreign_owner(&repository, &old, &[id.to_owned()]).await;
             (
                 foreign.expect("read the owner"),
-                predecessors(&repository, &new).await.expect("list the predecessors").len(),
+                predecessors(&repository, &new)
+                    .await
+                    .expect("list the predecessors")
+                    .len(),
             )
         };
         assign(&old, "v15", 1).await;

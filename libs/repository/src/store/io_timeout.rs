@@ -149,7 +149,10 @@ mod tests {
             }));
         }
         for wait in waits {
-            assert_eq!(wait.await.expect("the task should not panic"), Err(IoTimeoutError::TimedOut));
+            assert_eq!(
+                wait.await.expect("the task should not panic"),
+                Err(IoTimeoutError::TimedOut)
+            );
         }
         let refused = limiter.run(Duration::from_secs(3600), async {}).await;
         assert_eq!(

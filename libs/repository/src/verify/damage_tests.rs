@@ -54,7 +54,11 @@ impl Fixture {
         configs[1].key_file = Some(key);
         let mut repositories = Vec::new();
         for config in &configs {
-            repositories.push(Repository::open_to_write(config, None).await.expect("open the repository"));
+            repositories.push(
+                Repository::open_to_write(config, None)
+                    .await
+                    .expect("open the repository"),
+            );
         }
         let fixture = Fixture {
             dir,
@@ -78,7 +82,10 @@ impl Fixture {
                     now: String::new(),
                     diverged: false,
                 };
-                repository.put_wal(&file, &source).await.expect("archive the segment");
+                repository
+                    .put_wal(&file, &source)
+                    .await
+                    .expect("archive the segment");
             }
         }
         fixture.back_up("b1", b"15\n").await;
@@ -129,7 +136,9 @@ impl Fixture {
     }
 
     async fn open(&self, repository: usize) -> Repository {
-        Repository::open(&self.configs[repository]).await.expect("open the repository")
+        Repository::open(&self.configs[repository])
+            .await
+            .expect("open the repository")
     }
 
     async fn verify(&self, repository: usize) -> VerifyReport {
@@ -246,7 +255,8 @@ async fn does_not_repair_from_different_content() {
     let other = Segment::numbered(TimelineId(1), 5, MIB);
     let content = page_header::tests::segment_file(other, 77, 1);
     fs::remove_file(fixture.path(1, &segment_key(5))).expect("delete the segment");
-    let file = WalFileContent::check(WalName::Segment(other), SystemId(77), content).expect("the segment should be valid");
+    let file = WalFileContent::check(WalName::Segment(other), SystemId(77), content)
+        .expect("the segment should be valid");
     let source = WalSource {
         incarnation: incarnation(),
         node: "n2".to_owned(),
@@ -258,7 +268,10 @@ async fn does_not_repair_from_different_content() {
         .with_wal_data_key(&incarnation())
         .await
         .expect("create the WAL data key");
-    archiver.put_wal(&file, &source).await.expect("archive the segment");
+    archiver
+        .put_wal(&file, &source)
+        .await
+        .expect("archive the segment");
     let path = fixture.path(0, &segment_key(5));
     let mut object = fs::read(&path).expect("read the segment");
     let at = object.len() - 20;
@@ -266,13 +279,18 @@ async fn does_not_repair_from_different_content() {
     fs::write(&path, &object).expect("corrupt the segment");
     let mut report = fixture.verify(0).await;
     assert_eq!(fixture.repair_findings(0, &mut report.findings).await, 0);
-    assert_eq!(fs::read(&path).expect("read the segment"), object, "the damaged segment must not be replaced");
+    assert_eq!(
+        fs::read(&path).expect("read the segment"),
+        object,
+        "the damaged segment must not be replaced"
+    );
 }
 
 #[tokio::test]
 async fn detects_misnamed_segment_gap_and_invalid_archive() {
     let fixture = Fixture::new().await;
-    fs::copy(fixture.path(0, &segment_key(3)), fixture.path(0, &segment_key(6))).expect("copy the segment to another name");
+    fs::copy(fixture.path(0, &segment_key(3)), fixture.path(0, &segment_key(6)))
+        .expect("copy the segment to another name");
     fs::remove_file(fixture.path(0, &segment_key(7))).expect("delete the segment");
     // This backup's files did not match its manifest even when it was written.
     fixture.back_up("b2", b"16\n").await;
@@ -353,7 +371,9 @@ async fn inspects_adopts_and_rekeys_repository() {
     let fixture = Fixture::new().await;
     fs::write(fixture.path(0, "demo/77/wal/00000001/00000000/x#12"), "half").expect("write the stray file");
     fs::write(fixture.path(0, "lost+found"), "").expect("is written");
-    let summary = inspect(&fixture.configs[0]).await.expect("inspect the repository");
+    let summary = inspect(&fixture.configs[0])
+        .await
+        .expect("inspect the repository");
     assert_eq!(summary.id.as_deref(), Some(fixture.repositories[0].id()));
     assert_eq!(summary.strange, ["lost+found"]);
     assert_eq!(summary.temporary.len(), 1);
@@ -361,14 +381,18 @@ async fn inspects_adopts_and_rekeys_repository() {
         (summary.lines.len(), summary.lines[0].heaps["wal"].objects),
         (1, 6)
     );
-    let far = inspect(&fixture.configs[1]).await.expect("inspect the repository");
+    let far = inspect(&fixture.configs[1])
+        .await
+        .expect("inspect the repository");
     let ours = Secret::parse(&"0f".repeat(32)).expect("the key should parse");
     assert_eq!(far.lines[0].keys, BTreeMap::from([(ours.id(), 2)]));
 
     // Adopt the repository after its marker is lost.
     let id = fixture.repositories[0].id().to_owned();
     assert_eq!(
-        adopt(&fixture.configs[0], None).await.expect("adopting an intact repository should succeed"),
+        adopt(&fixture.configs[0], None)
+            .await
+            .expect("adopting an intact repository should succeed"),
         (id.clone(), false)
     );
     assert!(
@@ -379,7 +403,9 @@ async fn inspects_adopts_and_rekeys_repository() {
     assert!(Repository::open(&fixture.configs[0]).await.is_err());
     assert!(adopt(&fixture.configs[0], Some("../x")).await.is_err());
     assert_eq!(
-        adopt(&fixture.configs[0], Some(&id)).await.expect("adopt the repository"),
+        adopt(&fixture.configs[0], Some(&id))
+            .await
+            .expect("adopt the repository"),
         (id.clone(), true)
     );
     assert_eq!(fixture.open(0).await.id(), id);
@@ -397,7 +423,9 @@ async fn inspects_adopts_and_rekeys_repository() {
     assert!(rekey(&new_config, &wrong, |_| {}).await.is_err());
     let done = rekey(&new_config, &ours, |_| {}).await.expect("rotate the key");
     assert_eq!((done.changed, done.already), (2, 0));
-    let again = rekey(&new_config, &ours, |_| {}).await.expect("repeat the rotation");
+    let again = rekey(&new_config, &ours, |_| {})
+        .await
+        .expect("repeat the rotation");
     assert_eq!((again.changed, again.already), (0, 2));
     let opened = Repository::open(&new_config).await.expect("open the repository");
     let report = verify(&opened, &incarnation(), None, None, |_, _| {})
@@ -443,7 +471,10 @@ async fn expiry_deletes_only_keys_of_expired_backups() {
     let keys = fs::read_dir(fixture.path(1, &incarnation().keys()))
         .expect("list the data keys")
         .count();
-    assert_eq!(keys, 2, "only the data keys of the WAL and the kept backup may remain");
+    assert_eq!(
+        keys, 2,
+        "only the data keys of the WAL and the kept backup may remain"
+    );
 }
 
 #[tokio::test]
@@ -455,7 +486,11 @@ async fn finishes_backup_with_metadata_in_one_repository() {
         finish.expect("try to finish the backup").map(|entry| entry.id)
     };
     let delete_from_second = |key: String| fs::remove_file(fixture.path(1, &key)).expect("delete the object");
-    assert_eq!(finish().await.as_deref(), Some(id), "a backup that is finished in all repositories must be returned");
+    assert_eq!(
+        finish().await.as_deref(),
+        Some(id),
+        "a backup that is finished in all repositories must be returned"
+    );
     delete_from_second(incarnation().backup(id));
     assert_eq!(finish().await.as_deref(), Some(id));
     let entry = crate::backups(&fixture.repositories[1], &incarnation())
@@ -480,7 +515,11 @@ async fn finishes_backup_with_metadata_in_one_repository() {
         .await
         .expect("delete the deletion marker");
     delete_from_second(incarnation().part(id, 1));
-    assert_eq!(finish().await, None, "a backup with a missing part must not be finished");
+    assert_eq!(
+        finish().await,
+        None,
+        "a backup with a missing part must not be finished"
+    );
     assert_eq!(
         crate::backups(&fixture.repositories[1], &incarnation())
             .await

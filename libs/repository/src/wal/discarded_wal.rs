@@ -96,7 +96,11 @@ mod tests {
         for number in [1, 2, 5] {
             let key = incarnation.segment_key(&name(number));
             let object = Bytes::from(vec![7; 100]);
-            let created = repository.store.create(&key, object).await.expect("create the segment");
+            let created = repository
+                .store
+                .create(&key, object)
+                .await
+                .expect("create the segment");
             assert_eq!(created, CreateOutcome::New);
         }
         let record = DiscardedWal {
@@ -109,14 +113,19 @@ mod tests {
             .await
             .expect("record the discarded segment");
         let why = async || {
-            let archived = inventory(&repository, &incarnation).await.expect("read the inventory");
+            let archived = inventory(&repository, &incarnation)
+                .await
+                .expect("read the inventory");
             let holes = archived.wal_gaps();
             assert_eq!(holes.len(), 1, "{holes:?}");
             let known = archived.was_discarded(agent_core::pg::TimelineId(1), 3);
             (holes[0].given_up.clone().unwrap_or_default(), known)
         };
         assert_eq!(why().await, ("discarded by n1: too much waited".to_owned(), true));
-        let listed = repository.list(&incarnation.discarded()).await.expect("list the records");
+        let listed = repository
+            .list(&incarnation.discarded())
+            .await
+            .expect("list the records");
         repository
             .store
             .replace(&listed[0].key, Bytes::from_static(b"rot"))

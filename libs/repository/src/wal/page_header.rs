@@ -124,7 +124,10 @@ pub(crate) mod tests {
             system_id: ours,
             segment_bytes: MIB,
         };
-        assert_eq!(check_segment(segment, ours, &good).expect("a valid segment should be accepted"), header);
+        assert_eq!(
+            check_segment(segment, ours, &good).expect("a valid segment should be accepted"),
+            header
+        );
         let copied = {
             let mut copied = good.clone();
             copied[4] = 1;

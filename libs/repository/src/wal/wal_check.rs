@@ -267,7 +267,8 @@ pub(crate) mod tests {
     fn checking_a_segment_in_advance_gives_the_same_result() {
         for lengths in [&[24, 20_000, 104][..], &[100], &[300_000], &[900_000]] {
             let (intact, _) = wal(0, 1, lengths);
-            let before = check_records(Lsn(0), &intact[..SEGMENT], None).expect("the first segment should be intact");
+            let before =
+                check_records(Lsn(0), &intact[..SEGMENT], None).expect("the first segment should be intact");
             for at in [
                 None,
                 Some(2),

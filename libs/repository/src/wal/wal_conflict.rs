@@ -156,7 +156,8 @@ mod tests {
     #[test]
     fn the_continuation_of_another_servers_record_is_not_damage() {
         let (ours, theirs) = (wal(0, 1, &[3_000]).0, wal(0, 1, &[5_000]).0);
-        let before = check_records(Lsn(0), &ours[..SEGMENT], None).expect("the first segment should be valid");
+        let before =
+            check_records(Lsn(0), &ours[..SEGMENT], None).expect("the first segment should be valid");
         assert!(before.is_some());
         assert_eq!(
             find_intact_copy(
@@ -172,7 +173,8 @@ mod tests {
     #[test]
     fn damage_in_a_record_that_crosses_a_boundary_is_resolved() {
         let good = wal(0, 1, &[20_000]).0;
-        let before = check_records(Lsn(0), &good[..SEGMENT], None).expect("the first segment should be valid");
+        let before =
+            check_records(Lsn(0), &good[..SEGMENT], None).expect("the first segment should be valid");
         let next = Some(good[SEGMENT..].to_vec());
         for (start, at, neighbors) in [
             (0, SEGMENT - 1, Neighbors { before: None, next }),

@@ -203,7 +203,11 @@ pub(crate) mod tests {
             let mut header = vec![0; length];
             let flags = u16::from(rest > 0) * FIRST_IS_CONTRECORD + u16::from(first) * LONG_HEADER;
             header[2..4].copy_from_slice(&flags.to_le_bytes());
-            header[16..20].copy_from_slice(&u32::try_from(rest).expect("the length should fit into a u32").to_le_bytes());
+            header[16..20].copy_from_slice(
+                &u32::try_from(rest)
+                    .expect("the length should fit into a u32")
+                    .to_le_bytes(),
+            );
             if first {
                 header[36..40].copy_from_slice(&u32::try_from(PAGE).expect("short").to_le_bytes());
             }
@@ -231,7 +235,11 @@ pub(crate) mod tests {
             Ok(length) => record.extend([255, length]),
             Err(_) => {
                 record.push(254);
-                record.extend(u32::try_from(data.len()).expect("the length should fit into a u32").to_le_bytes());
+                record.extend(
+                    u32::try_from(data.len())
+                        .expect("the length should fit into a u32")
+                        .to_le_bytes(),
+                );
             }
         }
         record.extend(data);

@@ -153,7 +153,8 @@ mod tests {
     fn file(fill: u8) -> WalFileContent {
         let segment = Segment::numbered(TimelineId(1), 5, MIB);
         let content = segment_file(segment, 77, fill);
-        WalFileContent::check(WalName::Segment(segment), SystemId(77), content).expect("the segment should be valid")
+        WalFileContent::check(WalName::Segment(segment), SystemId(77), content)
+            .expect("the segment should be valid")
     }
 
     fn source(node: &str) -> WalSource {
@@ -179,7 +180,10 @@ mod tests {
     async fn with_object(file: &WalFileContent) -> (Arc<InMemory>, Bytes) {
         let inner = Arc::new(InMemory::new());
         let repository = open(Arc::clone(&inner) as Arc<dyn ObjectStore>).await;
-        repository.put_wal(file, &source("n1")).await.expect("archive the segment");
+        repository
+            .put_wal(file, &source("n1"))
+            .await
+            .expect("archive the segment");
         let object = inner
             .get(&key())
             .await
@@ -191,7 +195,10 @@ mod tests {
     }
 
     async fn put_object(inner: &InMemory, object: impl Into<PutPayload>) {
-        inner.put(&key(), object.into()).await.expect("overwrite the object");
+        inner
+            .put(&key(), object.into())
+            .await
+            .expect("overwrite the object");
     }
 
     async fn quarantined(inner: &InMemory) -> usize {
@@ -229,17 +236,33 @@ mod tests {
             let fetched = repository.get_wal(&source("n1").incarnation, ours.name).await;
             if is_repaired {
                 assert!(matches!(put, Ok(PutOutcome::Repaired(_))), "{case}: {put:?}");
-                assert_eq!(fetched.expect("the repaired segment should be intact").header.hash, ours.hash(), "{case}");
+                assert_eq!(
+                    fetched
+                        .expect("the repaired segment should be intact")
+                        .header
+                        .hash,
+                    ours.hash(),
+                    "{case}"
+                );
                 assert_eq!(
                     quarantined(&inner).await,
                     1,
                     "{case}: the damaged object is quarantined"
                 );
                 let again = repository.put_wal(&ours, &source("n1")).await;
-                assert_eq!(again.expect("archiving again should succeed"), PutOutcome::AlreadyStored, "{case}");
+                assert_eq!(
+                    again.expect("archiving again should succeed"),
+                    PutOutcome::AlreadyStored,
+                    "{case}"
+                );
             } else {
                 assert!(put.is_err(), "{case}: {put:?}");
-                let still = inner.get(&key()).await.expect("the object should exist").bytes().await;
+                let still = inner
+                    .get(&key())
+                    .await
+                    .expect("the object should exist")
+                    .bytes()
+                    .await;
                 assert_eq!(still.expect("read the object"), object, "{case}");
             }
         }
@@ -269,7 +292,10 @@ mod tests {
             let put_c = is_archived_after_retry(&three, &c, &from_three, put_c).await;
             assert_eq!(put_a, put_b, "{case}");
             assert_ne!(put_a, put_c, "{case}");
-            let fetched = one.get_wal(&from_one.incarnation, a.name).await.expect("the repaired segment should be intact");
+            let fetched = one
+                .get_wal(&from_one.incarnation, a.name)
+                .await
+                .expect("the repaired segment should be intact");
             let winner = if put_a { &a } else { &c };
             assert_eq!(fetched.header.hash, winner.hash(), "{case}");
             first += u32::from(put_a);
@@ -315,7 +341,13 @@ mod tests {
                     .await
                     .expect("the next writer repairs the object");
                 let fetched = repository.get_wal(&source("n1").incarnation, ours.name).await;
-                assert_eq!(fetched.expect("the repaired segment should be intact").header.hash, ours.hash());
+                assert_eq!(
+                    fetched
+                        .expect("the repaired segment should be intact")
+                        .header
+                        .hash,
+                    ours.hash()
+                );
                 assert!(quarantined(&inner).await >= 1);
                 if put.is_ok() {
                     break;

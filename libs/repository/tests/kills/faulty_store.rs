@@ -99,10 +99,15 @@ async fn disk_full_during_backup_does_not_block_the_next() {
     };
     let mut config = RepositoryConfig::directory("main", &disk.0);
     config.compression = repository::Codec::None;
-    let opened = Repository::open_to_write(&config, None).await.expect("open the repository");
+    let opened = Repository::open_to_write(&config, None)
+        .await
+        .expect("open the repository");
     let repositories = [opened.clone()];
     for number in [3, 4] {
-        opened.put_wal(&segment(number), &source()).await.expect("archive the segment");
+        opened
+            .put_wal(&segment(number), &source())
+            .await
+            .expect("archive the segment");
     }
     let long = (0..)
         .map(|n| format!("bk-{n}"))
@@ -120,7 +125,10 @@ async fn disk_full_during_backup_does_not_block_the_next() {
             .err();
         assert!(failed.is_none_or(|error| matches!(error, Error::Store { .. })));
     }
-    assert_eq!(backups(&opened, &incarnation()).await.expect("list the backups"), []);
+    assert_eq!(
+        backups(&opened, &incarnation()).await.expect("list the backups"),
+        []
+    );
     let made = back_up(&repositories, &short, 3)
         .await
         .expect("the small backup should fit on the disk");
@@ -135,7 +143,9 @@ async fn disk_full_during_backup_does_not_block_the_next() {
     )
     .await
     .expect("expire the failed backups");
-    let archived = inventory(&opened, &incarnation()).await.expect("list the archived WAL");
+    let archived = inventory(&opened, &incarnation())
+        .await
+        .expect("list the archived WAL");
     assert_eq!(made.missing_wal(&archived), []);
     assert_restores(&opened, &made, "after it").await;
     let verified = verify(&opened, &incarnation(), None, None, |_, _| {}).await;
@@ -151,9 +161,14 @@ async fn retention_frees_space_on_completely_full_disk() {
     };
     let mut config = RepositoryConfig::directory("main", &disk.0);
     config.compression = repository::Codec::None;
-    let opened = Repository::open_to_write(&config, None).await.expect("open the repository");
+    let opened = Repository::open_to_write(&config, None)
+        .await
+        .expect("open the repository");
     for number in [3, 4] {
-        opened.put_wal(&segment(number), &source()).await.expect("archive the segment");
+        opened
+            .put_wal(&segment(number), &source())
+            .await
+            .expect("archive the segment");
     }
     let small = (0..)
         .map(|n| format!("bs-{n}"))
@@ -180,9 +195,18 @@ async fn retention_frees_space_on_completely_full_disk() {
         )
         .await;
         expired.expect("the ballast files should provide space for retention");
-        backup_counts.push(backups(&opened, &incarnation()).await.expect("list the backups").len());
+        backup_counts.push(
+            backups(&opened, &incarnation())
+                .await
+                .expect("list the backups")
+                .len(),
+        );
     }
-    assert_eq!(backup_counts, [2, 1], "the first run must only mark the backup, and the second must delete it");
+    assert_eq!(
+        backup_counts,
+        [2, 1],
+        "the first run must only mark the backup, and the second must delete it"
+    );
     let verified = verify(&opened, &incarnation(), None, None, |_, _| {}).await;
     assert_eq!(verified.expect("verify the repository").findings, []);
 }
@@ -222,10 +246,14 @@ mod bucket {
     }
 
     async fn run_seed(seed: u64) {
-        let store = ScriptedStore::start(Ipv4Addr::LOCALHOST).await.expect("start the mock store");
+        let store = ScriptedStore::start(Ipv4Addr::LOCALHOST)
+            .await
+            .expect("start the mock store");
         let dir = fast_temp_dir();
         let near = RepositoryConfig::directory("near", dir.path());
-        let near = Repository::open_to_write(&near, None).await.expect("open the repository");
+        let near = Repository::open_to_write(&near, None)
+            .await
+            .expect("open the repository");
         let far = Repository::open_to_write(&config(&store), None)
             .await
             .expect("opens");
@@ -282,7 +310,9 @@ mod bucket {
             let all = backups(repository, &incarnation())
                 .await
                 .expect("all backup metadata should be intact");
-            let archived = inventory(repository, &incarnation()).await.expect("list the archived WAL");
+            let archived = inventory(repository, &incarnation())
+                .await
+                .expect("list the archived WAL");
             assert_eq!(archived.wal_gaps(), [], "{case}, {}", repository.name());
             assert!(
                 all.contains(newest),

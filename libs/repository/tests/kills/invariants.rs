@@ -54,7 +54,9 @@ async fn check_acknowledged_writes(
     deep: bool,
     case: &str,
 ) {
-    let archived = inventory(repository, &incarnation()).await.expect("list the archived WAL");
+    let archived = inventory(repository, &incarnation())
+        .await
+        .expect("list the archived WAL");
     assert_eq!(archived.wal_gaps(), [], "{case}: the WAL archive has a gap");
     let ids: BTreeSet<&str> = all.iter().map(|entry| entry.id.as_str()).collect();
     let finished = entries_for::<String>(journal, "made");

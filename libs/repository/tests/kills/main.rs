@@ -76,10 +76,10 @@ fn kill_one(workspace: &Workspace, rng: &mut SeededRng) -> String {
     // on the machine.
     let journal = workspace.read_journal().len()
         + 1
-        + usize::try_from(rng.next_below(MAX_ENTRIES_BEFORE_KILL)).expect("the number should fit into a usize");
+        + usize::try_from(rng.next_below(MAX_ENTRIES_BEFORE_KILL))
+            .expect("the number should fit into a usize");
     let begun = Instant::now();
-    while workspace.read_journal().len() < journal && process.try_wait().expect("poll the worker").is_none()
-    {
+    while workspace.read_journal().len() < journal && process.try_wait().expect("poll the worker").is_none() {
         assert!(begun.elapsed() < TIMEOUT, "the worker makes no progress");
         std::thread::sleep(Duration::from_micros(200));
     }

@@ -18,7 +18,9 @@ const DAY: i64 = 86_400_000;
 
 #[expect(clippy::disallowed_methods, reason = "stores go by it")]
 pub fn now_ms() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock should be after 1970");
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .expect("the clock should be after 1970");
     i64::try_from(since.as_millis()).expect("the time should fit into an i64")
 }
 
@@ -274,7 +276,8 @@ impl Worker {
         if all.is_empty() {
             return Ok(());
         }
-        let index = usize::try_from(self.rng.next_below(all.len() as u64)).expect("the index should fit into a usize");
+        let index = usize::try_from(self.rng.next_below(all.len() as u64))
+            .expect("the index should fit into a usize");
         let id = all[index].id.clone();
         let pinned = pins(&self.near, &incarnation()).await?;
         self.workspace.record(&format!("pinning {id}"));
@@ -316,7 +319,8 @@ impl Worker {
         if all.is_empty() {
             return Ok(());
         }
-        let entry = &all[usize::try_from(self.rng.next_below(all.len() as u64)).expect("the index should fit into a usize")];
+        let entry = &all[usize::try_from(self.rng.next_below(all.len() as u64))
+            .expect("the index should fit into a usize")];
         let number = self.rng.next_below(2);
         let into = self.workspace.restored(number);
         let is_delta = into.join("global/pg_control").exists() && self.rng.next_below(4) > 0;

@@ -55,7 +55,9 @@ async fn handshake(client: &Credentials, server: &Credentials) -> Result<Caller,
         Ok::<_, String>(caller)
     };
     let call = async {
-        let stream = TcpStream::connect(address).await.expect("the listener should accept the connection");
+        let stream = TcpStream::connect(address)
+            .await
+            .expect("the listener should accept the connection");
         let mut stream = client.connect(stream).await.map_err(|error| error.to_string())?;
         let mut byte = [0];
         stream
@@ -100,7 +102,9 @@ async fn check_released(commit: &str) {
     assert_eq!(server.server_ca_pem(), ca);
     for role in ["viewer", "operator", "admin"] {
         let client = admin(&dir.join(format!("{role}.access")));
-        let caller = handshake(&client, &server).await.expect("the handshake should succeed");
+        let caller = handshake(&client, &server)
+            .await
+            .expect("the handshake should succeed");
         assert_eq!(caller.to_string(), format!("ann ({role})"));
     }
 }
@@ -114,7 +118,9 @@ fn pki(
     let key = rcgen::KeyPair::generate().expect("the key should be generated");
     let names = vec!["db1.example.com".to_owned(), name.to_owned()];
     let params = rcgen::CertificateParams::new(names).expect("the certificate names should be valid");
-    let certificate = params.signed_by(&key, &authority.1).expect("signing should succeed");
+    let certificate = params
+        .signed_by(&key, &authority.1)
+        .expect("signing should succeed");
     PkiFiles {
         ca: files.write("ca.crt", &authority.0.pem()),
         certificate: files.write("own.crt", &certificate.pem()),
@@ -137,20 +143,28 @@ async fn authenticates_with_external_pki() {
     let (files, authority) = (Files::new(), external_ca());
     let agent_files = pki(&files, &authority, Caller::AGENT);
     let agent = Credentials::from_pki(agent_files.clone()).expect("the credentials should load");
-    let caller = handshake(&agent, &agent).await.expect("the handshake should succeed");
+    let caller = handshake(&agent, &agent)
+        .await
+        .expect("the handshake should succeed");
     assert_eq!(caller.role, Role::Agent);
     // A user's file contains the certificate, the key and the CA.
     let (other_files, other) = (Files::new(), external_ca());
     let ann = pki(&other_files, &authority, "ann.viewer.pgctl.internal");
-    let text = [&ann.certificate, &ann.key, &ann.ca].map(|file| fs::read_to_string(file).expect("the file should be readable"));
+    let text = [&ann.certificate, &ann.key, &ann.ca]
+        .map(|file| fs::read_to_string(file).expect("the file should be readable"));
     let ann = admin(&other_files.write("ann", &text.concat()));
-    let caller = handshake(&ann, &agent).await.expect("the handshake should succeed");
+    let caller = handshake(&ann, &agent)
+        .await
+        .expect("the handshake should succeed");
     assert_eq!(caller.to_string(), "ann (viewer)");
-    let foreign_agent = Credentials::from_pki(pki(&other_files, &other, Caller::AGENT)).expect("the credentials should load");
+    let foreign_agent =
+        Credentials::from_pki(pki(&other_files, &other, Caller::AGENT)).expect("the credentials should load");
     assert!(handshake(&foreign_agent, &agent).await.is_err());
     // A certificate for another name does not authenticate an agent.
     let wrong = Credentials::from_pki(pki(&other_files, &authority, "www.example.com")).err();
-    let wrong = wrong.expect("a certificate for another name should be rejected").to_string();
+    let wrong = wrong
+        .expect("a certificate for another name should be rejected")
+        .to_string();
     assert!(wrong.contains(Caller::AGENT), "{wrong}");
     // Renew the certificate while it is in use.
     assert!(!agent.refresh().expect("the credentials should load"));
@@ -266,9 +280,13 @@ async fn reports_server_without_tls() {
             .expect("the write should succeed");
         let _ = stream.read(&mut [0; 1_000]).await;
     };
-    let stream = TcpStream::connect(address).await.expect("the listener should accept the connection");
+    let stream = TcpStream::connect(address)
+        .await
+        .expect("the listener should accept the connection");
     let (refused, ()) = tokio::join!(client.connect(stream), answer);
-    let refused = refused.expect_err("the handshake with a plaintext server should fail").to_string();
+    let refused = refused
+        .expect_err("the handshake with a plaintext server should fail")
+        .to_string();
     assert!(refused.contains("does not accept TLS"), "{refused}");
 }
 
@@ -279,7 +297,8 @@ async fn expiry_and_secret_removal_affect_connected_users_only() {
     let server = agent(&secret_file);
     let end_ms = 9_000_000_000_000;
     let end = SystemTime::UNIX_EPOCH + Duration::from_millis(end_ms);
-    let credential = issue_credential(&secret_file, "ann", Role::Viewer, end).expect("the credential should be issued");
+    let credential =
+        issue_credential(&secret_file, "ann", Role::Viewer, end).expect("the credential should be issued");
     let ann = handshake(&admin(&files.write("ann", &credential)), &server)
         .await
         .expect("the handshake should succeed");

@@ -84,7 +84,10 @@ impl Environment {
     ) -> Result<Environment> {
         let lab = cluster.lab();
         let postgres = cluster.node("n1").config.postgres.as_ref();
-        let bin_dir = postgres.context("n1 has no PostgreSQL configuration")?.bin_dir.clone();
+        let bin_dir = postgres
+            .context("n1 has no PostgreSQL configuration")?
+            .bin_dir
+            .clone();
         let primary = cluster.wait_for_primary(DEADLINE).await?;
         cluster.node(&primary).sql(&schema()).await?;
         let config = lab.dir().join("repository.toml").display().to_string();

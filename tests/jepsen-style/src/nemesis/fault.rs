@@ -222,7 +222,10 @@ mod tests {
                 Fault::SlowDisk
             ]
         );
-        assert_eq!(choose(&names(&["all"])).expect("\"all\" should be valid").len(), Fault::ALL.len());
+        assert_eq!(
+            choose(&names(&["all"])).expect("\"all\" should be valid").len(),
+            Fault::ALL.len()
+        );
     }
 
     #[test]

@@ -182,7 +182,10 @@ impl Nemesis {
                 }
                 for name in others {
                     wait_until("the killed agent is gone", DEADLINE, || async {
-                        ensure!(cluster.node(name).agent_pid().is_none(), "the agent of {name} is still running");
+                        ensure!(
+                            cluster.node(name).agent_pid().is_none(),
+                            "the agent of {name} is still running"
+                        );
                         Ok(())
                     })
                     .await?;

@@ -187,7 +187,9 @@ impl Clients {
         let _ = self.stop.send(true);
         let mut history = History::default();
         for (kind, task) in self.tasks {
-            let (finished, log) = task.await.context("a client panicked, which is a bug in this test suite")?;
+            let (finished, log) = task
+                .await
+                .context("a client panicked, which is a bug in this test suite")?;
             *history.acked_by_workload.entry(kind.name()).or_default() += log.acks.len() as u64;
             history.acks.extend(log.acks);
             for (why, times) in log.failures {

@@ -441,7 +441,11 @@ async fn wait_for_first_writes(clients: &Clients) -> Result<()> {
     wait_until("every workload has writes acknowledged", DEADLINE, || async {
         for (kind, progress) in &clients.progress_by_workload {
             if progress.acked() < 10 {
-                bail!("workload {} has only {} acknowledged calls", Kind::name(*kind), progress.acked());
+                bail!(
+                    "workload {} has only {} acknowledged calls",
+                    Kind::name(*kind),
+                    progress.acked()
+                );
             }
         }
         Ok(())

@@ -97,7 +97,9 @@ impl Options {
             "3" => Ok((3, 0)),
             "5" => Ok((5, 0)),
             "2w" => Ok((2, 1)),
-            other => bail!("invalid value {other} for --nodes: expected 3, 5 or 2w (two data nodes and a witness)"),
+            other => {
+                bail!("invalid value {other} for --nodes: expected 3, 5 or 2w (two data nodes and a witness)")
+            }
         }
     }
 

@@ -247,7 +247,10 @@ async fn wait_for_patroni_primary(cluster: &Cluster) -> Result<&'static str> {
 async fn stop_agents_and_servers(cluster: &mut Cluster) -> Result<()> {
     let names: Vec<String> = cluster.names();
     for name in &names {
-        let agent = cluster.node_mut(name).agent().context("the agent is not running")?;
+        let agent = cluster
+            .node_mut(name)
+            .agent()
+            .context("the agent is not running")?;
         agent.signal(Signal::SIGTERM)?;
         agent.wait().await?;
     }

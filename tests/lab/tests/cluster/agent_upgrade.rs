@@ -59,7 +59,10 @@ async fn lose_the_primary(fixture: &mut Fixture) -> Result<()> {
     let primary = fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     let off = fixture.cluster.node_mut(&primary).power_off()?;
     let next = fixture.writable_after(off).await?;
-    ensure!(next != primary, "{primary} is powered off, but is reported as primary");
+    ensure!(
+        next != primary,
+        "{primary} is powered off, but is reported as primary"
+    );
     fixture.cluster.node_mut(&primary).start().await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     wait_until_agents_agree(&fixture.cluster).await

@@ -109,7 +109,10 @@ async fn killing_all_agents_loses_no_decision() -> Result<()> {
     for name in ["n1", "n2", "n3"] {
         let cluster = &fixture.cluster;
         wait_until("the agent is gone", RECOVERY_TIMEOUT, || async move {
-            ensure!(cluster.node(name).agent_pid().is_none(), "the agent is still running");
+            ensure!(
+                cluster.node(name).agent_pid().is_none(),
+                "the agent is still running"
+            );
             Ok(())
         })
         .await?;

@@ -290,7 +290,10 @@ async fn restores_dropped_table_from_repository_alone() -> Result<()> {
         .await?;
         ensure!(found == "2000 2001000", "{target:?}: {found}");
         let mode = sql::value(restore_host.address, "SHOW archive_mode").await?;
-        ensure!(mode == "off", "a restored server must not archive, but archive_mode is {mode}");
+        ensure!(
+            mode == "off",
+            "a restored server must not archive, but archive_mode is {mode}"
+        );
         restore_host.stop()?;
     }
     // If a required segment is damaged, the server must stop instead of treating it as the end of the WAL.

@@ -50,14 +50,18 @@ async fn reports_occupied_port_and_binds_when_free() -> Result<()> {
     let taken = TcpListener::bind(postgres)?;
     cluster.node_mut("n1").start().await?;
     let expected = [&postgres.port().to_string(), "in use"];
-    wait_until("the occupied server port is reported", RECOVERY_TIMEOUT, || async {
-        let output = cluster.pgctl_ok(&["list", "-o", "json"]).await?;
-        ensure!(
-            expected.iter().all(|text| output.to_lowercase().contains(text)),
-            "{output}"
-        );
-        Ok(())
-    })
+    wait_until(
+        "the occupied server port is reported",
+        RECOVERY_TIMEOUT,
+        || async {
+            let output = cluster.pgctl_ok(&["list", "-o", "json"]).await?;
+            ensure!(
+                expected.iter().all(|text| output.to_lowercase().contains(text)),
+                "{output}"
+            );
+            Ok(())
+        },
+    )
     .await?;
     drop(taken);
     cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;

@@ -65,11 +65,15 @@ async fn foreign_data_directory_is_rejected_and_untouched() -> Result<()> {
     std::fs::rename(&foreign_dir, &data_dir)?;
     let before = std::fs::read(data_dir.join("global/pg_control"))?;
     cluster.node_mut(&victim).start().await?;
-    wait_until("the foreign data directory is reported", RECOVERY_TIMEOUT, || async {
-        let output = cluster.pgctl_ok(&["explain", "--node", &victim]).await?;
-        ensure!(output.contains("data-is-of-this-cluster"), "{output}");
-        Ok(())
-    })
+    wait_until(
+        "the foreign data directory is reported",
+        RECOVERY_TIMEOUT,
+        || async {
+            let output = cluster.pgctl_ok(&["explain", "--node", &victim]).await?;
+            ensure!(output.contains("data-is-of-this-cluster"), "{output}");
+            Ok(())
+        },
+    )
     .await?;
     ensure!(
         std::fs::read(data_dir.join("global/pg_control"))? == before,
@@ -106,15 +110,22 @@ async fn damaged_raft_log_is_rejected_with_recovery_hint() -> Result<()> {
     bytes[middle] ^= 0xFF;
     std::fs::write(&log, bytes)?;
     cluster.node_mut(&victim).start().await?;
-    wait_until("the agent exits and logs the reason", RECOVERY_TIMEOUT, || async {
-        let output = cluster.node(&victim).log_tail(20);
-        ensure!(
-            output.contains("damaged") && output.contains("move the state directory"),
-            "{output}"
-        );
-        ensure!(cluster.node(&victim).agent_pid().is_none(), "the agent is still running");
-        Ok(())
-    })
+    wait_until(
+        "the agent exits and logs the reason",
+        RECOVERY_TIMEOUT,
+        || async {
+            let output = cluster.node(&victim).log_tail(20);
+            ensure!(
+                output.contains("damaged") && output.contains("move the state directory"),
+                "{output}"
+            );
+            ensure!(
+                cluster.node(&victim).agent_pid().is_none(),
+                "the agent is still running"
+            );
+            Ok(())
+        },
+    )
     .await?;
     // Following the hint recovers the node.
     cluster.node_mut(&victim).power_off()?;

@@ -60,7 +60,9 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
     // The machine loses power during a backup. The next backup resumes that one.
     let slow = ["backup", "create", "--node", &first, "--max-rate-mb", "10"];
     let indexed = wait_until("two parts are stored", RECOVERY_TIMEOUT, || async {
-        backups_with_indexes(&repository, 2)?.pop().context("no backup has two block indexes yet")
+        backups_with_indexes(&repository, 2)?
+            .pop()
+            .context("no backup has two block indexes yet")
     });
     let interrupted = tokio::select! {
         result = cluster.pgctl(&slow) => anyhow::bail!("the backup ended early: {result:?}"),
@@ -138,9 +140,8 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
     cluster.pgctl_ok(&["reinit", &first, "--yes"]).await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let log = fs::read_to_string(cluster.node(&first).host().dir().join("agent.log"))?;
-    let reused = log.lines().rev().find_map(|incarnation| {
-        incarnation
-            .split_once("reused=")?
+    let reused = log.lines().rev().find_map(|line| {
+        line.split_once("reused=")?
             .1
             .split(' ')
             .next()?

@@ -84,7 +84,12 @@ async fn prefers_intact_segment_and_stops_restore_at_damage() -> Result<()> {
         &restore_host.bin_dir.join("postgres"),
         &["--single", "-D", &data, "-c", "hot_standby=off", "postgres"],
     );
-    let log = format!("{:#}", started.err().context("the server started despite the damaged WAL")?);
+    let log = format!(
+        "{:#}",
+        started
+            .err()
+            .context("the server started despite the damaged WAL")?
+    );
     ensure!(
         log.contains("WAL is damaged at") && log.contains("FATAL"),
         "{log}"

@@ -88,7 +88,10 @@ async fn agent_with_full_state_disk_exits_and_later_rejoins() -> Result<()> {
                 .pgctl(&["--endpoint", &other_endpoint, command])
                 .await?;
         }
-        ensure!(fixture.cluster.node("n1").agent_pid().is_none(), "the agent is still running");
+        ensure!(
+            fixture.cluster.node("n1").agent_pid().is_none(),
+            "the agent is still running"
+        );
         Ok(())
     })
     .await?;
@@ -102,7 +105,10 @@ async fn agent_with_full_state_disk_exits_and_later_rejoins() -> Result<()> {
         .pgctl_ok(&["--endpoint", &other_endpoint, "resume"])
         .await?;
     let second = fixture.writable_after(full).await?;
-    ensure!(second != "n1", "a node without an agent reports that it is primary");
+    ensure!(
+        second != "n1",
+        "a node without an agent reports that it is primary"
+    );
     run_on_host(fixture.cluster.node("n1"), "rm", &[filler])?;
     fixture.cluster.node_mut("n1").start().await?;
     fixture.finish().await?;
@@ -209,7 +215,8 @@ async fn full_wal_volume_triggers_switchover_and_frees_ballast() -> Result<()> {
     let dir = disk.to_str().context("the path is not UTF-8")?;
     let ballast = disk.join("data.pgctl-ballast");
     let ballast = ballast.to_str().context("a path of ours")?;
-    run_on_host(fixture.cluster.node("n1"), "test", &["-s", ballast]).context("the ballast file was not created")?;
+    run_on_host(fixture.cluster.node("n1"), "test", &["-s", ballast])
+        .context("the ballast file was not created")?;
     // Leave less free space than the reserve, but enough for the server to keep running.
     let filler = format!("{dir}/filler");
     let size = free_bytes(fixture.cluster.node("n1"), dir)? - FREE_BYTES_LEFT;

@@ -298,7 +298,10 @@ impl RecoveryFixture {
     async fn expect_fatal_stop(&self) -> Result<()> {
         let stopped = wait_until("the server has stopped", DEADLINE, || async {
             ensure!(!self.server.is_running(), "the server is still running");
-            ensure!(self.server.log().contains("FATAL"), "the server has not logged a fatal error");
+            ensure!(
+                self.server.log().contains("FATAL"),
+                "the server has not logged a fatal error"
+            );
             Ok(())
         })
         .await;
@@ -442,12 +445,16 @@ async fn check_push_exit_codes(fixture: &RecoveryFixture) -> Result<()> {
     let archiver = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'archiver'";
     let before = server.value(archiver).await?;
     fixture.script(|script| script.accepts_pushes = true);
-    wait_until("all segments are archived once pushes succeed", DEADLINE, || async {
-        let waiting = "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'";
-        let waiting = server.value(waiting).await?;
-        ensure!(waiting == "0", "{waiting} files await archiving");
-        Ok(())
-    })
+    wait_until(
+        "all segments are archived once pushes succeed",
+        DEADLINE,
+        || async {
+            let waiting = "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'";
+            let waiting = server.value(waiting).await?;
+            ensure!(waiting == "0", "{waiting} files await archiving");
+            Ok(())
+        },
+    )
     .await
     .with_context(|| server.log())?;
     ensure!(

@@ -113,7 +113,10 @@ async fn expand_and_contract_survive_failover_during_backfill() -> Result<()> {
         let filled = "SELECT count(*) FROM orders WHERE id < 10000 AND pgctl_new_amount IS NOT NULL";
         let filled: u64 = value(&watcher, filled).await?.parse()?;
         ensure!(filled > 0, "no row has been backfilled yet");
-        ensure!(filled < 4000, "the backfill has already finished, so this run is inconclusive");
+        ensure!(
+            filled < 4000,
+            "the backfill has already finished, so this run is inconclusive"
+        );
         Ok(())
     })
     .await?;
@@ -197,7 +200,10 @@ async fn expand_and_contract_survive_failover_during_backfill() -> Result<()> {
     }
     let wrong = "SELECT count(*) FROM public.orders WHERE id < 10000 AND amount <> CASE WHEN id <= 10 THEN id / 100.0 + 0.5 \
                  ELSE id / 100.0 END";
-    ensure!(value(&client, wrong).await? == "0", "some rows have unexpected amounts");
+    ensure!(
+        value(&client, wrong).await? == "0",
+        "some rows have unexpected amounts"
+    );
     let kinds = "SELECT string_agg(format_type(atttypid, atttypmod), ' ' ORDER BY attname) FROM pg_attribute \
                  WHERE attrelid = 'public.orders'::regclass AND attname IN ('id', 'amount', 'seen')";
     let kinds = value(&client, kinds).await?;

@@ -164,7 +164,10 @@ async fn check_fence_test_command(fixture: &Fixture, pdu: &Pdu) -> Result<()> {
     let target = &fixture.standbys[0];
     let test = json(&fixture.cluster, &["fence", "test", target]).await?;
     let results = test["results"].as_array().context("results")?;
-    ensure!(results.len() == 2, "expected a result from each of the other agents: {test}");
+    ensure!(
+        results.len() == 2,
+        "expected a result from each of the other agents: {test}"
+    );
     ensure!(results.iter().all(|result| result["power"] == "on"), "{test}");
     ensure!(
         !test.to_string().contains("hunter2"),
@@ -216,7 +219,10 @@ async fn check_manual_fence(fixture: &Fixture) -> Result<()> {
         .pgctl_ok(&["fence", standby, "--reason", "memory errors", "--yes"])
         .await?;
     wait_until("the fenced server is stopped", RECOVERY_TIMEOUT, || async {
-        ensure!(cluster.node(standby).postmaster_pid().is_none(), "the server is still running");
+        ensure!(
+            cluster.node(standby).postmaster_pid().is_none(),
+            "the server is still running"
+        );
         let member_status = member(cluster, standby).await?.context("a member")?;
         ensure!(
             member_status["fenced"]["reason"] == "memory errors",
@@ -282,7 +288,10 @@ async fn missing_watchdog_blocks_startup_only_if_required() -> Result<()> {
             log.contains("/nowhere/watchdog") && log.contains("cannot be used"),
             "{log}"
         );
-        ensure!(cluster.node("n1").agent_pid().is_none(), "the agent is still running");
+        ensure!(
+            cluster.node("n1").agent_pid().is_none(),
+            "the agent is still running"
+        );
         Ok(())
     })
     .await?;

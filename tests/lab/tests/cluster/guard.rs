@@ -16,7 +16,10 @@ async fn wait_for_server_exit(node: &Node) -> Result<()> {
             .filter(|process| process.alive() && process.name.starts_with("postgres"))
             .map(|process| format!("{} {}", process.pid, process.name))
             .collect();
-        ensure!(remaining.is_empty(), "these server processes are still running: {remaining:?}");
+        ensure!(
+            remaining.is_empty(),
+            "these server processes are still running: {remaining:?}"
+        );
         Ok(())
     })
     .await
@@ -61,9 +64,7 @@ async fn check_guard_replacement(name: &str, signal: Signal) -> Result<()> {
     let fixture = Fixture::start(&lab, name, |cluster| cluster.timing("default")).await?;
     let first = fixture.first_primary.clone();
     let node = fixture.cluster.node(&first);
-    let guard = node
-        .guard_pid()
-        .context("the primary has no guard")?;
+    let guard = node.guard_pid().context("the primary has no guard")?;
     let server = node.postmaster_pid().context("a running server")?;
     lab::processes::signal(guard, signal)?;
     wait_until("a new guard is running", RECOVERY_TIMEOUT, || async {
@@ -107,7 +108,10 @@ async fn kernel_lease_blocks_clients_if_agent_and_guard_freeze() -> Result<()> {
     lab::processes::signal(guard, Signal::SIGSTOP)?;
     let frozen = node.signal_agent(Signal::SIGSTOP)?;
     wait_until("the old primary is unreachable", RECOVERY_TIMEOUT, || async {
-        ensure!(node.sql("SELECT 1").await.is_err(), "the old primary still answers queries");
+        ensure!(
+            node.sql("SELECT 1").await.is_err(),
+            "the old primary still answers queries"
+        );
         Ok(())
     })
     .await?;

@@ -109,7 +109,10 @@ async fn killed_backend_loses_no_commit() -> Result<()> {
     let rows = first.sql(clients).await?;
     let backend = rows.into_iter().flatten().flatten().next();
     let backend: i32 = backend.context("no client is connected")?.parse()?;
-    let backend = first.host().outer_pid(backend).context("the backend is not running")?;
+    let backend = first
+        .host()
+        .outer_pid(backend)
+        .context("the backend is not running")?;
     let killed = Mono::now();
     lab::processes::signal(backend, Signal::SIGKILL)?;
     fixture.writable_after(killed).await?;
@@ -161,7 +164,10 @@ async fn crashing_primary_is_replaced_and_restarted_with_backoff() -> Result<()>
 async fn restart_agent(fixture: &mut Fixture, name: &str) -> Result<()> {
     fixture.cluster.node(name).signal_agent(Signal::SIGTERM)?;
     wait_until("the agent has exited", RECOVERY_TIMEOUT, || async {
-        ensure!(fixture.cluster.node(name).agent_pid().is_none(), "the agent is still running");
+        ensure!(
+            fixture.cluster.node(name).agent_pid().is_none(),
+            "the agent is still running"
+        );
         Ok(())
     })
     .await?;

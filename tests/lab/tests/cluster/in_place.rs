@@ -108,7 +108,11 @@ impl RestoreFixture {
         );
         for other in self.cluster.data_nodes().filter(|other| other.name() != node) {
             let response = sql::value(other.pg_address()?, "SELECT 1").await;
-            ensure!(response.is_err(), "the server of {} is running during the restore", other.name());
+            ensure!(
+                response.is_err(),
+                "the server of {} is running during the restore",
+                other.name()
+            );
         }
         Ok(())
     }
@@ -129,7 +133,10 @@ impl RestoreFixture {
     async fn kill_agent(&mut self, name: &str) -> Result<()> {
         self.cluster.node(name).signal_agent(Signal::SIGKILL)?;
         wait_until("the agent is gone", RECOVERY_TIMEOUT, || async {
-            ensure!(self.cluster.node(name).agent_pid().is_none(), "the agent is still running");
+            ensure!(
+                self.cluster.node(name).agent_pid().is_none(),
+                "the agent is still running"
+            );
             Ok(())
         })
         .await?;
@@ -465,10 +472,7 @@ async fn extracts_table_and_blocks_copy_from_archiving() -> Result<()> {
     );
     let file = format!("{home}/all.dump");
     restore_host.pgctl(&[&scratch[..], &["--database", "postgres", "--dump", &file]].concat())?;
-    ensure!(
-        std::fs::metadata(&file)?.len() > 1000,
-        "the dump is too small"
-    );
+    ensure!(std::fs::metadata(&file)?.len() > 1000, "the dump is too small");
     let leftovers: Vec<String> = std::fs::read_dir(&home)?
         .flatten()
         .map(|entry| entry.file_name().to_string_lossy().into_owned())
@@ -480,7 +484,10 @@ async fn extracts_table_and_blocks_copy_from_archiving() -> Result<()> {
     restore_host.restore(&["--to-lsn", &fixture.lsn_at_2500_rows])?;
     restore_host.start().await?;
     let delta_args = ["--delta", "--to-lsn", &fixture.lsn_at_2000_rows];
-    ensure!(restore_host.restore(&delta_args).is_err(), "a delta restore overwrote the files of a running server");
+    ensure!(
+        restore_host.restore(&delta_args).is_err(),
+        "a delta restore overwrote the files of a running server"
+    );
     let into = restore_host.into.display().to_string();
     let stop = ["-D", &into, "-m", "fast", "-w", "stop"];
     restore_host.run(&restore_host.bin_dir.join("pg_ctl"), &stop)?;

@@ -153,13 +153,17 @@ async fn logical_slot_survives_failover_on_every_version() -> Result<()> {
             .find(|other| **other != second)
             .context("three nodes")?;
         let copies = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'reader'";
-        wait_until("the copy is dropped along with the slot", RECOVERY_TIMEOUT, || async {
-            ensure!(
-                sql::value(address_of(&fixture, other)?, copies).await? == "0",
-                "the copy still exists"
-            );
-            Ok(())
-        })
+        wait_until(
+            "the copy is dropped along with the slot",
+            RECOVERY_TIMEOUT,
+            || async {
+                ensure!(
+                    sql::value(address_of(&fixture, other)?, copies).await? == "0",
+                    "the copy still exists"
+                );
+                Ok(())
+            },
+        )
         .await?;
         let create = "SELECT pg_create_logical_replication_slot('reader', 'test_decoding')";
         sql::query(address_of(&fixture, &second)?, create).await?;

@@ -139,11 +139,15 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
         UNION ALL SELECT 'publication', pubname FROM pg_publication
         UNION ALL SELECT 'event trigger', evtname FROM pg_event_trigger
         UNION ALL SELECT 'role', rolname FROM pg_roles WHERE rolname = 'pgctl_upgrade'";
-    let gone = wait_until("the upgrade's database objects are removed", RECOVERY_TIMEOUT, || async {
-        let leftovers = sql::query(last, leftovers).await?;
-        ensure!(leftovers.is_empty(), "{leftovers:?}");
-        Ok(())
-    });
+    let gone = wait_until(
+        "the upgrade's database objects are removed",
+        RECOVERY_TIMEOUT,
+        || async {
+            let leftovers = sql::query(last, leftovers).await?;
+            ensure!(leftovers.is_empty(), "{leftovers:?}");
+            Ok(())
+        },
+    );
     gone.await.with_context(|| logs(&fixture))?;
     sql::query(last, "CREATE TABLE shop.late (x int)").await?;
 
@@ -186,17 +190,25 @@ async fn check_abort_cleans_up(fixture: &Fixture, to: &str) -> Result<()> {
     })
     .await?;
     fixture.cluster.pgctl_ok(&["upgrade", "abort", "--yes"]).await?;
-    wait_until("the new cluster's files are removed", RECOVERY_TIMEOUT, || async {
-        for (old, new) in &data_dirs {
-            let siblings = std::fs::read_dir(old.parent().context("the data directory has no parent")?)?;
-            for entry in siblings {
-                let path = entry?.path().display().to_string();
-                ensure!(!path.starts_with(new), "{path} still exists");
+    wait_until(
+        "the new cluster's files are removed",
+        RECOVERY_TIMEOUT,
+        || async {
+            for (old, new) in &data_dirs {
+                let siblings = std::fs::read_dir(old.parent().context("the data directory has no parent")?)?;
+                for entry in siblings {
+                    let path = entry?.path().display().to_string();
+                    ensure!(!path.starts_with(new), "{path} still exists");
+                }
+                ensure!(
+                    old.join("PG_VERSION").exists(),
+                    "the old data directory {} was removed",
+                    old.display()
+                );
             }
-            ensure!(old.join("PG_VERSION").exists(), "the old data directory {} was removed", old.display());
-        }
-        Ok(())
-    })
+            Ok(())
+        },
+    )
     .await
     .with_context(|| logs(fixture))
 }

@@ -105,7 +105,9 @@ async fn wiped_node_gets_new_id_and_duplicate_is_rejected() -> Result<()> {
     let state = fixture.cluster.node(&wiped).config.node.state_dir.clone();
     let data = fixture.cluster.node(&wiped).data_dir()?.to_owned();
     let node_id = async |cluster: &Cluster| {
-        let member_status = member(cluster, &wiped).await?.context("the wiped node is not a member")?;
+        let member_status = member(cluster, &wiped)
+            .await?
+            .context("the wiped node is not a member")?;
         member_status["id"].as_u64().context("a number")
     };
     // Repeat, to check that the first join request is not mistaken for the second.
@@ -259,10 +261,16 @@ async fn four_nodes_shrink_to_one_with_a_node_down() -> Result<()> {
         "the returning node knows of its removal",
         RECOVERY_TIMEOUT,
         || async {
-            ensure!(!down.endpoint_is_ok("/replica").await, "the removed node passes the /replica check");
+            ensure!(
+                !down.endpoint_is_ok("/replica").await,
+                "the removed node passes the /replica check"
+            );
             let response = format!("{:?}", down.http("/replica").await?);
             ensure!(response.contains("was removed"), "{response}");
-            ensure!(down.postmaster_pid().is_none(), "the removed node's server is running");
+            ensure!(
+                down.postmaster_pid().is_none(),
+                "the removed node's server is running"
+            );
             Ok(())
         },
     )

@@ -177,19 +177,23 @@ async fn check_member_tags(fixture: &Fixture) -> Result<()> {
             "nosync=true",
         ])
         .await?;
-    wait_until("the tagged standby streams from the other standby", RECOVERY_TIMEOUT, || async {
-        let topology = cluster.pgctl_ok(&["topology"]).await?;
-        // Skip the first line, which describes the cluster.
-        let depth = |name: &str| topology.lines().skip(1).find_map(|line| line.find(name));
-        ensure!(depth(downstream) > depth(upstream), "{topology}");
-        let status = cluster.pgctl_ok(&["list"]).await?;
-        ensure!(status.contains(&format!("ANY 1 ({upstream})")), "{status}");
-        ensure!(
-            !cluster.node(downstream).endpoint_is_ok("/replica").await,
-            "{downstream} passes the /replica check"
-        );
-        Ok(())
-    })
+    wait_until(
+        "the tagged standby streams from the other standby",
+        RECOVERY_TIMEOUT,
+        || async {
+            let topology = cluster.pgctl_ok(&["topology"]).await?;
+            // Skip the first line, which describes the cluster.
+            let depth = |name: &str| topology.lines().skip(1).find_map(|line| line.find(name));
+            ensure!(depth(downstream) > depth(upstream), "{topology}");
+            let status = cluster.pgctl_ok(&["list"]).await?;
+            ensure!(status.contains(&format!("ANY 1 ({upstream})")), "{status}");
+            ensure!(
+                !cluster.node(downstream).endpoint_is_ok("/replica").await,
+                "{downstream} passes the /replica check"
+            );
+            Ok(())
+        },
+    )
     .await?;
     // A delayed standby lags on purpose and is still healthy.
     cluster

@@ -119,6 +119,9 @@ async fn old_primary_stops_acknowledging_before_new_one_starts() -> Result<()> {
     all.acks.extend(pinned.acks);
     all.unknown.extend(pinned.unknown);
     let verdict = verify(fixture.cluster.node(&primary).pg_address()?, &all).await?;
-    ensure!(verdict.is_clean(), "rows were lost, duplicated or fabricated: {verdict:?}");
+    ensure!(
+        verdict.is_clean(),
+        "rows were lost, duplicated or fabricated: {verdict:?}"
+    );
     Ok(())
 }

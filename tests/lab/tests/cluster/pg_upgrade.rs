@@ -148,16 +148,23 @@ async fn crash_agent_during_conversion(fixture: &mut Fixture, old_servers: &[Soc
         wait_for_phase(fixture, "converting").await?;
         let data = fixture.cluster.node(&primary).data_dir()?;
         let parent_dir = data.parent().context("the data directory has no parent")?;
-        wait_until("pg_upgrade has started the new server", RECOVERY_TIMEOUT, || async {
-            let mut entries = std::fs::read_dir(parent_dir)?.flatten().map(|entry| entry.path());
-            let converting_dir = entries.find(|path| {
-                path.extension()
-                    .is_some_and(|extension| extension == "converting")
-            });
-            let converting_dir = converting_dir.context("the conversion has not started")?;
-            ensure!(converting_dir.join("postmaster.pid").exists(), "the new server is not running yet");
-            Ok(())
-        })
+        wait_until(
+            "pg_upgrade has started the new server",
+            RECOVERY_TIMEOUT,
+            || async {
+                let mut entries = std::fs::read_dir(parent_dir)?.flatten().map(|entry| entry.path());
+                let converting_dir = entries.find(|path| {
+                    path.extension()
+                        .is_some_and(|extension| extension == "converting")
+                });
+                let converting_dir = converting_dir.context("the conversion has not started")?;
+                ensure!(
+                    converting_dir.join("postmaster.pid").exists(),
+                    "the new server is not running yet"
+                );
+                Ok(())
+            },
+        )
         .await?;
         fixture.cluster.node(&primary).signal_agent(Signal::SIGKILL)
     };

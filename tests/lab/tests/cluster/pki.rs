@@ -81,11 +81,17 @@ async fn external_ca_replaces_cluster_secret() -> Result<()> {
         let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
         ensure!(!refused.status.success() && stderr.contains(expected), "{stderr}");
     }
-    cluster.node_mut(&next).power_off().context("could not power off the primary")?;
+    cluster
+        .node_mut(&next)
+        .power_off()
+        .context("could not power off the primary")?;
     cluster.secret = Some(authority.user_credential(lab.dir(), "ann.viewer")?);
     lab::wait_until("another node is primary", RECOVERY_TIMEOUT, async || {
         let primary = cluster.primary().await?;
-        ensure!(primary != next, "{primary} is powered off, but is reported as primary");
+        ensure!(
+            primary != next,
+            "{primary} is powered off, but is reported as primary"
+        );
         Ok(())
     })
     .await

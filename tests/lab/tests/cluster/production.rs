@@ -294,7 +294,10 @@ async fn stuck_consumer_archiver_or_client_cannot_block_switchover() -> Result<(
     let client = session(second, "postgres", "").await?;
     let backend = client.query_one("SELECT pg_backend_pid()", &[]).await?.get(0);
     lab::processes::signal(
-        second.host().outer_pid(backend).context("the backend is not running")?,
+        second
+            .host()
+            .outer_pid(backend)
+            .context("the backend is not running")?,
         Signal::SIGSTOP,
     )?;
     cluster.pgctl_ok(&["switchover", "--to", "n3", "--yes"]).await?;

@@ -171,7 +171,10 @@ async fn interrupted_rewind_falls_back_to_reinit() -> Result<()> {
             ensure!(text.contains("need to copy"), "pg_rewind has not started copying");
             let processes = fixture.cluster.node(&first).host().processes();
             let rewind = processes.iter().find(|process| process.name == "pg_rewind");
-            lab::processes::signal(rewind.context("pg_rewind has already exited")?.pid, Signal::SIGKILL)?;
+            lab::processes::signal(
+                rewind.context("pg_rewind has already exited")?.pid,
+                Signal::SIGKILL,
+            )?;
             Ok(())
         },
     )
@@ -222,13 +225,17 @@ async fn keeps_data_while_no_source_is_reachable() -> Result<()> {
     })
     .await?;
     // Wait for more attempts than a rewind gets before the agent falls back to reinitializing.
-    wait_until("the agent has made several attempts", RECOVERY_TIMEOUT, || async {
-        let log = fixture.cluster.node(&first).log_tail(100_000);
-        let tried =
-            log.matches("could not perform an action").count() + log.matches("failed job=\"rewind\"").count();
-        ensure!(tried >= 5, "only {tried} attempts so far");
-        Ok(())
-    })
+    wait_until(
+        "the agent has made several attempts",
+        RECOVERY_TIMEOUT,
+        || async {
+            let log = fixture.cluster.node(&first).log_tail(100_000);
+            let tried = log.matches("could not perform an action").count()
+                + log.matches("failed job=\"rewind\"").count();
+            ensure!(tried >= 5, "only {tried} attempts so far");
+            Ok(())
+        },
+    )
     .await?;
     ensure!(
         events(&fixture.cluster, "data-set-aside").await?.is_empty(),

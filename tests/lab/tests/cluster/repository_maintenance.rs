@@ -46,13 +46,22 @@ async fn queue_limit_discards_wal_and_triggers_full_backup() -> Result<()> {
     };
     wait_until("the oldest segments are discarded", RECOVERY_TIMEOUT, || async {
         let page = cluster.node(&primary).http("/metrics").await?.body;
-        ensure!(metric(&page, "pgctl_archive_given_up_segments") > 0, "no segment has been discarded yet");
-        ensure!(metric(&page, "pgctl_archive_ready_files") <= 17, "too many segments await archiving");
+        ensure!(
+            metric(&page, "pgctl_archive_given_up_segments") > 0,
+            "no segment has been discarded yet"
+        );
+        ensure!(
+            metric(&page, "pgctl_archive_ready_files") <= 17,
+            "too many segments await archiving"
+        );
         Ok(())
     })
     .await?;
     wait_until("the discarded WAL is reported", RECOVERY_TIMEOUT, || async {
-        ensure!(!events(&cluster, "wal-given-up").await?.is_empty(), "there is no wal-given-up event yet");
+        ensure!(
+            !events(&cluster, "wal-given-up").await?.is_empty(),
+            "there is no wal-given-up event yet"
+        );
         Ok(())
     })
     .await?;
@@ -215,14 +224,18 @@ async fn runs_expire_verify_and_dump_on_schedule() -> Result<()> {
         sql::query(address, "INSERT INTO filler VALUES (1)").await?;
         wait_until_archived(&cluster, &primary).await?;
     }
-    wait_until("both repositories have the segments", RECOVERY_TIMEOUT, || async {
-        let waits = sql::value(
-            address,
-            "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'",
-        );
-        ensure!(waits.await? == "0", "some segments still await archiving");
-        Ok(())
-    })
+    wait_until(
+        "both repositories have the segments",
+        RECOVERY_TIMEOUT,
+        || async {
+            let waits = sql::value(
+                address,
+                "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'",
+            );
+            ensure!(waits.await? == "0", "some segments still await archiving");
+            Ok(())
+        },
+    )
     .await?;
     let damaged = newest_segment(&local_repository)?;
     let mut bytes = fs::read(&damaged)?;
@@ -295,7 +308,10 @@ async fn damaged_object_is_quarantined_and_replaced() -> Result<()> {
     wait_until_archived(&cluster, &primary).await?;
     let message = wait_until("the repair is reported", RECOVERY_TIMEOUT, || async {
         let message = events(&cluster, "wal-mended").await?;
-        message.first().cloned().context("there is no wal-mended event yet")
+        message
+            .first()
+            .cloned()
+            .context("there is no wal-mended event yet")
     })
     .await?;
     ensure!(

@@ -192,12 +192,16 @@ async fn lossy_failover_requires_accept_data_loss() -> Result<()> {
     fixture.cluster.node_mut(&current_standby).power_off()?;
     fixture.cluster.node_mut(&lagging).start().await?;
     let preview = ["failover", "--to", &lagging, "--preview"];
-    wait_until("the preview reports the target as ready", RECOVERY_TIMEOUT, || async {
-        let risk = json(&fixture.cluster, &preview).await?;
-        ensure!(risk["target_ready"] == true, "{risk}");
-        ensure!(risk["acknowledged_is_safe"] == false, "{risk}");
-        Ok(())
-    })
+    wait_until(
+        "the preview reports the target as ready",
+        RECOVERY_TIMEOUT,
+        || async {
+            let risk = json(&fixture.cluster, &preview).await?;
+            ensure!(risk["target_ready"] == true, "{risk}");
+            ensure!(risk["acknowledged_is_safe"] == false, "{risk}");
+            Ok(())
+        },
+    )
     .await?;
     let preview_text = fixture.cluster.pgctl_ok(&preview).await?;
     ensure!(preview_text.contains("at risk: "), "{preview_text}");

@@ -109,7 +109,10 @@ async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()>
         shop("DELETE FROM events; UPDATE customers SET id = 2").await?;
         let changed = content()?;
         let clean = [&both[..], &["--clean"]].concat();
-        ensure!(restore(source, &clean).is_err(), "the restore must fail on the violated foreign key");
+        ensure!(
+            restore(source, &clean).is_err(),
+            "the restore must fail on the violated foreign key"
+        );
         ensure!(
             content()? == changed,
             "{source:?} changed the database and failed"

@@ -368,7 +368,10 @@ async fn plan_traces_statements_and_janitor_repairs_leftovers() -> Result<()> {
     let failed = client
         .batch_execute("CREATE UNIQUE INDEX CONCURRENTLY corpse ON orders (customer)")
         .await;
-    ensure!(failed.is_err(), "the unique index build should fail on duplicate customers");
+    ensure!(
+        failed.is_err(),
+        "the unique index build should fail on duplicate customers"
+    );
     client.batch_execute("DELETE FROM orders WHERE id > 100").await?;
     let reader = rollout_fixture.primary("app").await?;
     reader
@@ -421,11 +424,15 @@ async fn plan_traces_statements_and_janitor_repairs_leftovers() -> Result<()> {
         .await?;
     ensure!(!repaired.contains("not repaired"), "{repaired}");
     // Only an operator can decide whether the remaining objects are still needed.
-    wait_until("only the leftovers that need an operator remain", RECOVERY_TIMEOUT, || async {
-        let found = kinds(rollout_fixture.fixture.cluster.pgctl_ok(&args).await?)?;
-        ensure!(found == ["orphaned-trigger", "shadow-column"], "{found:?}");
-        Ok(())
-    })
+    wait_until(
+        "only the leftovers that need an operator remain",
+        RECOVERY_TIMEOUT,
+        || async {
+            let found = kinds(rollout_fixture.fixture.cluster.pgctl_ok(&args).await?)?;
+            ensure!(found == ["orphaned-trigger", "shadow-column"], "{found:?}");
+            Ok(())
+        },
+    )
     .await?;
     rollout_fixture.fixture.finish().await?;
     Ok(())

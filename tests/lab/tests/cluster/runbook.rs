@@ -84,11 +84,15 @@ async fn released_runbook_works_and_forwards_old_ports() -> Result<()> {
     let last = writable_server(&all).await?;
     ensure!(new_addresses.contains(&last), "clients are at {last}");
     let list = ["--endpoint", &new_agent_endpoint(&fixture), "list"];
-    wait_until("the new cluster has a streaming standby", RECOVERY_TIMEOUT, || async {
-        let list = fixture.cluster.pgctl_ok(&list).await?;
-        ensure!(list.contains("streaming"), "{list}");
-        Ok(())
-    })
+    wait_until(
+        "the new cluster has a streaming standby",
+        RECOVERY_TIMEOUT,
+        || async {
+            let list = fixture.cluster.pgctl_ok(&list).await?;
+            ensure!(list.contains("streaming"), "{list}");
+            Ok(())
+        },
+    )
     .await?;
     ensure!(
         writable_server(&old_servers).await? == last,

@@ -56,17 +56,21 @@ async fn another_node_retries_lost_backup_exactly_once() -> Result<()> {
         "the backup runs on the primary although there are standbys"
     );
     // Wait until the backup is in progress.
-    wait_until("the repository has a part of the backup", RECOVERY_TIMEOUT, || async {
-        let copying = std::process::Command::new("find")
-            .args([
-                repository.as_os_str(),
-                "-path".as_ref(),
-                "*/backups/*/parts/*".as_ref(),
-            ])
-            .output()?;
-        ensure!(!copying.stdout.is_empty(), "no part is stored yet");
-        Ok(())
-    })
+    wait_until(
+        "the repository has a part of the backup",
+        RECOVERY_TIMEOUT,
+        || async {
+            let copying = std::process::Command::new("find")
+                .args([
+                    repository.as_os_str(),
+                    "-path".as_ref(),
+                    "*/backups/*/parts/*".as_ref(),
+                ])
+                .output()?;
+            ensure!(!copying.stdout.is_empty(), "no part is stored yet");
+            Ok(())
+        },
+    )
     .await?;
     cluster.node_mut(&first).power_off()?;
     cluster.pgctl_ok(&["config", "set", "backup_rate_mb=0"]).await?;
@@ -231,6 +235,9 @@ async fn scheduled_drills_alternate_repositories_and_cover_older_backups() -> Re
             ensure!(text.contains(&expected), "{expected:?} is not in {text}");
         }
     }
-    ensure!(events(&cluster, "drill-failed").await?.is_empty(), "a drill failed");
+    ensure!(
+        events(&cluster, "drill-failed").await?.is_empty(),
+        "a drill failed"
+    );
     Ok(())
 }

@@ -167,7 +167,10 @@ async fn check_invitation(cluster: &mut Cluster) -> Result<()> {
     );
     let secret = std::fs::read_to_string(cluster.secret.as_ref().context("the cluster has no secret")?)?;
     let fetched = cluster.pgctl_ok(&["secret", "fetch", path]).await?;
-    ensure!(fetched.trim() == secret.trim(), "the fetched secret differs from the cluster's");
+    ensure!(
+        fetched.trim() == secret.trim(),
+        "the fetched secret differs from the cluster's"
+    );
     let again = cluster.pgctl(&["secret", "fetch", path]).await?;
     let output = String::from_utf8_lossy(&again.stderr).into_owned();
     ensure!(

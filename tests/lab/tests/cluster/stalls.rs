@@ -112,20 +112,24 @@ async fn slow_disk_is_measured_and_causes_no_failover() -> Result<()> {
     let before = epoch(&fixture.cluster).await?;
     let node = fixture.cluster.node("n1");
     let slow = SlowDisk::start(node, &disk)?;
-    wait_until("the agent has measured the slow fsync", RECOVERY_TIMEOUT, || async {
-        // Each command appends an entry to the Raft log.
-        for command in ["pause", "resume"] {
-            fixture.cluster.pgctl_ok(&[command]).await?;
-        }
-        let page = node.http("/metrics").await?.body;
-        let line = page
-            .lines()
-            .find(|line| line.starts_with("pgctl_raft_log_fsync_p99_seconds"))
-            .context("a metric")?;
-        let seconds: f64 = line.rsplit(' ').next().unwrap_or_default().parse()?;
-        ensure!(seconds > 0.1, "{line}");
-        Ok(())
-    })
+    wait_until(
+        "the agent has measured the slow fsync",
+        RECOVERY_TIMEOUT,
+        || async {
+            // Each command appends an entry to the Raft log.
+            for command in ["pause", "resume"] {
+                fixture.cluster.pgctl_ok(&[command]).await?;
+            }
+            let page = node.http("/metrics").await?.body;
+            let line = page
+                .lines()
+                .find(|line| line.starts_with("pgctl_raft_log_fsync_p99_seconds"))
+                .context("a metric")?;
+            let seconds: f64 = line.rsplit(' ').next().unwrap_or_default().parse()?;
+            ensure!(seconds > 0.1, "{line}");
+            Ok(())
+        },
+    )
     .await?;
     // Wait for many lease durations.
     tokio::time::sleep(Duration::from_secs(8)).await;

@@ -28,8 +28,8 @@ pub fn mount_tablespace_fs(node: &Node, tablespace_dir: &Path) -> Result<bool> {
     let options = format!("size=256m,mode=700,uid={},gid={}", owner.uid, owner.gid);
     let dir = tablespace_dir.to_str().context("the path is not UTF-8")?;
     let mounted = run_on_host(node, "mount", &["-t", "tmpfs", "-o", &options, "tmpfs", dir]);
-    if let Err(expected_error) = &mounted {
-        lab::skip("mount", format!("{expected_error:#}"));
+    if let Err(error) = &mounted {
+        lab::skip("mount", format!("{error:#}"));
     }
     Ok(mounted.is_ok())
 }
@@ -152,7 +152,10 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
         "{full} {last}"
     );
     if binaries::major_version(&binaries::newest_postgres()?) >= 17 {
-        ensure!(last["parent"] == full["id"], "{last} is not an incremental backup based on {full}");
+        ensure!(
+            last["parent"] == full["id"],
+            "{last} is not an incremental backup based on {full}"
+        );
     }
     let content = fixture.value(CONTENT).await?;
     wait_until_archived(&fixture.cluster, &fixture.primary).await?;
@@ -201,7 +204,10 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
     fs::write(other.join("somebodys"), "x")?;
     for (invalid_map, expected_error) in [(&map, "is not empty"), (&in_data, "the data directory")] {
         let refused = restore_host.restore(&["--tablespace-map", invalid_map]).err();
-        let output = format!("{:#}", refused.context("the invalid tablespace map was accepted")?);
+        let output = format!(
+            "{:#}",
+            refused.context("the invalid tablespace map was accepted")?
+        );
         ensure!(output.contains(expected_error), "{output}");
     }
     ensure!(

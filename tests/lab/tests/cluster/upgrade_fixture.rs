@@ -133,7 +133,10 @@ pub async fn writable_server(servers: &[SocketAddr]) -> Result<SocketAddr> {
             found.insert(SocketAddr::new(server.ip(), port.parse()?));
         }
     }
-    ensure!(found.len() == 1, "expected exactly one writable server, found {found:?}");
+    ensure!(
+        found.len() == 1,
+        "expected exactly one writable server, found {found:?}"
+    );
     found.pop_first().context("no server is writable")
 }
 

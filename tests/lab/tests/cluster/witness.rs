@@ -34,12 +34,18 @@ async fn two_nodes_without_witness_never_fail_over() -> Result<()> {
     let waited = fixture
         .writer
         .wait_for_ack_after(in_flight_deadline, Duration::from_secs(10));
-    ensure!(waited.await.is_err(), "a write was acknowledged although one of two nodes is no majority");
+    ensure!(
+        waited.await.is_err(),
+        "a write was acknowledged although one of two nodes is no majority"
+    );
     let refused = fixture
         .cluster
         .pgctl(&["failover", "--to", &second, "--yes"])
         .await?;
-    ensure!(!refused.status.success(), "a failover without a majority was accepted");
+    ensure!(
+        !refused.status.success(),
+        "a failover without a majority was accepted"
+    );
     fixture.cluster.node_mut(&first).start().await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     fixture.finish().await?;

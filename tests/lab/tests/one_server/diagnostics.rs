@@ -96,7 +96,10 @@ async fn detects_problems_only_after_they_are_introduced() -> Result<()> {
             .with_context(|| statement.to_owned())?;
     }
     let unique = sql::query(server.address, "CREATE UNIQUE INDEX CONCURRENTLY i ON t (a)").await;
-    ensure!(unique.is_err(), "the unique index build should fail on duplicate rows");
+    ensure!(
+        unique.is_err(),
+        "the unique index build should fail on duplicate rows"
+    );
     let hba = "host all all 10.0.0.0/8 md5\nhost all all 10.0.0.0/8 scram-sha-256\nhost all all all trust\nhost nonsense\n";
     std::fs::write(server.data_dir().join("pg_hba.conf"), hba)?;
 

@@ -133,13 +133,17 @@ async fn check_virtual_ip(first: &Machine<'_>, second: &Machine<'_>) -> Result<(
         "psql -h {VIRTUAL_IP} -U postgres -XAtc 'SELECT inet_server_addr() IS NOT NULL, current_setting($$cluster_name$$)'"
     );
     let wait_for_virtual_ip = async |machine: &Machine<'_>, client: &Machine<'_>| {
-        wait_until("the virtual IP is on the primary's machine", MACHINE_TIMEOUT, || async {
-            let addresses = machine.run("ip -brief address show dev host0")?;
-            ensure!(addresses.contains(VIRTUAL_IP), "{}: {addresses}", machine.name);
-            client
-                .run(&format!("PGCONNECT_TIMEOUT=2 {connect_command}"))
-                .map(drop)
-        })
+        wait_until(
+            "the virtual IP is on the primary's machine",
+            MACHINE_TIMEOUT,
+            || async {
+                let addresses = machine.run("ip -brief address show dev host0")?;
+                ensure!(addresses.contains(VIRTUAL_IP), "{}: {addresses}", machine.name);
+                client
+                    .run(&format!("PGCONNECT_TIMEOUT=2 {connect_command}"))
+                    .map(drop)
+            },
+        )
         .await
     };
     wait_for_virtual_ip(first, second).await?;
@@ -165,11 +169,15 @@ async fn check_virtual_ip(first: &Machine<'_>, second: &Machine<'_>) -> Result<(
     );
     // A frozen agent cannot release the address, so the kernel must expire it.
     second.run("systemctl kill --signal=SIGSTOP --kill-whom=main pgctl-agent")?;
-    wait_until("the frozen agent's machine has lost the virtual IP", MACHINE_TIMEOUT, || async {
-        let addresses = second.run("ip -brief address show dev host0")?;
-        ensure!(!addresses.contains(VIRTUAL_IP), "{addresses}");
-        Ok(())
-    })
+    wait_until(
+        "the frozen agent's machine has lost the virtual IP",
+        MACHINE_TIMEOUT,
+        || async {
+            let addresses = second.run("ip -brief address show dev host0")?;
+            ensure!(!addresses.contains(VIRTUAL_IP), "{addresses}");
+            Ok(())
+        },
+    )
     .await?;
     // The systemd watchdog may have killed the agent by now, which is fine too.
     let resumed = second.run("systemctl kill --signal=SIGCONT --kill-whom=main pgctl-agent");

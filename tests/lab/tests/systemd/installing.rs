@@ -22,26 +22,31 @@ fn json(machine: &Machine<'_>, command: &str) -> Result<Value> {
 
 /// Waits until there is a writable primary with two synchronous standbys. Returns the primary's index and the epoch.
 async fn wait_until_settled(machine: &Machine<'_>) -> Result<(usize, u64)> {
-    wait_until("there is a primary with two synchronous standbys", MACHINE_TIMEOUT, || async {
-        let cluster = json(machine, "pgctl list")?;
-        let members = cluster["members"].as_array().context("members")?;
-        let count_in_state = |state: &str| members.iter().filter(|member| member["state"] == state).count();
-        let in_sync = members
-            .iter()
-            .filter(|member| member["in_sync_set"] == true)
-            .count();
-        let ready = cluster["writable"] == true
-            && count_in_state("running") == 1
-            && count_in_state("streaming") == 2
-            && in_sync == 2;
-        ensure!(ready, "{}", machine.run("pgctl list")?);
-        let holder = cluster["holder"].as_str().context("a holder")?;
-        let index = members.iter().position(|member| member["name"] == holder);
-        Ok((
-            index.context("a member")?,
-            cluster["epoch"].as_u64().context("an epoch")?,
-        ))
-    })
+    wait_until(
+        "there is a primary with two synchronous standbys",
+        MACHINE_TIMEOUT,
+        || async {
+            let cluster = json(machine, "pgctl list")?;
+            let members = cluster["members"].as_array().context("members")?;
+            let count_in_state =
+                |state: &str| members.iter().filter(|member| member["state"] == state).count();
+            let in_sync = members
+                .iter()
+                .filter(|member| member["in_sync_set"] == true)
+                .count();
+            let ready = cluster["writable"] == true
+                && count_in_state("running") == 1
+                && count_in_state("streaming") == 2
+                && in_sync == 2;
+            ensure!(ready, "{}", machine.run("pgctl list")?);
+            let holder = cluster["holder"].as_str().context("a holder")?;
+            let index = members.iter().position(|member| member["name"] == holder);
+            Ok((
+                index.context("a member")?,
+                cluster["epoch"].as_u64().context("an epoch")?,
+            ))
+        },
+    )
     .await
 }
 
@@ -130,7 +135,10 @@ fn install(machines: &[Machine<'_>]) -> Result<()> {
         .filter(|line| !line.contains(SECRET))
         .map(|line| format!("{line}\n"))
         .collect();
-    ensure!(without_secret != commands, "docs/installation.md no longer creates a secret");
+    ensure!(
+        without_secret != commands,
+        "docs/installation.md no longer creates a secret"
+    );
     for (machine, number) in machines.iter().zip(1..) {
         let edit = EDITOR_SCRIPT.replace("NUMBER", &number.to_string());
         machine.write("/usr/local/bin/edit-node", &edit, 0o755)?;
@@ -233,10 +241,7 @@ async fn reboot(machines: &mut [Machine<'_>]) -> Result<()> {
     let log = machines[primary].run("journalctl --no-pager -b -u pgctl-agent -o cat")?;
     for job in ["rewind", "base backup"] {
         let needed = log.contains(&format!("job=\"{job}\""));
-        ensure!(
-            !needed,
-            "a cleanly stopped server needed a {job}:\n{log}"
-        );
+        ensure!(!needed, "a cleanly stopped server needed a {job}:\n{log}");
     }
     ensure!(
         psql(&machines[now], "SELECT what FROM kept")? == "before the reboot",

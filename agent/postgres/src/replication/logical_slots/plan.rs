@@ -178,6 +178,10 @@ mod tests {
             SlotSyncPlan::default()
         );
         let former = plan(&[slot("upgrade_5", 3)], &primary, false, &BTreeSet::new());
-        assert_eq!(former.remove, ["upgrade_5"], "a former primary's upgrade slot must be removed, or it retains WAL forever");
+        assert_eq!(
+            former.remove,
+            ["upgrade_5"],
+            "a former primary's upgrade slot must be removed, or it retains WAL forever"
+        );
     }
 }

@@ -164,7 +164,10 @@ impl System for Patroni {
         let primary = servers_in_sync(&self.servers()).await?;
         let response = http::get(self.nodes[primary].rest, "/primary", Duration::from_secs(2)).await?;
         if response.status != 200 {
-            anyhow::bail!("the standbys are in sync, but the health endpoint of p{} does not report it as primary", primary + 1);
+            anyhow::bail!(
+                "the standbys are in sync, but the health endpoint of p{} does not report it as primary",
+                primary + 1
+            );
         }
         Ok(primary)
     }

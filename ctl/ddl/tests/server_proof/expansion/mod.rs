@@ -37,7 +37,10 @@ pub struct Fixture {
 
 impl Fixture {
     pub async fn new(server: &Server, setup: &str) -> Fixture {
-        let admin = server.connect().await.expect("connecting to the server should succeed");
+        let admin = server
+            .connect()
+            .await
+            .expect("connecting to the server should succeed");
         admin
             .batch_execute(
                 "DROP SCHEMA IF EXISTS app_v3 CASCADE; DROP SCHEMA IF EXISTS app_v2 CASCADE; DROP SCHEMA IF EXISTS pgctl CASCADE; \
@@ -46,15 +49,30 @@ impl Fixture {
             )
             .await
             .expect("the database should be cleaned up");
-        server.prepare(&admin, "").await.expect("the public schema should be recreated");
+        server
+            .prepare(&admin, "")
+            .await
+            .expect("the public schema should be recreated");
         admin
             .batch_execute("ALTER SCHEMA public OWNER TO app; GRANT USAGE ON SCHEMA public TO program")
             .await
             .expect("the privileges should be granted");
-        admin.batch_execute(VERSIONS_TABLE_SQL).await.expect("the version table should be created");
-        let worker = server.connect().await.expect("connecting to the server should succeed");
-        worker.batch_execute("SET ROLE app").await.expect("SET ROLE should succeed");
-        worker.batch_execute(setup).await.expect("the setup SQL should run");
+        admin
+            .batch_execute(VERSIONS_TABLE_SQL)
+            .await
+            .expect("the version table should be created");
+        let worker = server
+            .connect()
+            .await
+            .expect("connecting to the server should succeed");
+        worker
+            .batch_execute("SET ROLE app")
+            .await
+            .expect("SET ROLE should succeed");
+        worker
+            .batch_execute(setup)
+            .await
+            .expect("the setup SQL should run");
         Fixture { admin, worker }
     }
 

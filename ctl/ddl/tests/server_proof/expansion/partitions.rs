@@ -54,8 +54,13 @@ fn expands_partitioned_table_with_row_movement() {
         assert_eq!(fixture.query_value(invalid).await, "0");
 
         // Both versions update rows and move them between partitions, with values that only the old type can represent.
-        let app = server.connect().await.expect("connecting to the server should succeed");
-        app.batch_execute("SET ROLE program").await.expect("SET ROLE should succeed");
+        let app = server
+            .connect()
+            .await
+            .expect("connecting to the server should succeed");
+        app.batch_execute("SET ROLE program")
+            .await
+            .expect("SET ROLE should succeed");
         for (id, sql, expected) in [
             (3, "UPDATE parts SET amount = 5.4 WHERE id = 3", "1 5.40 5"),
             (3, "UPDATE parts SET day = 3 WHERE id = 3", "3 5.40 5"),
@@ -111,22 +116,37 @@ fn expands_partitioned_table_with_row_movement() {
         assert_eq!(fixture.query_value(differ).await, "0", "the versions differ");
 
         // A reader that names a partition directly also counts as usage.
-        let early = fixture.contraction(Keep::New, Some(1)).await.expect("the steps should be planned");
+        let early = fixture
+            .contraction(Keep::New, Some(1))
+            .await
+            .expect("the steps should be planned");
         tokio::time::sleep(std::time::Duration::from_millis(2_500)).await;
-        let reader = server.connect().await.expect("connecting to the server should succeed");
+        let reader = server
+            .connect()
+            .await
+            .expect("connecting to the server should succeed");
         reader
             .batch_execute("BEGIN; SELECT count(*) FROM parts_2_low")
             .await
             .expect("the reading transaction should start");
-        let refused = fixture.run(&early).await.expect_err("contraction should fail while the removed version is in use");
+        let refused = fixture
+            .run(&early)
+            .await
+            .expect_err("contraction should fail while the removed version is in use");
         assert!(
             error_message(&refused).contains("parts_2_low"),
             "{}",
             error_message(&refused)
         );
-        reader.batch_execute("COMMIT").await.expect("the reading transaction should commit");
+        reader
+            .batch_execute("COMMIT")
+            .await
+            .expect("the reading transaction should commit");
 
-        let contraction = fixture.contraction(Keep::New, None).await.expect("the steps should be planned");
+        let contraction = fixture
+            .contraction(Keep::New, None)
+            .await
+            .expect("the steps should be planned");
         fixture
             .run(&contraction)
             .await
@@ -159,7 +179,11 @@ fn expands_partitioned_table_with_row_movement() {
             .batch_execute("DROP TABLE parts_4")
             .await
             .expect("the partition should be dropped");
-        assert_eq!(fixture.query_value(indexes).await, before, "the indexes must match those before the expansion");
+        assert_eq!(
+            fixture.query_value(indexes).await,
+            before,
+            "the indexes must match those before the expansion"
+        );
         let seen = query_value(&app, "SELECT amount FROM app_v2.parts WHERE id = 900").await;
         assert_eq!(seen, "8", "the views must remain after the contraction");
     });
@@ -183,7 +207,10 @@ fn abort_after_any_step_restores_partitioned_table() {
                 .unwrap_or_else(|error| panic!("after step {done}: {}", error_message(&error)));
             assert_eq!(fixture.schema().await, schema, "after {done} steps");
         }
-        fixture.run(&fixture.plan(CHANGE).await).await.expect("the new version should open");
+        fixture
+            .run(&fixture.plan(CHANGE).await)
+            .await
+            .expect("the new version should open");
         fixture
             .worker
             .batch_execute("CREATE INDEX own ON parts_1 (amount)")
@@ -244,8 +271,14 @@ fn partition_changes_during_expansion_leave_indexes_valid() {
             .batch_execute(create_partition)
             .await
             .expect("the partition should be created");
-        fixture.step(&plan[0]).await.expect("the version should be registered");
-        let refused = fixture.step(&plan[1]).await.expect_err("the step should fail because the partitions changed after planning");
+        fixture
+            .step(&plan[0])
+            .await
+            .expect("the version should be registered");
+        let refused = fixture
+            .step(&plan[1])
+            .await
+            .expect_err("the step should fail because the partitions changed after planning");
         assert!(
             error_message(&refused).contains("expand again"),
             "{}",
@@ -272,7 +305,10 @@ fn partition_changes_during_expansion_leave_indexes_valid() {
                 .await,
             "0"
         );
-        let contraction = fixture.contraction(Keep::New, None).await.expect("the steps should be planned");
+        let contraction = fixture
+            .contraction(Keep::New, None)
+            .await
+            .expect("the steps should be planned");
         fixture
             .run(&contraction)
             .await

@@ -31,7 +31,10 @@ async fn assert_result_type_changed(client: &Client, name: &str) {
 fn prepared_statements_survive_except_select_star_on_tables() {
     on_each_version(async |server| {
         let fixture = Fixture::new(&server, SETUP).await;
-        let old = server.connect().await.expect("connecting to the server should succeed");
+        let old = server
+            .connect()
+            .await
+            .expect("connecting to the server should succeed");
         old.batch_execute(
             "SET ROLE program; PREPARE named AS SELECT id, amount, note FROM orders WHERE id = 1; \
              PREPARE written AS UPDATE orders SET amount = amount + 1 WHERE id = 2 RETURNING id, amount; \
@@ -40,11 +43,17 @@ fn prepared_statements_survive_except_select_star_on_tables() {
         .await
         .expect("the statements should be prepared");
         assert_executes(&old, &["named", "written", "star"]).await;
-        fixture.run(&fixture.plan(CHANGE).await).await.expect("the new version should open");
+        fixture
+            .run(&fixture.plan(CHANGE).await)
+            .await
+            .expect("the new version should open");
         assert_executes(&old, &["named", "written"]).await;
         assert_result_type_changed(&old, "star").await;
 
-        let new = server.connect().await.expect("connecting to the server should succeed");
+        let new = server
+            .connect()
+            .await
+            .expect("connecting to the server should succeed");
         new.batch_execute(
             "SET ROLE program; SET search_path = app_v2, public; \
              PREPARE named AS SELECT id, amount, remark FROM orders WHERE id = 1; \
@@ -55,13 +64,24 @@ fn prepared_statements_survive_except_select_star_on_tables() {
         .await
         .expect("the statements should be prepared");
         assert_executes(&new, &["named", "written", "changed", "star"]).await;
-        let contraction = fixture.contraction(Keep::New, None).await.expect("the steps should be planned");
-        fixture.run(&contraction).await.expect("the contraction should succeed");
+        let contraction = fixture
+            .contraction(Keep::New, None)
+            .await
+            .expect("the steps should be planned");
+        fixture
+            .run(&contraction)
+            .await
+            .expect("the contraction should succeed");
         assert_executes(&new, &["named", "written", "changed", "star"]).await;
         // The old application should be gone by now. If it is still running, it gets an error.
         assert_result_type_changed(&old, "written").await;
         fixture
-            .run(&fixture.contraction(Keep::Tables, None).await.expect("the steps should be planned"))
+            .run(
+                &fixture
+                    .contraction(Keep::Tables, None)
+                    .await
+                    .expect("the steps should be planned"),
+            )
             .await
             .expect("the views should be dropped");
         assert_executes(&new, &["named", "changed"]).await;

@@ -35,10 +35,18 @@ fn abort_after_any_step_restores_schema_and_keeps_rows() {
                     .await
                     .unwrap_or_else(|error| panic!("{:?}: {}", step.sql, error_message(&error)));
             }
-            fixture.admin.batch_execute(OLD_WRITES).await.expect("the old application's writes should succeed");
+            fixture
+                .admin
+                .batch_execute(OLD_WRITES)
+                .await
+                .expect("the old application's writes should succeed");
             let mut expected = "5000 250 9";
             if done == count {
-                fixture.admin.batch_execute(NEW_WRITES).await.expect("the new application's writes should succeed");
+                fixture
+                    .admin
+                    .batch_execute(NEW_WRITES)
+                    .await
+                    .expect("the new application's writes should succeed");
                 let seen = fixture
                     .query_value("SELECT format('%s %s', amount, parcel) FROM orders WHERE id = 5001")
                     .await;
@@ -54,7 +62,11 @@ fn abort_after_any_step_restores_schema_and_keeps_rows() {
                 .await
                 .unwrap_or_else(|error| panic!("after step {done}: {}", error_message(&error)));
             assert_eq!(fixture.schema().await, schema, "after {done} steps");
-            assert_eq!(fixture.query_value(DATA).await, data, "the data changed when reverting {done} steps");
+            assert_eq!(
+                fixture.query_value(DATA).await,
+                data,
+                "the data changed when reverting {done} steps"
+            );
             let row = fixture
                 .query_value("SELECT format('%s %s %s', id, amount, parcel) FROM orders WHERE id = 5000")
                 .await;
@@ -71,8 +83,15 @@ fn removes_version_left_by_aborted_rollout() {
         for done in [1, 2, 3, count / 2, count - 1, count] {
             let fixture = Fixture::new(&server, SETUP).await;
             let plan = fixture.plan(CHANGE).await;
-            fixture.run(&plan[..done]).await.expect("the steps should be planned and run");
-            fixture.admin.batch_execute(OLD_WRITES).await.expect("the old application's writes should succeed");
+            fixture
+                .run(&plan[..done])
+                .await
+                .expect("the steps should be planned and run");
+            fixture
+                .admin
+                .batch_execute(OLD_WRITES)
+                .await
+                .expect("the old application's writes should succeed");
             let data = fixture.query_value(DATA).await;
             let rollback = fixture
                 .contraction(Keep::Old, Some(1))
@@ -83,7 +102,11 @@ fn removes_version_left_by_aborted_rollout() {
                 .await
                 .unwrap_or_else(|error| panic!("after step {done}: {}", error_message(&error)));
             assert_eq!(fixture.schema().await, schema, "after {done} steps");
-            assert_eq!(fixture.query_value(DATA).await, data, "the data changed when reverting {done} steps");
+            assert_eq!(
+                fixture.query_value(DATA).await,
+                data,
+                "the data changed when reverting {done} steps"
+            );
         }
     });
 }
@@ -92,14 +115,28 @@ fn removes_version_left_by_aborted_rollout() {
 fn rejects_rollback_in_use_and_incomplete_contraction() {
     on_each_version(async |server| {
         let fixture = Fixture::new(&server, SETUP).await;
-        fixture.run(&fixture.plan(CHANGE).await).await.expect("the new version should open");
-        fixture.admin.batch_execute(OLD_WRITES).await.expect("the old application's writes should succeed");
-        fixture.admin.batch_execute(NEW_WRITES).await.expect("the new application's writes should succeed");
+        fixture
+            .run(&fixture.plan(CHANGE).await)
+            .await
+            .expect("the new version should open");
+        fixture
+            .admin
+            .batch_execute(OLD_WRITES)
+            .await
+            .expect("the old application's writes should succeed");
+        fixture
+            .admin
+            .batch_execute(NEW_WRITES)
+            .await
+            .expect("the new application's writes should succeed");
         let rollback = fixture
             .contraction(Keep::Old, Some(5))
             .await
             .expect("the rollback should be planned");
-        let refused = fixture.run(&rollback).await.expect_err("contraction should fail while the removed version is in use");
+        let refused = fixture
+            .run(&rollback)
+            .await
+            .expect_err("contraction should fail while the removed version is in use");
         assert!(
             error_message(&refused).contains("new version was written to"),
             "{}",
@@ -146,6 +183,9 @@ fn rejects_rollback_in_use_and_incomplete_contraction() {
             .contraction(Keep::New, None)
             .await
             .expect("contraction should be allowed once the index and its replacement are both dropped");
-        fixture.run(&contraction).await.expect("the contraction should succeed");
+        fixture
+            .run(&contraction)
+            .await
+            .expect("the contraction should succeed");
     });
 }

@@ -133,13 +133,20 @@ fn each_version_reads_writes_of_the_other() {
                 "SELECT format('%s|%s', o.a, n.a) FROM t o JOIN app_v2.t n ON n.id = o.id WHERE o.id = 3",
             )
             .await;
-            client.batch_execute("ROLLBACK").await.expect("ROLLBACK should succeed");
+            client
+                .batch_execute("ROLLBACK")
+                .await
+                .expect("ROLLBACK should succeed");
             assert_eq!(found, format!("{old}|{new}"), "{writes}");
         }
         // A write from a function with its own search path is attributed to the right version.
         let pinned = "CREATE FUNCTION public.pinned() RETURNS void LANGUAGE sql SET search_path = app_v2, public AS 'UPDATE t SET a = 83 WHERE id = 1'; \
                       SET search_path = public; SELECT public.pinned(); RESET search_path";
-        fixture.admin.batch_execute(pinned).await.expect("the function should be created and run");
+        fixture
+            .admin
+            .batch_execute(pinned)
+            .await
+            .expect("the function should be created and run");
         assert_eq!(
             fixture
                 .query_value("SELECT a || ' ' || touched FROM t WHERE id = 1")
@@ -156,7 +163,10 @@ fn each_version_reads_writes_of_the_other() {
             .admin
             .batch_execute("UPDATE app_v2.t SET a = 1e30 WHERE id = 1")
             .await;
-        assert!(refused.is_err(), "a value that does not fit in the old column must be rejected");
+        assert!(
+            refused.is_err(),
+            "a value that does not fit in the old column must be rejected"
+        );
     });
 }
 
@@ -165,7 +175,10 @@ fn renames_need_no_trigger_and_versions_can_be_chained() {
     on_each_version(async |server| {
         let fixture = Fixture::new(&server, SETUP).await;
         let change = "ALTER TABLE t RENAME COLUMN a TO amount; ALTER TABLE t RENAME TO things;";
-        fixture.run(&fixture.plan(change).await).await.expect("the new version should open");
+        fixture
+            .run(&fixture.plan(change).await)
+            .await
+            .expect("the new version should open");
         fixture
             .admin
             .batch_execute(
@@ -175,7 +188,11 @@ fn renames_need_no_trigger_and_versions_can_be_chained() {
             .expect("writes through both versions should succeed");
         assert_eq!(fixture.query_value("SELECT a FROM t WHERE id = 3").await, "6");
         let count = "SELECT count(*) FROM pg_trigger WHERE tgrelid = 't'::regclass AND NOT tgisinternal";
-        assert_eq!(fixture.query_value(count).await, "1", "a rename must not add a trigger");
+        assert_eq!(
+            fixture.query_value(count).await,
+            "1",
+            "a rename must not add a trigger"
+        );
         let broken = fixture
             .contraction(Keep::New, Some(1))
             .await
@@ -192,7 +209,12 @@ fn renames_need_no_trigger_and_versions_can_be_chained() {
             .expect_err("a second version should be rejected while the first is open");
         assert!(again.join(" ").contains("app_v2"), "{again:?}");
         fixture
-            .run(&fixture.contraction(Keep::New, Some(1)).await.expect("the steps should be planned"))
+            .run(
+                &fixture
+                    .contraction(Keep::New, Some(1))
+                    .await
+                    .expect("the steps should be planned"),
+            )
             .await
             .expect("the contraction should succeed");
         assert_eq!(
@@ -233,7 +255,12 @@ fn renames_need_no_trigger_and_versions_can_be_chained() {
             "8"
         );
         fixture
-            .run(&fixture.contraction(Keep::New, None).await.expect("the steps should be planned"))
+            .run(
+                &fixture
+                    .contraction(Keep::New, None)
+                    .await
+                    .expect("the steps should be planned"),
+            )
             .await
             .expect("the contraction should succeed");
         assert_eq!(
@@ -259,20 +286,43 @@ fn identity_column_continues_its_sequence() {
         let fixture = Fixture::new(&server, setup).await;
         let plan = fixture.plan("ALTER TABLE t ALTER COLUMN id TYPE bigint").await;
         fixture.run(&plan).await.expect("the new version should open");
-        let app = server.connect().await.expect("connecting to the server should succeed");
-        app.batch_execute("SET ROLE program").await.expect("SET ROLE should succeed");
+        let app = server
+            .connect()
+            .await
+            .expect("connecting to the server should succeed");
+        app.batch_execute("SET ROLE program")
+            .await
+            .expect("SET ROLE should succeed");
         let insert = |into: &str| format!("INSERT INTO {into} (b) VALUES ('c') RETURNING id");
         let mut last = 6;
         for into in ["t", "app_v2.t", "t", "app_v2.t"] {
-            let id: i64 = query_value(&app, &insert(into)).await.parse().expect("the ID should be a number");
-            assert!(id > last && id % 5 == 1, "ID {id} does not continue the sequence after {last}");
+            let id: i64 = query_value(&app, &insert(into))
+                .await
+                .parse()
+                .expect("the ID should be a number");
+            assert!(
+                id > last && id % 5 == 1,
+                "ID {id} does not continue the sequence after {last}"
+            );
             last = id;
         }
-        let contraction = fixture.contraction(Keep::New, None).await.expect("the steps should be planned");
-        fixture.run(&contraction).await.expect("the contraction should succeed");
+        let contraction = fixture
+            .contraction(Keep::New, None)
+            .await
+            .expect("the steps should be planned");
+        fixture
+            .run(&contraction)
+            .await
+            .expect("the contraction should succeed");
         for into in ["t", "app_v2.t"] {
-            let id: i64 = query_value(&app, &insert(into)).await.parse().expect("the ID should be a number");
-            assert!(id > last && id % 5 == 1, "ID {id} does not continue the sequence after {last}");
+            let id: i64 = query_value(&app, &insert(into))
+                .await
+                .parse()
+                .expect("the ID should be a number");
+            assert!(
+                id > last && id % 5 == 1,
+                "ID {id} does not continue the sequence after {last}"
+            );
             last = id;
         }
         for (sql, expected) in [

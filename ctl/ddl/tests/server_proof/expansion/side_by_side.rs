@@ -41,7 +41,13 @@ struct Pool {
 
 impl Pool {
     async fn transaction(&self, sql: &str) -> String {
-        let client = self.free.lock().await.recv().await.expect("a connection should be available");
+        let client = self
+            .free
+            .lock()
+            .await
+            .recv()
+            .await
+            .expect("a connection should be available");
         let answer = client.simple_query(&format!("BEGIN; {sql}; COMMIT")).await;
         let answer = answer.unwrap_or_else(|error| panic!("{sql}: {}", error_message(&error)));
         self.release
@@ -105,11 +111,18 @@ impl Application {
                 1 + round % 10,
                 self.format_amount(cents)
             );
-            let id: u64 = self.transaction(&insert).await.parse().expect("the ID should be a number");
+            let id: u64 = self
+                .transaction(&insert)
+                .await
+                .parse()
+                .expect("the ID should be a number");
             own_rows.insert(id, (cents, format!("r{round}")));
             let (chosen, row) = own_rows
                 .iter_mut()
-                .nth(usize::try_from(round * 7).expect("the round number should fit in usize") % usize::try_from(round).expect("small"))
+                .nth(
+                    usize::try_from(round * 7).expect("the round number should fit in usize")
+                        % usize::try_from(round).expect("small"),
+                )
                 .expect("the chosen row should exist");
             row.0 += 7;
             row.1.push('x');
@@ -154,8 +167,12 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
         let (back, free) = mpsc::unbounded_channel();
         for _ in 0..3 {
             let client = server.connect().await.expect("a connection should be available");
-            client.batch_execute("SET ROLE program").await.expect("SET ROLE should succeed");
-            back.send(client).unwrap_or_else(|_| panic!("the pool was closed"));
+            client
+                .batch_execute("SET ROLE program")
+                .await
+                .expect("SET ROLE should succeed");
+            back.send(client)
+                .unwrap_or_else(|_| panic!("the pool was closed"));
         }
         let pool = Arc::new(Pool {
             free: Mutex::new(free),
@@ -196,8 +213,14 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
         assert_eq!(fixture.query_value(differ).await, "0", "the versions differ");
 
         // Use of the old version is detected, first from its writes and then from a read-only session.
-        let early = fixture.contraction(Keep::New, Some(2)).await.expect("the steps should be planned");
-        let refused = fixture.run(&early).await.expect_err("contraction should fail while the old version is in use");
+        let early = fixture
+            .contraction(Keep::New, Some(2))
+            .await
+            .expect("the steps should be planned");
+        let refused = fixture
+            .run(&early)
+            .await
+            .expect_err("contraction should fail while the old version is in use");
         assert!(
             error_message(&refused).contains("old version"),
             "{}",
@@ -211,7 +234,10 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
             .batch_execute("BEGIN; SELECT count(*) FROM orders")
             .await
             .expect("the reader's statement should succeed");
-        let refused = fixture.run(&early).await.expect_err("contraction should fail while the old version is in use");
+        let refused = fixture
+            .run(&early)
+            .await
+            .expect_err("contraction should fail while the old version is in use");
         assert!(
             error_message(&refused).contains("uses public.orders"),
             "{}",
@@ -219,7 +245,10 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
         );
         reader.batch_execute("COMMIT").await.expect("a reader");
 
-        let contraction = fixture.contraction(Keep::New, Some(2)).await.expect("the steps should be planned");
+        let contraction = fixture
+            .contraction(Keep::New, Some(2))
+            .await
+            .expect("the steps should be planned");
         for step in &contraction {
             fixture
                 .step(step)
@@ -248,7 +277,11 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
         let all = fixture
             .query_value("SELECT round(amount)::text FROM public.orders WHERE id = 1")
             .await;
-        assert_eq!(all, (old_rounds + new_rounds).to_string(), "every increment of the shared row must be counted");
+        assert_eq!(
+            all,
+            (old_rounds + new_rounds).to_string(),
+            "every increment of the shared row must be counted"
+        );
         let untouched = "SELECT count(*) FROM orders WHERE id BETWEEN 2 AND 1500 AND amount <> id / 100.0";
         assert_eq!(
             fixture.query_value(untouched).await,
@@ -257,7 +290,12 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
         );
         assert_final_schema(&fixture).await;
         fixture
-            .run(&fixture.contraction(Keep::Tables, None).await.expect("the steps should be planned"))
+            .run(
+                &fixture
+                    .contraction(Keep::Tables, None)
+                    .await
+                    .expect("the steps should be planned"),
+            )
             .await
             .expect("the views should be dropped");
         assert_eq!(

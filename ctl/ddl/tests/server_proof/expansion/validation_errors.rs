@@ -208,11 +208,19 @@ fn rejects_objects_that_cannot_be_migrated() {
         if server.version >= 15 {
             let listed = async |columns: &str| {
                 let sql = format!("DROP PUBLICATION u; CREATE PUBLICATION u FOR TABLE t ({columns})");
-                fixture.admin.batch_execute(&sql).await.expect("the publication should be created");
+                fixture
+                    .admin
+                    .batch_execute(&sql)
+                    .await
+                    .expect("the publication should be created");
                 fixture.validate("app_v2", change, Overrides::default()).await
             };
-            listed("id").await.expect("a column list without the changed column should be accepted");
-            let refused = listed("id, a").await.expect_err("a column list with the changed column should be rejected");
+            listed("id")
+                .await
+                .expect("a column list without the changed column should be accepted");
+            let refused = listed("id, a")
+                .await
+                .expect_err("a column list with the changed column should be rejected");
             assert!(
                 refused
                     .join(" ")
@@ -297,7 +305,10 @@ fn invalid_conversions_fail_before_affecting_applications() {
             .await
             .expect("the change should pass validation");
         let plan = steps(&expansion).expect("the steps should be planned");
-        let refused = fixture.run(&plan).await.expect_err("converting 'x' to an integer should fail");
+        let refused = fixture
+            .run(&plan)
+            .await
+            .expect_err("converting 'x' to an integer should fail");
         assert!(
             error_message(&refused).contains("invalid input syntax"),
             "{}",

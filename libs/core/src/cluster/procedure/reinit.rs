@@ -31,9 +31,7 @@ pub enum ReinitPhase {
     /// The node has not touched its data directory yet.
     Requested,
     /// The node replaces the data directory `old`, which is `None` if the directory has no ID.
-    Replacing {
-        old: Option<DataId>,
-    },
+    Replacing { old: Option<DataId> },
 }
 
 impl Reinit {

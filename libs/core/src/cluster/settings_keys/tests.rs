@@ -28,7 +28,11 @@ fn every_field_has_a_key() {
             "{field} is missing from SETTING_KEYS"
         );
     }
-    for field in fields["timing"].as_object().expect("timing is a JSON object").keys() {
+    for field in fields["timing"]
+        .as_object()
+        .expect("timing is a JSON object")
+        .keys()
+    {
         let name = format!("timing.{field}");
         assert!(
             SETTING_KEYS.iter().any(|key| key.name == name),
@@ -40,9 +44,13 @@ fn every_field_has_a_key() {
 #[test]
 fn profile_sets_all_timing_parameters() {
     let mut settings = Settings::default();
-    settings.assign("timing", "lan-fast").expect("lan-fast is a valid profile");
+    settings
+        .assign("timing", "lan-fast")
+        .expect("lan-fast is a valid profile");
     assert_eq!(settings.timing, TimingProfile::LanFast.timing());
-    settings.assign("timing.promise_ms", "1100").expect("1100 is a valid duration");
+    settings
+        .assign("timing.promise_ms", "1100")
+        .expect("1100 is a valid duration");
     assert_eq!(SETTING_KEYS[0].value(&settings), "custom");
 }
 
@@ -75,7 +83,9 @@ fn changes_are_listed_and_reversible() {
     );
     for change in changes {
         match change.before {
-            Some(value) => after.assign(&change.key, &value).expect("the old value can be restored"),
+            Some(value) => after
+                .assign(&change.key, &value)
+                .expect("the old value can be restored"),
             None => after.unassign(&change.key).expect("the setting can be removed"),
         }
     }

@@ -43,6 +43,8 @@ pub use replay::{ReplayUrgency, replay_urgency};
 pub use standby_liveness::StandbyLiveness;
 pub use unhealthy::{HEALTH_CHECKS, fence_if_unhealthy};
 
+mod grants;
+
 use super::Decision;
 use crate::cluster::{ClusterState, Command, RestoreTarget, ServerSettings, SitePhase, SyncMode, SyncRule};
 use crate::ids::{Epoch, NodeId, RequestId};
@@ -51,6 +53,7 @@ use crate::reason::Reason;
 use crate::shared::Shared;
 use crate::time::MonoTime;
 use crate::view::{NodeReport, PgObservation, Server, Upstream, WatchdogReport};
+use grants::{has_seen_all_grants, ungranted_write};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -387,45 +390,6 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
     decision.reasons.extend(config_alerts::reasons(view));
     decision.reasons.extend(slots::not_ready(view));
     decision
-}
-
-/// Returns whether this agent's copy of the state includes every epoch that this node may have been granted.
-///
-/// A node is granted only epochs that it has pledged to. So the copy is complete if it has reached the pledged epoch,
-/// or if it includes the log entry that records this agent's start.
-fn has_seen_all_grants(view: &NodeView<'_>) -> bool {
-    let applied_start_entry = view.state.present.get(&view.me) == Some(&view.memory.start);
-    view.pledge <= view.state.epoch || applied_start_entry
-}
-
-/// Describes the evidence that the server was writable without a grant, unless the data directory is already marked as
-/// diverged.
-fn ungranted_write(view: &NodeView<'_>) -> Option<String> {
-    let state = &view.state;
-    let pg = &view.pg;
-    // A newly started agent may not have applied the first grant yet, but its pledge shows that there was one.
-    let is_bootstrapped = state.holder.is_some() || view.pledge > state.epoch;
-    let is_foreign = state.system_id.is_some() && state.system_id != pg.system_id();
-    if pg.strayed.is_some() || view.memory.restored.is_some() || !is_bootstrapped || is_foreign {
-        return None;
-    }
-    let granted = |timeline: TimelineId| {
-        let mut grants = state.history.iter();
-        grants.any(|record| record.holder == view.me && record.timeline == timeline)
-    };
-    match (&pg.server, &pg.control) {
-        (Server::Primary(primary), _) if !granted(primary.position.timeline) => Some(format!(
-            "the server was writable at {} without a grant",
-            primary.position
-        )),
-        (Server::Down, Some(control)) if !pg.unrecovered && state.wrote_without_a_grant(view.me, control) => {
-            Some(format!(
-                "the server was writable on timeline {} or later without a grant",
-                control.newest_timeline()
-            ))
-        }
-        _ => None,
-    }
 }
 
 fn decide_by_role(view: &NodeView<'_>) -> Decision<NodeAction> {

@@ -11,13 +11,16 @@
 //! During a failover the node is `pledged`: it has durably abandoned the old primary and reported its WAL position. It
 //! must then stay disconnected, with its data unchanged, until the next primary is chosen.
 
+mod startup;
+
 use super::not_streaming::{self, Remedy};
-use super::{Conf, Decision, NodeAction, NodeView, copy_source, recovery_stall, restarts, slots, unhealthy};
+use super::{Conf, Decision, NodeAction, NodeView, copy_source, restarts, slots, unhealthy};
 use crate::ids::NodeId;
 use crate::pg::{ControlState, Position};
 use crate::reason::Reason;
 use crate::sabotage::Rule;
 use crate::view::{Server, StandbyView};
+use startup::wait_for_startup;
 use std::time::Duration;
 
 /// How long a streaming problem must last before the server is stopped for a restart, a rewind or a copy.
@@ -437,78 +440,6 @@ fn apply_remedy(
         }
         remedy => Decision::wait(rule, remedy.reason()),
     })
-}
-
-/// Decides for a server that is still replaying: it accepts no connections yet, or its end of WAL is unknown. It may
-/// lack WAL to finish.
-fn wait_for_startup(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<NodeAction> {
-    const RULE: &str = "server-replays";
-    if let Some(conf) = with_shorter_delay(view).filter(|_| !pledged) {
-        return Decision::execute("shorten-the-delay", NodeAction::Configure { conf, lineage: None });
-    }
-    let Some(diagnosis) = &view.pg.not_streaming else {
-        let starting = Decision::idle("server-starting");
-        if view.conf.as_ref().is_some_and(|conf| conf.upstream.is_some()) {
-            return starting;
-        }
-        return starting.with_reason(Reason::blocked(
-            "server-has-replayed",
-            "the server is replaying local WAL, and follows the primary only after reaching a consistent state",
-            format!(
-                "Wait for replay to finish. If the server log shows that it waits for WAL for more than {} s, run \"pgctl reinit {}\".",
-                recovery_stall::STALLED_AFTER.as_secs(),
-                view.state.name_of(view.me)
-            ),
-        ));
-    };
-    let unmoved = diagnosis.replays.map_or(Duration::ZERO, |replays| {
-        Duration::from_millis(replays.unmoved_ms)
-    });
-    let min_recovery = view
-        .pg
-        .control
-        .map_or(crate::pg::Lsn(0), |control| control.min_recovery);
-    let at = diagnosis.replays.map(|replays| replays.segment);
-    let progress = Reason::blocked(
-        "server-has-replayed",
-        match at {
-            Some(at) if at.lsn < min_recovery => {
-                format!("recovery is at {at} and reaches a consistent state at {min_recovery}")
-            }
-            Some(at) => format!("the server is replaying local WAL, currently at {at}"),
-            None => "the server is replaying local WAL".to_owned(),
-        },
-        "Wait for replay to finish. Until then, the server accepts no connections and confirms no commits.",
-    );
-    let is_stalled = diagnosis.replays.is_none() || unmoved > REPLAY_STALL_THRESHOLD;
-    let remedy_decision = is_stalled
-        .then(|| apply_remedy(view, holder, unmoved, RULE))
-        .flatten();
-    match remedy_decision {
-        // A pledged node takes no action, so that its reported position stays valid.
-        Some(remedy_decision) if remedy_decision.actions.is_empty() || !pledged => {
-            remedy_decision.with_reason(progress)
-        }
-        _ => Decision::wait(RULE, progress),
-    }
-}
-
-/// Returns a new configuration if the replay delay was shortened. A delayed standby counts as starting until it has
-/// replayed its local WAL, so the change cannot wait for that.
-fn with_shorter_delay(view: &NodeView<'_>) -> Option<Conf> {
-    let desired = view.without_upstream();
-    let waits_for = view
-        .pg
-        .not_streaming
-        .as_ref()
-        .and_then(|it| it.replay_waits.as_deref());
-    match &view.conf {
-        Some(conf) => (conf.apply_delay_ms > desired.apply_delay_ms).then(|| Conf {
-            apply_delay_ms: desired.apply_delay_ms,
-            ..conf.clone()
-        }),
-        None => (desired.apply_delay_ms == 0 && waits_for == Some("RecoveryApplyDelay")).then_some(desired),
-    }
 }
 
 fn holder_has_no_address(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {

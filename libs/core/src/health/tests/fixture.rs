@@ -228,7 +228,10 @@ pub(super) fn http_get(
 ) -> (u16, serde_json::Value) {
     let (path, query) = request.split_once('?').unwrap_or((request, ""));
     let answer = respond(path, query, snapshot, now);
-    (answer.status, serde_json::from_str(&answer.body).expect("the response body is JSON"))
+    (
+        answer.status,
+        serde_json::from_str(&answer.body).expect("the response body is JSON"),
+    )
 }
 
 #[track_caller]

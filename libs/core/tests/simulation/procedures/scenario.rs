@@ -200,7 +200,10 @@ impl World {
         scenario.commands += 1;
         let due = scenario.injection.take_if(|(step, _)| step.number == number);
         if let Some((step, _)) = &due {
-            assert_eq!(step.command, *command, "the run must match the run without faults up to the injection");
+            assert_eq!(
+                step.command, *command,
+                "the run must match the run without faults up to the injection"
+            );
             self.trace(|| format!("--- injection at step {number}"));
         }
         let injection = due.map(|(_, injection)| injection);

@@ -21,13 +21,21 @@ const PAUSE_TIMEOUT: Time = 5_000 * MS;
 
 #[derive(Debug, Clone, Copy)]
 enum Stage {
-    Checkpoint { began: Time, until: Time },
+    Checkpoint {
+        began: Time,
+        until: Time,
+    },
     /// Waits for the target to replay up to the LSN `mark`. `began` is the start of the rehearsal.
-    Replay { began: Time, mark: u64 },
+    Replay {
+        began: Time,
+        mark: u64,
+    },
     /// Pauses the connection pooler.
     Pause,
     /// Waits for the coordinator to proceed.
-    Confirm { since: Time },
+    Confirm {
+        since: Time,
+    },
     Abort(&'static str),
 }
 

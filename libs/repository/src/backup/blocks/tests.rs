@@ -80,7 +80,11 @@ fn read_tree(root: &Path, directory: &Path, into: &mut Data) {
         if path.is_dir() {
             read_tree(root, &path, into);
         } else if !path.ends_with("backup_manifest") {
-            let name = path.strip_prefix(root).expect("the path should be under the root").display().to_string();
+            let name = path
+                .strip_prefix(root)
+                .expect("the path should be under the root")
+                .display()
+                .to_string();
             into.insert(name, fs::read(path).expect("read the file"));
         }
     }
@@ -96,7 +100,10 @@ struct Fixture {
 impl Fixture {
     async fn new(compression: Codec, encrypted: bool) -> Fixture {
         let directory = tempfile::tempdir().expect("create a temporary directory");
-        let (path, key) = (directory.path().join("create the repository directory"), directory.path().join("write the key file"));
+        let (path, key) = (
+            directory.path().join("create the repository directory"),
+            directory.path().join("write the key file"),
+        );
         fs::create_dir(&path).expect("repository");
         fs::write(&key, "5a".repeat(32)).expect("key");
         let config = RepositoryConfig {
@@ -106,7 +113,9 @@ impl Fixture {
             ..RepositoryConfig::directory("test", path)
         };
         Fixture {
-            repository: Repository::open_to_write(&config, None).await.expect("open the repository"),
+            repository: Repository::open_to_write(&config, None)
+                .await
+                .expect("open the repository"),
             line: IncarnationKey::new("demo", SYSTEM),
             directory,
         }
@@ -117,7 +126,9 @@ impl Fixture {
     }
 
     async fn writer(&self, id: &str, node: &str, parent: Option<&str>, reuse: BlockReuse) -> BackupWriter {
-        let all = backups(&self.repository, &self.line).await.expect("list the backups");
+        let all = backups(&self.repository, &self.line)
+            .await
+            .expect("list the backups");
         let chain = parent.and_then(|parent| chain(&all, parent)).unwrap_or_default();
         let facts = BackupIdentity {
             id: id.to_owned(),
@@ -285,7 +296,9 @@ async fn ignores_hint_bit_differences_only_when_safe() {
         other.get_mut(TABLE).expect("the table file should exist")[number * PAGE + 100] ^= 1;
     }
     other.get_mut(TABLE).expect("the table file should exist")[3 * PAGE + 10] = 4;
-    other.get_mut(&format!("{TABLE}_vm")).expect("the visibility map should exist")[100] ^= 1;
+    other
+        .get_mut(&format!("{TABLE}_vm"))
+        .expect("the visibility map should exist")[100] ^= 1;
     let follows = |follows_chain, checksums| BlockReuse {
         follows_chain,
         checksums: Some(checksums),
@@ -319,16 +332,25 @@ async fn a_released_server_increment_restores_with_a_warning_and_revives_no_trun
     let mut objects = Data::new();
     read_tree(&fixture, &fixture, &mut objects);
     for (key, content) in objects {
-        fs::create_dir_all(path.join(&key).parent().expect("the object should have a parent directory")).expect("create the object's directory");
+        fs::create_dir_all(
+            path.join(&key)
+                .parent()
+                .expect("the object should have a parent directory"),
+        )
+        .expect("create the object's directory");
         fs::write(path.join(key), content).expect("copy the fixture object");
     }
     let config = RepositoryConfig::directory("test", path);
     let fixture = Fixture {
-        repository: Repository::open_to_write(&config, None).await.expect("open the repository"),
+        repository: Repository::open_to_write(&config, None)
+            .await
+            .expect("open the repository"),
         line: IncarnationKey::new("demo", SYSTEM),
         directory,
     };
-    let all = backups(&fixture.repository, &fixture.line).await.expect("list the backups");
+    let all = backups(&fixture.repository, &fixture.line)
+        .await
+        .expect("list the backups");
     let next = all
         .iter()
         .find(|entry| entry.id == "next")
@@ -337,7 +359,10 @@ async fn a_released_server_increment_restores_with_a_warning_and_revives_no_trun
     let verified = verify(&fixture.repository, &fixture.line, None, None, |_, _| ()).await;
     let warning = crate::unreliable(&all, "next").expect("the backup should be reported as unreliable");
     assert_eq!(warning.alternative, "short");
-    assert_eq!(verified.expect("verify the repository").warnings, [warning.to_string()]);
+    assert_eq!(
+        verified.expect("verify the repository").warnings,
+        [warning.to_string()]
+    );
 
     let mut expected = data(2);
     expected
@@ -379,7 +404,10 @@ async fn delta_and_seeded_restores_read_only_changed_frames() {
             suffix: String::new(),
         };
         for (name, delta, seed) in [("seeded", false, Some(seed)), ("old", true, None)] {
-            let (found, done) = fixture.restore(&full, name, delta, seed).await.expect("restore the backup");
+            let (found, done) = fixture
+                .restore(&full, name, delta, seed)
+                .await
+                .expect("restore the backup");
             assert!(found == expected, "{name} differs");
             assert!(
                 (397 * PAGE as u64..398 * PAGE as u64).contains(&done.kept_bytes),
@@ -442,11 +470,18 @@ async fn an_interrupted_backup_continues_with_current_content() {
     drop(writer);
     fs::remove_file(fixture.object(&fixture.line.index("first", 1))).expect("remove the index");
     set_page(&mut data, 3, &page(7777, 8));
-    data.get_mut(TABLE).expect("the table file should exist").truncate(6000 * PAGE);
+    data.get_mut(TABLE)
+        .expect("the table file should exist")
+        .truncate(6000 * PAGE);
 
     // A leftover that cannot be resumed, with an ID that sorts last.
     let leftover = fixture.object(&fixture.line.part("later", 0));
-    fs::create_dir_all(leftover.parent().expect("the part should have a parent directory")).expect("create the leftover's directory");
+    fs::create_dir_all(
+        leftover
+            .parent()
+            .expect("the part should have a parent directory"),
+    )
+    .expect("create the leftover's directory");
     fs::write(&leftover, "").expect("write the leftover");
     let repositories = std::slice::from_ref(&fixture.repository);
     let found = find_interrupted(repositories, &fixture.line, 0)
@@ -510,7 +545,8 @@ async fn a_torn_control_file_is_detected_and_replaced_by_the_next_attempt() {
     let mut valid = data(20);
     valid.insert("global/pg_control".to_owned(), control_file(1800, 292));
     let mut torn = valid.clone();
-    torn.get_mut("global/pg_control").expect("the control file should exist")[40] ^= 1;
+    torn.get_mut("global/pg_control")
+        .expect("the control file should exist")[40] ^= 1;
     for (id, parent) in [("full", None), ("next", Some("full"))] {
         let mut writer = fixture.writer(id, "n1", parent, BlockReuse::default()).await;
         for piece in archive(&torn).chunks(101) {

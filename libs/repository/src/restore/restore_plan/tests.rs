@@ -88,7 +88,12 @@ fn rejects_target_past_a_gap() {
 fn skips_backup_without_its_wal() {
     let inventory = inventory_with(&[(1, 3..=6)], &[]);
     let plan_of = |id| plan(&two_backups(), &inventory, &RecoveryTarget::Latest, id, None);
-    assert_eq!(plan_of(None).expect("the plan should fall back to the older backup").backup, "old");
+    assert_eq!(
+        plan_of(None)
+            .expect("the plan should fall back to the older backup")
+            .backup,
+        "old"
+    );
     assert!(matches!(plan_of(Some("new")), Err(PlanError::Incomplete { .. })));
     assert!(matches!(plan_of(Some("none")), Err(PlanError::NoSuchBackup(_))));
     assert_eq!(
@@ -141,7 +146,8 @@ fn backup_ending_after_fork_cannot_follow_new_timeline() {
     let mut backups = two_backups();
     backups.push(entry("across", 1, 9 * MIB, 11 * MIB, 3_000));
     let second = Some(TimelineId(2));
-    let chosen = plan(&backups, &inventory, &RecoveryTarget::Latest, None, second).expect("planning should succeed");
+    let chosen =
+        plan(&backups, &inventory, &RecoveryTarget::Latest, None, second).expect("planning should succeed");
     assert_eq!(chosen.backup, "new");
     let named = plan(
         &backups,
@@ -159,7 +165,11 @@ fn backup_ending_after_fork_cannot_follow_new_timeline() {
         None,
     )
     .expect("planning should succeed");
-    assert_eq!(own.timeline, TimelineId(1), "the plan must follow the timeline of the chosen backup");
+    assert_eq!(
+        own.timeline,
+        TimelineId(1),
+        "the plan must follow the timeline of the chosen backup"
+    );
 }
 
 #[test]

@@ -11,7 +11,10 @@ fn tablespace_at(oid: u32, location: &str) -> Tablespace {
 }
 
 fn remaps(texts: &[&str]) -> Vec<TablespaceRemap> {
-    texts.iter().map(|text| text.parse().expect("the mapping should parse")).collect()
+    texts
+        .iter()
+        .map(|text| text.parse().expect("the mapping should parse"))
+        .collect()
 }
 
 #[test]
@@ -27,8 +30,16 @@ fn maps_tablespaces_by_path_or_oid() {
             .collect::<Vec<_>>()
     };
     assert_eq!(placed(&[]), ["/srv/fast", "/srv/a=b"]);
-    assert_eq!(placed(&["/srv/fast/=/new/"]), ["/new", "/srv/a=b"], "a tablespace can be selected by its path");
-    assert_eq!(placed(&["16385=/new"]), ["/srv/fast", "/new"], "a tablespace can be selected by its OID");
+    assert_eq!(
+        placed(&["/srv/fast/=/new/"]),
+        ["/new", "/srv/a=b"],
+        "a tablespace can be selected by its path"
+    );
+    assert_eq!(
+        placed(&["16385=/new"]),
+        ["/srv/fast", "/new"],
+        "a tablespace can be selected by its OID"
+    );
     assert_eq!(placed(&[r"/srv/a\=b=/c\=d"]), ["/srv/fast", "/c=d"]);
     for text in ["", "=", "/a", "/a=", "=/a", "/a=/b=/c"] {
         assert!(text.parse::<TablespaceRemap>().is_err(), "{text:?}");
@@ -99,7 +110,10 @@ fn rejects_occupied_or_overlapping_locations() {
         );
     }
     fs::write(at("file"), "x").expect("write the file");
-    assert!(check_places(&["file"]).is_err(), "a regular file must be rejected as a location");
+    assert!(
+        check_places(&["file"]).is_err(),
+        "a regular file must be rejected as a location"
+    );
 }
 
 #[test]
@@ -134,7 +148,11 @@ fn replay_cannot_create_tablespace_over_another_server() {
     );
     fs::create_dir_all(mapping.join("PG_15_1.before-restore-x")).expect("create the set-aside directory");
     assert_eq!(check_creation(false), Ok(()));
-    assert!(check_creation(true).expect_err("a temporary restore must not write outside its directory").contains("temporary"));
+    assert!(
+        check_creation(true)
+            .expect_err("a temporary restore must not write outside its directory")
+            .contains("temporary")
+    );
     fs::create_dir(mapping.join("PG_15_1")).expect("create the other server's directory");
     assert!(
         check_creation(false)
@@ -150,7 +168,11 @@ fn replay_cannot_create_tablespace_over_another_server() {
     );
     fs::remove_file(&link).expect("remove the symbolic link");
     std::os::unix::fs::symlink(at("elsewhere"), &link).expect("a link");
-    assert!(check_creation(false).expect_err("a tablespace that was restored elsewhere must be rejected").contains("restored to"));
+    assert!(
+        check_creation(false)
+            .expect_err("a tablespace that was restored elsewhere must be rejected")
+            .contains("restored to")
+    );
 }
 
 #[test]

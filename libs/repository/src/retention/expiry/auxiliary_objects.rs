@@ -388,12 +388,16 @@ mod tests {
             (366, vec![Quarantine, Diverged, Evidence, Dump, UnfinishedDump]),
         ] {
             let before = keys(&inner).await;
-            let snapshot = run(&repository, in_days(days), true).await.expect("preview retention");
+            let snapshot = run(&repository, in_days(days), true)
+                .await
+                .expect("preview retention");
             assert_eq!(kinds(&snapshot), expected, "after {days} days");
             assert_eq!(keys(&inner).await, before, "a preview changes nothing");
         }
         let before = keys(&inner).await;
-        let marked = run(&repository, in_days(366), false).await.expect("run retention to mark");
+        let marked = run(&repository, in_days(366), false)
+            .await
+            .expect("run retention to mark");
         assert_eq!(marked.deleted.beside, 0);
         let with_marks = keys(&inner).await;
         assert!(
@@ -401,10 +405,19 @@ mod tests {
             "marking deletes nothing"
         );
         // A change of policy or clock removes a marker, and the grace period restarts.
-        run(&repository, in_days(91), false).await.expect("run retention to unmark");
-        let again = run(&repository, in_days(368), false).await.expect("run retention to mark again");
-        assert_eq!(again.deleted.beside, 4, "all items but the drill result must be deleted");
-        let last = run(&repository, in_days(370), false).await.expect("run retention to delete");
+        run(&repository, in_days(91), false)
+            .await
+            .expect("run retention to unmark");
+        let again = run(&repository, in_days(368), false)
+            .await
+            .expect("run retention to mark again");
+        assert_eq!(
+            again.deleted.beside, 4,
+            "all items but the drill result must be deleted"
+        );
+        let last = run(&repository, in_days(370), false)
+            .await
+            .expect("run retention to delete");
         assert_eq!((last.deleted.beside, kinds(&last)), (1, vec![Evidence]));
         let remaining = keys(&inner).await;
         let mut expected: Vec<String> = before;
@@ -424,15 +437,21 @@ mod tests {
         let base = populated_store().await;
         let clean = Arc::new(base.fork());
         let repository = open(Arc::clone(&clean) as Arc<dyn ObjectStore>).await;
-        run(&repository, in_days(366), false).await.expect("run retention to mark");
-        run(&repository, in_days(368), false).await.expect("run retention to delete");
+        run(&repository, in_days(366), false)
+            .await
+            .expect("run retention to mark");
+        run(&repository, in_days(368), false)
+            .await
+            .expect("run retention to delete");
         let expected = keys(&clean).await;
         let mut crashes = 0;
         for effect in [false, true] {
             for calls in 1.. {
                 let inner = Arc::new(base.fork());
                 let repository = open(Arc::clone(&inner) as Arc<dyn ObjectStore>).await;
-                run(&repository, in_days(366), false).await.expect("run retention to mark");
+                run(&repository, in_days(366), false)
+                    .await
+                    .expect("run retention to mark");
                 let victim = open(FaultyStore::crashing_after(&inner, calls + 2, effect)).await;
                 let swept = run(&victim, in_days(368), false).await;
                 let remaining = crate::dump::dumps(&repository, &incarnation())
@@ -442,7 +461,9 @@ mod tests {
                     let read = crate::dump::read_dump(&repository, dump, |_| Ok(())).await;
                     assert!(read.is_ok(), "killed at {calls}: {} is incomplete", dump.id);
                 }
-                run(&repository, in_days(368), false).await.expect("resume retention");
+                run(&repository, in_days(368), false)
+                    .await
+                    .expect("resume retention");
                 run(&repository, in_days(368), false).await.expect("goes on");
                 assert_eq!(keys(&inner).await, expected, "killed at {calls}, effect {effect}");
                 if swept.is_ok() {

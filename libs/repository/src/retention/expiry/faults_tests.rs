@@ -63,7 +63,8 @@ pub(super) async fn back_up(
         from_standby: true,
         server_version: 180_000,
         segment_bytes: MIB,
-        begun_ms: days_from_now(0) + i64::try_from(segment).expect("the number should fit into an i64") * 1000,
+        begun_ms: days_from_now(0)
+            + i64::try_from(segment).expect("the number should fit into an i64") * 1000,
         parent: parent.map(str::to_owned),
     };
     let ended_ms = identity.begun_ms + 500;
@@ -101,7 +102,9 @@ async fn populated_store() -> Arc<InMemory> {
         ("f2", 9, None),
         ("f3", 15, None),
     ] {
-        back_up(&repository, id, segment, parent).await.expect("take the backup");
+        back_up(&repository, id, segment, parent)
+            .await
+            .expect("take the backup");
     }
     let debris = incarnation().part("debris", 0);
     repository
@@ -138,7 +141,9 @@ pub(super) fn policy(grace_days: i64) -> RetentionPolicy {
 
 /// Asserts that every listed backup has all its content and WAL. Returns the backup IDs.
 async fn assert_restorable(repository: &Repository, case: &str) -> BTreeSet<String> {
-    let present = inventory(repository, &incarnation()).await.expect("list the repository");
+    let present = inventory(repository, &incarnation())
+        .await
+        .expect("list the repository");
     let all = backups(repository, &incarnation()).await.expect("lists");
     for entry in &all {
         assert_eq!(entry.missing_wal(&present), [], "{case}: {} lacks WAL", entry.id);
@@ -212,7 +217,9 @@ async fn expired_backups_are_marked_then_deleted_after_grace() {
             .len(),
         4
     );
-    let early = run(&repository, days_from_now(3) + DAY / 2).await.expect("run retention");
+    let early = run(&repository, days_from_now(3) + DAY / 2)
+        .await
+        .expect("run retention");
     assert_eq!(early.deleted, DeletionSummary::default());
     let second = run(&repository, days_from_now(5)).await.expect("runs");
     assert_eq!(second.deleted.backups, ["debris", "f2", "i1", "f1"]);
@@ -234,7 +241,9 @@ async fn expired_backups_are_marked_then_deleted_after_grace() {
 async fn pin_during_grace_keeps_backup_and_its_parent() {
     let inner = populated_store().await;
     let repository = open(&inner).await;
-    run(&repository, days_from_now(3)).await.expect("run retention to mark");
+    run(&repository, days_from_now(3))
+        .await
+        .expect("run retention to mark");
     let new_pin = Pin {
         backup: "i1".to_owned(),
         until_ms: None,
@@ -245,7 +254,9 @@ async fn pin_during_grace_keeps_backup_and_its_parent() {
     pin(&repository, &incarnation(), &new_pin)
         .await
         .expect("pin the backup");
-    let swept = run(&repository, days_from_now(5)).await.expect("run retention to delete");
+    let swept = run(&repository, days_from_now(5))
+        .await
+        .expect("run retention to delete");
     assert_eq!(swept.deleted.backups, ["debris", "f2"]);
     assert_eq!(swept.rescued, ["f1", "i1"]);
     assert_eq!(assert_restorable(&repository, "pinned").await.len(), 3);
@@ -262,9 +273,13 @@ async fn pin_during_grace_keeps_backup_and_its_parent() {
             .expect("lists"),
         1
     );
-    let again = run(&repository, days_from_now(7)).await.expect("run retention to mark");
+    let again = run(&repository, days_from_now(7))
+        .await
+        .expect("run retention to mark");
     assert_eq!(again.deleted.backups, [""; 0], "a new grace period must begin");
-    run(&repository, days_from_now(9)).await.expect("run retention to delete");
+    run(&repository, days_from_now(9))
+        .await
+        .expect("run retention to delete");
     assert_eq!(assert_restorable(&repository, "swept").await.len(), 1);
     assert!(
         pin(&repository, &incarnation(), &new_pin).await.is_err(),
@@ -290,8 +305,12 @@ async fn keeps_only_backups_with_successful_drills() {
             .await
             .expect("write the drill result");
     }
-    run(&repository, days_from_now(3)).await.expect("run retention to mark");
-    run(&repository, days_from_now(5)).await.expect("run retention to delete");
+    run(&repository, days_from_now(3))
+        .await
+        .expect("run retention to mark");
+    run(&repository, days_from_now(5))
+        .await
+        .expect("run retention to delete");
     let remaining = assert_restorable(&repository, "proven").await;
     assert_eq!(remaining, ["f1", "f3", "i1"].map(str::to_owned).into());
 }
@@ -301,8 +320,12 @@ async fn crashed_expiry_keeps_backups_restorable_and_resumes() {
     let base = populated_store().await;
     let clean = forked(&base);
     let repository = open(&clean).await;
-    run(&repository, days_from_now(3)).await.expect("run retention to mark");
-    run(&repository, days_from_now(5)).await.expect("run retention to delete");
+    run(&repository, days_from_now(3))
+        .await
+        .expect("run retention to mark");
+    run(&repository, days_from_now(5))
+        .await
+        .expect("run retention to delete");
     let expected = normalized_keys(&clean).await;
     let mut crashes = 0;
     for effect in [false, true] {
@@ -324,9 +347,15 @@ async fn crashed_expiry_keeps_backups_restorable_and_resumes() {
             let remaining = assert_restorable(&repository, &case).await;
             assert!(remaining.contains("f3"), "{case}");
             if marking.is_err() {
-                assert_eq!(remaining.len(), 4, "{case}: a backup was deleted without a grace period");
+                assert_eq!(
+                    remaining.len(),
+                    4,
+                    "{case}: a backup was deleted without a grace period"
+                );
             }
-            run(&repository, days_from_now(5)).await.expect("resume retention");
+            run(&repository, days_from_now(5))
+                .await
+                .expect("resume retention");
             assert_restorable(&repository, &case).await;
             run(&repository, days_from_now(7)).await.expect("goes on");
             assert_restorable(&repository, &case).await;
@@ -345,8 +374,12 @@ async fn concurrent_runs_equal_one_run() {
     let base = populated_store().await;
     let clean = forked(&base);
     let repository = open(&clean).await;
-    run(&repository, days_from_now(3)).await.expect("run retention to mark");
-    run(&repository, days_from_now(5)).await.expect("run retention to delete");
+    run(&repository, days_from_now(3))
+        .await
+        .expect("run retention to mark");
+    run(&repository, days_from_now(5))
+        .await
+        .expect("run retention to delete");
     let expected = normalized_keys(&clean).await;
     for seed in 0..60 {
         let inner = forked(&base);
@@ -362,7 +395,9 @@ async fn concurrent_runs_equal_one_run() {
             b.expect("runs");
             assert_restorable(&one, &format!("seed {seed} day {day}")).await;
         }
-        run(&one, days_from_now(7)).await.expect("run retention to clean up");
+        run(&one, days_from_now(7))
+            .await
+            .expect("run retention to clean up");
         assert_eq!(normalized_keys(&inner).await, expected, "seed {seed}");
     }
 }
@@ -370,7 +405,9 @@ async fn concurrent_runs_equal_one_run() {
 #[tokio::test]
 async fn accepted_pin_survives_concurrent_sweep() {
     let base = populated_store().await;
-    run(&open(&base).await, days_from_now(3)).await.expect("run retention to mark");
+    run(&open(&base).await, days_from_now(3))
+        .await
+        .expect("run retention to mark");
     let (mut granted, mut refused) = (0, 0);
     for seed in 0..120 {
         let inner = forked(&base);
@@ -405,7 +442,11 @@ async fn accepted_pin_survives_concurrent_sweep() {
             assert!(assert_restorable(&pinner, &case).await.contains("f2"), "{case}");
         } else {
             refused += 1;
-            assert_eq!(pins(&pinner, &incarnation()).await.expect("list the pins"), [], "{case}");
+            assert_eq!(
+                pins(&pinner, &incarnation()).await.expect("list the pins"),
+                [],
+                "{case}"
+            );
         }
     }
     assert!(
@@ -417,7 +458,9 @@ async fn accepted_pin_survives_concurrent_sweep() {
 #[tokio::test]
 async fn finished_incremental_keeps_parent_despite_concurrent_sweep() {
     let base = populated_store().await;
-    run(&open(&base).await, days_from_now(3)).await.expect("run retention to mark");
+    run(&open(&base).await, days_from_now(3))
+        .await
+        .expect("run retention to mark");
     let (mut finished, mut refused) = (0, 0);
     for seed in 0..120 {
         let inner = forked(&base);
@@ -499,15 +542,21 @@ async fn backup_deleted_as_abandoned_cannot_finish() {
     while !keys(&inner).await.iter().any(|key| key.contains("slow/parts")) {
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
-    run(&repository, days_from_now(3)).await.expect("run retention to mark");
-    run(&repository, days_from_now(5)).await.expect("run retention to delete");
+    run(&repository, days_from_now(3))
+        .await
+        .expect("run retention to mark");
+    run(&repository, days_from_now(5))
+        .await
+        .expect("run retention to delete");
     assert!(
         !keys(&inner).await.iter().any(|key| key.contains("slow")),
         "the abandoned backup must be deleted"
     );
     let late = writer.finish(days_from_now(5)).await;
     assert!(late.is_err(), "{late:?}");
-    let remaining = backups(&repository, &incarnation()).await.expect("list the backups");
+    let remaining = backups(&repository, &incarnation())
+        .await
+        .expect("list the backups");
     assert!(!remaining.iter().any(|entry| entry.id == "slow"));
 }
 
@@ -559,7 +608,9 @@ async fn running_backup_is_never_expired() {
 async fn tolerates_many_pins_and_reports_slow_store() {
     let inner = populated_store().await;
     let repository = open(&inner).await;
-    run(&repository, days_from_now(3)).await.expect("run retention to mark");
+    run(&repository, days_from_now(3))
+        .await
+        .expect("run retention to mark");
     for _ in 0..100 {
         let kept = Pin {
             backup: "f3".to_owned(),
@@ -568,7 +619,9 @@ async fn tolerates_many_pins_and_reports_slow_store() {
             reason: String::new(),
             at_ms: 1,
         };
-        pin(&repository, &incarnation(), &kept).await.expect("pin the backup");
+        pin(&repository, &incarnation(), &kept)
+            .await
+            .expect("pin the backup");
     }
     // Reading the pins sequentially would exceed the time limit of the check.
     for (latency, is_deleted) in [(Duration::from_secs(1), true), (Duration::from_secs(10), false)] {

@@ -26,7 +26,9 @@ async fn lists_only_needed_wal_directories() {
     }
     let newest = 2 * SEGMENTS_PER_DIR + 10;
     for (id, segment) in [("old", 5), ("new", newest)] {
-        back_up(&repository, id, segment, None).await.expect("take the backup");
+        back_up(&repository, id, segment, None)
+            .await
+            .expect("take the backup");
     }
 
     let (snapshot, _) =

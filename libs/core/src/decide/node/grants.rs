@@ -1,0 +1,44 @@
+//! Detects a server that was writable without a grant, that is, without a promotion that the cluster decided.
+
+use super::{NodeView, primary};
+use crate::pg::TimelineId;
+use crate::view::Server;
+
+/// Returns whether this agent's copy of the state includes every epoch that this node may have been granted.
+///
+/// A node is granted only epochs that it has pledged to. So the copy is complete if it has reached the pledged epoch,
+/// or if it includes the log entry that records this agent's start.
+pub(super) fn has_seen_all_grants(view: &NodeView<'_>) -> bool {
+    let applied_start_entry = view.state.present.get(&view.me) == Some(&view.memory.start);
+    view.pledge <= view.state.epoch || applied_start_entry
+}
+
+/// Describes the evidence that the server was writable without a grant, unless the data directory is already marked as
+/// diverged.
+pub(super) fn ungranted_write(view: &NodeView<'_>) -> Option<String> {
+    let state = &view.state;
+    let pg = &view.pg;
+    // A newly started agent may not have applied the first grant yet, but its pledge shows that there was one.
+    let is_bootstrapped = state.holder.is_some() || view.pledge > state.epoch;
+    let is_foreign = state.system_id.is_some() && state.system_id != pg.system_id();
+    if pg.strayed.is_some() || view.memory.restored.is_some() || !is_bootstrapped || is_foreign {
+        return None;
+    }
+    let granted = |timeline: TimelineId| {
+        let mut grants = state.history.iter();
+        grants.any(|record| record.holder == view.me && record.timeline == timeline)
+    };
+    match (&pg.server, &pg.control) {
+        (Server::Primary(primary), _) if !granted(primary.position.timeline) => Some(format!(
+            "the server was writable at {} without a grant",
+            primary.position
+        )),
+        (Server::Down, Some(control)) if !pg.unrecovered && state.wrote_without_a_grant(view.me, control) => {
+            Some(format!(
+                "the server was writable on timeline {} or later without a grant",
+                control.newest_timeline()
+            ))
+        }
+        _ => None,
+    }
+}

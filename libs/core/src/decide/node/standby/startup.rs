@@ -1,0 +1,79 @@
+//! Decides for a standby that does not accept connections yet.
+
+use super::super::{Conf, Decision, NodeAction, NodeView, recovery_stall};
+use super::{REPLAY_STALL_THRESHOLD, apply_remedy};
+use crate::ids::NodeId;
+use crate::reason::Reason;
+use std::time::Duration;
+
+/// Decides for a server that is still replaying: it accepts no connections yet, or its end of WAL is unknown. It may
+/// lack WAL to finish.
+pub(super) fn wait_for_startup(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<NodeAction> {
+    const RULE: &str = "server-replays";
+    if let Some(conf) = with_shorter_delay(view).filter(|_| !pledged) {
+        return Decision::execute("shorten-the-delay", NodeAction::Configure { conf, lineage: None });
+    }
+    let Some(diagnosis) = &view.pg.not_streaming else {
+        let starting = Decision::idle("server-starting");
+        if view.conf.as_ref().is_some_and(|conf| conf.upstream.is_some()) {
+            return starting;
+        }
+        return starting.with_reason(Reason::blocked(
+            "server-has-replayed",
+            "the server is replaying local WAL, and follows the primary only after reaching a consistent state",
+            format!(
+                "Wait for replay to finish. If the server log shows that it waits for WAL for more than {} s, run \"pgctl reinit {}\".",
+                recovery_stall::STALLED_AFTER.as_secs(),
+                view.state.name_of(view.me)
+            ),
+        ));
+    };
+    let unmoved = diagnosis.replays.map_or(Duration::ZERO, |replays| {
+        Duration::from_millis(replays.unmoved_ms)
+    });
+    let min_recovery = view
+        .pg
+        .control
+        .map_or(crate::pg::Lsn(0), |control| control.min_recovery);
+    let at = diagnosis.replays.map(|replays| replays.segment);
+    let progress = Reason::blocked(
+        "server-has-replayed",
+        match at {
+            Some(at) if at.lsn < min_recovery => {
+                format!("recovery is at {at} and reaches a consistent state at {min_recovery}")
+            }
+            Some(at) => format!("the server is replaying local WAL, currently at {at}"),
+            None => "the server is replaying local WAL".to_owned(),
+        },
+        "Wait for replay to finish. Until then, the server accepts no connections and confirms no commits.",
+    );
+    let is_stalled = diagnosis.replays.is_none() || unmoved > REPLAY_STALL_THRESHOLD;
+    let remedy_decision = is_stalled
+        .then(|| apply_remedy(view, holder, unmoved, RULE))
+        .flatten();
+    match remedy_decision {
+        // A pledged node takes no action, so that its reported position stays valid.
+        Some(remedy_decision) if remedy_decision.actions.is_empty() || !pledged => {
+            remedy_decision.with_reason(progress)
+        }
+        _ => Decision::wait(RULE, progress),
+    }
+}
+
+/// Returns a new configuration if the replay delay was shortened. A delayed standby counts as starting until it has
+/// replayed its local WAL, so the change cannot wait for that.
+fn with_shorter_delay(view: &NodeView<'_>) -> Option<Conf> {
+    let desired = view.without_upstream();
+    let waits_for = view
+        .pg
+        .not_streaming
+        .as_ref()
+        .and_then(|it| it.replay_waits.as_deref());
+    match &view.conf {
+        Some(conf) => (conf.apply_delay_ms > desired.apply_delay_ms).then(|| Conf {
+            apply_delay_ms: desired.apply_delay_ms,
+            ..conf.clone()
+        }),
+        None => (desired.apply_delay_ms == 0 && waits_for == Some("RecoveryApplyDelay")).then_some(desired),
+    }
+}
