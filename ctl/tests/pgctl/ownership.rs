@@ -120,7 +120,7 @@ fn is_refused(node: &Path, file: &Path, words: &str) {
     let output = run_on(node, file, words);
     let printed = out(&output) + &err(&output);
     assert!(
-        code(&output) == 1 && printed.contains("\"not-owner\""),
+        code(&output) == 1 && printed.contains("id: not-owner"),
         "{words}: {printed}"
     );
 }

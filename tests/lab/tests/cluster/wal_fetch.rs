@@ -258,6 +258,7 @@ async fn a_standby_that_crosses_a_promotion_through_the_repository_keeps_archivi
         .parameter("max_wal_size", "64MB")
         .parameter("min_wal_size", "64MB")
         .build()?;
+    cluster.start().await?;
     let first = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     cluster
         .pgctl_ok(&["config", "set", "slot_budget_bytes=64MB"])

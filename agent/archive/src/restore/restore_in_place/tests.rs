@@ -1,4 +1,3 @@
-
 use super::*;
 
 fn wire(kind: &str, value: &str) -> Option<RestoreClusterTarget> {

@@ -1,6 +1,6 @@
 //! Detects a server that was writable without a grant, that is, without a promotion that the cluster decided.
 
-use super::{NodeView, primary};
+use super::NodeView;
 use crate::pg::TimelineId;
 use crate::view::Server;
 

@@ -1,12 +1,13 @@
 //! Tests retention under crashes at any store call, concurrent runs, and races with pins and new backups.
 
+mod races;
+
 use super::*;
 use crate::backup::backup_metadata::{BackupMetadata, backups};
-use crate::backup::tar;
-use crate::backup::{BackupIdentity, BackupWriter};
+use crate::backup::{BackupIdentity, BackupWriter, tar};
 use crate::format::envelope::Kind;
 use crate::retention::RetentionPeriod;
-use crate::retention::pins::{Pin, pin, pins, unpin};
+use crate::retention::pins::{Pin, pin, unpin};
 use crate::store::faulty_store::{FaultyStore, keys};
 use crate::wal::inventory::inventory;
 use crate::wal::wal_name::Segment;
@@ -367,151 +368,6 @@ async fn crashed_expiry_keeps_backups_restorable_and_resumes() {
         }
     }
     assert!(crashes > 100, "only {crashes} crash points");
-}
-
-#[tokio::test]
-async fn concurrent_runs_equal_one_run() {
-    let base = populated_store().await;
-    let clean = forked(&base);
-    let repository = open(&clean).await;
-    run(&repository, days_from_now(3))
-        .await
-        .expect("run retention to mark");
-    run(&repository, days_from_now(5))
-        .await
-        .expect("run retention to delete");
-    let expected = normalized_keys(&clean).await;
-    for seed in 0..60 {
-        let inner = forked(&base);
-        let one = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed))
-            .await
-            .expect("open the repository");
-        let two = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed + 77_777))
-            .await
-            .expect("opens");
-        for day in [3, 5] {
-            let (a, b) = tokio::join!(run(&one, days_from_now(day)), run(&two, days_from_now(day)));
-            a.expect("run retention concurrently");
-            b.expect("runs");
-            assert_restorable(&one, &format!("seed {seed} day {day}")).await;
-        }
-        run(&one, days_from_now(7))
-            .await
-            .expect("run retention to clean up");
-        assert_eq!(normalized_keys(&inner).await, expected, "seed {seed}");
-    }
-}
-
-#[tokio::test]
-async fn accepted_pin_survives_concurrent_sweep() {
-    let base = populated_store().await;
-    run(&open(&base).await, days_from_now(3))
-        .await
-        .expect("run retention to mark");
-    let (mut granted, mut refused) = (0, 0);
-    for seed in 0..120 {
-        let inner = forked(&base);
-        let sweeper = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed))
-            .await
-            .expect("open the repository");
-        let pinner = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed + 99_999))
-            .await
-            .expect("open the repository");
-        let new_pin = Pin {
-            backup: "f2".to_owned(),
-            until_ms: None,
-            hold: seed % 2 == 0,
-            reason: String::new(),
-            at_ms: 0,
-        };
-        let pinning = async {
-            for _ in 0..seed * 6 {
-                tokio::task::yield_now().await;
-            }
-            pin(&pinner, &incarnation(), &new_pin).await
-        };
-        let (swept, pinned) = tokio::join!(run(&sweeper, days_from_now(5)), pinning);
-        swept.expect("run retention");
-        let case = format!("seed {seed}: {pinned:?}");
-        let remaining = assert_restorable(&pinner, &case).await;
-        if pinned.is_ok() {
-            granted += 1;
-            assert!(remaining.contains("f2"), "{case}");
-            run(&pinner, days_from_now(8)).await.expect("run retention");
-            run(&pinner, days_from_now(10)).await.expect("runs");
-            assert!(assert_restorable(&pinner, &case).await.contains("f2"), "{case}");
-        } else {
-            refused += 1;
-            assert_eq!(
-                pins(&pinner, &incarnation()).await.expect("list the pins"),
-                [],
-                "{case}"
-            );
-        }
-    }
-    assert!(
-        granted > 5 && refused > 5,
-        "{granted} granted, {refused} refused: the race was not exercised"
-    );
-}
-
-#[tokio::test]
-async fn finished_incremental_keeps_parent_despite_concurrent_sweep() {
-    let base = populated_store().await;
-    run(&open(&base).await, days_from_now(3))
-        .await
-        .expect("run retention to mark");
-    let (mut finished, mut refused) = (0, 0);
-    for seed in 0..120 {
-        let inner = forked(&base);
-        let sweeper = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed))
-            .await
-            .expect("open the repository");
-        let writer = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed + 55_555))
-            .await
-            .expect("open the repository");
-        let writing = async {
-            for _ in 0..seed * 6 {
-                tokio::task::yield_now().await;
-            }
-            back_up(&writer, "late", 10, Some("f2")).await
-        };
-        let sweeping = async {
-            // In some runs, wait for the writer. It compresses on other threads, so on a busy machine it would
-            // otherwise never win the race.
-            while seed % 4 == 0
-                && !keys(&inner)
-                    .await
-                    .iter()
-                    .any(|key| key.ends_with("late/manifest"))
-            {
-                tokio::task::yield_now().await;
-            }
-            run(&sweeper, days_from_now(5)).await
-        };
-        let (swept, written) = tokio::join!(sweeping, writing);
-        swept.expect("run retention");
-        let case = format!("seed {seed}: {written:?}");
-        let all = backups(&writer, &incarnation()).await.expect("list the backups");
-        for entry in &all {
-            assert!(
-                crate::backup::backup_metadata::chain(&all, &entry.id).is_some(),
-                "{case}: {}",
-                entry.id
-            );
-        }
-        let present = all.iter().any(|entry| entry.id == "late");
-        assert_eq!(present, written.is_ok(), "{case}");
-        if present {
-            finished += 1;
-        } else {
-            refused += 1;
-        }
-    }
-    assert!(
-        finished > 5 && refused > 5,
-        "{finished} finished, {refused} refused: the race was not exercised"
-    );
 }
 
 #[tokio::test]
