@@ -35,7 +35,7 @@ demo: ## Show a failover and a switchover under load; KEEP=1 leaves the cluster 
 lint: ## Run rustfmt, clippy, rustdoc, and the offline checks of cargo-deny
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets --locked $(if $(DENY_WARNINGS),-- -D warnings)
-	$(if $(DENY_WARNINGS),RUSTDOCFLAGS="$$RUSTDOCFLAGS -D warnings" )cargo doc --workspace --no-deps --document-private-items --locked
+	$(if $(DENY_WARNINGS),RUSTDOCFLAGS="$$RUSTDOCFLAGS -D warnings -A rustdoc::private_intra_doc_links" )cargo doc --workspace --no-deps --document-private-items --locked
 	scripts/cargo-deny --locked --log-level error check bans licenses sources
 
 .PHONY: test

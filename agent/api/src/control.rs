@@ -1,7 +1,7 @@
 //! The gRPC control service that `pgctl` calls.
 //!
 //! Reads are served from this node's applied state and the reports it has received. Writes go through
-//! [`Consensus::propose`], which forwards them to the Raft leader. Each write includes the client's request ID, so a
+//! `Consensus::propose`, which forwards them to the Raft leader. Each write includes the client's request ID, so a
 //! retry on any agent is executed only once.
 
 pub use super::control_service::ControlService;

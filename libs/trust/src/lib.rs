@@ -2,7 +2,7 @@
 //!
 //! All nodes share one secret, from which the cluster's certificate authority (CA) is derived. Each process issues
 //! itself a certificate at startup, so nothing expires or needs renewal. Users without the secret get a credential: a
-//! certificate from the same CA, with a role and an expiration time ([`issue_credential`]). Connections use mutual TLS
+//! certificate from the same CA, with a role and an expiration time ([`issue_credential()`]). Connections use mutual TLS
 //! 1.3.
 
 mod ca;

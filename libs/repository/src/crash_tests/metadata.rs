@@ -260,7 +260,8 @@ async fn writer_recreates_deleted_data_key_and_detects_emptied_repository() {
     {
         writer.delete(&listed.key).await.expect("delete the data key");
     }
-    put(&writer, &segment(7, 1), "n1")
+    writer
+        .put_wal(&segment(7, 1), &source("n1"))
         .await
         .expect("archive the segment");
     let reads = async || {

@@ -347,13 +347,10 @@ mod tests {
         for id in ["dump-1-1-shop-0", "dump-2-1-shop-0", "wal"] {
             let name = format!("{id}-0123456789abcdef");
             let key = incarnation.key(&name);
-            let made = repository.create(
-                key,
-                Kind::Key,
-                &name,
-                std::collections::BTreeMap::new(),
-                b"{}".to_vec(),
-            );
+            // A repository without a key refuses to write data keys, so store the object directly.
+            let object = repository.encode_object(Kind::Key, &name, Default::default(), b"{}", None);
+            let object = object.await.expect("encode the data key");
+            let made = repository.store.create(&key, object);
             made.await.expect("create the data key");
         }
         let deleted = expire_dumps(&repository, &incarnation, "dump-", 2, 0)

@@ -17,6 +17,11 @@ const EXCUSED_BLOCKS: &[(&str, &str, &str)] = &[
         "make install",
         "run by the install action",
     ),
+    (
+        "docs/fencing.md",
+        "nft list ruleset",
+        "run by the kernel_lease tests",
+    ),
     ("docs/operations.md", "make install", "run by installing.rs"),
     ("docs/existing-server.md", "--check-config", "run by existing.rs"),
     ("docs/existing-server.md", "disable --now", "run by existing.rs"),

@@ -1,12 +1,7 @@
 //! Tests expiration while pins, backups or another expiration run concurrently.
 
-use super::{
-    assert_restorable, back_up, days_from_now, forked, incarnation, normalized_keys, open, populated_store,
-    run,
-};
-use crate::backup::backup_metadata::backups;
-use crate::retention::pins::{Pin, pin, pins};
-use crate::store::faulty_store::{FaultyStore, keys};
+use super::*;
+use crate::retention::pins::pins;
 
 #[tokio::test]
 async fn concurrent_runs_equal_one_run() {
