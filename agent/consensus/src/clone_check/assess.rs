@@ -50,6 +50,8 @@ pub(super) enum Verdict {
     AwaitSilence,
     /// Too few members have replied to rule out that the original of this directory is in use.
     AwaitMembers,
+    /// The advertised address does not lead to this agent, as on a clone whose configuration is unchanged.
+    AwaitOwnAddress,
     Refuse(Conflict),
 }
 
@@ -118,6 +120,9 @@ impl IdentityClaim {
             (responding.len() + 1) * 2 > self.members || self.members(replies).any(|reply| reply.has_leader);
         if start == Start::Move && !is_conclusive {
             return Verdict::AwaitMembers;
+        }
+        if start == Start::Move && !replies.values().any(|reply| reply.start_id == self.start_id) {
+            return Verdict::AwaitOwnAddress;
         }
         Verdict::Proceed
     }
@@ -224,7 +229,7 @@ mod tests {
     fn waits_for_the_lease_of_a_silent_original() {
         let verdict = |holds_lease| assess(Start::Move, &member_with(LONG_AGO, holds_lease), 60);
         assert_eq!(verdict(true), Verdict::AwaitSilence);
-        assert_eq!(verdict(false), Verdict::Proceed);
+        assert_eq!(verdict(false), Verdict::AwaitOwnAddress);
     }
 
     #[test]
@@ -251,6 +256,12 @@ mod tests {
         let one_member_twice = [("a", agent(2)), ("b", agent(2))];
         assert_eq!(assess(Start::Move, &one_member_twice, 0), Verdict::AwaitMembers);
         let majority = [("a", agent(2)), ("b", agent(3))];
-        assert_eq!(assess(Start::Move, &majority, 0), Verdict::Proceed);
+        assert_eq!(assess(Start::Move, &majority, 0), Verdict::AwaitOwnAddress);
+        let itself = HelloReply {
+            start_id: 77,
+            ..agent(1)
+        };
+        let reachable = [("a", agent(2)), ("b", agent(3)), ("new", itself)];
+        assert_eq!(assess(Start::Move, &reachable, 0), Verdict::Proceed);
     }
 }

@@ -125,6 +125,14 @@ async fn wait_for_verdict(
                 reporting_since.get_or_insert_with(Instant::now);
                 format!("another agent of node \"{name}\" was active recently; verifying that it has stopped")
             }
+            Verdict::AwaitOwnAddress => {
+                reporting_since = None;
+                format!(
+                    "the machine or state directory of node \"{name}\" has changed, and its address {} does not lead \
+                     to this agent; if the node has moved, correct cluster.members or peer.advertise",
+                    context.config.member.peer
+                )
+            }
             Verdict::AwaitMembers => {
                 reporting_since = None;
                 format!(

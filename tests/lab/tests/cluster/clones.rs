@@ -35,6 +35,28 @@ async fn a_moved_node_rejoins_and_its_old_machine_is_refused() -> Result<()> {
     let mut moved = clone_of(&fixture.cluster, &name).await?;
     let mut old = fixture.cluster.remove_node(&name);
     moved.start().await?;
+    wait_until(
+        "the agent objects to its old address",
+        RECOVERY_TIMEOUT,
+        || async {
+            let log = moved.log_tail(10);
+            ensure!(log.contains("peer.advertise"), "{log}");
+            Ok(())
+        },
+    )
+    .await?;
+    ensure!(moved.postmaster_pid().is_none());
+    moved.power_off()?;
+    for member in moved
+        .config
+        .cluster
+        .members
+        .iter_mut()
+        .filter(|it| it.name == name)
+    {
+        member.peer = moved.config.peer.listen;
+    }
+    moved.start().await?;
     fixture.cluster.add_node(moved);
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
 
