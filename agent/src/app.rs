@@ -28,7 +28,7 @@ use agent_api::control::ControlService;
 use agent_api::http::HttpServer;
 use agent_api::{Authorized, DeferredService, RequestState, listen, take_over};
 use agent_archive::{self as archive, Archive, ArchiveConfig, ArchiveService, ArchiveView};
-use agent_consensus::{ConsensusStartup, InitialMember, StartConfig, peer_server};
+use agent_consensus::{CloneError, ConsensusStartup, InitialMember, StartConfig, peer_server};
 use agent_core::cluster::ClusterState;
 use agent_core::health::HealthSnapshot;
 use agent_core::ids::Epoch;
@@ -317,6 +317,11 @@ impl Agent<'_> {
                 tracing::error!("{error:#}; releasing the lease of this node");
             }
             release_lease(&node).await;
+            if error.is::<CloneError>() {
+                // Otherwise the node loop would start the server again.
+                tasks.shutdown().await;
+                kill_displaced_server(&node);
+            }
         } else if let Some(watchdog) = &node.watchdog {
             watchdog.stop();
         }
@@ -552,4 +557,14 @@ fn run_task(tasks: &mut JoinSet<anyhow::Result<()>>, task: impl Future<Output = 
         task.await;
         Ok(())
     });
+}
+
+/// Kills the server of an agent that another copy of its node has displaced. Even a standby must not keep running,
+/// because it could confirm commits under the node's name.
+fn kill_displaced_server(node: &Node) {
+    let Some(server) = &node.server else { return };
+    let killer = server.instance.killer();
+    if let Err(error) = killer.kill(Duration::from_secs(10)) {
+        tracing::error!(%error, "could not kill the server of the displaced node");
+    }
 }

@@ -129,7 +129,7 @@ async fn expect_refusal(node: &mut Node) -> Result<()> {
     ensure!(status.code() == Some(REFUSED), "{status}: {}", node.log_tail(10));
     ensure!(
         node.postmaster_pid().is_none(),
-        "the refused agent started a server"
+        "the refused agent left a server running"
     );
     Ok(())
 }
