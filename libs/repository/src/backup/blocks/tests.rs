@@ -100,12 +100,9 @@ struct Fixture {
 impl Fixture {
     async fn new(compression: Codec, encrypted: bool) -> Fixture {
         let directory = tempfile::tempdir().expect("create a temporary directory");
-        let (path, key) = (
-            directory.path().join("create the repository directory"),
-            directory.path().join("write the key file"),
-        );
-        fs::create_dir(&path).expect("repository");
-        fs::write(&key, "5a".repeat(32)).expect("key");
+        let (path, key) = (directory.path().join("repository"), directory.path().join("key"));
+        fs::create_dir(&path).expect("create the repository directory");
+        fs::write(&key, "5a".repeat(32)).expect("write the key file");
         let config = RepositoryConfig {
             compression,
             compression_level: 1,
