@@ -1,4 +1,14 @@
-//! Rules shared by all tests: when a test may skip, and when it may be retried.
+//! Code shared by all tests: rules for skips and retries, polling, and seeded random numbers.
+//!
+//! The feature `tokio` adds polling for async tests.
+
+mod poll;
+mod rng;
+
+pub use poll::wait_until;
+#[cfg(feature = "tokio")]
+pub use poll::{eventually, wait_until_async};
+pub use rng::Rng;
 
 use std::fmt::Display;
 use std::io::Write;
