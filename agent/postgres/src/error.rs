@@ -1,10 +1,36 @@
 //! The crate's error type. Its messages include a hint for the operator where possible.
 
+use agent_core::cluster::{ErrorClass, StepError};
 use agent_core::pg::{Lsn, TimelineId};
 use agent_core::units::HumanDuration;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tokio_postgres::error::SqlState;
+
+/// The text of `ENOSPC` in the C locale.
+pub(crate) const DISK_FULL_MESSAGE: &str = "No space left on device";
+
+/// Returns whether a message from a program or a server reports a full disk.
+pub(crate) fn reports_disk_full(message: &str) -> bool {
+    message.contains(DISK_FULL_MESSAGE)
+}
+
+/// The cause of an error that a server reported, classified when the error is received.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServerCause {
+    sqlstate: String,
+    disk_full: bool,
+}
+
+impl ServerCause {
+    pub(crate) fn new(sqlstate: &str, message: &str) -> ServerCause {
+        ServerCause {
+            sqlstate: sqlstate.to_owned(),
+            disk_full: reports_disk_full(message),
+        }
+    }
+}
 
 /// An error from operating on or observing the PostgreSQL instance.
 #[derive(Debug, thiserror::Error)]
@@ -63,13 +89,22 @@ pub enum PgError {
     StillRunning { action: &'static str, pid: i32 },
     /// No session could be opened. `answered` means that the server itself rejected the connection.
     #[error("could not connect to the server at {to}: {why}")]
-    Connect { to: String, why: String, answered: bool },
+    Connect {
+        to: String,
+        why: String,
+        cause: Option<ServerCause>,
+        answered: bool,
+    },
     /// The server is starting up or shutting down.
     #[error("the server at {to} is not accepting connections ({why}); try again when it is ready")]
     NotReady { to: String, why: String },
-    /// The server rejected a statement.
+    /// The server rejected a statement, or its result was not the expected one. Only a rejection has a `cause`.
     #[error("could not {action}: {why}")]
-    Sql { action: &'static str, why: String },
+    Sql {
+        action: &'static str,
+        why: String,
+        cause: Option<ServerCause>,
+    },
     /// An operation timed out.
     #[error("could not {action} within {}: {why}", span(.after))]
     Deadline {
@@ -105,6 +140,8 @@ pub enum PgError {
         program: &'static str,
         status: String,
         output: String,
+        /// Whether the last lines of the program's output report a full disk.
+        disk_full: bool,
         advice: &'static str,
         log: PathBuf,
     },
@@ -142,7 +179,7 @@ impl PgError {
     pub fn is_caused_by_data(&self) -> bool {
         match self {
             // `rewind` has already reported failures of the source as other errors.
-            PgError::Program { output, .. } => !output.contains("No space left on device"),
+            PgError::Program { disk_full, .. } => !disk_full,
             PgError::Unrelated { .. } | PgError::ControlFile { .. } => true,
             _ => false,
         }
@@ -152,17 +189,95 @@ impl PgError {
     /// retry cannot help.
     #[must_use]
     pub fn is_denied(&self) -> bool {
-        let (PgError::Connect { why, .. } | PgError::Sql { why, .. }) = self else {
-            return false;
-        };
-        ["42501", "28000", "3D000"]
-            .iter()
-            .any(|code| why.contains(&format!("(SQLSTATE {code})")))
+        self.has_sqlstate(&[
+            SqlState::INSUFFICIENT_PRIVILEGE,
+            SqlState::INVALID_AUTHORIZATION_SPECIFICATION,
+            SqlState::INVALID_CATALOG_NAME,
+        ])
+    }
+
+    /// Returns the SQLSTATE with which the server rejected a login or a statement, or ended the session.
+    #[must_use]
+    pub fn sqlstate(&self) -> Option<&str> {
+        self.server_cause().map(|cause| cause.sqlstate.as_str())
+    }
+
+    /// Returns whether a file operation, a program or a server failed because a disk is full.
+    #[must_use]
+    pub fn is_disk_full(&self) -> bool {
+        match self {
+            PgError::File { source, .. } | PgError::Process { source, .. } => {
+                source.kind() == io::ErrorKind::StorageFull
+            }
+            PgError::Program { disk_full, .. } => *disk_full,
+            _ => self.server_cause().is_some_and(|cause| cause.disk_full),
+        }
+    }
+
+    /// Returns whether a retry can help. Every error that a restart, a failover or another job can cause or resolve is
+    /// retried.
+    #[must_use]
+    pub fn class(&self) -> ErrorClass {
+        match self {
+            PgError::NoBinaries { .. }
+            | PgError::UnsupportedVersion { .. }
+            | PgError::WrongVersion { .. }
+            | PgError::Setting { .. }
+            | PgError::RoleIsSuperuser { .. } => ErrorClass::NeedsOperator,
+            PgError::Unusable { .. }
+            | PgError::File { .. }
+            | PgError::ControlFile { .. }
+            | PgError::Process { .. }
+            | PgError::StartFailed { .. }
+            | PgError::NotRunning { .. }
+            | PgError::StillRunning { .. }
+            | PgError::Connect { .. }
+            | PgError::NotReady { .. }
+            | PgError::Sql { .. }
+            | PgError::Deadline { .. }
+            | PgError::Timeline { .. }
+            | PgError::DamagedWal { .. }
+            | PgError::NotAcknowledged { .. }
+            | PgError::Program { .. }
+            | PgError::Unrelated { .. }
+            | PgError::DamagedPage { .. }
+            | PgError::NoSpaceForCopy { .. }
+            | PgError::Busy { .. } => ErrorClass::Retry,
+        }
+    }
+
+    pub(crate) fn has_sqlstate(&self, codes: &[SqlState]) -> bool {
+        codes.iter().any(|code| self.sqlstate() == Some(code.code()))
+    }
+
+    fn server_cause(&self) -> Option<&ServerCause> {
+        match self {
+            PgError::Connect { cause, .. } | PgError::Sql { cause, .. } => cause.as_ref(),
+            _ => None,
+        }
+    }
+
+    /// The error for a statement that succeeded, but whose result does not allow `action` to continue.
+    pub(crate) fn unexpected(action: &'static str, why: impl ToString) -> PgError {
+        PgError::Sql {
+            action,
+            why: why.to_string(),
+            cause: None,
+        }
     }
 
     pub(crate) fn file(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> PgError {
         let path = path.to_owned();
         move |source| PgError::File { action, path, source }
+    }
+}
+
+impl From<PgError> for StepError {
+    fn from(error: PgError) -> StepError {
+        StepError {
+            class: error.class(),
+            message: error.to_string(),
+        }
     }
 }
 
@@ -187,5 +302,47 @@ fn advice(error: &io::Error, path: &Path) -> String {
         io::ErrorKind::ReadOnlyFilesystem => "the file system is mounted read-only: see `dmesg`".to_owned(),
         io::ErrorKind::NotFound => "check the path in the configuration".to_owned(),
         _ => "check dmesg for disk errors".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rejected(sqlstate: &str, message: &str) -> PgError {
+        PgError::Sql {
+            action: "read a file",
+            why: message.to_owned(),
+            cause: Some(ServerCause::new(sqlstate, message)),
+        }
+    }
+
+    #[test]
+    fn denial_depends_on_the_sqlstate_and_not_on_the_message() {
+        assert!(rejected("42501", "keine Berechtigung").is_denied());
+        let quoting = rejected("22P02", "invalid input \"(SQLSTATE 42501)\"");
+        assert_eq!(quoting.sqlstate(), Some("22P02"));
+        assert!(!quoting.is_denied());
+        assert_eq!(PgError::unexpected("read a file", "no rows").sqlstate(), None);
+    }
+
+    #[test]
+    fn full_disk_is_recognized_and_is_no_reason_to_reinitialize() {
+        let file = |errno| PgError::file("write", Path::new("/data"))(io::Error::from_raw_os_error(errno));
+        assert!(file(libc::ENOSPC).is_disk_full());
+        assert!(!file(libc::EIO).is_disk_full());
+        assert!(rejected("53100", "could not write: No space left on device").is_disk_full());
+        for disk_full in [false, true] {
+            let error = PgError::Program {
+                program: "pg_rewind",
+                status: String::new(),
+                output: String::new(),
+                disk_full,
+                advice: "",
+                log: PathBuf::new(),
+            };
+            assert_eq!(error.is_disk_full(), disk_full);
+            assert_eq!(error.is_caused_by_data(), !disk_full);
+        }
     }
 }

@@ -31,7 +31,7 @@ pub use configuration::check::rejected_settings;
 pub use configuration::conf_text::{quote_name, sql_literal, write_conninfo};
 pub use configuration::hba::{PREVIEW_MARK, UPGRADE_ROLE};
 pub use data_directory::volumes::reject_empty_mount_point;
-pub use error::PgError;
+pub use error::{PgError, ServerCause};
 pub use instance::Instance;
 pub use major_upgrade::inherit_config::OldServer;
 pub use major_upgrade::pg_upgrade::{ConversionProgress, Successor};

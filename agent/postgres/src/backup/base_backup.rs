@@ -52,7 +52,7 @@ impl Instance {
             Ok(_) => self.last_copy_was_damaged().store(false, Ordering::Relaxed),
             Err(PgError::DamagedPage { .. }) => self.last_copy_was_damaged().store(true, Ordering::Relaxed),
             // Discard the partial copy, because the agent may need the same volume.
-            Err(error) if error.to_string().contains("No space left on device") => {
+            Err(error) if error.is_disk_full() => {
                 self.create_staging_dir()?;
                 self.tablespace_mappings(&tablespaces)?;
             }

@@ -170,6 +170,7 @@ impl Instance {
             .map_err(|error| PgError::Connect {
                 to: path.display().to_string(),
                 why: error.to_string(),
+                cause: None,
                 answered: false,
             })
     }
@@ -300,10 +301,7 @@ impl Instance {
         let rejected = self.control_rows(ACTION, sql, SQL_TIMEOUT).await?;
         let rejected: Vec<String> = rejected.into_iter().flatten().flatten().collect();
         if !rejected.is_empty() {
-            return Err(PgError::Sql {
-                action: ACTION,
-                why: rejected.join("; "),
-            });
+            return Err(PgError::unexpected(ACTION, rejected.join("; ")));
         }
         self.signal_reload()?;
         self.wait_for_postmaster().await?;
@@ -421,8 +419,5 @@ pub(crate) async fn current_flush(session: &Session, action: &'static str) -> Re
         .text(action, "SELECT pg_current_wal_flush_lsn()", SQL_TIMEOUT)
         .await?
         .unwrap_or_default();
-    text.parse().map_err(|error| PgError::Sql {
-        action,
-        why: format!("{error}"),
-    })
+    text.parse().map_err(|error| PgError::unexpected(action, error))
 }

@@ -430,10 +430,12 @@ impl Instance {
                 status,
                 output,
                 log,
+                disk_full,
                 ..
             }) => Err(PgError::Program {
                 program,
                 status,
+                disk_full,
                 advice: match output.contains(UNSUPPORTED_TRANSFER_MESSAGE) {
                     true => {
                         "the file system does not support this transfer mode; run \"pgctl upgrade \

@@ -1,5 +1,6 @@
 //! Runs PostgreSQL's utility programs, such as `initdb`, `pg_basebackup` and `pg_rewind`.
 
+use crate::error::{DISK_FULL_MESSAGE, reports_disk_full};
 use crate::{Instance, PgError};
 use std::ffi::OsString;
 use std::io::Write;
@@ -144,10 +145,12 @@ impl Instance {
             .filter(|line| !line.trim().is_empty())
             .take(4)
             .collect();
+        let tail = last_lines.into_iter().rev().collect::<Vec<_>>().join(" | ");
         Err(PgError::Program {
             program: program.name,
             status: status.to_string(),
-            output: last_lines.into_iter().rev().collect::<Vec<_>>().join(" | "),
+            disk_full: reports_disk_full(&tail),
+            output: tail,
             advice: advice(&output),
             log,
         })
@@ -199,7 +202,7 @@ const WAL_GONE_ADVICE: &str =
 fn advice(output: &str) -> &'static str {
     let causes = [
         (
-            "No space left on device",
+            DISK_FULL_MESSAGE,
             "free space on the file system of the data directory",
         ),
         (

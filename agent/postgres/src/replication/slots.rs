@@ -124,6 +124,7 @@ impl Instance {
         feedback.await.map_err(|error| PgError::Sql {
             action: "clear the xmin of a former standby's replication slot",
             why: format!("slot \"{slot}\": {error}"),
+            cause: error.cause(),
         })
     }
 }

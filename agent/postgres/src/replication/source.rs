@@ -94,10 +94,8 @@ impl Instance {
             );
             let action = "read the history of the source's timeline";
             let content = session.text(action, &sql, SQL_TIMEOUT).await?.unwrap_or_default();
-            TimelineHistory::parse(timeline, &content).ok_or_else(|| PgError::Sql {
-                action,
-                why: "the timeline history file is corrupt".to_owned(),
-            })?
+            TimelineHistory::parse(timeline, &content)
+                .ok_or_else(|| PgError::unexpected(action, "the timeline history file is corrupt"))?
         };
         Ok(RewindSource { history })
     }

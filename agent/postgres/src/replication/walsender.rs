@@ -1,5 +1,6 @@
 //! Sends replication commands to a WAL sender, as a WAL receiver does. Received WAL is discarded.
 
+use crate::ServerCause;
 use agent_core::pg::{Lsn, TimelineId};
 use bytes::BytesMut;
 use pg_client::{Connection, Error, Target};
@@ -21,6 +22,16 @@ pub enum WalSenderError {
     /// The server did not respond, or its response was invalid.
     #[error("{0}")]
     NoResponse(String),
+}
+
+impl WalSenderError {
+    /// Returns the cause that the server reported, if any.
+    pub(crate) fn cause(&self) -> Option<ServerCause> {
+        match self {
+            WalSenderError::Rejected { sqlstate, why } => Some(ServerCause::new(sqlstate, why)),
+            WalSenderError::NoResponse(_) => None,
+        }
+    }
 }
 
 impl From<io::Error> for WalSenderError {

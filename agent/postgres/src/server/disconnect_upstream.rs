@@ -52,10 +52,7 @@ impl Instance {
         loop {
             let status = self.query_status(PLEDGE_QUERY_TIMEOUT).await?;
             if !status.standby {
-                return Err(PgError::Sql {
-                    action,
-                    why: "this server is not in recovery".to_owned(),
-                });
+                return Err(PgError::unexpected(action, "this server is not in recovery"));
             }
             match &status.receiver {
                 None if gone_since.get_or_insert_with(Instant::now).elapsed() >= RECEIVER_GONE_FOR => break,

@@ -185,9 +185,9 @@ fn promoted_position(status: &StatusRow, reserved: TimelineId) -> Result<Positio
             found,
             why: "the server has already left recovery on that timeline".to_owned(),
         }),
-        None => Err(PgError::Sql {
-            action: ACTION,
-            why: "the server did not report its WAL position".to_owned(),
-        }),
+        None => Err(PgError::unexpected(
+            ACTION,
+            "the server did not report its WAL position",
+        )),
     }
 }

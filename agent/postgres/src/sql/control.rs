@@ -203,8 +203,7 @@ impl ControlSessions {
 
 /// Whether a login or a statement timed out waiting for a lock.
 pub(crate) fn is_lock_timeout(error: &PgError) -> bool {
-    matches!(error, PgError::Sql { why, .. } | PgError::Connect { why, .. }
-        if why.contains(SqlState::LOCK_NOT_AVAILABLE.code()))
+    error.has_sqlstate(&[SqlState::LOCK_NOT_AVAILABLE])
 }
 
 impl Instance {

@@ -37,7 +37,7 @@ async fn run_ddl(session: &Session, ddl: &str) -> Result<(), PgError> {
         let why = format!(
             "schema \"pgctl\" is owned by role \"{owner}\", which is not a superuser; rename that schema"
         );
-        return Err(PgError::Sql { action: ACTION, why });
+        return Err(PgError::unexpected(ACTION, why));
     }
     session
         .execute(ACTION, &format!("{BEGIN_SQL}; {ddl}"), NO_TIMEOUT)

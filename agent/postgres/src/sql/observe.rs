@@ -287,10 +287,7 @@ impl Instance {
         let status = self.query_status(PLEDGE_QUERY_TIMEOUT).await?;
         let action = "determine the standby's WAL position";
         if !status.standby {
-            return Err(PgError::Sql {
-                action,
-                why: "this server is not in recovery".to_owned(),
-            });
+            return Err(PgError::unexpected(action, "this server is not in recovery"));
         }
         let instance = self.clone();
         let position = self
@@ -336,10 +333,8 @@ impl Instance {
                 .boxed()
             })
             .await?;
-        let status: StatusRow = serde_json::from_str(row.get(0)).map_err(|error| PgError::Sql {
-            action,
-            why: format!("could not parse the response: {error}"),
-        })?;
+        let status: StatusRow = serde_json::from_str(row.get(0))
+            .map_err(|error| PgError::unexpected(action, format!("could not parse the response: {error}")))?;
         self.memory().connected.store(postmaster, Ordering::SeqCst);
         self.record_successful_start();
         if !status.standby {

@@ -43,20 +43,16 @@ fn sql_error(error: &tokio_postgres::Error) -> SqlError {
 
 /// Converts a failed login. It keeps its SQLSTATE if the server rejected the role, password or database.
 pub(crate) fn login_sql_error(error: &PgError) -> SqlError {
-    let message = error.to_string();
     let rejection_codes = [
         SqlState::INVALID_CATALOG_NAME,
         SqlState::INVALID_AUTHORIZATION_SPECIFICATION,
         SqlState::INVALID_PASSWORD,
         SqlState::INSUFFICIENT_PRIVILEGE,
     ];
-    let code = rejection_codes
-        .iter()
-        .map(SqlState::code)
-        .find(|code| message.contains(&format!("SQLSTATE {code}")));
+    let code = error.sqlstate().filter(|_| error.has_sqlstate(&rejection_codes));
     SqlError {
         code: code.map(str::to_owned),
-        message,
+        message: error.to_string(),
     }
 }
 

@@ -1,6 +1,6 @@
 //! SQL sessions with a client-side timeout on every step, so that a hung server never hangs the agent.
 
-use crate::{Instance, PgError};
+use crate::{Instance, PgError, ServerCause};
 use pg_client::{Target, text_rows};
 use std::future::Future;
 use std::sync::{Arc, PoisonError};
@@ -72,6 +72,9 @@ impl Session {
                 return Err(PgError::Connect {
                     to,
                     why: error.to_string(),
+                    cause: error
+                        .sqlstate()
+                        .map(|code| ServerCause::new(code, &error.to_string())),
                     answered: error.sqlstate().is_some()
                         || (tls_error_is_answer && matches!(error, pg_client::Error::Tls(_))),
                 });
@@ -201,12 +204,14 @@ impl Session {
                 Err(PgError::Connect {
                     to: self.to.clone(),
                     why: error_message(&error),
+                    cause: server_cause(&error),
                     answered: false,
                 })
             }
             Ok(Err(error)) => Err(PgError::Sql {
                 action,
                 why: error_message(&error),
+                cause: server_cause(&error),
             }),
             Err(_) => Err(PgError::Deadline {
                 action,
@@ -216,6 +221,10 @@ impl Session {
             }),
         }
     }
+}
+
+fn server_cause(error: &tokio_postgres::Error) -> Option<ServerCause> {
+    Some(ServerCause::new(error.code()?.code(), &error_message(error)))
 }
 
 /// Formats an error with the server's SQLSTATE, detail and hint.
@@ -235,7 +244,7 @@ pub(crate) fn error_message(error: &tokio_postgres::Error) -> String {
 /// Returns whether the server rejected a login because it has no free connections. That is not a health problem: the
 /// agent's persistent session continues.
 pub fn is_too_many_connections(error: &PgError) -> bool {
-    matches!(error, PgError::Connect { why, .. } if why.contains(SqlState::TOO_MANY_CONNECTIONS.code()))
+    matches!(error, PgError::Connect { .. }) && error.has_sqlstate(&[SqlState::TOO_MANY_CONNECTIONS])
 }
 
 /// Returns whether the database does not exist or does not allow connections.
@@ -244,7 +253,7 @@ fn is_database_unavailable(error: &PgError) -> bool {
         SqlState::INVALID_CATALOG_NAME,
         SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE,
     ];
-    matches!(error, PgError::Connect { why, answered: true, .. } if codes.iter().any(|code| why.contains(code.code())))
+    matches!(error, PgError::Connect { answered: true, .. }) && error.has_sqlstate(&codes)
 }
 
 impl Instance {
@@ -371,13 +380,12 @@ impl Instance {
             .await?;
         let oldest =
             "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY oid LIMIT 1";
-        let found = session
-            .text(action, oldest, deadline)
-            .await?
-            .ok_or_else(|| PgError::Sql {
+        let found = session.text(action, oldest, deadline).await?.ok_or_else(|| {
+            PgError::unexpected(
                 action,
-                why: "only template databases exist; run CREATE DATABASE postgres".to_owned(),
-            })?;
+                "only template databases exist; run CREATE DATABASE postgres",
+            )
+        })?;
         tracing::warn!(
             database = found,
             "cannot connect to database \"postgres\"; using another database"

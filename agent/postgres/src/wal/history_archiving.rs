@@ -247,10 +247,7 @@ async fn read_archiver(session: &Session) -> Result<ArchiverStats, PgError> {
             last_failed: history.and_then(crate::sql::status_query::timeline_of_walfile),
         })
     };
-    parse().ok_or_else(|| PgError::Sql {
-        action: ACTION,
-        why: "unexpected content of pg_stat_archiver".to_owned(),
-    })
+    parse().ok_or_else(|| PgError::unexpected(ACTION, "unexpected content of pg_stat_archiver"))
 }
 
 #[cfg(test)]

@@ -212,10 +212,10 @@ impl Transfer {
             }
         }
         if self.source.tablespaces().await? != tablespaces {
-            return Err(PgError::Sql {
-                action: ACTION,
-                why: "a tablespace was created or dropped meanwhile".to_owned(),
-            });
+            return Err(PgError::unexpected(
+                ACTION,
+                "a tablespace was created or dropped meanwhile",
+            ));
         }
         Ok(files)
     }
@@ -311,10 +311,10 @@ impl Transfer {
                 .is_some_and(|(timeline, _)| timeline >= start.timeline)
         });
         if files.is_empty() || !self.sync_files(&files, |_| {}).await? {
-            return Err(PgError::Sql {
-                action: ACTION,
-                why: format!("the source has already removed WAL segment {name}"),
-            });
+            return Err(PgError::unexpected(
+                ACTION,
+                format!("the source has already removed WAL segment {name}"),
+            ));
         }
         for file in files.iter().filter(|_| is_complete) {
             self.local.mark_archived(file.name().to_owned()).await?;

@@ -64,8 +64,7 @@ pub(super) struct Source {
 type Row = Vec<Option<String>>;
 
 fn failure(why: impl ToString) -> PgError {
-    let why = why.to_string();
-    PgError::Sql { action: ACTION, why }
+    PgError::unexpected(ACTION, why)
 }
 
 fn column<T: FromStr>(row: &Row, index: usize) -> Result<T, PgError> {
