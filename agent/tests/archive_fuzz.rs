@@ -3,7 +3,7 @@
 
 use agent_archive::{Archive, ArchiveConfig, ArchiveView};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
-use agent_ports::{ArchiveStream, BackupSource, SourceFacts};
+use agent_ports::{ArchiveStream, BackupSource, PortError, SourceFacts};
 use futures::future::BoxFuture;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
@@ -32,21 +32,21 @@ const REQUESTS: &[&str] = &[
 /// A server without data, so nothing can be archived.
 struct EmptySource;
 
-fn no_server<T>() -> BoxFuture<'static, Result<T, String>> {
-    Box::pin(async { Err("there is no server".to_owned()) })
+fn no_server<T>() -> BoxFuture<'static, Result<T, PortError>> {
+    Box::pin(async { Err(PortError::retry("there is no server")) })
 }
 
 impl BackupSource for EmptySource {
-    fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, String>> {
+    fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, PortError>> {
         no_server()
     }
-    fn stream(&self, _: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, String>> {
+    fn stream(&self, _: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, PortError>> {
         no_server()
     }
-    fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, String>> {
+    fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, PortError>> {
         no_server()
     }
-    fn checkpoint(&self) -> BoxFuture<'_, Result<(), String>> {
+    fn checkpoint(&self) -> BoxFuture<'_, Result<(), PortError>> {
         no_server()
     }
     fn history_of(&self, _: TimelineId) -> Option<TimelineHistory> {

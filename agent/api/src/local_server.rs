@@ -4,9 +4,9 @@ use super::control_service::ControlService;
 use super::errors;
 use super::validate_request::{member, previous_result};
 use agent_core::cluster::{Command, PROCEDURE_LEVEL, ProcedureCommand};
-use agent_ports::Consensus;
 use agent_ports::grpc_error::request_id;
 use agent_ports::wall_time::stamp;
+use agent_ports::{Consensus, PortError};
 use proto::control as wire;
 use tonic::{Response, Status};
 
@@ -72,7 +72,7 @@ pub(super) async fn reinit(
 pub(super) fn to_response(
     id: &str,
     name: &str,
-    outcome: Result<(), String>,
+    outcome: Result<(), PortError>,
 ) -> Result<Response<wire::Change>, Status> {
     match outcome {
         Ok(()) => Ok(Response::new(wire::Change { changed: true })),

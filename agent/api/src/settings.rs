@@ -78,7 +78,7 @@ pub(super) async fn validate_on_server(
         // Accept the change, because it may be what repairs the servers. Each node omits and reports any setting that
         // its server rejects.
         Err(why) => {
-            tracing::warn!(why, "could not validate the new settings on any server");
+            tracing::warn!(%why, "could not validate the new settings on any server");
             Ok(())
         }
     }

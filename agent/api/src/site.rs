@@ -41,7 +41,7 @@ pub(super) async fn handle_command(
         let site = source_conninfo::parse(&message.follow, &message.slot).map_err(|why| {
             invalid(
                 "not-a-site",
-                why,
+                why.to_string(),
                 "Specify a connection string for the servers of the source cluster.",
             )
         })?;

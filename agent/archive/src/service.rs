@@ -246,10 +246,10 @@ impl Wire for ArchiveService {
         let source = &self.archive()?.source;
         if request.into_inner().checkpoint {
             let result = source.checkpoint().await;
-            result.map_err(|error| Status::new(Code::FailedPrecondition, error))?;
+            result.map_err(|error| Status::new(Code::FailedPrecondition, error.to_string()))?;
         }
         let lsn = source.switch_wal().await;
-        let lsn = lsn.map_err(|error| Status::new(Code::FailedPrecondition, error))?;
+        let lsn = lsn.map_err(|error| Status::new(Code::FailedPrecondition, error.to_string()))?;
         Ok(Response::new(SwitchWalReply { lsn: lsn.to_string() }))
     }
 

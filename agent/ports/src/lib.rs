@@ -3,6 +3,7 @@
 pub mod checksummed;
 pub mod connections;
 pub mod durable;
+mod error;
 pub mod failpoint;
 pub mod grpc_error;
 pub mod hardening;
@@ -15,4 +16,5 @@ pub mod suggest;
 mod traits;
 pub mod wall_time;
 
+pub use error::PortError;
 pub use traits::*;

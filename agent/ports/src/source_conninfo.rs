@@ -1,7 +1,7 @@
 //! Parses and validates the connection string of a source cluster, from which a standby cluster replicates.
 
 use agent_core::cluster::SourceSite;
-use pg_client::conninfo::{Environment, Options, check, effective_options};
+use pg_client::conninfo::{ConninfoError, Environment, Options, check, effective_options};
 use std::collections::BTreeMap;
 
 /// TLS options that are passed unchanged to the server's replication connections.
@@ -25,55 +25,87 @@ const EXTRA_OPTIONS: [&str; 13] = [
 const CORE_OPTIONS: [&str; 4] = ["host", "port", "user", "password"];
 const DEFAULT_PORT: u16 = 5432;
 
+/// Why the connection string or slot name of a source cluster is invalid. No variant contains the password.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SourceConninfoError {
+    /// The string cannot be parsed. The parser's error can quote a part of the password, so only its redacted message
+    /// is kept.
+    #[error("{redacted}")]
+    Syntax { redacted: String },
+    #[error(
+        "connection string has no {0} (example: host=10.1.0.1,10.1.0.2 port=5432 user=site password=...)"
+    )]
+    MissingOption(&'static str),
+    #[error("invalid host {0:?}: must be a host name or an IP address")]
+    InvalidHost(String),
+    #[error("invalid port number: {0:?}")]
+    InvalidPort(String),
+    #[error("connection string has {hosts} hosts and {ports} ports")]
+    PortCount { hosts: usize, ports: usize },
+    #[error("invalid replication slot name {0:?}: use at most 63 lowercase letters, digits and underscores")]
+    InvalidSlot(String),
+    #[error("connection option \"{0}\" has no value")]
+    EmptyOption(&'static str),
+    #[error("connection option \"{0}\" is not supported for a source cluster; {hint}", hint = unsupported_hint(.0))]
+    UnsupportedOption(&'static str),
+    /// libpq would reject the value of an option.
+    #[error(transparent)]
+    InvalidValue(ConninfoError),
+}
+
+fn unsupported_hint(option: &str) -> String {
+    match option {
+        "passfile" => "specify password, which the nodes also use to replicate from each other".to_owned(),
+        "sslpassword" => {
+            "it would appear in process lists, so use an unencrypted key with mode 0600".to_owned()
+        }
+        _ => {
+            let valid = [&CORE_OPTIONS[..], &TLS_OPTIONS[..], &EXTRA_OPTIONS[..]].concat();
+            format!("valid options are {}", valid.join(", "))
+        }
+    }
+}
+
 /// Parses the connection string `text`. `slot` names a physical replication slot on the source, or is empty.
 ///
 /// # Errors
 ///
-/// Returns a message for the user if either is invalid.
-pub fn parse(text: &str, slot: &str) -> Result<SourceSite, String> {
+/// Fails if either is invalid.
+pub fn parse(text: &str, slot: &str) -> Result<SourceSite, SourceConninfoError> {
     let options = Options::parse(text).map_err(|error| {
         // The parser quotes the offending token, which can be a part of the password.
         let message = error.to_string().replace("\"=\"", "=");
-        agent_core::redact::quoted(&message)
+        SourceConninfoError::Syntax {
+            redacted: agent_core::redact::quoted(&message),
+        }
     })?;
     let tls = forwarded_options(&options)?;
-    let required = |name: &str| {
+    let required = |name: &'static str| {
         let value = options.get(name).filter(|value| !value.is_empty());
-        value.ok_or_else(|| {
-            format!(
-                "connection string has no {name} (example: host=10.1.0.1,10.1.0.2 port=5432 user=site \
-                 password=...)"
-            )
-        })
+        value.ok_or(SourceConninfoError::MissingOption(name))
     };
     let hosts: Vec<&str> = required("host")?.split(',').map(str::trim).collect();
     if let Some(invalid) = hosts.iter().find(|host| host.is_empty() || host.starts_with('/')) {
-        return Err(format!(
-            "invalid host {invalid:?}: must be a host name or an IP address"
-        ));
+        return Err(SourceConninfoError::InvalidHost((*invalid).to_owned()));
     }
     let ports = options.get("port").unwrap_or_default().split(',');
     let ports = ports.filter(|port| !port.is_empty()).map(|port| {
         let number = port.trim().parse::<u16>().ok().filter(|port| *port > 0);
-        number.ok_or_else(|| format!("invalid port number: {port:?}"))
+        number.ok_or_else(|| SourceConninfoError::InvalidPort(port.to_owned()))
     });
     let mut ports: Vec<u16> = ports.collect::<Result<_, _>>()?;
     if ports.len() < 2 {
         ports = vec![ports.first().copied().unwrap_or(DEFAULT_PORT); hosts.len()];
     }
     if ports.len() != hosts.len() {
-        return Err(format!(
-            "connection string has {} hosts and {} ports",
-            hosts.len(),
-            ports.len()
-        ));
+        return Err(SourceConninfoError::PortCount {
+            hosts: hosts.len(),
+            ports: ports.len(),
+        });
     }
     let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
     if !slot.chars().all(allowed) || slot.len() > 63 {
-        return Err(format!(
-            "invalid replication slot name {slot:?}: use at most 63 lowercase letters, digits and \
-             underscores"
-        ));
+        return Err(SourceConninfoError::InvalidSlot(slot.to_owned()));
     }
     Ok(SourceSite {
         servers: hosts.into_iter().map(str::to_owned).zip(ports).collect(),
@@ -85,43 +117,27 @@ pub fn parse(text: &str, slot: &str) -> Result<SourceSite, String> {
 }
 
 /// Returns the options for every connection to the source cluster. An option that would have no effect is an error.
-fn forwarded_options(options: &Options) -> Result<BTreeMap<String, String>, String> {
+fn forwarded_options(options: &Options) -> Result<BTreeMap<String, String>, SourceConninfoError> {
     let mut forwarded = BTreeMap::new();
     for (keyword, value) in options.iter() {
-        let hint = match keyword.name {
+        match keyword.name {
             name if EXTRA_OPTIONS.contains(&name) && value.is_empty() => {
-                return Err(format!("connection option \"{name}\" has no value"));
+                return Err(SourceConninfoError::EmptyOption(name));
             }
             name if TLS_OPTIONS.contains(&name) || EXTRA_OPTIONS.contains(&name) => {
                 forwarded.insert(name.to_owned(), value.to_owned());
-                continue;
             }
             // A replication connection has no database.
-            name if CORE_OPTIONS.contains(&name) || name == "dbname" => continue,
-            "target_session_attrs" if value == "read-write" => continue,
-            "passfile" => {
-                "specify password, which the nodes also use to replicate from each other".to_owned()
-            }
-            "sslpassword" => {
-                "it would appear in process lists, so use an unencrypted key with mode 0600".to_owned()
-            }
-            _ => format!(
-                "valid options are {}",
-                [&CORE_OPTIONS[..], &TLS_OPTIONS[..], &EXTRA_OPTIONS[..]]
-                    .concat()
-                    .join(", ")
-            ),
-        };
-        return Err(format!(
-            "connection option \"{}\" is not supported for a source cluster; {hint}",
-            keyword.name
-        ));
+            name if CORE_OPTIONS.contains(&name) || name == "dbname" => {}
+            "target_session_attrs" if value == "read-write" => {}
+            name => return Err(SourceConninfoError::UnsupportedOption(name)),
+        }
     }
     // Version 0.2.0 checked no values, and a string that it accepted must not keep an agent from starting.
     if EXTRA_OPTIONS.iter().any(|name| forwarded.contains_key(*name)) {
         effective_options(options, &Environment::default())
             .and_then(|all| check(&all))
-            .map_err(|error| error.to_string())?;
+            .map_err(SourceConninfoError::InvalidValue)?;
     }
     Ok(forwarded)
 }
@@ -149,28 +165,48 @@ mod tests {
 
     #[test]
     fn rejects_unusable_strings_with_a_reason() {
-        for (text, slot, why) in [
-            ("host=a user=u", "", "no password"),
-            ("user=u password=p", "", "no host"),
-            ("host=/tmp user=u password=p", "", "/tmp"),
-            ("host=a,b port=1,2,3 user=u password=p", "", "2 hosts and 3 ports"),
+        use SourceConninfoError::*;
+        let error = |text, slot| parse(text, slot).expect_err(text);
+        for (text, expected) in [
+            ("host=a user=u", MissingOption("password")),
+            ("user=u password=p", MissingOption("host")),
+            ("host=/tmp user=u password=p", InvalidHost("/tmp".to_owned())),
             (
-                "host=a user=u password=p connect_timeout=soon",
-                "",
-                "connect_timeout",
+                "host=a,b port=1,2,3 user=u password=p",
+                PortCount { hosts: 2, ports: 3 },
             ),
-            ("host=a user=u password=p", "A slot", "A slot"),
-            ("host=a user=u passfile=/p", "", "specify password"),
-            ("host=a user=u password=p sslpassword=s", "", "process lists"),
+            ("host=a user=u passfile=/p", UnsupportedOption("passfile")),
+            (
+                "host=a user=u password=p sslpassword=s",
+                UnsupportedOption("sslpassword"),
+            ),
             (
                 "host=a user=u password=p target_session_attrs=any",
-                "",
-                "valid options",
+                UnsupportedOption("target_session_attrs"),
             ),
-            ("host=a nonsense", "", "="),
         ] {
-            let message = parse(text, slot).expect_err(text);
-            assert!(message.contains(why), "{text}: {message}");
+            assert_eq!(error(text, ""), expected);
+        }
+        assert_eq!(
+            error("host=a user=u password=p", "A slot"),
+            InvalidSlot("A slot".to_owned())
+        );
+        assert!(matches!(
+            error("host=a user=u password=p connect_timeout=soon", ""),
+            InvalidValue(_)
+        ));
+        assert!(matches!(error("host=a nonsense", ""), Syntax { .. }));
+    }
+
+    #[test]
+    fn suggests_an_alternative_to_an_unsupported_option() {
+        for (option, hint) in [
+            ("passfile", "specify password"),
+            ("sslpassword", "process lists"),
+            ("options", "valid options"),
+        ] {
+            let message = SourceConninfoError::UnsupportedOption(option).to_string();
+            assert!(message.contains(hint), "{message}");
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The interfaces between the agent's crates. They are traits, so that none of these crates depends on another.
 
+use crate::PortError;
 use agent_core::cluster::{
     Applied, ClusterState, Command, Member, Membership, Rejected, RestoreTarget, ServerSettings, SourceSite,
 };
@@ -113,13 +114,13 @@ pub trait LocalServerControl: Send + Sync + 'static {
     /// # Errors
     ///
     /// Returns the settings errors that the server reports.
-    fn reload(&self) -> BoxFuture<'_, Result<(), String>>;
+    fn reload(&self) -> BoxFuture<'_, Result<(), PortError>>;
     /// Checks that this standby can be reinitialized now.
     ///
     /// # Errors
     ///
     /// Returns the reason why it cannot.
-    fn check_reinit(&self, delete_old_data: bool) -> BoxFuture<'_, Result<(), String>>;
+    fn check_reinit(&self, delete_old_data: bool) -> BoxFuture<'_, Result<(), PortError>>;
     /// Starts a reinitialization without a procedure record. Used while some agents are too old for such records.
     fn reinit_unrecorded(&self, epoch: agent_core::ids::Epoch, delete_old_data: bool);
     /// Returns one message for each setting that a server of the cluster would reject or ignore. An agent without a
@@ -128,7 +129,7 @@ pub trait LocalServerControl: Send + Sync + 'static {
     /// # Errors
     ///
     /// Fails if no server could check the settings.
-    fn rejected_settings(&self, settings: ServerSettings) -> BoxFuture<'_, Result<Vec<String>, String>>;
+    fn rejected_settings(&self, settings: ServerSettings) -> BoxFuture<'_, Result<Vec<String>, PortError>>;
     /// Probes the servers of another site from every data node that is running. Empty if no node could do so.
     fn probe_site(&self, site: SourceSite) -> BoxFuture<'_, Vec<RemoteServer>>;
 }
@@ -163,13 +164,13 @@ pub struct WalCommands {
 /// The local server, as the archive accesses it.
 pub trait BackupSource: Send + Sync + 'static {
     /// Returns the properties of the server that a backup records.
-    fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, String>>;
+    fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, PortError>>;
     /// Streams a copy of the data directory as one tar archive that includes the server's backup manifest.
-    fn stream(&self, max_rate_kb: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, String>>;
+    fn stream(&self, max_rate_kb: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, PortError>>;
     /// Closes the current WAL segment. Works only on a primary.
-    fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, String>>;
+    fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, PortError>>;
     /// Runs a checkpoint, or a restartpoint on a standby.
-    fn checkpoint(&self) -> BoxFuture<'_, Result<(), String>>;
+    fn checkpoint(&self) -> BoxFuture<'_, Result<(), PortError>>;
     /// Returns a timeline's history, if its file is in the data directory.
     fn history_of(&self, timeline: TimelineId) -> Option<TimelineHistory>;
     /// Returns the system identifier, and whether the server is shutting down. Reads only the control file.
@@ -189,7 +190,7 @@ pub trait BackupSource: Send + Sync + 'static {
 }
 
 /// Given a tablespace's original location, creates the empty directory for its copy, or returns why that is impossible.
-pub type TablespaceDirFactory = Box<dyn Fn(&Path) -> Result<PathBuf, String> + Send + Sync>;
+pub type TablespaceDirFactory = Box<dyn Fn(&Path) -> Result<PathBuf, PortError> + Send + Sync>;
 
 /// The destination of a restore.
 pub struct RestoreDestination {
@@ -206,28 +207,28 @@ pub trait Restores: Send + Sync + 'static {
         &self,
         system_id: SystemId,
         major: u32,
-    ) -> BoxFuture<'_, Result<Option<RestorableBackup>, String>>;
+    ) -> BoxFuture<'_, Result<Option<RestorableBackup>, PortError>>;
     /// Writes the files of a backup, or resumes an interrupted restore to the same destination.
     fn restore(
         &self,
         system_id: SystemId,
         id: String,
         destination: RestoreDestination,
-    ) -> BoxFuture<'_, Result<(), String>>;
+    ) -> BoxFuture<'_, Result<(), PortError>>;
     /// Plans a recovery to `target`. Fails with the reason if the target is unreachable.
     fn plan(
         &self,
         system_id: SystemId,
         major: u32,
         target: RestoreTarget,
-    ) -> BoxFuture<'_, Result<PlannedRestore, String>>;
+    ) -> BoxFuture<'_, Result<PlannedRestore, PortError>>;
     /// Serves WAL to the local server according to this plan, and suspends its archiving. `None` restores normal
     /// operation.
     ///
     /// # Errors
     ///
     /// Fails if the plan cannot be decoded.
-    fn set_recovery_plan(&self, recovery_plan: Option<ActiveRecoveryPlan>) -> Result<(), String>;
+    fn set_recovery_plan(&self, recovery_plan: Option<ActiveRecoveryPlan>) -> Result<(), PortError>;
 }
 
 /// The recovery plan in effect, which determines the WAL that a restored server may fetch.
@@ -295,9 +296,9 @@ pub trait SchemaServer: Send + Sync + 'static {
         settings: &'a [&'a str],
     ) -> BoxFuture<'a, Result<Box<dyn SqlSession>, SqlError>>;
     /// Returns the schema of a database, as written by `pg_dump --schema-only`.
-    fn dump<'a>(&'a self, database: &'a str) -> BoxFuture<'a, Result<String, String>>;
+    fn dump<'a>(&'a self, database: &'a str) -> BoxFuture<'a, Result<String, PortError>>;
     /// Starts an empty, private server of the same version, which runs until it is dropped.
-    fn scratch(&self) -> BoxFuture<'_, Result<Box<dyn ScratchServer>, String>>;
+    fn scratch(&self) -> BoxFuture<'_, Result<Box<dyn ScratchServer>, PortError>>;
     /// Returns `server_version_num`, such as 150018.
     fn server_version(&self) -> u32;
     /// Returns the role that executes schema changes, or `None` if none is configured.
@@ -343,5 +344,5 @@ pub trait ArchiveStream: Send {
         Vec::new()
     }
     /// Returns the next chunk, or `None` at the end. An error means that the archive is incomplete.
-    fn next(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>>;
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, PortError>>;
 }

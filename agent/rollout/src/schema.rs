@@ -33,10 +33,10 @@ pub(super) async fn collect(
         .query_text("SELECT current_setting('max_standby_streaming_delay')")
         .await?
         .unwrap_or_default();
-    let dump = server
-        .dump(database)
-        .await
-        .map_err(|message| SqlError { code: None, message })?;
+    let dump = server.dump(database).await.map_err(|error| SqlError {
+        code: None,
+        message: error.to_string(),
+    })?;
     Ok(wire::SchemaReply {
         node,
         server_version: server.server_version(),

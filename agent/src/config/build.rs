@@ -158,7 +158,7 @@ fn follows(reader: &mut Reader) -> Option<SourceSite> {
     match source_conninfo::parse(&text, &slot) {
         Ok(site) => Some(site),
         Err(why) => {
-            reader.add_problem(KEY, why);
+            reader.add_problem(KEY, why.to_string());
             None
         }
     }

@@ -43,7 +43,7 @@ pub(super) fn start_backup_search(node: &Arc<Node>, state: &ClusterState) {
         let found = match search_result {
             Ok(Ok(found)) => found,
             Ok(Err(error)) => {
-                tracing::warn!(error, "could not find a backup to restore from");
+                tracing::warn!(%error, "could not find a backup to restore from");
                 None
             }
             Err(_) => {

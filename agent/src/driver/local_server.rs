@@ -7,7 +7,7 @@ use super::reinit::{Request, check_volumes};
 use agent_core::cluster::{ProcedureKind, ServerSettings, SourceSite};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::site_handover::RemoteServer;
-use agent_ports::LocalServerControl;
+use agent_ports::{LocalServerControl, PortError};
 use agent_postgres::Instance;
 use futures::future::{BoxFuture, join_all};
 use proto::supervision::{ProbeSiteRequest, TrySettingsReply, TrySettingsRequest};
@@ -125,28 +125,36 @@ impl LocalServerControl for DriverServer {
         })
     }
 
-    fn reload(&self) -> BoxFuture<'_, Result<(), String>> {
+    fn reload(&self) -> BoxFuture<'_, Result<(), PortError>> {
         Box::pin(async move {
-            let server = self.node.server.as_ref().ok_or("a witness has no server")?;
+            let server = self
+                .node
+                .server
+                .as_ref()
+                .ok_or_else(|| PortError::needs_operator("a witness has no server"))?;
             let _operation_guard = server.operation_lock.lock().await;
             let result = server.instance.reload_configuration().await;
-            result.map_err(|error| error.to_string())
+            result.map_err(PortError::retry)
         })
     }
 
-    fn check_reinit(&self, delete_old_data: bool) -> BoxFuture<'_, Result<(), String>> {
+    fn check_reinit(&self, delete_old_data: bool) -> BoxFuture<'_, Result<(), PortError>> {
         Box::pin(async move {
-            let server = self.node.server.as_ref().ok_or("a witness has no server")?;
-            self.check_reinit_allowed()?;
+            let server = self
+                .node
+                .server
+                .as_ref()
+                .ok_or_else(|| PortError::needs_operator("a witness has no server"))?;
+            self.check_reinit_allowed().map_err(PortError::retry)?;
             let state = self.node.consensus.state();
             if state.holder.is_none() && !state.is_standby_cluster() {
-                return Err("there is no primary to copy from yet".to_owned());
+                return Err(PortError::retry("there is no primary to copy from yet"));
             }
             let check = check_volumes(&server.instance, delete_old_data);
             if let Ok(Err(error)) = tokio::time::timeout(SPACE_CHECK_TIMEOUT, check).await {
-                return Err(error.to_string());
+                return Err(PortError::retry(error));
             }
-            self.check_reinit_allowed()
+            self.check_reinit_allowed().map_err(PortError::retry)
         })
     }
 
@@ -161,10 +169,12 @@ impl LocalServerControl for DriverServer {
         self.node.wake_loop.notify_one();
     }
 
-    fn rejected_settings(&self, settings: ServerSettings) -> BoxFuture<'_, Result<Vec<String>, String>> {
+    fn rejected_settings(&self, settings: ServerSettings) -> BoxFuture<'_, Result<Vec<String>, PortError>> {
         Box::pin(async move {
             if let Some(server) = &self.node.server {
-                return validate_locally(&server.instance, settings).await;
+                return validate_locally(&server.instance, settings)
+                    .await
+                    .map_err(PortError::retry);
             }
             let state = self.node.consensus.state();
             let mut failures = Vec::new();
@@ -174,7 +184,7 @@ impl LocalServerControl for DriverServer {
                     Err(why) => failures.push(format!("{}: {why}", member.name)),
                 }
             }
-            Err(failures.join("; "))
+            Err(PortError::retry(failures.join("; ")))
         })
     }
 }

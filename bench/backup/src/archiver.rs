@@ -2,7 +2,7 @@
 
 use agent_archive::{Archive, ArchiveConfig, ArchiveView};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
-use agent_ports::{ArchiveStream, BackupSource, SourceFacts};
+use agent_ports::{ArchiveStream, BackupSource, PortError, SourceFacts};
 use agent_postgres::{BaseBackupOptions, BaseBackupStream};
 use anyhow::{Context, Result};
 use futures::future::BoxFuture;
@@ -100,8 +100,7 @@ pub fn run(args: &Args) -> Result<()> {
 
 /// Takes a backup as the agent does: streams the base backup into the repository, then waits until its WAL is archived.
 async fn back_up(repository: &RepositoryConfig, source: &Server, id: String) -> Result<()> {
-    let to_error = |error: String| anyhow::anyhow!(error);
-    let facts = source.facts().await.map_err(to_error)?;
+    let facts = source.facts().await?;
     let incarnation = IncarnationKey::new(CLUSTER, facts.system_id);
     let repository = Repository::open(repository).await?;
     let facts = BackupIdentity {
@@ -116,12 +115,12 @@ async fn back_up(repository: &RepositoryConfig, source: &Server, id: String) -> 
         parent: None,
     };
     let mut writer = BackupWriter::begin(std::slice::from_ref(&repository), facts).await?;
-    let mut stream = source.stream(None).await.map_err(to_error)?;
-    while let Some(chunk) = stream.next().await.map_err(to_error)? {
+    let mut stream = source.stream(None).await?;
+    while let Some(chunk) = stream.next().await? {
         writer.write(&chunk).await?;
     }
     let entry = writer.finish(1).await?;
-    source.switch_wal().await.map_err(to_error)?;
+    source.switch_wal().await?;
     while !entry
         .missing_wal(&inventory(&repository, &incarnation).await?)
         .is_empty()
@@ -147,7 +146,7 @@ impl Server {
         Some(SystemId(u64::from_le_bytes(first)))
     }
 
-    async fn query(&self, sql: &str) -> Result<String, String> {
+    async fn query(&self, sql: &str) -> Result<String, PortError> {
         let output = Command::new(self.programs.join("psql"))
             .args(["-X", "-A", "-t", "-d", "postgres", "-c", sql])
             .arg("-h")
@@ -155,27 +154,31 @@ impl Server {
             .args(["-p", &self.port.to_string()])
             .output()
             .await
-            .map_err(|error| error.to_string())?;
+            .map_err(PortError::retry)?;
         let said = String::from_utf8_lossy(&output.stdout).trim().to_owned();
         if output.status.success() {
             Ok(said)
         } else {
-            Err(String::from_utf8_lossy(&output.stderr).into_owned())
+            Err(PortError::retry(
+                String::from_utf8_lossy(&output.stderr).into_owned(),
+            ))
         }
     }
 }
 
 impl BackupSource for Server {
-    fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, String>> {
+    fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, PortError>> {
         Box::pin(async move {
             let version = self.query("SHOW server_version_num").await?;
             Ok(SourceFacts {
                 new_tablespaces: false,
-                system_id: self.system_id().ok_or("it has no control file")?,
+                system_id: self
+                    .system_id()
+                    .ok_or_else(|| PortError::retry("the server has no control file"))?,
                 segment_bytes: 16 << 20,
                 server_version: version
                     .parse()
-                    .map_err(|_| format!("{version:?} is no version"))?,
+                    .map_err(|_| PortError::retry(format!("{version:?} is no version")))?,
                 standby: false,
                 checksums: true,
                 min_recovery: Lsn(0),
@@ -193,7 +196,7 @@ impl BackupSource for Server {
         Some(16 << 20)
     }
 
-    fn stream(&self, max_rate_kb: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, String>> {
+    fn stream(&self, max_rate_kb: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, PortError>> {
         let options = BaseBackupOptions {
             target: pg_client::Target::socket(&self.sockets, self.port, "postgres"),
             max_rate_kb,
@@ -201,14 +204,15 @@ impl BackupSource for Server {
         Box::pin(async move { Ok(Box::new(BaseBackupStream::begin(options, ())) as Box<dyn ArchiveStream>) })
     }
 
-    fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, String>> {
+    fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, PortError>> {
         Box::pin(async move {
             let lsn = self.query("SELECT pg_switch_wal()").await?;
-            lsn.parse().map_err(|_| format!("{lsn:?} is no position"))
+            lsn.parse()
+                .map_err(|_| PortError::retry(format!("{lsn:?} is no position")))
         })
     }
 
-    fn checkpoint(&self) -> BoxFuture<'_, Result<(), String>> {
+    fn checkpoint(&self) -> BoxFuture<'_, Result<(), PortError>> {
         Box::pin(async move { self.query("CHECKPOINT").await.map(drop) })
     }
 

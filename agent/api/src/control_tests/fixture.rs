@@ -16,7 +16,9 @@ use agent_core::view::{
     ClusterView, HolderReport, NodeReport, PgObservation, PrimaryView, Receiver, Server, StandbyView,
     VoterReport,
 };
-use agent_ports::{Consensus, DeviceTest, FenceDevices, LocalServerControl, Overview, ProposeError};
+use agent_ports::{
+    Consensus, DeviceTest, FenceDevices, LocalServerControl, Overview, PortError, ProposeError,
+};
 use futures::future::BoxFuture;
 use proto::control as wire;
 use proto::control::control_server::Control;
@@ -145,16 +147,16 @@ impl LocalServerControl for FakeServer {
     ) -> BoxFuture<'_, Vec<agent_core::site_handover::RemoteServer>> {
         Box::pin(async { Vec::new() })
     }
-    fn reload(&self) -> BoxFuture<'_, Result<(), String>> {
+    fn reload(&self) -> BoxFuture<'_, Result<(), PortError>> {
         Box::pin(async { Ok(()) })
     }
     fn reinit_unrecorded(&self, _: Epoch, _: bool) {
         panic!("a reinitialization started although its check failed");
     }
-    fn check_reinit(&self, _delete_old_data: bool) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async { Err("it is the primary".to_owned()) })
+    fn check_reinit(&self, _delete_old_data: bool) -> BoxFuture<'_, Result<(), PortError>> {
+        Box::pin(async { Err(PortError::needs_operator("it is the primary")) })
     }
-    fn rejected_settings(&self, settings: ServerSettings) -> BoxFuture<'_, Result<Vec<String>, String>> {
+    fn rejected_settings(&self, settings: ServerSettings) -> BoxFuture<'_, Result<Vec<String>, PortError>> {
         let unknown = settings.parameters.into_keys().filter(|name| name == "wrok_mem");
         let errors = unknown.map(|name| format!("{name}: unrecognized configuration parameter"));
         let errors: Vec<String> = errors.collect();

@@ -163,6 +163,6 @@ impl BackupJob {
             tracing::warn!(error, "could not run a checkpoint on the primary");
         }
         tokio::time::sleep(incremental::CHECKPOINT_REPLAY_DELAY).await;
-        self.archive.source.checkpoint().await
+        Ok(self.archive.source.checkpoint().await?)
     }
 }

@@ -4,7 +4,9 @@ use crate::Archive;
 use agent_core::cluster::RestoreTarget;
 use agent_core::decide::node::RestorableBackup;
 use agent_core::pg::SystemId;
-use agent_ports::{ActiveRecoveryPlan, PlannedRestore, RestoreDestination, Restores, TablespaceDirFactory};
+use agent_ports::{
+    ActiveRecoveryPlan, PlannedRestore, PortError, RestoreDestination, Restores, TablespaceDirFactory,
+};
 use futures::future::{BoxFuture, FutureExt};
 use repository::{
     BackupMetadata, Destination, Error, IncarnationKey, Repository, RestoreStats, Seed, TablespaceMapping,
@@ -197,9 +199,12 @@ impl Restores for Archive {
         &self,
         system_id: SystemId,
         major: u32,
-    ) -> BoxFuture<'_, Result<Option<RestorableBackup>, String>> {
+    ) -> BoxFuture<'_, Result<Option<RestorableBackup>, PortError>> {
         async move {
-            let newest = self.newest_complete(system_id, major).await?;
+            let newest = self
+                .newest_complete(system_id, major)
+                .await
+                .map_err(PortError::retry)?;
             Ok(newest.map(|entry| RestorableBackup {
                 id: entry.id.clone(),
                 timeline: entry.timeline,
@@ -216,8 +221,13 @@ impl Restores for Archive {
         system_id: SystemId,
         id: String,
         target: RestoreDestination,
-    ) -> BoxFuture<'_, Result<(), String>> {
-        async move { self.restore_backup(system_id, &id, target).await }.boxed()
+    ) -> BoxFuture<'_, Result<(), PortError>> {
+        async move {
+            self.restore_backup(system_id, &id, target)
+                .await
+                .map_err(PortError::retry)
+        }
+        .boxed()
     }
 
     fn plan(
@@ -225,16 +235,23 @@ impl Restores for Archive {
         system_id: SystemId,
         major: u32,
         target: RestoreTarget,
-    ) -> BoxFuture<'_, Result<PlannedRestore, String>> {
+    ) -> BoxFuture<'_, Result<PlannedRestore, PortError>> {
         let target = crate::restore::restore_in_place::Requested {
             target,
             microseconds: 0,
         };
-        async move { Ok(self.plan_in_place(system_id, Some(major), &target).await?.planned) }.boxed()
+        async move {
+            Ok(self
+                .plan_in_place(system_id, Some(major), &target)
+                .await
+                .map_err(PortError::retry)?
+                .planned)
+        }
+        .boxed()
     }
 
-    fn set_recovery_plan(&self, order: Option<ActiveRecoveryPlan>) -> Result<(), String> {
-        self.recover_in_place(order)
+    fn set_recovery_plan(&self, order: Option<ActiveRecoveryPlan>) -> Result<(), PortError> {
+        self.recover_in_place(order).map_err(PortError::retry)
     }
 }
 

@@ -4,7 +4,7 @@ use crate::backup::base_backup_stream::{BaseBackupOptions, BaseBackupStream};
 use crate::processes::postmaster::set_oom_score;
 use crate::{Instance, PgError};
 use agent_core::pg::{ControlState, Lsn, SystemId, TimelineHistory, TimelineId};
-use agent_ports::{ArchiveStream, BackupSource, SourceFacts};
+use agent_ports::{ArchiveStream, BackupSource, PortError, SourceFacts};
 use futures::future::BoxFuture;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -133,27 +133,23 @@ impl BackupSource for Instance {
         &self.config().superuser
     }
 
-    fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, String>> {
-        Box::pin(async move { self.source_facts().await.map_err(|error| error.to_string()) })
+    fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, PortError>> {
+        Box::pin(async move { self.source_facts().await.map_err(PortError::retry) })
     }
 
-    fn stream(&self, max_rate_kb: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, String>> {
+    fn stream(&self, max_rate_kb: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, PortError>> {
         Box::pin(async move {
             let stream = self.archive_stream(max_rate_kb).await;
-            stream.map_err(|error| error.to_string())
+            stream.map_err(PortError::retry)
         })
     }
 
-    fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, String>> {
-        Box::pin(async move { self.switch_segment().await.map_err(|error| error.to_string()) })
+    fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, PortError>> {
+        Box::pin(async move { self.switch_segment().await.map_err(PortError::retry) })
     }
 
-    fn checkpoint(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            Instance::checkpoint(self)
-                .await
-                .map_err(|error| error.to_string())
-        })
+    fn checkpoint(&self) -> BoxFuture<'_, Result<(), PortError>> {
+        Box::pin(async move { Instance::checkpoint(self).await.map_err(PortError::retry) })
     }
 
     fn history_of(&self, timeline: TimelineId) -> Option<TimelineHistory> {

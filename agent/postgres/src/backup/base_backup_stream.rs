@@ -3,7 +3,7 @@
 //! `pg_basebackup` would add a process that copies every byte, and it can write tablespaces only to files.
 
 use crate::backup::merged_archive::Merger;
-use agent_ports::ArchiveStream;
+use agent_ports::{ArchiveStream, PortError};
 use futures::future::BoxFuture;
 use pg_client::{Stream, Target};
 use std::time::Duration;
@@ -74,7 +74,7 @@ impl<K> BaseBackupStream<K> {
 }
 
 impl<K: Send> ArchiveStream for BaseBackupStream<K> {
-    fn next(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, PortError>> {
         Box::pin(async move {
             if let Some(chunk) = self.chunks.recv().await {
                 return Ok(Some(chunk));
@@ -82,8 +82,9 @@ impl<K: Send> ArchiveStream for BaseBackupStream<K> {
             let Some(task) = self.task.take() else {
                 return Ok(None);
             };
-            let outcome = task.await.map_err(|error| error.to_string())?;
-            self.checksum_failures = outcome.map_err(|why| format!("base backup failed: {why}"))?;
+            let outcome = task.await.map_err(PortError::retry)?;
+            self.checksum_failures =
+                outcome.map_err(|why| PortError::retry(format!("base backup failed: {why}")))?;
             Ok(None)
         })
     }

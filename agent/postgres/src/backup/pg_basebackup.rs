@@ -2,7 +2,7 @@
 //! [`crate::backup::base_backup_stream`] does not support.
 
 use crate::{Instance, PgError};
-use agent_ports::ArchiveStream;
+use agent_ports::{ArchiveStream, PortError};
 use futures::future::{BoxFuture, OptionFuture};
 use std::process::Stdio;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
@@ -92,14 +92,17 @@ struct PgBasebackupStream<K> {
 }
 
 impl<K: Send> ArchiveStream for PgBasebackupStream<K> {
-    fn next(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, PortError>> {
         Box::pin(async move {
             let mut chunk = Vec::with_capacity(CHUNK_BYTES);
             let read = self.output.read_buf(&mut chunk).await;
-            if read.map_err(|error| format!("could not read from pg_basebackup: {error}"))? > 0 {
+            if read
+                .map_err(|error| PortError::retry(format!("could not read from pg_basebackup: {error}")))?
+                > 0
+            {
                 return Ok(Some(chunk));
             }
-            let status = self.child.wait().await.map_err(|error| error.to_string())?;
+            let status = self.child.wait().await.map_err(PortError::retry)?;
             if status.success() {
                 return Ok(None);
             }
@@ -114,10 +117,10 @@ impl<K: Send> ArchiveStream for PgBasebackupStream<K> {
                 self.checksum_failures = stderr_lines;
                 return Ok(None);
             }
-            Err(format!(
+            Err(PortError::retry(format!(
                 "pg_basebackup failed ({status}): {}",
                 stderr_lines.join(" | ")
-            ))
+            )))
         })
     }
 

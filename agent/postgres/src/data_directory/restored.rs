@@ -2,7 +2,7 @@
 
 use crate::data_directory::initdb::STAGING_SUFFIX;
 use crate::{Instance, PgError};
-use agent_ports::{RestoreDestination, TablespaceDirFactory};
+use agent_ports::{PortError, RestoreDestination, TablespaceDirFactory};
 use std::future::Future;
 use std::path::PathBuf;
 
@@ -50,7 +50,7 @@ impl Instance {
         fill: impl FnOnce(RestoreDestination) -> F + Send,
     ) -> Result<(), PgError>
     where
-        F: Future<Output = Result<(), String>> + Send,
+        F: Future<Output = Result<(), PortError>> + Send,
     {
         let result = self.restore_with_inner(fill).await;
         self.record_result(result)
@@ -61,7 +61,7 @@ impl Instance {
         fill: impl FnOnce(RestoreDestination) -> F + Send,
     ) -> Result<(), PgError>
     where
-        F: Future<Output = Result<(), String>> + Send,
+        F: Future<Output = Result<(), PortError>> + Send,
     {
         let _claim = self.claim("restore a backup", "restore")?;
         self.require_absent()?;
@@ -75,7 +75,7 @@ impl Instance {
         let place_tablespace: TablespaceDirFactory = Box::new(move |location| {
             instance
                 .stage_tablespace(location, resumes)
-                .map_err(|error| error.to_string())
+                .map_err(PortError::retry)
         });
         fill(RestoreDestination {
             target_dir: staging_dir.clone(),

@@ -3,7 +3,7 @@
 use crate::sql::session::{Session, error_message};
 use crate::{Instance, PgError, while_program_works};
 use agent_core::units::HumanDuration;
-use agent_ports::{SchemaServer, ScratchServer, SqlError, SqlRole, SqlRows, SqlSession};
+use agent_ports::{PortError, SchemaServer, ScratchServer, SqlError, SqlRole, SqlRows, SqlSession};
 use futures::future::BoxFuture;
 use std::process::Stdio;
 use std::time::Duration;
@@ -92,7 +92,7 @@ impl SchemaServer for Instance {
         })
     }
 
-    fn dump<'a>(&'a self, database: &'a str) -> BoxFuture<'a, Result<String, String>> {
+    fn dump<'a>(&'a self, database: &'a str) -> BoxFuture<'a, Result<String, PortError>> {
         Box::pin(async move {
             let path = self.binaries().program("pg_dump");
             let mut command = self.account().command(&path, |_| {});
@@ -113,28 +113,37 @@ impl SchemaServer for Instance {
                 .stdout(Stdio::piped())
                 .stderr(Stdio::piped());
             let mut command = tokio::process::Command::from(command);
-            let failed = |error: std::io::Error| format!("could not run {}: {error}", path.display());
+            let failed = |error: std::io::Error| {
+                PortError::retry(format!("could not run {}: {error}", path.display()))
+            };
             let child = command.kill_on_drop(true).spawn().map_err(failed)?;
             let done = while_program_works(child.id(), DUMP_STALL_TIMEOUT, child.wait_with_output())
                 .await
                 .ok_or_else(|| {
-                    format!(
+                    PortError::retry(format!(
                         "pg_dump made no progress for {}",
                         HumanDuration(DUMP_STALL_TIMEOUT)
-                    )
+                    ))
                 })?
                 .map_err(failed)?;
             if !done.status.success() {
                 let stderr = String::from_utf8_lossy(&done.stderr);
-                return Err(format!("pg_dump failed ({}): {}", done.status, stderr.trim()));
+                return Err(PortError::retry(format!(
+                    "pg_dump failed ({}): {}",
+                    done.status,
+                    stderr.trim()
+                )));
             }
-            String::from_utf8(done.stdout).map_err(|error| format!("the dump is not UTF-8: {error}"))
+            String::from_utf8(done.stdout)
+                .map_err(|error| PortError::retry(format!("the dump is not UTF-8: {error}")))
         })
     }
 
-    fn scratch(&self) -> BoxFuture<'_, Result<Box<dyn ScratchServer>, String>> {
+    fn scratch(&self) -> BoxFuture<'_, Result<Box<dyn ScratchServer>, PortError>> {
         Box::pin(async move {
-            let server = crate::sql::temp_server::start(self).await?;
+            let server = crate::sql::temp_server::start(self)
+                .await
+                .map_err(PortError::retry)?;
             Ok(Box::new(server) as Box<dyn ScratchServer>)
         })
     }

@@ -4,7 +4,7 @@
 use agent_core::cluster::{Applied, ClusterState, Command, Member};
 use agent_core::ids::{NodeId, RequestId};
 use agent_ports::{
-    Consensus, ProposeError, SchemaServer, ScratchServer, SqlError, SqlRole, SqlRows, SqlSession,
+    Consensus, PortError, ProposeError, SchemaServer, ScratchServer, SqlError, SqlRole, SqlRows, SqlSession,
 };
 use agent_postgres::Instance;
 use futures::future::BoxFuture;
@@ -159,11 +159,11 @@ impl SchemaServer for CrashingServer {
         })
     }
 
-    fn dump<'a>(&'a self, database: &'a str) -> BoxFuture<'a, Result<String, String>> {
+    fn dump<'a>(&'a self, database: &'a str) -> BoxFuture<'a, Result<String, PortError>> {
         self.server.dump(database)
     }
 
-    fn scratch(&self) -> BoxFuture<'_, Result<Box<dyn ScratchServer>, String>> {
+    fn scratch(&self) -> BoxFuture<'_, Result<Box<dyn ScratchServer>, PortError>> {
         self.server.scratch()
     }
 
