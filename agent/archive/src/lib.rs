@@ -157,7 +157,7 @@ impl Archive {
             // Clean up after an agent that was killed during a drill.
             if let Err(error) = drill::temp_server::stop_and_remove(&drill_dir) {
                 tracing::warn!(
-                    error,
+                    %error,
                     "could not remove the temporary directory of an earlier restore drill"
                 );
             }

@@ -64,8 +64,8 @@ fn full_message(error: &tokio_postgres::Error) -> String {
 /// Waits until the server has finished recovery, and connects to it.
 pub(crate) async fn wait_for_recovery(temp_server: &mut TempServer) -> Result<TempServerClient, String> {
     loop {
-        if let Some(message) = temp_server.exit_error() {
-            return Err(message);
+        if let Some(error) = temp_server.exit_error() {
+            return Err(error.into());
         }
         if let Ok(server) = TempServerClient::connect(temp_server, "postgres").await
             && server.value("SELECT pg_is_in_recovery()").await.as_deref() == Ok("f")

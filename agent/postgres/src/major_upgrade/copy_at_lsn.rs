@@ -5,8 +5,9 @@ use crate::processes::program::Program;
 use crate::replication::slots::UPGRADE_SLOT_PREFIX;
 use crate::sql::session::{Session, TEMPLATE_DATABASE};
 use crate::{Instance, PgError, data_directory::durable_file};
-use agent_core::pg::{Lsn, relevant_lines};
-use agent_core::redact;
+use agent_core::pg::Lsn;
+use pg_temp_server::TempServer;
+use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(500);
@@ -65,10 +66,10 @@ impl Instance {
         text.extend(format!("\n{settings}").bytes());
         durable_file::replace(&auto, text, 0o600)?;
         durable_file::replace(&copy.join("standby.signal"), "", 0o600)?;
-        let log = copy.join("copy.log");
-        let control = |action: &str| Program::new("pg_ctl").arg(action).arg("--pgdata").arg(&copy);
-        let start = control("start").arg("--no-wait").arg("--log").arg(&log);
-        self.run(start, |_| false).await?;
+        let server = TempServer::new(copy.clone(), copy.join("copy.log"));
+        let pg_ctl = |args: Vec<OsString>| args.into_iter().fold(Program::new("pg_ctl"), Program::arg);
+        self.run(pg_ctl(server.pg_ctl_start_args()).arg("--no-wait"), |_| false)
+            .await?;
         let begun = Instant::now();
         let target =
             pg_client::Target::socket(&copy, port, &config.superuser).with("dbname", TEMPLATE_DATABASE);
@@ -80,19 +81,15 @@ impl Instance {
             {
                 break;
             }
-            if begun.elapsed() > START_TIMEOUT && !copy.join("postmaster.pid").exists() {
-                let text = os_account::read_log(&log, 0).unwrap_or_default();
-                let output = relevant_lines(&redact::server_log(&text), 4).join(" | ");
-                return Err(PgError::StartFailed { output, log });
+            if begun.elapsed() > START_TIMEOUT && !server.has_pid_file() {
+                return Err(PgError::StartFailed {
+                    output: server.log_tail(4).join(" | "),
+                    log: server.log_path().to_owned(),
+                });
             }
             tokio::time::sleep(POLL).await;
         }
-        // By default, pg_ctl fails after 60 s, even while the shutdown checkpoint is making progress.
-        let stop = control("stop")
-            .arg("--wait")
-            .arg("--mode=fast")
-            .arg("--timeout=604800");
-        self.run(stop, |_| false).await?;
+        self.run(pg_ctl(server.pg_ctl_stop_args()), |_| false).await?;
         self.drop_copy_slot().await
     }
 

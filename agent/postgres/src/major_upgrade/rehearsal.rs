@@ -8,6 +8,7 @@ use crate::data_directory::set_aside::remove_tree;
 use crate::major_upgrade::inherit_config::{operator_files, write_operator_file};
 use crate::processes::program::Program;
 use crate::{Instance, PgError, Successor, TreeKiller};
+use pg_temp_server::TempServer;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
@@ -56,14 +57,11 @@ impl Instance {
     ) -> Result<Vec<String>, PgError> {
         let temp_dir = successor.stage_dir(".rehearsal");
         self.remove_rehearsal(&temp_dir).await?;
-        let found = match self.rehearse_in(successor, &temp_dir, minimums).await {
+        let server = TempServer::new(temp_dir.clone(), temp_dir.join("server.log"));
+        let found = match self.rehearse_in(successor, &server, minimums).await {
             Err(PgError::Program { program, output, .. }) => {
-                let log = os_account::read_log(temp_dir.join("server.log"), 0).unwrap_or_default();
-                let fatal = log
-                    .lines()
-                    .rev()
-                    .find_map(|line| Some(line.split_once("FATAL:  ")?.1));
-                Ok(vec![format!("{program}: {}", fatal.unwrap_or(&output))])
+                let message = server.last_fatal_message().unwrap_or(output);
+                Ok(vec![format!("{program}: {message}")])
             }
             found => found,
         };
@@ -74,9 +72,10 @@ impl Instance {
     async fn rehearse_in(
         &self,
         successor: &Successor,
-        temp_dir: &Path,
+        server: &TempServer,
         minimums: &BTreeMap<String, u64>,
     ) -> Result<Vec<String>, PgError> {
+        let temp_dir = server.data_dir();
         let config = self.config();
         let new_program = |name| Program::new(name).with_bin_dir(&successor.bin_dir);
         let user = format!("--username={}", config.superuser);
@@ -102,13 +101,11 @@ impl Instance {
             instance.configure_rehearsal(&directory, &known_parameters, &minimums)
         })
         .await?;
-        let start = new_program("pg_ctl")
-            .arg("start")
-            .arg("--wait")
-            .arg("--pgdata")
-            .arg(temp_dir);
-        self.run(start.arg("--log").arg(temp_dir.join("server.log")), |_| false)
-            .await?;
+        let start = server
+            .pg_ctl_start_args()
+            .into_iter()
+            .fold(new_program("pg_ctl"), Program::arg);
+        self.run(start.arg("--wait"), |_| false).await?;
 
         let script = temp_dir.join("schema.sql");
         let dump = [

@@ -1,12 +1,13 @@
 //! Extracts tables or a database from a temporary point-in-time restore (`pgctl restore --scratch`).
 
 use super::Args;
-use super::temp_server::{PORT, TempServer};
+use super::temp_server::RestoredServer;
 use crate::failure::Failure;
 use crate::new_file::NewFile;
 use crate::output::{self, Format};
 use crate::pg_tools;
 use crate::table_restore::{self, Archive, Entry, Psql, Report, Rows, Selection, succeeded};
+use pg_temp_server::PORT;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -32,7 +33,7 @@ pub(super) async fn run(format: Format, args: &Args, parent_dir: &Path) -> Resul
         Some(path) => Some((path, NewFile::create(path, 0o600)?)),
         None => None,
     };
-    let temp_server = TempServer::restore(args, parent_dir).await?;
+    let temp_server = RestoredServer::restore(args, parent_dir).await?;
     eprintln!("extracting data with pg_dump");
     let source = Source::new(&temp_server, &database);
     let mut report = Report::default();
@@ -77,12 +78,12 @@ pub(super) async fn run(format: Format, args: &Args, parent_dir: &Path) -> Resul
 
 /// A database of the temporary server.
 struct Source<'a> {
-    temp_server: &'a TempServer,
+    temp_server: &'a RestoredServer,
     psql: Psql,
 }
 
 impl<'a> Source<'a> {
-    fn new(temp_server: &'a TempServer, database: &str) -> Source<'a> {
+    fn new(temp_server: &'a RestoredServer, database: &str) -> Source<'a> {
         let connection = format!(
             "host={} port={PORT} user={} dbname={}",
             pg_quote::conninfo_value(&temp_server.socket_dir().to_string_lossy()),
@@ -294,7 +295,7 @@ fn database_of(table: &str) -> Option<(String, &str)> {
     }
 }
 
-fn load(temp_server: &TempServer, mut dump: Command, target: &str, args: &Args) -> Result<(), Failure> {
+fn load(temp_server: &RestoredServer, mut dump: Command, target: &str, args: &Args) -> Result<(), Failure> {
     let failed = |program: &'static str| {
         move |error: std::io::Error| Failure::local(format!("could not run {program}: {error}"))
     };

@@ -4,19 +4,17 @@ use super::account::Account;
 use super::{Args, plan_restore, restore, tablespaces};
 use crate::failure::Failure;
 use crate::pg_tools::PostgresSection;
-use agent_core::pg::relevant_lines;
-use agent_core::redact;
-use std::fs::File;
+use pg_temp_server::{PORT, StopPolicy, TempServer, TempServerError};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
-/// The port number, which appears only in the socket's name.
-pub(super) const PORT: u16 = 5432;
 const HBA_FILE: &str = "pgctl-scratch-hba.conf";
 const POLL: Duration = Duration::from_millis(200);
-/// The number of polls to wait for a shutdown before the server is killed.
-const SHUTDOWN_POLLS: u32 = 50;
+/// How long the server may take to stop before it is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of log lines in the error for a server that has exited.
+const LOG_LINES: usize = 8;
 
 /// Returns settings that disable TCP and durability and use little memory.
 pub(super) fn settings(data: &Path) -> Vec<(&'static str, String)> {
@@ -36,16 +34,16 @@ pub(super) fn settings(data: &Path) -> Vec<(&'static str, String)> {
 }
 
 /// A temporary directory and the server that runs in it. On drop, the server is stopped and the directory is removed.
-pub(super) struct TempServer {
+pub(super) struct RestoredServer {
     dir: PathBuf,
-    server: Option<Child>,
+    server: TempServer,
     bin_dir: Option<PathBuf>,
     pub(super) postgres: PostgresSection,
 }
 
-impl TempServer {
+impl RestoredServer {
     /// Restores a backup into a new directory under `parent_dir`, and recovers it to the target.
-    pub(super) async fn restore(args: &Args, parent_dir: &Path) -> Result<TempServer, Failure> {
+    pub(super) async fn restore(args: &Args, parent_dir: &Path) -> Result<RestoredServer, Failure> {
         let opened = args.which.open().await?;
         let plan = plan_restore(args, &opened).await?;
         let postgres = args.which.postgres()?;
@@ -66,9 +64,14 @@ impl TempServer {
             ))
         };
         os_account::managed::create_dir(&dir, 0o700).map_err(failed)?;
-        let mut temp_server = TempServer {
+        let mut temp_server = RestoredServer {
             dir: dir.clone(),
-            server: None,
+            server: TempServer::owning_dir(&dir, |dir, error| {
+                eprintln!(
+                    "could not remove directory \"{}\": {error}; remove it manually",
+                    dir.display()
+                );
+            }),
             bin_dir: args
                 .bin_dir
                 .as_ref()
@@ -86,15 +89,15 @@ impl TempServer {
             action: super::Action::Promote,
             ..args.clone()
         };
-        let data = dir.join("data");
+        let data = temp_server.server.data_dir().to_owned();
         // Put all tablespaces in the temporary directory, so that they are removed with it.
         let mappings = tablespaces::map_under(&dir.join("tablespaces"), &plan)?;
         tablespaces::check(&temp_args, &data, &plan, &mappings)?;
         // Only the server's account can reach the socket directory.
         os_account::write(dir.join(HBA_FILE), "local all all trust\n").map_err(failed)?;
-        let log = os_account::create(dir.join("log")).map_err(failed)?;
+        temp_server.server.create_log().map_err(failed)?;
         restore(&temp_args, &data, &opened, &plan, &mappings, account.as_ref()).await?;
-        temp_server.start(&data, log, account.as_ref()).await?;
+        temp_server.start(account.as_ref()).await?;
         Ok(temp_server)
     }
 
@@ -110,28 +113,16 @@ impl TempServer {
         &self.dir
     }
 
-    async fn start(&mut self, data: &Path, file: File, account: Option<&Account>) -> Result<(), Failure> {
-        let log = self.dir.join("log");
-        let failed = |error: std::io::Error| {
-            Failure::local(format!("could not open log file \"{}\": {error}", log.display()))
-        };
-        let stderr_file = file.try_clone().map_err(failed)?;
+    async fn start(&mut self, account: Option<&Account>) -> Result<(), Failure> {
         let program = self.program("postgres");
-        let server = account
-            .map_or_else(|| Command::new(&program), |account| account.command(&program))
-            .arg("-D")
-            .arg(data)
-            .stdin(Stdio::null())
-            .stdout(file)
-            .stderr(stderr_file)
-            .spawn();
-        let server = server.map_err(|error| {
+        let postgres = account.map_or_else(|| Command::new(&program), |account| account.command(&program));
+        let spawned = self.server.spawn(postgres, StopPolicy::KillAndWait(STOP_TIMEOUT));
+        spawned.map_err(|error| {
             Failure::local(format!(
                 "could not run \"{}\": {error}; specify the PostgreSQL binaries with --bin-dir",
                 program.display()
             ))
         })?;
-        self.server = Some(server);
         eprintln!("waiting for the temporary server to finish recovery");
         while !self.is_recovered().await? {
             tokio::time::sleep(POLL).await;
@@ -140,10 +131,8 @@ impl TempServer {
     }
 
     async fn is_recovered(&mut self) -> Result<bool, Failure> {
-        let exit = self.server.as_mut().map(Child::try_wait);
-        if let Some(Ok(Some(status))) = exit {
-            let log = os_account::read_log(self.dir.join("log"), 0).unwrap_or_default();
-            let log_excerpt = relevant_lines(&redact::server_log(&log), 8).join("\n");
+        if let Some(TempServerError::Exited { status, log_tail }) = self.server.exit_error(LOG_LINES) {
+            let log_excerpt = log_tail.join("\n");
             return Err(Failure::local(format!(
                 "the restored server exited ({status}):\n{log_excerpt}"
             )));
@@ -156,32 +145,5 @@ impl TempServer {
         let in_recovery = connection.value("SELECT pg_is_in_recovery()").await;
         connection.close().await;
         Ok(in_recovery.is_ok_and(|value| value == "f"))
-    }
-}
-
-impl Drop for TempServer {
-    fn drop(&mut self) {
-        if let Some(server) = &mut self.server {
-            // The data is disposable, so request an immediate shutdown, and kill the server if it does not exit.
-            let _ = Command::new("kill")
-                .arg("-QUIT")
-                .arg(server.id().to_string())
-                .stderr(Stdio::null())
-                .status();
-            let mut polls = 0;
-            while !matches!(server.try_wait(), Ok(Some(_)) | Err(_)) {
-                if polls == SHUTDOWN_POLLS {
-                    let _ = server.kill();
-                }
-                polls += 1;
-                std::thread::sleep(POLL);
-            }
-        }
-        if let Err(error) = os_account::managed::remove_dir_all(&self.dir) {
-            eprintln!(
-                "could not remove directory \"{}\": {error}; remove it manually",
-                self.dir.display()
-            );
-        }
     }
 }

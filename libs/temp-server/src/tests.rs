@@ -1,0 +1,94 @@
+//! Tests with shell scripts in place of `postgres`.
+
+use crate::stop::{POLL_INTERVAL, processes_in};
+use crate::{StopPolicy, TempServer, TempServerError, check_socket_dir, stop_and_remove};
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+fn start(dir: &Path, script: &str, policy: StopPolicy) -> TempServer {
+    std::fs::create_dir(dir).expect("create the directory");
+    let mut server = TempServer::owning_dir(dir, |dir, error| panic!("{}: {error}", dir.display()));
+    server.create_log().expect("create the log");
+    let mut command = Command::new("sh");
+    command.args(["-c", script, "postgres"]);
+    server.spawn(command, policy).expect("spawn sh");
+    server
+}
+
+fn wait_for<T>(mut poll: impl FnMut() -> Option<T>) -> T {
+    let begun = Instant::now();
+    loop {
+        if let Some(found) = poll() {
+            return found;
+        }
+        assert!(begun.elapsed() < Duration::from_secs(20), "timed out");
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+#[test]
+fn exit_error_has_the_status_and_the_log_tail() {
+    let parent = tempfile::tempdir().expect("create a temporary directory");
+    let script = "echo first; echo second; echo 'FATAL:  no WAL' >&2; exit 3";
+    let mut server = start(&parent.path().join("server"), script, StopPolicy::Wait);
+    let error = wait_for(|| server.exit_error(2));
+    let TempServerError::Exited { status, log_tail } = error else {
+        panic!("unexpected error: {error}");
+    };
+    assert_eq!(status.code(), Some(3));
+    assert_eq!(log_tail, ["second", "FATAL:  no WAL"]);
+    assert_eq!(server.last_fatal_message().as_deref(), Some("no WAL"));
+}
+
+#[test]
+fn drop_kills_an_unresponsive_server_and_removes_its_directory() {
+    let parent = tempfile::tempdir().expect("create a temporary directory");
+    let dir = parent.path().join("server");
+    let script = "trap '' QUIT; echo ready; exec sleep 600";
+    let mut server = start(&dir, script, StopPolicy::KillAndWait(POLL_INTERVAL));
+    wait_for(|| server.log_tail(1).pop());
+    assert!(server.exit_error(1).is_none());
+    let pid = server.pid().expect("a process ID");
+    drop(server);
+    assert!(!Path::new(&format!("/proc/{pid}")).exists());
+    assert!(!dir.exists());
+}
+
+#[test]
+fn rejects_a_socket_path_that_is_too_long() {
+    assert!(check_socket_dir(Path::new(&"x".repeat(93))).is_ok());
+    let result = check_socket_dir(Path::new(&"x".repeat(94)));
+    assert!(matches!(result, Err(TempServerError::SocketPathTooLong { .. })));
+}
+
+#[test]
+fn removes_leftovers_and_stops_their_process() {
+    let temp_dir = tempfile::tempdir().expect("create a temporary directory");
+    let dir = temp_dir.path().join("x.pgctl-drill");
+    std::fs::create_dir_all(dir.join("data")).expect("create the data directory");
+    let mut sleeper = Command::new("sleep")
+        .arg("600")
+        .current_dir(dir.join("data"))
+        .spawn()
+        .expect("spawn sleep");
+    // Reap the process, or it would remain as a zombie.
+    let waiting = std::thread::spawn(move || sleeper.wait());
+    let begun = Instant::now();
+    while processes_in(&dir.join("data")).is_empty() {
+        assert!(
+            begun.elapsed() < Duration::from_secs(20),
+            "the process did not start"
+        );
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    stop_and_remove(&dir, Duration::from_secs(5)).expect("remove the leftovers");
+    assert!(!dir.exists());
+    assert!(
+        waiting
+            .join()
+            .expect("the waiting thread should not panic")
+            .is_ok_and(|status| !status.success())
+    );
+    stop_and_remove(&dir, Duration::from_secs(5)).expect("removing a missing directory should succeed");
+}
