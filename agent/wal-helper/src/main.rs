@@ -21,7 +21,7 @@
 //!   server retries indefinitely.
 
 use std::fs::File;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -40,6 +40,26 @@ const ABSENT: u8 = 1;
 /// Stops recovery, which must not continue as if the file did not exist.
 const STOP: u8 = 200;
 
+/// The reason why a request to the agent failed.
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error("file name contains a line break")]
+    LineBreak,
+    #[error("could not communicate with the agent at \"{socket}\": {source}")]
+    Socket { socket: PathBuf, source: io::Error },
+    #[error("agent closed the connection without responding")]
+    NoReply,
+    /// The agent replied with an error message.
+    #[error("{0}")]
+    Rejected(String),
+    #[error("could not copy to file \"{path}\": {source}")]
+    Copy { path: PathBuf, source: io::Error },
+    #[error("agent sent only {copied} of {length} bytes")]
+    Truncated { copied: u64, length: u64 },
+    #[error(transparent)]
+    Rename(io::Error),
+}
+
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args_os()
         .skip(1)
@@ -48,7 +68,7 @@ fn main() -> ExitCode {
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let code = match words.as_slice() {
         ["--version" | "-V"] => {
-            writeln!(std::io::stdout(), "pgctl-wal {}", env!("BUILD_VERSION")).map_or(FAILED, |()| 0)
+            writeln!(io::stdout(), "pgctl-wal {}", env!("BUILD_VERSION")).map_or(FAILED, |()| 0)
         }
         [socket, "push", path] => push(Path::new(socket), path),
         [socket, "get", name, path] => get(
@@ -116,7 +136,7 @@ fn get(socket: &Path, request: &str, path: &Path, timeout: Duration, error_code:
 }
 
 /// Fetches a file into `path`. Returns `false` if it does not exist.
-fn fetch(socket: &Path, request: &str, path: &Path, timeout: Duration) -> Result<bool, String> {
+fn fetch(socket: &Path, request: &str, path: &Path, timeout: Duration) -> Result<bool, RequestError> {
     let (reply, mut rest) = send_request(socket, request, timeout)?;
     if reply == "absent" {
         return Ok(false);
@@ -124,19 +144,22 @@ fn fetch(socket: &Path, request: &str, path: &Path, timeout: Duration) -> Result
     let length = reply
         .strip_prefix("content ")
         .and_then(|length| length.parse::<u64>().ok());
-    let length = length.ok_or(reply)?;
+    let length = length.ok_or(RequestError::Rejected(reply))?;
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(".pgctl");
     let temp_path = PathBuf::from(temp_path);
     let copied = File::create(&temp_path)
-        .and_then(|mut file| std::io::copy(&mut (&mut rest).take(length), &mut file))
-        .map_err(|error| format!("could not copy to file \"{}\": {error}", temp_path.display()))
+        .and_then(|mut file| io::copy(&mut (&mut rest).take(length), &mut file))
+        .map_err(|source| RequestError::Copy {
+            path: temp_path.clone(),
+            source,
+        })
         .and_then(|copied| {
             (copied == length)
                 .then_some(())
-                .ok_or_else(|| format!("agent sent only {copied} of {length} bytes"))
+                .ok_or(RequestError::Truncated { copied, length })
         })
-        .and_then(|()| std::fs::rename(&temp_path, path).map_err(|error| error.to_string()));
+        .and_then(|()| std::fs::rename(&temp_path, path).map_err(RequestError::Rename));
     if copied.is_err() {
         // A leftover temporary file is harmless if it cannot be removed.
         let _ = std::fs::remove_file(&temp_path);
@@ -149,15 +172,13 @@ fn send_request(
     socket: &Path,
     request: &str,
     timeout: Duration,
-) -> Result<(String, BufReader<UnixStream>), String> {
+) -> Result<(String, BufReader<UnixStream>), RequestError> {
     if request.contains('\n') {
-        return Err("file name contains a line break".to_owned());
+        return Err(RequestError::LineBreak);
     }
-    let io_error = |error: std::io::Error| {
-        format!(
-            "could not communicate with the agent at \"{}\": {error}",
-            socket.display()
-        )
+    let io_error = |source| RequestError::Socket {
+        socket: socket.to_owned(),
+        source,
     };
     // Connecting needs no timeout, because the socket is local.
     let mut stream = UnixStream::connect(socket).map_err(io_error)?;
@@ -170,12 +191,12 @@ fn send_request(
     let mut reply = String::new();
     rest.read_line(&mut reply).map_err(io_error)?;
     if !reply.ends_with('\n') {
-        return Err("agent closed the connection without responding".to_owned());
+        return Err(RequestError::NoReply);
     }
     Ok((reply.trim_end().to_owned(), rest))
 }
 
 fn log_error(message: &str) {
     // Standard error is the server's log. A failure to write it cannot be reported.
-    let _ = writeln!(std::io::stderr(), "pgctl-wal: {message}");
+    let _ = writeln!(io::stderr(), "pgctl-wal: {message}");
 }

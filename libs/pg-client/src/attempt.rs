@@ -213,7 +213,7 @@ impl Target {
                 .start(Connection::new(stream), Handshake::default(), host, goal)
                 .await;
         }
-        let tls = self.tls().map_err(Error::Tls)?;
+        let tls = self.tls().map_err(|error| Error::Tls(error.to_string()))?;
         let (stream, handshake) = Box::pin(tls.handshake(&host.name, stream))
             .await
             .map_err(|error| Error::Tls(format!("TLS handshake failed: {error}")))?;

@@ -1,7 +1,7 @@
 //! Describes a connection target: the servers to try, and the options for logging in.
 
 use crate::conninfo::{self, ConninfoError, Environment, Host, HostLocation, Options, keyword};
-use crate::tls::{Tls, TlsOptions};
+use crate::tls::{Tls, TlsError, TlsOptions};
 use bytes::BytesMut;
 use postgres_protocol::message::frontend;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ pub struct Target {
     home: Option<PathBuf>,
     /// The preloaded TLS configuration, or the error from loading it. If set, no TLS file is read during a connection
     /// attempt.
-    tls: Option<Result<Tls, String>>,
+    tls: Option<Result<Tls, TlsError>>,
     /// Whether the startup packet sets `search_path` to `pg_catalog`, so that unqualified names refer only to the
     /// system catalog.
     pins_search_path: bool,
@@ -202,7 +202,7 @@ impl Target {
         self.get("sslmode").unwrap_or("prefer")
     }
 
-    pub(crate) fn tls(&self) -> Result<Tls, String> {
+    pub(crate) fn tls(&self) -> Result<Tls, TlsError> {
         if let Some(loaded) = &self.tls {
             return loaded.clone();
         }
@@ -220,7 +220,7 @@ impl Target {
             ssl_max_protocol_version: named("ssl_max_protocol_version"),
             home: self.home.clone(),
         };
-        options.tls(self.sslmode()).map_err(|error| error.to_string())
+        options.tls(self.sslmode())
     }
 
     pub(crate) fn password(&self, host: &Host) -> Option<String> {

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use webpki::{CertRevocationList, OwnedCertRevocationList};
 
 /// The reason why the TLS options or files are unusable.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub enum TlsError {
     #[error("{0}")]
     Unusable(String),
@@ -192,27 +192,40 @@ impl TlsOptions {
     }
 }
 
+/// The reason why a private key could not be decoded.
+#[derive(Debug, thiserror::Error)]
+enum KeyError {
+    #[error("the file contains no key in PEM or DER format")]
+    NoKey,
+    #[error("invalid PEM data")]
+    InvalidPem,
+    #[error("unsupported encryption; convert the key with \"openssl pkcs8 -topk8\"")]
+    UnsupportedEncryption,
+    #[error("the key is encrypted; specify sslpassword")]
+    PasswordRequired,
+    #[error("sslpassword is wrong, or the encryption is not supported")]
+    Decryption,
+}
+
 /// Decodes a key in PEM or DER format. An encrypted key must be PKCS #8 in PEM format.
-fn private_key(content: &[u8], password: Option<&str>) -> Result<PrivateKeyDer<'static>, &'static str> {
+fn private_key(content: &[u8], password: Option<&str>) -> Result<PrivateKeyDer<'static>, KeyError> {
     const BEGIN: &str = "-----BEGIN ENCRYPTED PRIVATE KEY-----";
     const END: &str = "-----END ENCRYPTED PRIVATE KEY-----";
-    const CONVERT: &str = "unsupported encryption; convert the key with \"openssl pkcs8 -topk8\"";
     let text = String::from_utf8_lossy(content);
     if text.contains("Proc-Type: 4,ENCRYPTED") {
-        return Err(CONVERT);
+        return Err(KeyError::UnsupportedEncryption);
     }
     let Some((body, _)) = text.split_once(BEGIN).and_then(|(_, rest)| rest.split_once(END)) else {
         return PrivateKeyDer::from_pem_slice(content)
             .or_else(|_| PrivateKeyDer::try_from(content.to_vec()))
-            .map_err(|_| "the file contains no key in PEM or DER format");
+            .map_err(|_| KeyError::NoKey);
     };
-    let password = password.ok_or("the key is encrypted; specify sslpassword")?;
+    let password = password.ok_or(KeyError::PasswordRequired)?;
     let pem = format!("{BEGIN}{body}{END}\n");
-    let (_, document) = SecretDocument::from_pem(&pem).map_err(|_| "invalid PEM data")?;
-    let encrypted = EncryptedPrivateKeyInfo::try_from(document.as_bytes()).map_err(|_| CONVERT)?;
-    let key = encrypted
-        .decrypt(password)
-        .map_err(|_| "sslpassword is wrong, or the encryption is not supported")?;
+    let (_, document) = SecretDocument::from_pem(&pem).map_err(|_| KeyError::InvalidPem)?;
+    let encrypted = EncryptedPrivateKeyInfo::try_from(document.as_bytes())
+        .map_err(|_| KeyError::UnsupportedEncryption)?;
+    let key = encrypted.decrypt(password).map_err(|_| KeyError::Decryption)?;
     Ok(PrivateKeyDer::Pkcs8(key.as_bytes().to_vec().into()))
 }
 
