@@ -3,8 +3,8 @@
 //! The check is conservative and rejects everything that it cannot prove safe, because a batch that reads the output of
 //! an earlier batch would write wrong values.
 
-use crate::catalog::Catalog;
 use crate::catalog::functions::{FunctionKind, function_kind};
+use crate::catalog::{Catalog, UnsafeTrigger};
 use crate::model::{Body, Constraint, ConstraintKind, Name};
 use crate::parse::{Subquery, UpdateParts, pin_current_time, update_parts};
 use std::collections::BTreeSet;
@@ -72,22 +72,53 @@ const AGGREGATES: [&str; 14] = [
     "sum",
 ];
 
+/// The reason why an update must run as one statement.
+#[derive(Debug, thiserror::Error)]
+pub enum Unbatchable {
+    #[error("the statement is not a simple update of one table")]
+    NotSimple,
+    #[error(transparent)]
+    Trigger(#[from] UnsafeTrigger),
+    #[error("{function}(), which operators or casts call, may read {relation}, which the update changes")]
+    ImplicitCallReadsChanges { function: String, relation: String },
+    #[error("{function}() may read {relation}, which the update changes")]
+    CallReadsChanges { function: String, relation: String },
+    #[error("the data that {0}() reads is unknown")]
+    UnknownFunction(String),
+    #[error("{0} may return a different time in each batch")]
+    RelativeTime(&'static str),
+    #[error("the new values come from {0}, which the update changes")]
+    SubqueryReadsChanges(Name),
+    #[error("the definition of {0} is unknown")]
+    UnknownRelation(Name),
+    #[error("{0}() would return a different value in each batch")]
+    VolatileCall(String),
+    #[error("the subquery would be evaluated again for each batch")]
+    UncorrelatedSubquery,
+    #[error("the default of {0} returns a different time in each batch")]
+    CurrentTimeInDefault(String),
+    #[error("constraint {0} may be violated between batches")]
+    Constraint(String),
+    #[error("{} references a column that the update changes", .0.as_deref().unwrap_or("a foreign key"))]
+    ReferencedColumn(Option<String>),
+}
+
 /// Splits an UPDATE into the parts needed to run it in batches.
 ///
 /// # Errors
-/// Returns the reason why the update must run as one statement. The reason is empty if `sql` is not a simple update of
-/// one table.
-pub fn split_update(sql: &str, table: &Name, catalog: &Catalog) -> Result<UpdateParts, String> {
-    let mut parts = update_parts(sql).ok_or_else(String::new)?;
+/// Returns the reason why the update must run as one statement.
+pub fn split_update(sql: &str, table: &Name, catalog: &Catalog) -> Result<UpdateParts, Unbatchable> {
+    let mut parts = update_parts(sql).ok_or(Unbatchable::NotSimple)?;
     let changed = catalog.changed_by_update(table)?;
     check_calls(&parts.combined_expr.calls, &changed, catalog)?;
     for function in &catalog.implicit_functions {
         if let Some(definition) = catalog.functions.get(function)
-            && let Some(source) = catalog.find_dependency(&definition.body, &changed)
+            && let Some(relation) = catalog.find_dependency(&definition.body, &changed)
         {
-            return Err(format!(
-                "{function}(), which operators or casts call, may read {source}, which the update changes"
-            ));
+            return Err(Unbatchable::ImplicitCallReadsChanges {
+                function: function.clone(),
+                relation,
+            });
         }
     }
     for query in &parts.queries {
@@ -96,7 +127,7 @@ pub fn split_update(sql: &str, table: &Name, catalog: &Catalog) -> Result<Update
     let times = ["'now'", "'today'", "'tomorrow'", "'yesterday'"];
     let lower = parts.combined_expr.sql.to_lowercase();
     if let Some(time) = times.iter().find(|time| lower.contains(**time)) {
-        return Err(format!("{time} may return a different time in each batch"));
+        return Err(Unbatchable::RelativeTime(time));
     }
     if parts.combined_expr.names.iter().any(|name| name == "default") {
         check_defaults(&parts.columns, table, &changed, catalog)?;
@@ -108,7 +139,7 @@ pub fn split_update(sql: &str, table: &Name, catalog: &Catalog) -> Result<Update
 }
 
 /// Rejects the functions in `names` that may read a relation in `changed`, or whose inputs are unknown.
-fn check_calls(names: &[String], changed: &BTreeSet<String>, catalog: &Catalog) -> Result<(), String> {
+fn check_calls(names: &[String], changed: &BTreeSet<String>, catalog: &Catalog) -> Result<(), Unbatchable> {
     for call in names {
         let name = call.rsplit('.').next().unwrap_or_default();
         let user_function = catalog
@@ -116,8 +147,11 @@ fn check_calls(names: &[String], changed: &BTreeSet<String>, catalog: &Catalog) 
             .get(name)
             .filter(|_| function_kind(call).is_none());
         if let Some(function) = user_function {
-            if let Some(source) = catalog.find_dependency(&function.body, changed) {
-                return Err(format!("{name}() may read {source}, which the update changes"));
+            if let Some(relation) = catalog.find_dependency(&function.body, changed) {
+                return Err(Unbatchable::CallReadsChanges {
+                    function: name.to_owned(),
+                    relation,
+                });
             }
             continue;
         }
@@ -133,14 +167,18 @@ fn check_calls(names: &[String], changed: &BTreeSet<String>, catalog: &Catalog) 
             None => SAFE_EXTENSION_FUNCTIONS.contains(&name) || name.starts_with("st_"),
         };
         if !is_safe {
-            return Err(format!("the data that {name}() reads is unknown"));
+            return Err(Unbatchable::UnknownFunction(name.to_owned()));
         }
     }
     Ok(())
 }
 
 /// Rejects a subquery whose result may differ between batches.
-fn check_subquery(query: &Subquery, changed: &BTreeSet<String>, catalog: &Catalog) -> Result<(), String> {
+fn check_subquery(
+    query: &Subquery,
+    changed: &BTreeSet<String>,
+    catalog: &Catalog,
+) -> Result<(), Unbatchable> {
     for name in &query.reads {
         let lower = name.name.to_lowercase();
         let relation = Body {
@@ -148,18 +186,16 @@ fn check_subquery(query: &Subquery, changed: &BTreeSet<String>, catalog: &Catalo
             opaque: false,
         };
         if catalog.find_dependency(&relation, changed).is_some() {
-            return Err(format!(
-                "the new values come from {name}, which the update changes"
-            ));
+            return Err(Unbatchable::SubqueryReadsChanges(name.clone()));
         }
         if catalog.relations_named(&lower).next().is_none() {
-            return Err(format!("the definition of {name} is unknown"));
+            return Err(Unbatchable::UnknownRelation(name.clone()));
         }
     }
     let has = |word: &&str| query.expr.names.iter().any(|name| name == word);
     let volatile = |call: &&String| catalog.volatile(call) != Some(false);
     if let Some(call) = query.expr.calls.iter().find(volatile) {
-        return Err(format!("{call}() would return a different value in each batch"));
+        return Err(Unbatchable::VolatileCall(call.clone()));
     }
     let has_aggregate = query
         .expr
@@ -170,7 +206,7 @@ fn check_subquery(query: &Subquery, changed: &BTreeSet<String>, catalog: &Catalo
         .iter()
         .any(has);
     if (has_aggregate || depends_on_row_set) && !query.correlated {
-        return Err("the subquery would be evaluated again for each batch".to_owned());
+        return Err(Unbatchable::UncorrelatedSubquery);
     }
     Ok(())
 }
@@ -181,7 +217,7 @@ fn check_defaults(
     table: &Name,
     changed: &BTreeSet<String>,
     catalog: &Catalog,
-) -> Result<(), String> {
+) -> Result<(), Unbatchable> {
     for column in columns {
         let default = catalog
             .column(table, column)
@@ -189,16 +225,14 @@ fn check_defaults(
         let Some(default) = default else { continue };
         check_calls(&default.calls, changed, catalog)?;
         if pin_current_time(&default.sql, START_TIME_SQL) != default.sql {
-            return Err(format!(
-                "the default of {column} returns a different time in each batch"
-            ));
+            return Err(Unbatchable::CurrentTimeInDefault(column.clone()));
         }
     }
     Ok(())
 }
 
 /// Rejects constraints that hold after the whole update but may be violated between two batches.
-fn check_constraints(columns: &[String], table: &Name, catalog: &Catalog) -> Result<(), String> {
+fn check_constraints(columns: &[String], table: &Name, catalog: &Catalog) -> Result<(), Unbatchable> {
     let is_updated = |column: &String| columns.contains(column);
     let constraints = catalog
         .table(table)
@@ -218,7 +252,7 @@ fn check_constraints(columns: &[String], table: &Name, catalog: &Catalog) -> Res
             _ => false,
         };
         if at_risk {
-            return Err(format!("constraint {name} may be violated between batches"));
+            return Err(Unbatchable::Constraint(name.to_owned()));
         }
     }
     let references_updated_column = |constraint: &&Constraint| matches!(&constraint.kind, ConstraintKind::ForeignKey { parent_columns, .. } if parent_columns.iter().any(is_updated));
@@ -227,10 +261,7 @@ fn check_constraints(columns: &[String], table: &Name, catalog: &Catalog) -> Res
         .map(|(_, constraint)| constraint)
         .find(references_updated_column)
     {
-        Some(constraint) => Err(format!(
-            "{} references a column that the update changes",
-            constraint.name.as_deref().unwrap_or("a foreign key")
-        )),
+        Some(constraint) => Err(Unbatchable::ReferencedColumn(constraint.name.clone())),
         None => Ok(()),
     }
 }

@@ -62,13 +62,24 @@ pub const NEWEST: u16 = 18;
 /// The oldest supported major version of PostgreSQL.
 pub const OLDEST: u16 = 13;
 
+/// The reason why lint options are invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum OptionsError {
+    #[error(transparent)]
+    Toml(#[from] toml::de::Error),
+    #[error("unsupported version pg = {0}: supported versions are {OLDEST} to {NEWEST}")]
+    UnsupportedVersion(u16),
+    #[error("unknown rule \"{0}\"; see docs/ddl-rules.md")]
+    UnknownRule(String),
+}
+
 impl Options {
     /// Parses a configuration file.
     ///
     /// # Errors
     /// Fails on invalid TOML, an unknown key, an unsupported version or an unknown rule.
-    pub fn parse(text: &str) -> Result<Options, String> {
-        let options: Options = toml::from_str(text).map_err(|error| error.to_string())?;
+    pub fn parse(text: &str) -> Result<Options, OptionsError> {
+        let options: Options = toml::from_str(text)?;
         options.check()?;
         Ok(options)
     }
@@ -83,16 +94,13 @@ impl Options {
     ///
     /// # Errors
     /// Fails if the version is out of range or a rule does not exist.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), OptionsError> {
         if !(OLDEST..=NEWEST).contains(&self.pg) {
-            return Err(format!(
-                "unsupported version pg = {}: supported versions are {OLDEST} to {NEWEST}",
-                self.pg
-            ));
+            return Err(OptionsError::UnsupportedVersion(self.pg));
         }
         for rule in self.ignore.iter().chain(self.severity.keys()) {
             if rules::find(rule).is_none() {
-                return Err(format!("unknown rule \"{rule}\"; see docs/ddl-rules.md"));
+                return Err(OptionsError::UnknownRule(rule.clone()));
             }
         }
         Ok(())

@@ -122,13 +122,11 @@ impl Analyzer<'_> {
 
     fn add_key_with_new_index(&mut self, table: &Name, constraint: &Constraint) -> Effect {
         let message = format!("Building the constraint's index blocks reads and writes on {table}.");
-        let (safe, instead) = match self.key_with_concurrent_index(table, constraint) {
-            Ok(recipe) => (self.statements(table, &recipe), Replacement::SafeSql(recipe)),
-            Err(why) if self.catalog.partitioned(table) => (
-                self.partitioned_key_sql(table, constraint),
-                Replacement::Unavailable(why),
-            ),
-            Err(why) => (Vec::new(), Replacement::Unavailable(why)),
+        let instead = self.key_with_concurrent_index(table, constraint);
+        let safe = match &instead {
+            Replacement::SafeSql(safe_form) => self.statements(table, safe_form),
+            _ if self.catalog.partitioned(table) => self.partitioned_key_sql(table, constraint),
+            _ => Vec::new(),
         };
         self.danger(table, "H41", message, safe.join("\n"));
         Effect {

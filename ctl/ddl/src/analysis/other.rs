@@ -8,7 +8,7 @@ use super::lock::LockMode::{
     ShareUpdateExclusive,
 };
 use super::{Analyzer, LockMode, Severity};
-use crate::batches;
+use crate::batches::{self, Unbatchable};
 use crate::catalog::Kind;
 use crate::catalog::functions::function_kind;
 use crate::model::{
@@ -482,10 +482,9 @@ impl Analyzer<'_> {
                 _ => match batches::split_update(&statement.sql, &table, self.catalog) {
                     Ok(_) => "-- `pgctl ddl apply` runs this statement in batches by the primary key, each committed"
                         .to_owned(),
-                    Err(why) => {
-                        if !why.is_empty() {
-                            message.push_str(&format!(" Batching could change the result: {why}."));
-                        }
+                    Err(Unbatchable::NotSimple) => String::new(),
+                    Err(reason) => {
+                        message.push_str(&format!(" Batching could change the result: {reason}."));
                         String::new()
                     }
                 },

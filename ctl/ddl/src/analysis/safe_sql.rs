@@ -100,19 +100,14 @@ impl Analyzer<'_> {
     }
 
     /// Adds a UNIQUE or PRIMARY KEY constraint using an index that is first built concurrently.
-    ///
-    /// # Errors
-    /// Returns the reason why that is not possible.
-    pub(super) fn key_with_concurrent_index(
-        &mut self,
-        table: &Name,
-        constraint: &Constraint,
-    ) -> Result<SafeSql, &'static str> {
+    pub(super) fn key_with_concurrent_index(&mut self, table: &Name, constraint: &Constraint) -> Replacement {
         let Some(parts) = key_parts(&constraint.body) else {
-            return Err("a concurrently built index cannot express all options of the constraint");
+            return Replacement::Unavailable(
+                "a concurrently built index cannot express all options of the constraint",
+            );
         };
         if self.catalog.partitioned(table) {
-            return Err("CONCURRENTLY is not supported on a partitioned table");
+            return Replacement::Unavailable("CONCURRENTLY is not supported on a partitioned table");
         }
         let name = self.name_for(table, constraint);
         // The name may still belong to a constraint that the same statement drops. The index then gets a temporary
@@ -164,7 +159,7 @@ impl Analyzer<'_> {
             parts.attributes
         );
         safe_form.actions.push(action.trim_end().to_owned());
-        Ok(safe_form)
+        Replacement::SafeSql(safe_form)
     }
 
     pub(super) fn is_not_null(&self, table: &Name, column: &str) -> bool {

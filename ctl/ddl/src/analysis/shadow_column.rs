@@ -2,6 +2,7 @@
 //! other sessions for long.
 
 use super::Analyzer;
+use super::safe_sql::Replacement;
 use super::type_change::EXPAND_HINT;
 use crate::model::{Column, ConstraintKind, Expr, Generated, Name, TypeName, identifier, quote};
 
@@ -94,8 +95,8 @@ impl Analyzer<'_> {
                 }
                 ConstraintKind::Unique { .. } | ConstraintKind::PrimaryKey { .. } => {
                     match self.key_with_concurrent_index(table, constraint) {
-                        Ok(recipe) => recipe,
-                        Err(_) => {
+                        Replacement::SafeSql(safe_form) => safe_form,
+                        Replacement::Unchanged | Replacement::Unavailable(_) => {
                             steps.extend(self.partitioned_key_sql(table, constraint));
                             continue;
                         }

@@ -5,6 +5,15 @@ use super::{Catalog, Kind};
 use crate::model::{Body, Name};
 use std::collections::BTreeSet;
 
+/// The reason why a trigger keeps an update from running in batches.
+#[derive(Debug, thiserror::Error)]
+pub enum UnsafeTrigger {
+    #[error("{trigger} on {table} fires once per statement")]
+    StatementLevel { trigger: String, table: Name },
+    #[error("trigger {trigger} on {table} may read other rows of the table")]
+    ReadsTable { trigger: String, table: Name },
+}
+
 /// A function created by the script or the dump.
 #[derive(Debug, Clone, Default)]
 pub struct Function {
@@ -62,7 +71,7 @@ impl Catalog {
     ///
     /// # Errors
     /// Fails if a trigger is statement-level or may read data that the update changes.
-    pub fn changed_by_update(&self, table: &Name) -> Result<BTreeSet<String>, String> {
+    pub fn changed_by_update(&self, table: &Name) -> Result<BTreeSet<String>, UnsafeTrigger> {
         let tree = self.inheritance_tree(table);
         let mut changed: BTreeSet<String> = tree.iter().map(|name| name.name.to_lowercase()).collect();
         let updated_tables = changed.clone();
@@ -71,7 +80,10 @@ impl Catalog {
                 continue;
             }
             if !trigger.each_row {
-                return Err(format!("{} on {table} fires once per statement", trigger.name));
+                return Err(UnsafeTrigger::StatementLevel {
+                    trigger: trigger.name.clone(),
+                    table: table.clone(),
+                });
             }
             if SAFE_TRIGGER_FUNCTIONS.contains(&trigger.function.as_str()) {
                 continue;
@@ -81,10 +93,10 @@ impl Catalog {
                 None => Some(trigger.function.clone()),
             };
             if dependency.is_some() {
-                return Err(format!(
-                    "trigger {} on {table} may read other rows of the table",
-                    trigger.name
-                ));
+                return Err(UnsafeTrigger::ReadsTable {
+                    trigger: trigger.name.clone(),
+                    table: table.clone(),
+                });
             }
             self.collect_writes(&trigger.function, &mut changed, &mut BTreeSet::new());
         }

@@ -11,7 +11,7 @@ mod tables;
 mod type_change;
 
 pub(crate) use apply::key_names;
-pub use dependencies::{Function, Trigger};
+pub use dependencies::{Function, Trigger, UnsafeTrigger};
 use functions::FunctionKind;
 pub use naming::PendingNames;
 use references::{Link, Links};

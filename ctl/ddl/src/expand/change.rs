@@ -42,6 +42,24 @@ impl TableChange {
 /// Introduces the reverse conversion in a comment: `-- pgctl:down amount = amount / 100`.
 const DOWN_DIRECTIVE: &str = "pgctl:down";
 
+/// The reason why a statement cannot be part of a [`Change`].
+#[derive(Debug, thiserror::Error)]
+enum StatementError {
+    #[error("could not parse the statement (line {line}): {reason}")]
+    Syntax { line: usize, reason: String },
+    #[error(
+        "expand supports only ALTER TABLE statements that change column types or rename columns or tables; use `pgctl ddl \
+             apply` for other changes"
+    )]
+    UnsupportedStatement,
+    #[error("{0} is not a type change or a rename; run it with `pgctl ddl apply`")]
+    UnsupportedSubcommand(String),
+    #[error("could not parse the default expression; simplify the SET DEFAULT clause")]
+    InvalidDefault,
+    #[error("invalid directive: expected -- {DOWN_DIRECTIVE} COLUMN = EXPRESSION")]
+    InvalidDirective,
+}
+
 /// Parses scripts, given as pairs of path and text.
 ///
 /// # Errors
@@ -86,9 +104,12 @@ fn add_statement(
     change: &mut Change,
     statement: &Statement,
     comments: &[(usize, String)],
-) -> Result<(), String> {
+) -> Result<(), StatementError> {
     match &statement.kind {
-        StatementKind::Unparsed { line, reason } => Err(format!("could not parse the statement (line {line}): {reason}")),
+        StatementKind::Unparsed { line, reason } => Err(StatementError::Syntax {
+            line: *line,
+            reason: reason.clone(),
+        }),
         // Ignore the script's transaction control. The rollout defines its own transactions.
         StatementKind::Begin | StatementKind::Commit => Ok(()),
         StatementKind::AlterTable {
@@ -109,15 +130,11 @@ fn add_statement(
             }
             Ok(())
         }
-        _ => Err(
-            "expand supports only ALTER TABLE statements that change column types or rename columns or tables; use `pgctl ddl \
-             apply` for other changes"
-                .to_owned(),
-        ),
+        _ => Err(StatementError::UnsupportedStatement),
     }
 }
 
-fn add_subcommand(requested: &mut TableChange, part: &TablePart) -> Result<(), String> {
+fn add_subcommand(requested: &mut TableChange, part: &TablePart) -> Result<(), StatementError> {
     match &part.action {
         TableAction::SetType {
             column,
@@ -143,31 +160,24 @@ fn add_subcommand(requested: &mut TableChange, part: &TablePart) -> Result<(), S
             let lower = part.sql.to_ascii_lowercase();
             let at = lower
                 .rfind("set default ")
-                .ok_or("could not parse the default expression; simplify the SET DEFAULT clause")?;
+                .ok_or(StatementError::InvalidDefault)?;
             let value = part.sql[at + "set default ".len()..].trim().to_owned();
             requested.column(column).default = Some(Some(value));
         }
         TableAction::Rename(to) => requested.rename = Some(to.clone()),
         _ => {
-            return Err(format!(
-                "{} is not a type change or a rename; run it with `pgctl ddl apply`",
-                part.sql
-            ));
+            return Err(StatementError::UnsupportedSubcommand(part.sql.clone()));
         }
     }
     Ok(())
 }
 
-fn add_down_directive(requested: &mut TableChange, rest: &str) -> Result<(), String> {
-    let (column, value) = rest
-        .split_once('=')
-        .ok_or_else(|| format!("invalid directive: expected -- {DOWN_DIRECTIVE} COLUMN = EXPRESSION"))?;
+fn add_down_directive(requested: &mut TableChange, rest: &str) -> Result<(), StatementError> {
+    let (column, value) = rest.split_once('=').ok_or(StatementError::InvalidDirective)?;
     let column = identifier::fold(column.trim());
     let value = value.trim().trim_end_matches(';').trim();
     if column.is_empty() || value.is_empty() {
-        return Err(format!(
-            "invalid directive: expected -- {DOWN_DIRECTIVE} COLUMN = EXPRESSION"
-        ));
+        return Err(StatementError::InvalidDirective);
     }
     requested.column(&column).down = Some(value.to_owned());
     Ok(())

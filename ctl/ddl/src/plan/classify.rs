@@ -1,6 +1,7 @@
 //! Decides how a statement of a rollout (a schema change run in steps) is resumed after an interruption, and whether it
 //! may wait for its locks.
 
+use super::unsupported::Unsupported;
 use super::{Class, Step};
 use crate::analysis::LockMode;
 use crate::batches;
@@ -36,7 +37,7 @@ pub fn classify(
     in_transaction: bool,
     as_written: bool,
     earlier: &[Step],
-) -> Result<Classification, String> {
+) -> Result<Classification, Unsupported> {
     let statement = &analyzed.statement;
     let command = statement
         .sql
@@ -45,14 +46,12 @@ pub fn classify(
         .collect::<Vec<_>>()
         .join(" ");
     if UNSUPPORTED_COMMANDS.contains(&command.to_ascii_lowercase().as_str()) {
-        return Err(format!("{command} is not a schema change; run it manually"));
+        return Err(Unsupported::NotSchemaChange(command));
     }
     let outside = classify_non_transactional(&statement.kind, &statement.sql, catalog, earlier)?;
     if let Some((class, sql)) = outside {
         if in_transaction {
-            return Err(
-                "the statement cannot run inside a transaction block; move it after the COMMIT".to_owned(),
-            );
+            return Err(Unsupported::InTransaction);
         }
         return Ok(Classification {
             class,
@@ -91,27 +90,23 @@ pub fn classify(
 }
 
 /// Returns whether an update can be batched by primary key. Fails if it cannot and the table may be in use.
-fn can_batch(table: &Name, updated_columns: &[String], catalog: &Catalog) -> Result<bool, String> {
+fn can_batch(table: &Name, updated_columns: &[String], catalog: &Catalog) -> Result<bool, Unsupported> {
     if catalog.table(table).is_none() {
         // The table is not in the catalog, so leave the check to the server.
         return Ok(true);
     }
     let reason = match primary_key(table, catalog) {
-        None => format!("table {table} has no primary key, which batching requires"),
+        None => Unsupported::NoPrimaryKey(table.clone()),
         Some(key) => match key.iter().find(|column| updated_columns.contains(column)) {
             // A row whose key moves ahead of the current batch would be updated again by a later batch.
-            Some(column) => {
-                format!("the update changes {column}, which is part of the primary key used for batching")
-            }
+            Some(column) => Unsupported::UpdatesPrimaryKey(column.clone()),
             None => return Ok(true),
         },
     };
     if catalog.is_new(table) {
         return Ok(false);
     }
-    Err(format!(
-        "{reason}; put the statement between BEGIN and COMMIT to run it without batches, which locks its rows until it ends"
-    ))
+    Err(reason)
 }
 
 /// Returns the primary key columns. A partition without its own key uses its parent's.
@@ -137,7 +132,7 @@ fn classify_non_transactional(
     sql: &str,
     catalog: &Catalog,
     earlier: &[Step],
-) -> Result<Option<(Class, String)>, String> {
+) -> Result<Option<(Class, String)>, Unsupported> {
     Ok(match statement_kind {
         StatementKind::CreateIndex {
             concurrently: true, ..
@@ -157,10 +152,7 @@ fn classify_non_transactional(
                 sql.to_owned(),
             )),
             _ => {
-                return Err(
-                    "DROP INDEX CONCURRENTLY drops one index at a time; use one statement per index"
-                        .to_owned(),
-                );
+                return Err(Unsupported::DropsSeveralIndexes);
             }
         },
         StatementKind::Reindex {
@@ -175,17 +167,14 @@ fn classify_non_transactional(
                 sql.to_owned(),
             )),
             ReindexTarget::Schema | ReindexTarget::Database => {
-                return Err("a rollout reindexes one table at a time; specify each table".to_owned());
+                return Err(Unsupported::ReindexesSeveralTablesConcurrently);
             }
         },
         StatementKind::Reindex {
             target: ReindexTarget::Schema | ReindexTarget::Database,
             ..
         } => {
-            return Err(
-                "the statement locks every table in turn; use REINDEX TABLE CONCURRENTLY for each table"
-                    .to_owned(),
-            );
+            return Err(Unsupported::ReindexesSeveralTables);
         }
         StatementKind::AlterTable { table, parts, .. } => parts.iter().find_map(|part| match &part.action {
             TableAction::DetachPartition {
@@ -208,19 +197,14 @@ fn classify_non_transactional(
             concurrently,
         } => match tables.as_slice() {
             [] => {
-                return Err(
-                    "the statement locks and rewrites every table in turn; specify each table".to_owned(),
-                );
+                return Err(Unsupported::RewritesAllTables);
             }
             [_] if *concurrently || *command == "VACUUM FULL" => {
                 Some((Class::NonTransactional, sql.to_owned()))
             }
             [_] => None,
             _ => {
-                return Err(
-                    "the statement is retried until it acquires its lock; use one statement per table"
-                        .to_owned(),
-                );
+                return Err(Unsupported::RewritesSeveralTables);
             }
         },
         _ => None,
@@ -234,7 +218,7 @@ fn create_index(
     sql: &str,
     catalog: &Catalog,
     earlier: &[Step],
-) -> Result<(Class, String), String> {
+) -> Result<(Class, String), Unsupported> {
     let StatementKind::CreateIndex {
         index,
         table,
@@ -243,9 +227,9 @@ fn create_index(
         ..
     } = statement_kind
     else {
-        return Err("expected a CREATE INDEX statement".to_owned());
+        return Err(Unsupported::NotCreateIndex);
     };
-    let parts = index_parts(sql).ok_or("could not parse the index definition; simplify the statement")?;
+    let parts = index_parts(sql).ok_or(Unsupported::IndexDefinition)?;
     let index = match index {
         Some(index) => index.clone(),
         None => choose_index_name(table, keys, catalog, earlier),

@@ -8,6 +8,7 @@
 mod classify;
 mod steps;
 mod undo;
+mod unsupported;
 
 pub use steps::{PlanError, PlanOptions, plan};
 

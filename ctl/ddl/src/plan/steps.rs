@@ -2,6 +2,7 @@
 //! default, dangerous statements are first replaced with their safer forms.
 
 use super::classify::{self, Classification};
+use super::unsupported::Unsupported;
 use super::{Class, Step, undo};
 use crate::catalog::Catalog;
 use crate::lint::{AnalyzedFile, AnalyzedStatement, Options, lint};
@@ -180,18 +181,15 @@ impl<'a> StepBuilder<'a> {
         if self.options.lint.transaction {
             self.close_transaction(steps);
         } else if let Some(open) = &self.open {
-            errors.push(self.error(
-                open.line,
-                "the transaction that begins here has no COMMIT".to_owned(),
-            ));
+            errors.push(self.error(open.line, Unsupported::MissingCommit));
         }
     }
 
-    fn error(&self, line: usize, reason: String) -> PlanError {
+    fn error(&self, line: usize, reason: Unsupported) -> PlanError {
         PlanError {
             path: self.file.path.clone(),
             line,
-            reason,
+            reason: reason.to_string(),
         }
     }
 
@@ -219,22 +217,23 @@ impl<'a> StepBuilder<'a> {
         catalog: &Catalog,
         position: SourcePosition,
         steps: &mut Vec<Step>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Unsupported> {
         let statement = &analyzed.statement;
         match &statement.kind {
             StatementKind::Unparsed { line: at, reason } => {
-                return Err(format!("could not parse the statement (line {at}): {reason}"));
+                return Err(Unsupported::Syntax {
+                    line: *at,
+                    reason: reason.clone(),
+                });
             }
             StatementKind::PsqlCommand(command) => {
-                return Err(format!(
-                    "psql meta-command {command} is not supported in a rollout"
-                ));
+                return Err(Unsupported::PsqlCommand(command.clone()));
             }
             StatementKind::Copy { into: true, .. } => {
-                return Err("COPY FROM is not supported in a rollout; load the rows manually".to_owned());
+                return Err(Unsupported::CopyFrom);
             }
             StatementKind::Begin if self.open.is_some() => {
-                return Err("there is already a transaction in progress".to_owned());
+                return Err(Unsupported::NestedBegin);
             }
             StatementKind::Begin => {
                 self.open = Some(self.empty_step(position.line));
@@ -243,13 +242,13 @@ impl<'a> StepBuilder<'a> {
             }
             StatementKind::Commit => {
                 if self.open.is_none() || self.options.lint.transaction {
-                    return Err("COMMIT has no matching BEGIN in the script".to_owned());
+                    return Err(Unsupported::MissingBegin);
                 }
                 self.close_transaction(steps);
                 return Ok(());
             }
             StatementKind::Rollback => {
-                return Err("ROLLBACK is not supported in a rollout; remove it".to_owned());
+                return Err(Unsupported::Rollback);
             }
             StatementKind::Set { name, local, .. } => {
                 self.apply_setting(&statement.sql, name, *local);
@@ -283,12 +282,12 @@ impl<'a> StepBuilder<'a> {
         catalog: &Catalog,
         position: SourcePosition,
         steps: &mut Vec<Step>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Unsupported> {
         let statement = &analyzed.statement;
         let Classification {
             class,
             sql,
-            may_wait_for_locks: patient,
+            may_wait_for_locks,
         } = classify::classify(
             analyzed,
             catalog,
@@ -304,7 +303,7 @@ impl<'a> StepBuilder<'a> {
         };
         step.sql.push(sql);
         step.class = class;
-        step.may_wait_for_locks &= patient;
+        step.may_wait_for_locks &= may_wait_for_locks;
         step.rewritten |= position.replaced;
         // Omit rule `H73`, which warns about changing all rows in one transaction, because a batched update commits
         // each batch.

@@ -3,6 +3,7 @@
 
 use crate::on_each_version;
 use crate::server::{Server, rows};
+use anyhow::{Context, anyhow};
 use ddl::lint::{AnalyzedStatement, Options, apply_fixes, lint, schema};
 use ddl::text::split;
 use tokio_postgres::Client;
@@ -257,20 +258,20 @@ const SNAPSHOT: [&str; 3] = [
 ];
 
 /// Runs a script on a fresh copy of the setup, and returns the resulting schema.
-async fn schema_after(server: &Server, client: &Client, script: &str) -> Result<Vec<String>, String> {
+async fn schema_after(server: &Server, client: &Client, script: &str) -> anyhow::Result<Vec<String>> {
     let reset_sql =
         format!("DROP SCHEMA IF EXISTS app CASCADE; DROP SCHEMA IF EXISTS \"My Schema\" CASCADE; {SETUP}");
     server
         .prepare(client, &reset_sql)
         .await
-        .map_err(|error| format!("the setup: {error:?}"))?;
+        .map_err(|error| anyhow!("the setup: {error:?}"))?;
     let mut ran = Ok(());
     for segment in split(script) {
         if let Err(error) = client.batch_execute(segment.text).await {
             let why = error
                 .as_db_error()
                 .map_or_else(|| error.to_string(), ToString::to_string);
-            ran = Err(format!("{}: {why}", segment.text));
+            ran = Err(anyhow!("{}: {why}", segment.text));
             break;
         }
     }
@@ -294,7 +295,7 @@ async fn schema_after(server: &Server, client: &Client, script: &str) -> Result<
 }
 
 /// Returns the safer form of the script, after checking that it was handled as expected.
-fn safer(version: u16, sql: &str, expected_fix: ExpectedFix) -> Result<String, String> {
+fn safer(version: u16, sql: &str, expected_fix: ExpectedFix) -> anyhow::Result<String> {
     let options = Options {
         pg: version,
         ..Options::default()
@@ -314,25 +315,25 @@ fn safer(version: u16, sql: &str, expected_fix: ExpectedFix) -> Result<String, S
             .flat_map(|analyzed| &analyzed.verdict.findings)
     };
     match expected_fix {
-        Replaced if count == 0 => Err(format!("not replaced: {:?}", findings().collect::<Vec<_>>())),
+        Replaced if count == 0 => Err(anyhow!("not replaced: {:?}", findings().collect::<Vec<_>>())),
         Replaced => match apply_fixes(&text, &analyzed(&text)) {
             (_, 0) => Ok(text),
-            (again, _) => Err(format!("{text}\nis replaced again:\n{again}")),
+            (again, _) => Err(anyhow!("{text}\nis replaced again:\n{again}")),
         },
-        Unchanged | Suggested(_) if count > 0 => Err(format!("replaced: {text}")),
+        Unchanged | Suggested(_) if count > 0 => Err(anyhow!("replaced: {text}")),
         Unchanged
             if !findings().any(|finding| finding.message.contains("leave the statement unchanged: ")) =>
         {
-            Err(format!(
-                "it is not said why it stays: {:?}",
+            Err(anyhow!(
+                "no finding explains why the statement is unchanged: {:?}",
                 findings().collect::<Vec<_>>()
             ))
         }
         Unchanged | ReplacedSince(..) => Ok(text),
         Suggested(rule) => {
-            let last: &AnalyzedStatement = file.statements.last().ok_or("no statement")?;
+            let last: &AnalyzedStatement = file.statements.last().context("no statement")?;
             let suggestion = last.verdict.findings.iter().find(|finding| finding.rule == rule);
-            let suggestion = suggestion.ok_or_else(|| format!("no {rule}: {:?}", last.verdict.findings))?;
+            let suggestion = suggestion.ok_or_else(|| anyhow!("no {rule}: {:?}", last.verdict.findings))?;
             Ok(format!("{}{}", &sql[..last.statement.start], suggestion.safe_sql))
         }
     }

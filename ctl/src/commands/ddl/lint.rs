@@ -187,7 +187,7 @@ fn options(args: &Args) -> Result<Options, Failure> {
             let invalid = |why: String| Failure::usage(format!("{}: {why}", path.display()));
             let text = files::source(&path).text.map_err(|why| invalid(why.reason))?;
             version_known |= Options::sets_version(&text);
-            Options::parse(&text).map_err(invalid)?
+            Options::parse(&text).map_err(|error| invalid(error.to_string()))?
         }
         None => Options::default(),
     };
@@ -197,7 +197,9 @@ fn options(args: &Args) -> Result<Options, Failure> {
     options.portable = args.fix && !version_known;
     options.transaction |= args.transaction;
     options.ignore.extend(args.ignore.iter().cloned());
-    options.check().map_err(Failure::usage)?;
+    options
+        .check()
+        .map_err(|error| Failure::usage(error.to_string()))?;
     Ok(options)
 }
 

@@ -1,0 +1,46 @@
+//! The reasons why a rollout cannot run a statement.
+
+use crate::model::Name;
+
+const UNBATCHED_HINT: &str = "put the statement between BEGIN and COMMIT to run it without batches, which locks its rows until it ends";
+
+/// The reason why a rollout cannot run a statement.
+#[derive(Debug, thiserror::Error)]
+pub enum Unsupported {
+    #[error("could not parse the statement (line {line}): {reason}")]
+    Syntax { line: usize, reason: String },
+    #[error("psql meta-command {0} is not supported in a rollout")]
+    PsqlCommand(String),
+    #[error("COPY FROM is not supported in a rollout; load the rows manually")]
+    CopyFrom,
+    #[error("there is already a transaction in progress")]
+    NestedBegin,
+    #[error("the transaction that begins here has no COMMIT")]
+    MissingCommit,
+    #[error("COMMIT has no matching BEGIN in the script")]
+    MissingBegin,
+    #[error("ROLLBACK is not supported in a rollout; remove it")]
+    Rollback,
+    #[error("{0} is not a schema change; run it manually")]
+    NotSchemaChange(String),
+    #[error("the statement cannot run inside a transaction block; move it after the COMMIT")]
+    InTransaction,
+    #[error("table {0} has no primary key, which batching requires; {UNBATCHED_HINT}")]
+    NoPrimaryKey(Name),
+    #[error("the update changes {0}, which is part of the primary key used for batching; {UNBATCHED_HINT}")]
+    UpdatesPrimaryKey(String),
+    #[error("DROP INDEX CONCURRENTLY drops one index at a time; use one statement per index")]
+    DropsSeveralIndexes,
+    #[error("a rollout reindexes one table at a time; specify each table")]
+    ReindexesSeveralTablesConcurrently,
+    #[error("the statement locks every table in turn; use REINDEX TABLE CONCURRENTLY for each table")]
+    ReindexesSeveralTables,
+    #[error("the statement locks and rewrites every table in turn; specify each table")]
+    RewritesAllTables,
+    #[error("the statement is retried until it acquires its lock; use one statement per table")]
+    RewritesSeveralTables,
+    #[error("expected a CREATE INDEX statement")]
+    NotCreateIndex,
+    #[error("could not parse the index definition; simplify the statement")]
+    IndexDefinition,
+}
