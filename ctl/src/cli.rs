@@ -1,5 +1,6 @@
 //! Defines the command line: global options, subcommands and the top-level help.
 
+use crate::arg_error::ArgError;
 use crate::commands::{
     access, audit, backup, completions, config, context, ddl, doctor, dsn, dump, events, explain, failover,
     fence, generate, history, import, list, logs, maintenance, man, member, pause, ping, procedure, psql,
@@ -274,13 +275,13 @@ impl Globals {
 }
 
 /// Parses `--timeout`: a number of seconds, or a duration with a unit.
-fn seconds(text: &str) -> Result<Duration, String> {
+fn seconds(text: &str) -> Result<Duration, ArgError> {
     let with_unit = Unit::Milliseconds
         .parse_with_unit(text)
         .map(|ms| Duration::from_millis(ms).as_secs_f64());
     match text.parse::<f64>().or(with_unit) {
         Ok(seconds) if (0.1..=3600.0).contains(&seconds) => Ok(Duration::from_secs_f64(seconds)),
-        _ => Err("must be a duration from 0.1 to 3600 seconds, such as 15, 500ms or 2min".to_owned()),
+        _ => Err(ArgError::TimeoutOutOfRange),
     }
 }
 

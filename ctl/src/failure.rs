@@ -18,7 +18,7 @@ pub enum Failure {
     /// The request was sent, but it is unknown whether it was executed. Exit code 3.
     Unknown { message: String, hint: String },
     /// No agent could be reached. Exit code 4.
-    Unreachable { tried: Vec<String> },
+    Unreachable { tried: Vec<FailedAttempt> },
     /// The operator declined the confirmation. Exit code 5.
     Declined,
     /// The requested WAL file definitely does not exist. Exit code 1, without a message, because recovery routinely
@@ -28,6 +28,22 @@ pub enum Failure {
     StopRecovery { message: String },
     /// The reader of standard output has closed it. Exit code 0, so that `pgctl events | head` succeeds.
     OutputClosed,
+}
+
+/// An attempt to get a response from one agent.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailedAttempt {
+    /// The agent and the error.
+    pub message: String,
+    pub is_authentication_error: bool,
+}
+
+impl FailedAttempt {
+    /// Joins the messages of `attempts` into one line.
+    pub fn join(attempts: &[FailedAttempt]) -> String {
+        let messages: Vec<&str> = attempts.iter().map(|attempt| attempt.message.as_str()).collect();
+        messages.join("; ")
+    }
 }
 
 /// The description of the exit codes in `--help`.
@@ -90,7 +106,7 @@ impl Failure {
             | Failure::Usage { message }
             | Failure::Unknown { message, .. }
             | Failure::StopRecovery { message } => message.clone(),
-            Failure::Unreachable { tried } => tried.join("; "),
+            Failure::Unreachable { tried } => FailedAttempt::join(tried),
             Failure::Declined | Failure::OutputClosed | Failure::WalNotFound => String::new(),
         }
     }
@@ -132,8 +148,8 @@ impl Failure {
             Failure::Unreachable { tried } => {
                 let (summary, hint) = connection_failure(tried);
                 eprintln!("pgctl: {summary}:");
-                for line in tried {
-                    eprintln!("  {}", escape_control(line));
+                for attempt in tried {
+                    eprintln!("  {}", escape_control(&attempt.message));
                 }
                 hint
             }
@@ -155,8 +171,8 @@ impl Failure {
 }
 
 /// The summary and hint for a list of failed attempts. The cause affects only the wording, never the exit code.
-fn connection_failure(tried: &[String]) -> (&'static str, &'static str) {
-    if tried.iter().any(|line| line.contains("authentication failed")) {
+fn connection_failure(tried: &[FailedAttempt]) -> (&'static str, &'static str) {
+    if tried.iter().any(|attempt| attempt.is_authentication_error) {
         (
             "could not authenticate to any agent",
             "Use sudo on a node, or specify a valid secret or credential with --secret-file or PGCTL_SECRET_FILE.",
@@ -172,6 +188,7 @@ fn connection_failure(tried: &[String]) -> (&'static str, &'static str) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::request_error::RequestError;
 
     #[test]
     fn an_error_from_an_agent_is_one_line() {
@@ -189,7 +206,10 @@ mod tests {
     fn a_rejected_credential_gets_its_own_hint() {
         let expired = trust::authentication_error(&std::io::Error::other("CertificateExpired"))
             .expect("an expired certificate should be an authentication error");
-        let tried = ["n1: connection timed out".to_owned(), format!("n2: {expired}")];
+        let tried = [
+            RequestError::ConnectTimeout.at("n1"),
+            RequestError::Authentication(expired).at("n2"),
+        ];
         assert!(connection_failure(&tried).1.contains("--secret-file"));
         assert!(connection_failure(&tried[..1]).1.contains("--endpoint"));
     }

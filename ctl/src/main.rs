@@ -3,6 +3,7 @@
 //! Standard output carries only data: a table, or JSON with `-o json`. Prompts, progress and errors go to standard
 //! error. [`failure`] defines the exit codes.
 
+mod arg_error;
 mod checks;
 mod cli;
 mod commands;
@@ -21,6 +22,7 @@ mod recovery_wait;
 #[cfg(test)]
 mod reference;
 mod repositories;
+mod request_error;
 mod saved_firewall;
 mod server;
 mod session;

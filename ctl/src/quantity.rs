@@ -1,26 +1,24 @@
 //! Command-line options that take a size or duration and have a default unit.
 
+use crate::arg_error::ArgError;
 use agent_core::units::Unit;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 
 /// A clap value parser that converts its input to `unit` and checks the range.
-pub fn quantity<T>(unit: Unit, range: RangeInclusive<T>) -> impl Fn(&str) -> Result<T, String> + Clone
+pub fn quantity<T>(unit: Unit, range: RangeInclusive<T>) -> impl Fn(&str) -> Result<T, ArgError> + Clone
 where
     T: TryFrom<u64> + PartialOrd + Display + Clone,
 {
     move |text: &str| {
-        let number = unit.parse(text).map_err(|error| error.to_string())?;
+        let number = unit.parse(text)?;
         T::try_from(number)
             .ok()
             .filter(|number| range.contains(number))
-            .ok_or_else(|| {
-                format!(
-                    "must be between {} and {} {}",
-                    range.start(),
-                    range.end(),
-                    unit.name()
-                )
+            .ok_or_else(|| ArgError::OutOfRange {
+                min: range.start().to_string(),
+                max: range.end().to_string(),
+                unit: unit.name(),
             })
     }
 }

@@ -3,7 +3,8 @@
 //! Every request that changes state carries a unique ID. If its response is lost, it can be resent to another agent
 //! without being executed twice.
 
-use crate::failure::Failure;
+use crate::failure::{FailedAttempt, Failure};
+use crate::request_error::RequestError;
 use proto::control::control_client::ControlClient;
 use proto::control::{Cluster, GetClusterRequest, Progress};
 use std::future::Future;
@@ -121,9 +122,7 @@ impl Session {
                 let channel = self.connect(endpoint).await.map_err(AttemptError::NotSent)?;
                 let answer = tokio::time::timeout(self.timeout, rpc(channel)).await;
                 answer
-                    .map_err(|_| {
-                        AttemptError::Lost(format!("no response within {} s", self.timeout.as_secs_f32()))
-                    })?
+                    .map_err(|_| AttemptError::Lost(RequestError::NoResponseWithin(self.timeout)))?
                     .map_err(AttemptError::from_status)
             });
             match answer.await {
@@ -172,12 +171,12 @@ impl Session {
     ) -> Result<Result<Progress, AttemptError>, Failure> {
         let client = match self.connect(endpoint).await {
             Ok(channel) => Client::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES),
-            Err(text) => return Ok(Err(AttemptError::NotSent(text))),
+            Err(error) => return Ok(Err(AttemptError::NotSent(error))),
         };
         let stream = match tokio::time::timeout(self.timeout, open(client)).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => return Ok(Err(AttemptError::from_status(status))),
-            Err(_) => return Ok(Err(AttemptError::Lost("no response".to_owned()))),
+            Err(_) => return Ok(Err(AttemptError::Lost(RequestError::NoResponse))),
         };
         *opened = true;
         let mut stream = stream;
@@ -190,9 +189,7 @@ impl Session {
                     }
                 }
                 Ok(None) => {
-                    return Ok(Err(AttemptError::Lost(
-                        "agent closed the stream without a result".to_owned(),
-                    )));
+                    return Ok(Err(AttemptError::Lost(RequestError::StreamClosed)));
                 }
                 Err(status) => return Ok(Err(AttemptError::from_status(status))),
             }
@@ -200,9 +197,9 @@ impl Session {
     }
 
     /// Opens an authenticated channel to one agent.
-    pub async fn connect(&self, endpoint: &str) -> Result<Channel, String> {
+    pub async fn connect(&self, endpoint: &str) -> Result<Channel, RequestError> {
         let target =
-            Endpoint::from_shared(format!("http://{endpoint}")).map_err(|error| error.to_string())?;
+            Endpoint::from_shared(format!("http://{endpoint}")).map_err(RequestError::InvalidAddress)?;
         let target = target
             .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(KEEPALIVE)
@@ -210,8 +207,11 @@ impl Session {
         let connector = Connector::new(self.trust.clone());
         match tokio::time::timeout(CONNECT_TIMEOUT, connector.connect(&target)).await {
             Ok(Ok(channel)) => Ok(channel),
-            Ok(Err(error)) => Err(cause(&error)),
-            Err(_) => Err("connection timed out".to_owned()),
+            Ok(Err(error)) => Err(match trust::authentication_error(&error) {
+                Some(reason) => RequestError::Authentication(reason),
+                None => RequestError::Connect(error),
+            }),
+            Err(_) => Err(RequestError::ConnectTimeout),
         }
     }
 }
@@ -231,9 +231,9 @@ async fn with_wait_notice<T>(endpoint: &str, work: impl Future<Output = T>) -> T
 /// The reason why an attempt with one agent failed.
 enum AttemptError {
     /// The request never reached the agent.
-    NotSent(String),
+    NotSent(RequestError),
     /// The agent may have received the request.
-    Lost(String),
+    Lost(RequestError),
     /// The agent responded with an error.
     Rejected(Failure, tonic::Code),
 }
@@ -242,22 +242,20 @@ impl AttemptError {
     fn from_status(status: Status) -> AttemptError {
         // A client that fails authentication has not submitted its request.
         if let Some(reason) = trust::authentication_error(&status) {
-            return AttemptError::NotSent(reason.to_owned());
+            return AttemptError::NotSent(RequestError::Authentication(reason));
         }
         match Failure::from_agent_status(&status) {
             Some(failure) => AttemptError::Rejected(failure, status.code()),
-            None if status.code() == tonic::Code::Unimplemented => AttemptError::NotSent(
-                "request is not supported: the endpoint is not a pgctl-agent, or runs a different version"
-                    .to_owned(),
-            ),
+            None if status.code() == tonic::Code::Unimplemented => {
+                AttemptError::NotSent(RequestError::Unsupported)
+            }
             // A transport error has a source, whereas a status sent by an agent has none.
             None if std::error::Error::source(&status).is_none()
                 && status.code() == tonic::Code::Unavailable =>
             {
                 AttemptError::Rejected(Failure::refused("unavailable", status.message()), status.code())
             }
-            None if status.message().is_empty() => AttemptError::Lost(status.code().description().to_owned()),
-            None => AttemptError::Lost(status.message().to_owned()),
+            None => AttemptError::Lost(status.into()),
         }
     }
 }
@@ -265,8 +263,7 @@ impl AttemptError {
 /// The failed attempts of one request.
 #[derive(Default)]
 struct Attempts {
-    /// One error message per attempt.
-    lines: Vec<String>,
+    failed: Vec<FailedAttempt>,
     /// Whether an agent may have received the request without responding.
     sent: bool,
     /// The latest error from an agent that was reachable but could not handle the request.
@@ -277,10 +274,10 @@ impl Attempts {
     /// Records a failed attempt. Returns an error if the agent's rejection is final.
     fn record(&mut self, endpoint: &str, error: AttemptError) -> Result<(), Failure> {
         match error {
-            AttemptError::NotSent(text) => self.lines.push(format!("{endpoint}: {text}")),
-            AttemptError::Lost(text) => {
+            AttemptError::NotSent(error) => self.failed.push(error.at(endpoint)),
+            AttemptError::Lost(error) => {
                 self.sent = true;
-                self.lines.push(format!("{endpoint}: {text}"));
+                self.failed.push(error.at(endpoint));
             }
             // Another agent may succeed, if it can reach the Raft leader or belongs to the majority.
             AttemptError::Rejected(failure, tonic::Code::Unavailable) => self.rejection = Some(failure),
@@ -292,23 +289,11 @@ impl Attempts {
     fn failure(self, intent: Intent) -> Failure {
         if self.sent && intent == Intent::Write {
             return Failure::Unknown {
-                message: self.lines.join("; "),
+                message: FailedAttempt::join(&self.failed),
                 hint: "Check \"pgctl status\" and \"pgctl events\" before taking further action.".to_owned(),
             };
         }
         self.rejection
-            .unwrap_or(Failure::Unreachable { tried: self.lines })
+            .unwrap_or(Failure::Unreachable { tried: self.failed })
     }
-}
-
-/// Returns the innermost cause of an error, which is the most actionable one.
-fn cause(error: &(dyn std::error::Error + 'static)) -> String {
-    if let Some(reason) = trust::authentication_error(error) {
-        return reason.to_owned();
-    }
-    let mut innermost = error;
-    while let Some(source) = innermost.source() {
-        innermost = source;
-    }
-    innermost.to_string()
 }

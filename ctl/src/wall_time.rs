@@ -1,5 +1,6 @@
 //! Parses time options, and formats wall-clock times such as `2026-11-20 18:04:05 UTC`.
 
+use crate::arg_error::ArgError;
 use crate::failure::Failure;
 use agent_core::units::{self, HumanDuration, Unit};
 use std::time::Duration;
@@ -29,12 +30,10 @@ pub fn parse_future_time(option: &str, text: Option<&str>) -> Result<Option<i64>
 }
 
 /// Parses a duration option that has no default unit.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let seconds = Unit::Seconds
-        .parse_with_unit(text)
-        .map_err(|error| error.to_string())?;
+pub fn parse_duration(text: &str) -> Result<Duration, ArgError> {
+    let seconds = Unit::Seconds.parse_with_unit(text)?;
     if !(1..=365_000 * 86_400).contains(&seconds) {
-        return Err("must be between 1s and 1000y".to_owned());
+        return Err(ArgError::DurationOutOfRange);
     }
     Ok(Duration::from_secs(seconds))
 }

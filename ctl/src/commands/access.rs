@@ -1,5 +1,6 @@
 //! `pgctl access`: manages credentials for users who must not have the cluster secret.
 
+use crate::arg_error::ArgError;
 use crate::cli::Globals;
 use crate::credentials;
 use crate::failure::Failure;
@@ -235,11 +236,11 @@ async fn grant(globals: &Globals, name: &str, role: Role, validity: Duration) ->
 const MAX_VALIDITY: Duration = Duration::from_secs(3_650 * 86_400);
 const MIN_VALIDITY: Duration = Duration::from_secs(3_600);
 
-fn parse_validity(text: &str) -> Result<Duration, String> {
+fn parse_validity(text: &str) -> Result<Duration, ArgError> {
     parse_duration(text).and_then(
         |validity| match (MIN_VALIDITY..=MAX_VALIDITY).contains(&validity) {
             true => Ok(validity),
-            false => Err("validity period must be from 1h to 10y".to_owned()),
+            false => Err(ArgError::ValidityOutOfRange),
         },
     )
 }

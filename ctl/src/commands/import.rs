@@ -69,7 +69,7 @@ pub fn run(format: Format, args: &Args) -> Result<(), Failure> {
         .map(|file| Ok((file.clone(), read(file)?)))
         .collect::<Result<Vec<_>, Failure>>()?;
     let dynamic = dynamic.as_ref().map(read).transpose()?;
-    let imported = patroni::import(nodes, dynamic).map_err(Failure::usage)?;
+    let imported = patroni::import(nodes, dynamic).map_err(|error| Failure::usage(error.to_string()))?;
     std::fs::create_dir_all(into).map_err(|error| {
         Failure::usage(format!(
             "could not create directory \"{}\": {error}",

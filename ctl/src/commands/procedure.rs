@@ -4,6 +4,7 @@
 mod display;
 
 use super::CommandContext;
+use crate::arg_error::ArgError;
 use crate::failure::Failure;
 use crate::output::{self, Format, Meter, confirm};
 use crate::session::{Intent, Session};
@@ -78,13 +79,13 @@ enum Selector {
     Kind(i32),
 }
 
-fn selector(text: &str) -> Result<Selector, String> {
+fn selector(text: &str) -> Result<Selector, ArgError> {
     match (text.parse(), Kind::number_of(text)) {
         (Ok(id @ 1..), _) => Ok(Selector::Id(id)),
         (_, kind @ 1..) => Ok(Selector::Kind(kind)),
         _ => {
-            let kinds: Vec<&str> = Kind::NAMES.iter().map(|(_, name)| *name).collect();
-            Err(format!("must be a procedure ID or one of: {}", kinds.join(", ")))
+            let kinds = Kind::NAMES.iter().map(|(_, name)| *name).collect();
+            Err(ArgError::NotProcedure { kinds })
         }
     }
 }

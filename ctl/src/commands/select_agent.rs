@@ -2,6 +2,7 @@
 
 use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::request_error::RequestError;
 use proto::archive::archive_client::ArchiveClient;
 use proto::control::{Cluster, Member};
 use tonic::transport::Channel;
@@ -32,8 +33,8 @@ impl NodeSelection {
             Some(name) => member_by_name(&cluster, name)?,
             None => best_member(&cluster)?,
         };
-        let unreachable = |error: String| Failure::Unreachable {
-            tried: vec![format!("{} ({}): {error}", member.name, member.peer)],
+        let unreachable = |error: RequestError| Failure::Unreachable {
+            tried: vec![error.at_member(member)],
         };
         let channel = session.connect(&member.peer).await.map_err(unreachable)?;
         Ok(SelectedAgent {

@@ -3,6 +3,7 @@
 use crate::cli::Globals;
 use crate::failure::Failure;
 use crate::output::{self, Format, or_dash, text_or_dash};
+use crate::request_error::RequestError;
 use crate::session::Session;
 use crate::wall_time::{format_duration, utc};
 use proto::archive::archive_client::ArchiveClient;
@@ -30,21 +31,21 @@ async fn fetch_schedule(globals: &Globals) -> Result<ScheduleReply, Failure> {
     for member in &cluster.members {
         match fetch_from_peer(&session, &member.peer).await {
             Ok(reply) => return Ok(reply),
-            Err(error) => errors.push(format!("{} ({}): {error}", member.name, member.peer)),
+            Err(error) => errors.push(error.at_member(member)),
         }
     }
     Err(Failure::Unreachable { tried: errors })
 }
 
-async fn fetch_from_peer(session: &Session, peer: &str) -> Result<ScheduleReply, String> {
+async fn fetch_from_peer(session: &Session, peer: &str) -> Result<ScheduleReply, RequestError> {
     let request = async {
         let channel = session.connect(peer).await?;
         let reply = ArchiveClient::new(channel).schedule(ScheduleRequest {}).await;
-        reply.map_err(|status| status.message().to_owned())
+        reply.map_err(RequestError::from)
     };
     match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
         Ok(answer) => answer.map(tonic::Response::into_inner),
-        Err(_) => Err("request timed out".to_owned()),
+        Err(_) => Err(RequestError::TimedOut),
     }
 }
 

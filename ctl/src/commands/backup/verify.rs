@@ -1,5 +1,6 @@
 //! `pgctl backup verify`: verifies repositories and optionally repairs them.
 
+use crate::arg_error::ArgError;
 use crate::failure::Failure;
 use crate::output::{self, Format, Meter, bytes};
 use crate::repositories::{OpenedRepository, RepositoryArgs, repository_failure};
@@ -31,15 +32,15 @@ struct RepositoryVerification {
     verified: VerifyReport,
 }
 
-fn percent(text: &str) -> Result<f64, String> {
+fn percent(text: &str) -> Result<f64, ArgError> {
     let number: f64 = text
         .trim_end_matches('%')
         .parse()
-        .map_err(|_| "expected a percentage, such as 5%".to_owned())?;
+        .map_err(|_| ArgError::NotPercentage)?;
     let is_valid = text.ends_with('%') && number > 0.0 && number <= 100.0;
     is_valid
         .then_some(number / 100.0)
-        .ok_or_else(|| "percentage must be greater than 0% and at most 100%".to_owned())
+        .ok_or(ArgError::PercentageOutOfRange)
 }
 
 pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {

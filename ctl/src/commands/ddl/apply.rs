@@ -4,6 +4,7 @@
 use super::agents::{self, call_rollout};
 use super::planning::{self, Scripts};
 use super::rollout;
+use crate::arg_error::ArgError;
 use crate::cli::Globals;
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm, escape_control};
@@ -74,11 +75,11 @@ enum CancelTarget {
     Application(String),
 }
 
-fn parse_cancel_target(text: &str) -> Result<CancelTarget, String> {
+fn parse_cancel_target(text: &str) -> Result<CancelTarget, ArgError> {
     match text.split_once('=') {
         Some(("role", name)) if !name.is_empty() => Ok(CancelTarget::Role(name.to_owned())),
         Some(("app", name)) if !name.is_empty() => Ok(CancelTarget::Application(name.to_owned())),
-        _ => Err("expected role=NAME for a role, or app=NAME for an application_name".to_owned()),
+        _ => Err(ArgError::NotCancelTarget),
     }
 }
 

@@ -2,7 +2,7 @@
 //! listed as not imported.
 
 use serde_json::{Map, Value, json};
-use yaml_rust2::{Yaml, YamlLoader};
+use yaml_rust2::{ScanError, Yaml, YamlLoader};
 
 type Table = Map<String, Value>;
 
@@ -80,13 +80,24 @@ const REASONS: [(&str, &str); 28] = [
     ("tags.clonefrom", "the clone source is chosen automatically"),
 ];
 
+/// The reason why a file is not a Patroni configuration.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DocumentError {
+    #[error("invalid YAML: {0}")]
+    Yaml(#[source] ScanError),
+    #[error("file is empty")]
+    Empty,
+    #[error("not a Patroni configuration")]
+    NotTable,
+}
+
 /// Parses the first YAML document in `text`.
-pub(super) fn read(text: &str) -> Result<Value, String> {
-    let documents = YamlLoader::load_from_str(text).map_err(|error| format!("invalid YAML: {error}"))?;
-    let document = documents.first().ok_or("file is empty")?;
+pub(super) fn read(text: &str) -> Result<Value, DocumentError> {
+    let documents = YamlLoader::load_from_str(text).map_err(DocumentError::Yaml)?;
+    let document = documents.first().ok_or(DocumentError::Empty)?;
     match to_json(document) {
         table @ Value::Object(_) => Ok(table),
-        _ => Err("not a Patroni configuration".to_owned()),
+        _ => Err(DocumentError::NotTable),
     }
 }
 

@@ -10,6 +10,21 @@ use std::path::{Path, PathBuf};
 const PEER_PORT: usize = 7432;
 const SOCKETS: &str = "unix_socket_directories";
 
+/// The reason why the configuration cannot be converted.
+#[derive(Debug, thiserror::Error)]
+pub enum ImportError {
+    #[error("two files have the node name \"{name}\"; set \"name\" in \"{file}\"")]
+    DuplicateName { name: String, file: PathBuf },
+    #[error("key \"postgresql.connect_address\" is missing in \"{0}\"")]
+    NoAddress(PathBuf),
+    #[error("key \"postgresql.data_dir\" is missing for node \"{node}\"")]
+    NoDataDir { node: String },
+    #[error("the files must have one \"scope\", but have {0:?}")]
+    NotOneScope(Vec<String>),
+    #[error("{file}: {source}")]
+    Path { file: PathBuf, source: std::io::Error },
+}
+
 /// The files to write, and every difference from Patroni's configuration.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Imported {
@@ -109,7 +124,12 @@ fn node_name(given: &str) -> String {
     valid_name(&given.to_ascii_lowercase(), &['_'], 40)
 }
 
-fn node(file: &Path, mut document: Value, earlier: &[Node], imported: &mut Imported) -> Result<Node, String> {
+fn node(
+    file: &Path,
+    mut document: Value,
+    earlier: &[Node],
+    imported: &mut Imported,
+) -> Result<Node, ImportError> {
     let file_name = file.display();
     let old_key = take_text(&mut document, "postgresql.name");
     let given = take_text(&mut document, "name").or(old_key);
@@ -123,9 +143,10 @@ fn node(file: &Path, mut document: Value, earlier: &[Node], imported: &mut Impor
         Some(_) => {}
     }
     if earlier.iter().any(|other| other.name == name) {
-        return Err(format!(
-            "two files have the node name \"{name}\"; set \"name\" in \"{file_name}\""
-        ));
+        return Err(ImportError::DuplicateName {
+            name,
+            file: file.to_owned(),
+        });
     }
     let paths = [
         "/postgresql/connect_address",
@@ -139,9 +160,11 @@ fn node(file: &Path, mut document: Value, earlier: &[Node], imported: &mut Impor
     let mut hosts = addresses.map(|address| split_address(&address).0.to_owned());
     let host = hosts
         .find(|host| !["", "*", "0.0.0.0", "::", "[::]"].contains(&host.as_str()) && !host.contains(','));
-    let host =
-        host.ok_or_else(|| format!("key \"postgresql.connect_address\" is missing in \"{file_name}\""))?;
-    let directory = std::path::absolute(file).map_err(|error| format!("{file_name}: {error}"))?;
+    let host = host.ok_or_else(|| ImportError::NoAddress(file.to_owned()))?;
+    let directory = std::path::absolute(file).map_err(|source| ImportError::Path {
+        file: file.to_owned(),
+        source,
+    })?;
     Ok(Node {
         index_on_host: earlier.iter().filter(|other| other.host == host).count(),
         directory: directory.parent().unwrap_or(&directory).to_owned(),
@@ -151,7 +174,7 @@ fn node(file: &Path, mut document: Value, earlier: &[Node], imported: &mut Impor
     })
 }
 
-pub fn import(documents: Vec<(PathBuf, Value)>, dynamic: Option<Value>) -> Result<Imported, String> {
+pub fn import(documents: Vec<(PathBuf, Value)>, dynamic: Option<Value>) -> Result<Imported, ImportError> {
     let mut imported = Imported::default();
     let mut nodes: Vec<Node> = Vec::new();
     for (file, document) in documents {
@@ -164,7 +187,7 @@ pub fn import(documents: Vec<(PathBuf, Value)>, dynamic: Option<Value>) -> Resul
     }
     scopes.dedup();
     let [given] = scopes.as_slice() else {
-        return Err(format!("the files must have one \"scope\", but have {scopes:?}"));
+        return Err(ImportError::NotOneScope(scopes));
     };
     let scope = valid_name(given, &['_', '.'], 60);
     if scope != *given {
@@ -286,7 +309,7 @@ fn script(parameters: &[(String, String)], settings: &mut Value) -> Option<Strin
     })
 }
 
-fn node_file(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Result<String, String> {
+fn node_file(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Result<String, ImportError> {
     let state_dir = match node.index_on_host {
         0 => "/var/lib/pgctl".to_owned(),
         _ => format!("/var/lib/pgctl-{}", node.name),
@@ -414,7 +437,7 @@ fn addresses(node: &mut Node, section: &str, default_port: &str, imported: &mut 
     ]
 }
 
-fn postgres(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Result<Vec<String>, String> {
+fn postgres(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Result<Vec<String>, ImportError> {
     let mut lines = addresses(node, "postgresql", "5432", imported).to_vec();
     let [data_dir, bin_dir, config_dir] = ["data_dir", "bin_dir", "config_dir"].map(|key| {
         let given =
@@ -428,11 +451,8 @@ fn postgres(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Result
         }
         Some(path.display().to_string())
     });
-    let data_dir = data_dir.ok_or_else(|| {
-        format!(
-            "key \"postgresql.data_dir\" is missing for node \"{}\"",
-            node.name
-        )
+    let data_dir = data_dir.ok_or_else(|| ImportError::NoDataDir {
+        node: node.name.clone(),
     })?;
     lines.push(format!("data_dir = {}", quoted(&data_dir)));
     lines.extend(bin_dir.map(|path| format!("bin_dir = {}", quoted(&path))));
@@ -479,9 +499,9 @@ fn postgres(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Result
 #[cfg(test)]
 mod tests {
     use super::super::document::read;
-    use super::{Imported, Value};
+    use super::{ImportError, Imported, Value};
 
-    fn import(documents: Vec<Value>, dynamic: Option<Value>) -> Result<Imported, String> {
+    fn import(documents: Vec<Value>, dynamic: Option<Value>) -> Result<Imported, ImportError> {
         super::import(
             documents
                 .into_iter()

@@ -7,6 +7,7 @@ use crate::commands::select_agent;
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
 use crate::recovery_wait::RecoveryWait;
+use crate::request_error::RequestError;
 use crate::session::{NO_TIMEOUT, Session};
 use crate::wall_time::utc;
 use proto::archive::archive_client::ArchiveClient;
@@ -212,8 +213,8 @@ async fn send_to_member(
     member: &Member,
     request: RestoreClusterRequest,
 ) -> Result<RestoreClusterReply, Failure> {
-    let unreachable = |error: String| Failure::Unreachable {
-        tried: vec![format!("{} ({}): {error}", member.name, member.peer)],
+    let unreachable = |error: RequestError| Failure::Unreachable {
+        tried: vec![error.at_member(member)],
     };
     let mut client = ArchiveClient::new(session.connect(&member.peer).await.map_err(unreachable)?);
     // Finding a target may read all archived WAL. Each read has its own timeout in the agent.
@@ -224,10 +225,10 @@ async fn send_to_member(
     };
     let answered = tokio::time::timeout(timeout, client.restore_cluster(request))
         .await
-        .map_err(|_| unreachable(format!("request timed out after {} s", timeout.as_secs())))?;
-    answered.map(tonic::Response::into_inner).map_err(|status| {
-        Failure::from_agent_status(&status).unwrap_or_else(|| unreachable(status.message().to_owned()))
-    })
+        .map_err(|_| unreachable(RequestError::TimedOutAfter(timeout)))?;
+    answered
+        .map(tonic::Response::into_inner)
+        .map_err(|status| Failure::from_agent_status(&status).unwrap_or_else(|| unreachable(status.into())))
 }
 
 /// Prints progress until the restored server is ready for inspection or the restore has ended.

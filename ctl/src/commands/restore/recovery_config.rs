@@ -6,18 +6,28 @@ use crate::failure::Failure;
 use crate::repositories::repository_failure;
 use repository::{RecoverySetup, RecoveryTarget};
 
+/// The reason why the recovery settings could not be written.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ConfigureError {
+    /// The path of `pgctl` or of its configuration file could not be resolved.
+    #[error(transparent)]
+    Path(#[from] std::io::Error),
+    #[error(transparent)]
+    Write(#[from] repository::Error),
+}
+
 /// Writes the recovery settings. `account` is set if root restores for another account. In that case, call `hand_over`
 /// afterward.
 pub(super) fn configure(
     setup: &RecoverySetup<'_>,
     args: &Args,
     account: Option<&Account>,
-) -> Result<(), String> {
-    let executable = std::env::current_exe().map_err(|error| error.to_string())?;
+) -> Result<(), ConfigureError> {
+    let executable = std::env::current_exe()?;
     let config = account.is_none().then(|| args.which.config.canonicalize());
-    let config = config.transpose().map_err(|error| error.to_string())?;
+    let config = config.transpose()?;
     let unreadable = setup.configure(&executable, config.as_deref(), settings(setup, args));
-    if let Some(file) = unreadable.map_err(|error| error.to_string())? {
+    if let Some(file) = unreadable? {
         eprintln!("disabling SSL in the restored server: could not read file \"{file}\"");
     }
     Ok(())

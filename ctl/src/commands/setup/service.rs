@@ -3,6 +3,7 @@
 use super::{Options, machine, setup_error};
 use crate::failure::Failure;
 use crate::local_node::DEFAULT_CONFIG;
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -25,15 +26,22 @@ fn program(name: &str) -> Result<PathBuf, Failure> {
     }
 }
 
-/// Returns the error output if the command fails.
-fn run(command: &mut Command) -> Result<(), String> {
-    let output = command
-        .stdin(Stdio::null())
-        .output()
-        .map_err(|error| error.to_string())?;
+/// The reason why a program failed.
+#[derive(Debug, thiserror::Error)]
+enum RunError {
+    #[error(transparent)]
+    Spawn(#[from] std::io::Error),
+    #[error("{stderr}")]
+    Failed { stderr: String },
+}
+
+fn run(command: &mut Command) -> Result<(), RunError> {
+    let output = command.stdin(Stdio::null()).output()?;
     match output.status.success() {
         true => Ok(()),
-        false => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
+        false => Err(RunError::Failed {
+            stderr: String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+        }),
     }
 }
 
@@ -102,7 +110,7 @@ pub(super) fn start(options: &Options) -> Result<bool, Failure> {
         return Ok(false);
     }
     let systemctl = |arguments: &[&str]| run(Command::new("systemctl").args(arguments));
-    let failed = |why: String| {
+    let failed = |why: &dyn Display| {
         setup_error(
             format!("could not start the service: {why}"),
             "See \"sudo pgctl logs --agent\", then repeat the command.",
@@ -110,14 +118,14 @@ pub(super) fn start(options: &Options) -> Result<bool, Failure> {
     };
     if systemctl(&["cat", "pgctl-agent.service"]).is_err() {
         let unit = UNIT.replace("/usr/local/bin/pgctl-agent", &agent.display().to_string());
-        std::fs::write(UNIT_FILE, unit).map_err(|error| failed(format!("{UNIT_FILE}: {error}")))?;
+        std::fs::write(UNIT_FILE, unit).map_err(|error| failed(&format_args!("{UNIT_FILE}: {error}")))?;
     }
-    systemctl(&["daemon-reload"]).map_err(failed)?;
+    systemctl(&["daemon-reload"]).map_err(|error| failed(&error))?;
     // An agent that is still waiting for a cluster may be running with an outdated member list, so restart it below.
     let is_running = systemctl(&["is-active", "pgctl-agent"]).is_ok();
-    systemctl(&["enable", "--now", "pgctl-agent"]).map_err(failed)?;
+    systemctl(&["enable", "--now", "pgctl-agent"]).map_err(|error| failed(&error))?;
     if is_running && !has_cluster() {
-        systemctl(&["restart", "pgctl-agent"]).map_err(failed)?;
+        systemctl(&["restart", "pgctl-agent"]).map_err(|error| failed(&error))?;
     }
     Ok(true)
 }

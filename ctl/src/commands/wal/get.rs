@@ -54,7 +54,10 @@ pub async fn run(
     let mut pause = FIRST_PAUSE;
     loop {
         match fetch(repository_args, &plan, name, data).await {
-            Ok(Some(fetched)) => return write_atomically(path, &fetched).map_err(stop),
+            Ok(Some(fetched)) => {
+                return write_atomically(path, &fetched)
+                    .map_err(|error| stop(format!("could not write file \"{}\": {error}", path.display())));
+            }
             Ok(None) => return Err(Failure::WalNotFound),
             Err(FetchError::Permanent(error)) => return Err(stop(error)),
             Err(FetchError::Transient(error)) if begun.elapsed() >= RETRY_TIMEOUT => return Err(stop(error)),
@@ -104,12 +107,11 @@ async fn fetch(
 }
 
 /// Writes the file under a temporary name and renames it, so that the server never sees a partial file.
-fn write_atomically(path: &Path, fetched: &FetchedWal) -> Result<(), String> {
+fn write_atomically(path: &Path, fetched: &FetchedWal) -> std::io::Result<()> {
     let mut unfinished = path.as_os_str().to_owned();
     unfinished.push(".pgctl");
     let unfinished = PathBuf::from(unfinished);
     fetched
         .write_to(&unfinished)
         .and_then(|()| std::fs::rename(&unfinished, path))
-        .map_err(|error| format!("could not write file \"{}\": {error}", path.display()))
 }

@@ -3,6 +3,7 @@
 use crate::cli::Globals;
 use crate::failure::Failure;
 use crate::output::{self, Format, or_dash, text_or_dash};
+use crate::request_error::RequestError;
 use crate::session::Session;
 use crate::wall_time::{format_duration, utc};
 use proto::archive::archive_client::ArchiveClient;
@@ -19,14 +20,14 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
     for member in cluster.members.iter().filter(|member| member.kind == "data") {
         match fetch_archive_status(&session, &member.peer).await {
             Ok(status) => answers.push(status),
-            Err(error) => errors.push(format!("{} ({}): {error}", member.name, member.peer)),
+            Err(error) => errors.push(error.at_member(member)),
         }
     }
     if answers.is_empty() {
         return Err(Failure::Unreachable { tried: errors });
     }
-    for line in &errors {
-        eprintln!("could not get the archiving status of {line}");
+    for attempt in &errors {
+        eprintln!("could not get the archiving status of {}", attempt.message);
     }
     if globals.output == Format::Json {
         return output::json(&answers);
@@ -58,15 +59,15 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
 }
 
 /// Fetches the archiving status from one agent.
-pub async fn fetch_archive_status(session: &Session, peer: &str) -> Result<ArchiveStatus, String> {
+pub async fn fetch_archive_status(session: &Session, peer: &str) -> Result<ArchiveStatus, RequestError> {
     let request = async {
         let channel = session.connect(peer).await?;
         let status = ArchiveClient::new(channel).status(StatusRequest {}).await;
-        status.map_err(|status| status.message().to_owned())
+        status.map_err(RequestError::from)
     };
     match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
         Ok(answer) => answer.map(tonic::Response::into_inner),
-        Err(_) => Err("request timed out".to_owned()),
+        Err(_) => Err(RequestError::TimedOut),
     }
 }
 
