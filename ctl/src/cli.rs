@@ -7,9 +7,8 @@ use crate::commands::{
     publication, reinit, reload, repo, restart, restore, resume, role, secret, setup, site, status,
     subscription, switchover, top, topology, unfence, upgrade, version, wal,
 };
-use crate::failure::{EXIT_CODES, Failure};
+use crate::failure::EXIT_CODES;
 use crate::output::Format;
-use crate::session::Session;
 use agent_core::units::Unit;
 use clap::builder::Styles;
 use clap::{Parser, Subcommand};
@@ -245,33 +244,6 @@ pub enum Command {
     Completions(completions::Args),
     Man(man::Args),
     Version(version::Args),
-}
-
-/// The options that apply to every command.
-#[derive(Debug)]
-pub struct Globals {
-    pub endpoint: Option<String>,
-    pub cluster: Option<String>,
-    pub secret_file: Option<PathBuf>,
-    pub plaintext: bool,
-    pub output: Format,
-    pub timeout: Duration,
-}
-
-impl Globals {
-    /// Creates a session with the configured agents.
-    ///
-    /// # Errors
-    /// Fails if the endpoints or credentials are invalid.
-    pub fn session(&self) -> Result<Session, Failure> {
-        let endpoints = crate::context::endpoints(self.endpoint.as_deref(), self.cluster.as_deref())?;
-        let trust = crate::credentials::trust(
-            self.secret_file.as_deref(),
-            self.cluster.as_deref(),
-            self.plaintext,
-        )?;
-        Ok(Session::new(endpoints, self.timeout, trust))
-    }
 }
 
 /// Parses `--timeout`: a number of seconds, or a duration with a unit.

@@ -1,6 +1,6 @@
 //! The ways in which a command can fail, and their exit codes. The codes are stable, because scripts depend on them.
 
-use crate::output::escape_control;
+use crate::escape::escape_control;
 use std::process::ExitCode;
 use tonic::Status;
 

@@ -1,5 +1,6 @@
 //! Writes tables, JSON, progress lines and prompts.
 
+pub use crate::escape::escape_control;
 use crate::failure::Failure;
 use clap::ValueEnum;
 use comfy_table::{Table, presets};
@@ -50,20 +51,6 @@ pub fn changed(format: Format, changed: bool) -> Result<(), Failure> {
 pub fn clear_screen() -> Result<(), Failure> {
     // Move the cursor home, and clear to the end of the screen.
     write("\x1b[H\x1b[J")
-}
-
-/// Escapes control characters as `\u001b` and so on, because names, reasons and device output are untrusted. The
-/// escapes are also valid in JSON strings.
-pub fn escape_control(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for c in text.chars() {
-        if c.is_control() && !matches!(c, '\n' | '\t') {
-            escaped.push_str(&format!("\\u{:04x}", u32::from(c)));
-        } else {
-            escaped.push(c);
-        }
-    }
-    escaped
 }
 
 fn write(text: &str) -> Result<(), Failure> {

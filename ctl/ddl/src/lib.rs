@@ -17,6 +17,7 @@ pub mod lint;
 pub mod model;
 pub mod parse;
 pub mod plan;
+mod remark;
 pub mod report;
 pub mod rules;
 mod suppression;

@@ -8,6 +8,7 @@ use crate::analysis::{Analysis, AnalysisContext, Finding, LockMode, Severity, an
 use crate::catalog::Catalog;
 use crate::model::{Name, Statement, StatementKind, TableAction};
 use crate::parse::{Script, first_lookalike, script, without_trailing_comment};
+pub use crate::remark::Remark;
 use crate::rules;
 use crate::suppression::{Suppression, check_directive, of_file, of_statement};
 use crate::text::{MigrationTool, TransactionMode, detect_tool, line_ending};
@@ -120,14 +121,6 @@ pub struct AnalyzedFile {
     pub path: String,
     pub statements: Vec<AnalyzedStatement>,
     pub remarks: Vec<Remark>,
-}
-
-/// A note about a file that is not a finding of any rule.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Remark {
-    /// The 1-based line number.
-    pub line: usize,
-    pub message: String,
 }
 
 /// The remark for a down migration, whether it is a whole file or a section.

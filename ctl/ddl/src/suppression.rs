@@ -1,6 +1,6 @@
 //! Parses suppression comments, such as `-- pgctl:ignore H45 because the table is tiny`.
 
-use crate::lint::Remark;
+use crate::remark::Remark;
 use crate::rules::{RULES, find};
 
 /// The directive that suppresses findings of one statement.

@@ -1,9 +1,9 @@
 //! `pgctl access`: manages credentials for users who must not have the cluster secret.
 
 use crate::arg_error::ArgError;
-use crate::cli::Globals;
 use crate::credentials;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format};
 use crate::session::{Client, Intent, Session};
 use crate::wall_time::{now_ms, parse_duration, utc};

@@ -8,8 +8,8 @@ mod pin;
 mod schedule;
 mod verify;
 
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::repositories::RepositoryArgs;
 use clap::Subcommand;
 

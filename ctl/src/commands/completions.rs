@@ -1,9 +1,7 @@
 //! `pgctl completions`: prints a shell completion script.
 
-use crate::cli::Cli;
 use crate::failure::Failure;
 use crate::output;
-use clap::CommandFactory;
 use clap_complete::Shell;
 
 /// Print a shell completion script
@@ -18,8 +16,8 @@ pub struct Args {
     shell: Shell,
 }
 
-pub fn run(args: &Args) -> Result<(), Failure> {
+pub fn run(args: &Args, mut pgctl: clap::Command) -> Result<(), Failure> {
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut Cli::command(), "pgctl", &mut script);
+    clap_complete::generate(args.shell, &mut pgctl, "pgctl", &mut script);
     output::line(String::from_utf8_lossy(&script).trim_end())
 }

@@ -1,8 +1,8 @@
 //! `pgctl context`: saves and shows the agent addresses that later commands use.
 
-use crate::cli::Globals;
 use crate::context::{Context, load, load_all, parse, path, store};
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format};
 use clap::Subcommand;
 use std::path::{Path, PathBuf};

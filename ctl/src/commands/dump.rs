@@ -4,8 +4,8 @@ mod create;
 mod list;
 mod restore;
 
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::repositories::RepositoryArgs;
 use clap::Subcommand;
 

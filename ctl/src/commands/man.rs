@@ -1,8 +1,6 @@
 //! `pgctl man`: writes the manual pages for a package.
 
-use crate::cli::Cli;
 use crate::failure::Failure;
-use clap::CommandFactory;
 use std::path::PathBuf;
 
 /// Write a manual page for each command
@@ -14,8 +12,8 @@ pub struct Args {
     directory: PathBuf,
 }
 
-pub fn run(args: &Args) -> Result<(), Failure> {
-    clap_mangen::generate_to(Cli::command(), &args.directory).map_err(|error| {
+pub fn run(args: &Args, pgctl: clap::Command) -> Result<(), Failure> {
+    clap_mangen::generate_to(pgctl, &args.directory).map_err(|error| {
         Failure::local(format!(
             "could not write to directory \"{}\": {error}",
             args.directory.display()

@@ -53,10 +53,12 @@ pub mod wal;
 #[cfg(test)]
 mod bad_reply_tests;
 
-use crate::cli::{Cli, Command, Globals};
+use crate::cli::{Cli, Command};
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::Format;
 use crate::session::Session;
+use clap::CommandFactory;
 use proto::control::{Cluster, Member};
 use std::process::ExitCode;
 
@@ -112,7 +114,7 @@ pub async fn run(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Init(args) => setup::init(globals(), &args).await,
         Command::Join(args) => setup::join(globals(), &args).await,
         Command::Logs(args) => logs::run(&args).await,
-        Command::Man(args) => man::run(&args),
+        Command::Man(args) => man::run(&args, Cli::command()),
         Command::Status(args) => status::run(&ctx()?, &args).await,
         Command::Switchover(args) => switchover::run(&ctx()?, &args).await,
         Command::Failover(args) => failover::run(&ctx()?, &args).await,
@@ -157,7 +159,7 @@ pub async fn run(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Context(args) => context::run(&globals(), &args),
         Command::Secret(args) => secret::run(globals(), &args).await,
         Command::Access(args) => access::run(&globals(), &args).await,
-        Command::Completions(args) => completions::run(&args),
+        Command::Completions(args) => completions::run(&args, Cli::command()),
         Command::Version(args) => version::run(ctx, cli.output, &args).await,
     };
     result.map(|()| ExitCode::SUCCESS)

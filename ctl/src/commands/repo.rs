@@ -6,8 +6,8 @@ mod inspect;
 mod rekey;
 mod take_over;
 
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::repositories::RepositoryArgs;
 use clap::Subcommand;
 use std::path::PathBuf;

@@ -7,8 +7,8 @@ mod table;
 mod tablespaces;
 mod temp_server;
 
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format, bytes};
 use crate::repositories::{OpenedRepository, RepositoryArgs, repository_failure};
 use crate::wall_time::utc;

@@ -1,7 +1,7 @@
 //! `pgctl secret`: generates or fetches the cluster secret, which only the nodes have.
 
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format};
 use crate::session::{Client, Intent};
 use clap::Subcommand;

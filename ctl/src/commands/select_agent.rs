@@ -1,7 +1,7 @@
 //! Selects the node that runs a backup, a dump or a restore drill (a test restore), and connects to its agent.
 
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::request_error::RequestError;
 use proto::archive::archive_client::ArchiveClient;
 use proto::control::{Cluster, Member};

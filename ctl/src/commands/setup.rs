@@ -10,8 +10,8 @@ mod node_file;
 mod service;
 mod token;
 
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::local_node::DEFAULT_CONFIG;
 use crate::new_file::NewFile;
 use crate::output::{self, Format};
@@ -374,4 +374,9 @@ async fn wait_until_ready(
         }
         tokio::time::sleep(POLL).await;
     }
+}
+
+fn absolute(path: &Path) -> Result<PathBuf, Failure> {
+    std::path::absolute(path)
+        .map_err(|error| Failure::usage(format!("invalid path \"{}\": {error}", path.display())))
 }

@@ -4,8 +4,8 @@
 mod replacement;
 mod reports;
 
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format, confirm};
 use crate::session::{Intent, Session};
 use proto::upgrade::upgrade_client::UpgradeClient;

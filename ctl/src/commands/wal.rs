@@ -5,8 +5,8 @@ mod holes;
 mod prefetch_process;
 pub mod status;
 
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::repositories::RepositoryArgs;
 use clap::Subcommand;
 use std::path::PathBuf;

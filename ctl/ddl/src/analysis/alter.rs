@@ -1,8 +1,7 @@
 //! Analyzes `ALTER TABLE`, one subcommand at a time. Strings such as `H14` are lint rule IDs (see `docs/ddl-rules.md`).
 
 use super::lock::LockMode::{AccessExclusive, AccessShare, Share, ShareRowExclusive, ShareUpdateExclusive};
-use super::safe_sql::{IN_TRANSACTION, Replacement, SafeSql, is_independent, pending_names};
-use super::type_change::EXPAND_HINT;
+use super::safe_sql::{EXPAND_HINT, IN_TRANSACTION, Replacement, SafeSql, is_independent, pending_names};
 use super::{Analyzer, LockMode, Severity, unchanged_note};
 use crate::model::{
     AlteredKind, ConstraintKind, Name, StatementKind, TableAction, TablePart, identifier, quote,

@@ -33,6 +33,10 @@ pub(super) enum Replacement {
 pub(super) const IN_TRANSACTION: &str =
     "the statement is in a transaction, which would also hold the locks of the safer form until commit";
 
+/// Recommends `pgctl ddl expand` for a change that would break applications.
+pub(super) const EXPAND_HINT: &str = "-- To run the old and new applications side by side, pass this statement to expand (docs/ddl.md):\n\
+                                       --   pgctl ddl expand --database NAME --version NAME FILE";
+
 impl Analyzer<'_> {
     /// Builds `ALTER TABLE t ...;`, with ONLY if the original statement has it.
     pub(super) fn alter(&self, table: &Name, actions: &[String]) -> String {

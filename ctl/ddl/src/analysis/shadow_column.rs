@@ -2,8 +2,7 @@
 //! other sessions for long.
 
 use super::Analyzer;
-use super::safe_sql::Replacement;
-use super::type_change::EXPAND_HINT;
+use super::safe_sql::{EXPAND_HINT, Replacement};
 use crate::model::{Column, ConstraintKind, Expr, Generated, Name, TypeName, identifier, quote};
 
 /// The comment that precedes an UPDATE of all rows.

@@ -266,7 +266,3 @@ impl DependentRebuilds {
         self.safe_form.after.extend(safe_form.after);
     }
 }
-
-/// Recommends `pgctl ddl expand` for a change that would break applications.
-pub(super) const EXPAND_HINT: &str = "-- To run the old and new applications side by side, pass this statement to expand (docs/ddl.md):\n\
-                                       --   pgctl ddl expand --database NAME --version NAME FILE";

@@ -4,24 +4,13 @@
 //! The old version is the tables themselves. The new version is a schema of views, which use shadow columns (added
 //! columns of the new type). A `twin` is the replacement of an index, constraint or sequence for the shadow columns.
 
-use super::create_version::{drop_shadow_columns, exclusive_locks};
+use super::create_version::{drop_helper_objects, drop_shadow_columns, exclusive_locks};
 use super::facts::{Facts, State, TableFacts, Version};
 use super::partitions::{local_dependents, with_current_partitions};
 use super::usage::{recent_write_check, watch};
-use super::{Expansion, Shadow, Table, functions, literal, transaction};
+use super::{Expansion, Keep, Shadow, Table, functions, literal, transaction};
 use crate::model::quote;
 use crate::plan::Step;
-
-/// The version that remains after contraction.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Keep {
-    /// Converts the tables to the new version. Its views remain.
-    New,
-    /// Removes the new version. Rows written through it remain, in the old format.
-    Old,
-    /// Drops the views of an already contracted version.
-    Tables,
-}
 
 /// Options for contracting a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -134,31 +123,6 @@ pub fn contract(
     }
     steps.push(transaction(cleanup, Vec::new(), Vec::new()));
     Ok(steps)
-}
-
-/// Returns the statements that drop the trigger functions and the usage markers, which are the sequences that store the
-/// time of each version's last write.
-pub fn drop_helper_objects(expansion: &Expansion) -> Vec<String> {
-    let mut sql = Vec::new();
-    for (number, _) in expansion.tables.iter().enumerate() {
-        for which in ["first", "last"] {
-            sql.push(format!(
-                "DROP FUNCTION IF EXISTS {}()",
-                functions::function_name(expansion, number, which)
-            ));
-        }
-    }
-    sql.push(format!(
-        "DROP FUNCTION IF EXISTS {}.pgctl_note(pg_catalog.regclass)",
-        expansion.schema()
-    ));
-    for which in ["old", "new"] {
-        sql.push(format!(
-            "DROP SEQUENCE IF EXISTS {}",
-            expansion.usage_marker(which)
-        ));
-    }
-    sql
 }
 
 fn has_expected_columns(table: &Table, facts: &TableFacts) -> bool {

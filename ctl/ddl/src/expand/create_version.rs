@@ -4,7 +4,6 @@
 //! A column whose type changes gets a shadow column of the new type, which is backfilled (filled for existing rows, in
 //! batches). A `twin` is the replacement of an index or constraint for the shadow columns.
 
-use super::contract::drop_helper_objects;
 use super::functions::{self, backfill_function, conversion_sql, first_function, last_function};
 use super::{Expansion, Index, IndexPart, NO_UNDO, Table, basic_step, literal, transaction, views};
 use crate::model::quote;
@@ -127,6 +126,31 @@ fn add_shadow_columns(expansion: &Expansion, table: &Table, number: usize) -> St
     let mut undo = vec![format!("DROP TRIGGER {trigger} ON {name}")];
     undo.push(drop_shadow_columns(table));
     transaction(sql, exclusive_locks(table), undo)
+}
+
+/// Returns the statements that drop the trigger functions and the usage markers, which are the sequences that store the
+/// time of each version's last write.
+pub fn drop_helper_objects(expansion: &Expansion) -> Vec<String> {
+    let mut sql = Vec::new();
+    for (number, _) in expansion.tables.iter().enumerate() {
+        for which in ["first", "last"] {
+            sql.push(format!(
+                "DROP FUNCTION IF EXISTS {}()",
+                functions::function_name(expansion, number, which)
+            ));
+        }
+    }
+    sql.push(format!(
+        "DROP FUNCTION IF EXISTS {}.pgctl_note(pg_catalog.regclass)",
+        expansion.schema()
+    ));
+    for which in ["old", "new"] {
+        sql.push(format!(
+            "DROP SEQUENCE IF EXISTS {}",
+            expansion.usage_marker(which)
+        ));
+    }
+    sql
 }
 
 /// Returns the statement that drops a table's shadow columns, with their indexes and constraints.

@@ -30,7 +30,7 @@ mod validate;
 mod views;
 
 pub use change::{Change, ColumnChange, TableChange, changes};
-pub use contract::{Contraction, Keep, contract};
+pub use contract::{Contraction, contract};
 pub use create_version::steps;
 pub use facts::{FACTS_SQL, Facts, Grant, State, TableFacts, VERSIONS_SQL, Version};
 pub use validate::{Overrides, ValidatedExpansion, validate_change};
@@ -256,3 +256,14 @@ fn basic_step(sql: Vec<String>, class: Class) -> Step {
 
 /// The undo statement of a step that needs no undo.
 const NO_UNDO: &str = "SELECT 1";
+
+/// The version that remains after contraction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Keep {
+    /// Converts the tables to the new version. Its views remain.
+    New,
+    /// Removes the new version. Rows written through it remain, in the old format.
+    Old,
+    /// Drops the views of an already contracted version.
+    Tables,
+}

@@ -2,9 +2,8 @@
 //! version is the tables themselves, and the new version is a schema of views. Triggers record writes, and polling
 //! `pg_locks` detects reads.
 
-use super::contract::Keep;
 use super::facts::State;
-use super::{Expansion, NO_UNDO, Table, literal, transaction};
+use super::{Expansion, Keep, NO_UNDO, Table, literal, transaction};
 use crate::plan::Step;
 
 /// The maximum number of steps into which the polling is split. Splitting keeps each step short and lets the rollout

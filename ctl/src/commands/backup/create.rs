@@ -1,8 +1,8 @@
 //! `pgctl backup create`: starts a base backup and reports its progress.
 
-use crate::cli::Globals;
 use crate::commands::select_agent::NodeSelection;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format, bytes};
 use crate::quantity::quantity;
 use crate::wall_time::format_duration;

@@ -1,9 +1,9 @@
 //! `pgctl backup drill`: runs a restore drill (a test restore into a temporary directory) and reports its result.
 
 use super::create::new_backup_id;
-use crate::cli::Globals;
 use crate::commands::select_agent::NodeSelection;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format, bytes, or_dash, text_or_dash};
 use crate::wall_time::{format_duration, utc};
 use clap::ArgGroup;

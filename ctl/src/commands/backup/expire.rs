@@ -1,8 +1,8 @@
 //! `pgctl backup expire`: applies the retention policy of each repository.
 
 use super::schedule;
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format, Meter, bytes};
 use crate::repositories::{OpenedRepository, RepositoryArgs, repository_failure};
 use crate::wall_time::{now_ms, utc};

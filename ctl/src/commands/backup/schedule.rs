@@ -1,7 +1,7 @@
 //! `pgctl backup schedule show`: prints the scheduled jobs and their recent results.
 
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format, or_dash, text_or_dash};
 use crate::request_error::RequestError;
 use crate::session::Session;

@@ -1,7 +1,7 @@
 //! Helpers for calling the agents' rollout service, which executes schema changes in resumable steps.
 
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::session::{Intent, NO_TIMEOUT, Session};
 use proto::rollout::rollout_client::RolloutClient;
 use proto::rollout::{Status, StatusRequest};

@@ -3,8 +3,8 @@
 
 use super::apply::{self, RolloutOptions};
 use super::{agents, expand, versions};
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::quantity::quantity;
 use agent_core::units::Unit;
 use ddl::expand::{Contraction, Keep, contract};

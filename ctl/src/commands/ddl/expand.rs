@@ -3,8 +3,8 @@
 
 use super::apply::{self, RolloutOptions};
 use super::{agents, files, planning, versions};
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format, escape_control};
 use ddl::expand::{self, Overrides, ValidatedExpansion};
 use ddl::plan::Step;

@@ -1,8 +1,8 @@
 //! `pgctl ddl janitor`: finds and repairs leftovers of earlier schema changes.
 
 use super::agents::{self, call_rollout};
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format, confirm};
 use crate::session::{Intent, Session};
 use proto::rollout::{JanitorReply, JanitorRequest};

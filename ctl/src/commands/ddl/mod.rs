@@ -14,8 +14,8 @@ mod planning;
 mod rollout;
 mod versions;
 
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use clap::Subcommand;
 use std::process::ExitCode;
 

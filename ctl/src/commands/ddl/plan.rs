@@ -6,8 +6,8 @@
 use super::agents::{self, call_rollout};
 use super::estimate::{self, StepEstimate};
 use super::planning::{self, PlannedRollout, Scripts};
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format, bytes};
 use crate::session::Intent;
 use ddl::plan::Step;

@@ -3,8 +3,8 @@
 
 use super::agents::{self, call_rollout};
 use super::files;
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::escape_control;
 use crate::session::Intent;
 use ddl::analysis::{Finding, Severity};

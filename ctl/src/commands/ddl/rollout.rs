@@ -2,8 +2,8 @@
 //! that the agents execute in resumable steps.
 
 use super::agents::{self, call_rollout};
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format, confirm};
 use crate::session::{Intent, Session};
 use crate::wall_time::{format_duration, utc};

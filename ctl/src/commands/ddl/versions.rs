@@ -1,8 +1,8 @@
 //! `pgctl ddl versions`: lists the schema versions and when each was last written to.
 
 use super::agents::{self, call_rollout};
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format};
 use crate::session::{Intent, Session};
 use crate::wall_time::utc;

@@ -1,9 +1,9 @@
 //! `pgctl dump create`: starts logical dumps on a node and reports their progress.
 
-use crate::cli::Globals;
 use crate::commands::backup::create::new_backup_id;
 use crate::commands::select_agent::NodeSelection;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format, bytes, text_or_dash};
 use crate::wall_time::parse_future_time;
 use proto::archive::{CreateDumpRequest, DumpEntry};

@@ -1,8 +1,8 @@
 //! `pgctl repo adopt`: recreates a lost `repository.json`, or reinitializes a lost repository.
 
-use crate::cli::Globals;
 use crate::commands::wal::status::fetch_archive_status;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format, confirm};
 use crate::ownership::LocalCluster;
 use crate::repositories::{RepositoryArgs, repository_failure};

@@ -2,9 +2,9 @@
 //! `--status`.
 
 use super::{Args, target};
-use crate::cli::Globals;
 use crate::commands::select_agent;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format, confirm};
 use crate::recovery_wait::RecoveryWait;
 use crate::request_error::RequestError;

@@ -1,6 +1,6 @@
 //! Checks that a new node has the key of each encrypted repository.
 
-use super::{machine, setup_error};
+use super::{absolute, setup_error};
 use crate::failure::Failure;
 use crate::output::escape_control;
 use repository::{Error, IncarnationKey, KeyProblem, Repository, RepositoryConfig, Secret};
@@ -11,7 +11,7 @@ pub(super) const OPTION: &str = "--repository-key-file";
 /// The absolute path of a file that contains a valid key.
 pub(super) fn key_file(path: &Path) -> Result<PathBuf, Failure> {
     let why = match limits::read_to_string(path) {
-        Ok(text) if Secret::parse(&text).is_some() => return machine::absolute(path),
+        Ok(text) if Secret::parse(&text).is_some() => return absolute(path),
         Ok(_) => "expected 64 hexadecimal digits".to_owned(),
         Err(error) => error.to_string(),
     };

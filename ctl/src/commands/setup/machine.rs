@@ -1,6 +1,6 @@
 //! Detects this machine's name, address, PostgreSQL binaries and existing data.
 
-use super::{NodeOptions, service, setup_error};
+use super::{NodeOptions, absolute, service, setup_error};
 use crate::failure::Failure;
 use crate::pg_tools::major_version;
 use agent_core::pg::SUPPORTED_VERSIONS;
@@ -132,11 +132,6 @@ pub(super) fn server(
         is_running,
         adopted_port,
     })
-}
-
-pub(super) fn absolute(path: &Path) -> Result<PathBuf, Failure> {
-    std::path::absolute(path)
-        .map_err(|error| Failure::usage(format!("invalid path \"{}\": {error}", path.display())))
 }
 
 /// Returns the major version of the data directory that the node would adopt, or `None` if it is empty or missing. Any

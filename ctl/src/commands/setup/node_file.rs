@@ -1,6 +1,6 @@
 //! Builds and writes `node.toml`.
 
-use super::{NodeOptions, encryption, machine, private_file, service, setup_error};
+use super::{NodeOptions, absolute, encryption, machine, private_file, service, setup_error};
 use crate::failure::Failure;
 use crate::local_node::{self, text};
 use crate::pg_tools::PostgresSection;
@@ -68,7 +68,7 @@ impl NodeFile {
         let port = |section| address(section).map(|it| it.port().to_string());
         let path_of = |path: &Option<PathBuf>| {
             path.as_deref()
-                .and_then(|path| machine::absolute(path).ok())
+                .and_then(|path| absolute(path).ok())
                 .as_deref()
                 .map(path_string)
         };
@@ -174,7 +174,7 @@ impl NodeFile {
     ) -> Result<NodeFile, Failure> {
         let address = |port: Option<u16>, default| SocketAddr::new(ip, port.unwrap_or(default)).to_string();
         let name = options.name.clone().unwrap_or_else(machine::name);
-        let state_dir = machine::absolute(
+        let state_dir = absolute(
             options
                 .state_dir
                 .as_deref()

@@ -1,6 +1,6 @@
 //! Runs the agent's configuration check, and starts its systemd service.
 
-use super::{Options, machine, setup_error};
+use super::{Options, absolute, setup_error};
 use crate::failure::Failure;
 use crate::local_node::DEFAULT_CONFIG;
 use std::fmt::Display;
@@ -100,7 +100,7 @@ pub(super) fn start(options: &Options) -> Result<bool, Failure> {
     if options.no_start {
         return Ok(false);
     }
-    let (agent, config) = (program("pgctl-agent")?, machine::absolute(&options.config)?);
+    let (agent, config) = (program("pgctl-agent")?, absolute(&options.config)?);
     if !Path::new(SYSTEMD_RUNS).exists() || config != Path::new(DEFAULT_CONFIG) {
         eprintln!(
             "The service was not started. Run: {} --config {}",

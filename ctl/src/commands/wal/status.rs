@@ -1,7 +1,7 @@
 //! `pgctl wal status`: shows the archiving status of each data node.
 
-use crate::cli::Globals;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format, or_dash, text_or_dash};
 use crate::request_error::RequestError;
 use crate::session::Session;

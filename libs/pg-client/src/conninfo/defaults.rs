@@ -1,12 +1,12 @@
 //! Fills in the options that a connection string omits: from its service, then the environment, then the built-in
 //! defaults.
 
+use crate::conninfo::environment::Environment;
 use crate::conninfo::error::ConninfoError;
 use crate::conninfo::keywords::{KEYWORDS, Keyword};
 use crate::conninfo::options::Options;
 use crate::conninfo::service;
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// Where an option's value comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,71 +28,6 @@ pub struct EffectiveOption {
     pub keyword: &'static Keyword,
     pub value: String,
     pub origin: Origin,
-}
-
-/// The process environment from which libpq takes defaults.
-#[derive(Debug, Clone, Default)]
-pub struct Environment {
-    variables: BTreeMap<String, String>,
-    user: Option<String>,
-    home: Option<PathBuf>,
-}
-
-/// The directory of the system-wide service file in Debian's libpq.
-const SYSTEM_CONFIG_DIR: &str = "/etc/postgresql-common";
-
-impl Environment {
-    /// Captures the environment of this process.
-    #[must_use]
-    pub fn current() -> Environment {
-        let variables = std::env::vars_os().filter_map(|(name, value)| {
-            // Variables that are not UTF-8 are ignored.
-            Some((name.into_string().ok()?, value.into_string().ok()?))
-        });
-        let account = nix::unistd::User::from_uid(nix::unistd::geteuid()).ok().flatten();
-        Environment {
-            variables: variables.collect(),
-            user: account.as_ref().map(|user| user.name.clone()),
-            home: account.map(|user| user.dir),
-        }
-    }
-
-    /// Returns an environment with only this process's user name: no variables and no home directory.
-    #[must_use]
-    pub fn isolated() -> Environment {
-        Environment {
-            user: Environment::current().user,
-            ..Environment::default()
-        }
-    }
-
-    /// Creates an environment from explicit values.
-    pub fn new(
-        variables: impl IntoIterator<Item = (String, String)>,
-        user: &str,
-        home: &Path,
-    ) -> Environment {
-        Environment {
-            variables: variables.into_iter().collect(),
-            user: Some(user.to_owned()),
-            home: Some(home.to_owned()),
-        }
-    }
-
-    pub(crate) fn variable(&self, name: &str) -> Option<&str> {
-        self.variables.get(name).map(String::as_str)
-    }
-
-    pub(crate) fn home(&self) -> Option<PathBuf> {
-        match self.variable("HOME") {
-            Some(home) if !home.is_empty() => Some(home.into()),
-            _ => self.home.clone(),
-        }
-    }
-
-    pub(crate) fn system_config_dir(&self) -> PathBuf {
-        self.variable("PGSYSCONFDIR").unwrap_or(SYSTEM_CONFIG_DIR).into()
-    }
 }
 
 /// Returns every effective option of a connection, in libpq's order.
@@ -157,6 +92,7 @@ fn fallback_value(keyword: &'static Keyword, environment: &Environment) -> Optio
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::path::Path;
 
     fn environment(variables: &[(&str, &str)], home: &Path) -> Environment {
         let variables = variables

@@ -5,17 +5,20 @@
 //! compares the two.
 
 mod defaults;
+mod environment;
 mod error;
 mod hosts;
 mod key_value;
 mod keywords;
 mod options;
+mod parse;
 mod password;
 mod service;
 mod uri;
 mod validate;
 
-pub use defaults::{EffectiveOption, Environment, Origin, effective_options};
+pub use defaults::{EffectiveOption, Origin, effective_options};
+pub use environment::Environment;
 pub use error::ConninfoError;
 pub use hosts::{Host, HostLocation, hosts};
 pub use keywords::{Keyword, keyword};

@@ -1,6 +1,6 @@
 //! Connection service files (`pg_service.conf`), as described in the libpq manual.
 
-use crate::conninfo::defaults::Environment;
+use crate::conninfo::environment::Environment;
 use crate::conninfo::error::ConninfoError;
 use crate::conninfo::key_value::is_blank;
 use crate::conninfo::keywords::{Keyword, keyword};

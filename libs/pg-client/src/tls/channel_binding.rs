@@ -1,6 +1,7 @@
 //! Channel binding by a hash of the server's certificate (RFC 5929, `tls-server-end-point`). A man in the middle has a
 //! different certificate, and so cannot relay the login.
 
+use crate::tls::der::element;
 use crate::tls::x509::has_unsupported_key;
 use ring::digest::{Algorithm, SHA256, SHA384, SHA512, digest};
 
@@ -40,24 +41,6 @@ fn signature_algorithm(certificate: &[u8]) -> Option<&[u8]> {
     let (_, algorithm) = element(parts)?;
     let (algorithm, _) = element(algorithm)?;
     Some(element(algorithm)?.0)
-}
-
-/// Splits DER input into the content of its first element and the remaining bytes.
-pub(crate) fn element(der: &[u8]) -> Option<(&[u8], &[u8])> {
-    /// Marks a DER length in long form, whose low bits give the number of length bytes.
-    const LONG: u8 = 0x80;
-    let (first, rest) = der.get(1..)?.split_first()?;
-    let (length, rest) = match first & LONG {
-        0 => (usize::from(*first), rest),
-        _ => {
-            let (bytes, rest) = rest.split_at_checked(usize::from(first & !LONG))?;
-            let length = bytes.iter().try_fold(0_usize, |length, byte| {
-                Some(length.checked_mul(256)? + usize::from(*byte))
-            })?;
-            (length, rest)
-        }
-    };
-    rest.split_at_checked(length)
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 
 mod channel_binding;
 mod connector;
+mod der;
 mod options;
 #[cfg(test)]
 mod revoked_tests;

@@ -4,7 +4,7 @@
 //! The `u8` constants are DER tags. `VERSION_3` is an encoded version field, and the other byte strings are object
 //! identifiers.
 
-use crate::tls::channel_binding::element;
+use crate::tls::der::element;
 use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
 };
