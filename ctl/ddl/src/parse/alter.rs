@@ -1,8 +1,8 @@
 //! Parses ALTER TABLE and the related commands for views and foreign tables. `Cursor::at` tests for keywords at the
 //! current token, and `Cursor::eat` also consumes them.
 
+use super::cursor::Cursor;
 use super::names::unquoted;
-use super::tokens::Cursor;
 use crate::model::{AlteredKind, StatementKind, TableAction, TablePart};
 
 impl Cursor<'_, '_> {

@@ -1,6 +1,6 @@
 //! Parses column definitions in CREATE TABLE and ADD COLUMN.
 
-use super::tokens::Cursor;
+use super::cursor::Cursor;
 use crate::model::{Column, Generated, TypeName};
 
 /// Keywords that end a DEFAULT expression. The expression cannot contain a bare NOT, so the next clause is recognized

@@ -1,6 +1,7 @@
 //! Parses the constraints of tables, columns and domains.
 
-use super::tokens::{Cursor, SqlToken};
+use super::cursor::Cursor;
+use super::tokens::SqlToken;
 use crate::model::{Constraint, ConstraintKind, Name, quote};
 
 /// The text to insert, and its position, to turn a column constraint into the equivalent table constraint.

@@ -1,6 +1,6 @@
 //! Parses CREATE statements for relations, functions, operators and triggers.
 
-use super::tokens::Cursor;
+use super::cursor::Cursor;
 use crate::model::{Body, Name, StatementKind};
 
 impl Cursor<'_, '_> {

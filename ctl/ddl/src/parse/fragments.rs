@@ -1,7 +1,7 @@
 //! Splits statements into text fragments, from which the planner and the fixes build new statements.
 
+use super::cursor::Cursor;
 use super::syntax;
-use super::tokens::Cursor;
 use crate::model::{Expr, Name, quote, quote_list};
 
 /// The parts of a `CREATE INDEX` statement.

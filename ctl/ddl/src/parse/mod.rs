@@ -8,6 +8,7 @@ mod calls;
 mod column;
 mod constraint;
 mod create;
+mod cursor;
 mod fragments;
 mod lookalikes;
 mod names;

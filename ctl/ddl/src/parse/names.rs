@@ -1,7 +1,8 @@
 //! Parses names, name lists and types. `Cursor::at` tests for keywords at the current token, and `Cursor::eat` also
 //! consumes them.
 
-use super::tokens::{Cursor, SqlTokenKind};
+use super::cursor::Cursor;
+use super::tokens::SqlTokenKind;
 use crate::model::{Name, TypeName};
 
 impl Cursor<'_, '_> {

@@ -2,7 +2,8 @@
 //! for keywords at the current token, and `Cursor::eat` also consumes them.
 
 use super::calls::calls;
-use super::tokens::{Cursor, SqlTokenKind};
+use super::cursor::Cursor;
+use super::tokens::SqlTokenKind;
 use crate::model::{DomainAction, Name, SequenceAction, StatementKind, TypeAction};
 
 impl Cursor<'_, '_> {

@@ -1,6 +1,7 @@
 //! Determines the kind of a statement from its leading keywords, and parses DROP and utility commands.
 
-use super::tokens::{Cursor, SqlToken};
+use super::cursor::Cursor;
+use super::tokens::SqlToken;
 use crate::model::{AlteredKind, DroppedKind, IndexAction, ReindexTarget, StatementKind};
 
 /// Builds the model of one statement. A statement that is not known to affect relations becomes [`StatementKind::Other`].

@@ -1,0 +1,146 @@
+//! A cursor over the tokens of a statement.
+
+use super::calls::calls;
+use super::tokens::SqlToken;
+use crate::model::Expr;
+
+/// A position in a slice of a statement's tokens.
+#[derive(Clone, Copy)]
+pub struct Cursor<'w, 'a> {
+    sql: &'a str,
+    tokens: &'w [SqlToken<'a>],
+    at: usize,
+}
+
+impl<'w, 'a> Cursor<'w, 'a> {
+    pub fn new(sql: &'a str, tokens: &'w [SqlToken<'a>]) -> Cursor<'w, 'a> {
+        Cursor { sql, tokens, at: 0 }
+    }
+
+    /// Returns a new cursor over a slice of the same statement's tokens.
+    pub fn subcursor(&self, tokens: &'w [SqlToken<'a>]) -> Cursor<'w, 'a> {
+        Cursor {
+            sql: self.sql,
+            tokens,
+            at: 0,
+        }
+    }
+
+    pub fn done(&self) -> bool {
+        self.at >= self.tokens.len()
+    }
+
+    pub fn peek(&self) -> Option<&'w SqlToken<'a>> {
+        self.tokens.get(self.at)
+    }
+
+    pub fn rest(&self) -> &'w [SqlToken<'a>] {
+        self.tokens.get(self.at..).unwrap_or_default()
+    }
+
+    pub fn next(&mut self) -> Option<&'w SqlToken<'a>> {
+        let token = self.tokens.get(self.at);
+        self.at += usize::from(token.is_some());
+        token
+    }
+
+    /// Returns whether the next tokens match the space-separated sequence.
+    pub fn at(&self, tokens: &str) -> bool {
+        tokens.split(' ').enumerate().all(|(ahead, token)| {
+            self.tokens
+                .get(self.at + ahead)
+                .is_some_and(|next| next.is(token))
+        })
+    }
+
+    /// Consumes the space-separated sequence if it comes next.
+    pub fn eat(&mut self, tokens: &str) -> bool {
+        let found = self.at(tokens);
+        if found {
+            self.at += tokens.split(' ').count();
+        }
+        found
+    }
+
+    /// Consumes the first alternative that matches.
+    pub fn eat_any(&mut self, alternatives: &[&str]) -> bool {
+        alternatives.iter().any(|tokens| self.eat(tokens))
+    }
+
+    /// Consumes and returns the tokens before the first of `stops` that is outside parentheses.
+    pub fn until(&mut self, stops: &[&str]) -> &'w [SqlToken<'a>] {
+        let begin = self.at;
+        while !self.done() && !stops.iter().any(|stop| self.at(stop)) {
+            self.step_over();
+        }
+        &self.tokens[begin..self.at]
+    }
+
+    /// Consumes one token or a whole parenthesized group.
+    pub fn step_over(&mut self) {
+        if self.at("(") {
+            self.parens();
+        } else {
+            self.next();
+        }
+    }
+
+    /// Consumes a parenthesized group and returns its contents. Returns an empty slice if the next token is not `(`.
+    pub fn parens(&mut self) -> &'w [SqlToken<'a>] {
+        if !self.at("(") {
+            return &[];
+        }
+        let begin = self.at + 1;
+        let mut depth = 0_usize;
+        while let Some(token) = self.next() {
+            if token.is("(") {
+                depth += 1;
+            } else if token.is(")") {
+                depth -= 1;
+                if depth == 0 {
+                    return &self.tokens[begin..self.at - 1];
+                }
+            }
+        }
+        &self.tokens[begin.min(self.at)..self.at]
+    }
+
+    /// Splits the remaining tokens at commas outside parentheses.
+    pub fn list(&self) -> Vec<Cursor<'w, 'a>> {
+        let mut parts = Vec::new();
+        let mut rest = *self;
+        while !rest.done() {
+            let part = rest.until(&[","]);
+            rest.eat(",");
+            parts.push(self.subcursor(part));
+        }
+        parts
+    }
+
+    /// Returns the source text that the tokens span.
+    pub fn text(&self, tokens: &[SqlToken<'a>]) -> String {
+        match (tokens.first(), tokens.last()) {
+            (Some(first), Some(last)) => self
+                .sql
+                .get(first.start..last.end())
+                .unwrap_or_default()
+                .to_owned(),
+            _ => String::new(),
+        }
+    }
+
+    /// Builds an expression from the tokens.
+    pub fn expr(&self, tokens: &[SqlToken<'a>]) -> Expr {
+        let mut expr = Expr {
+            sql: self.text(tokens),
+            calls: calls(tokens),
+            ..Expr::default()
+        };
+        for (at, token) in tokens.iter().enumerate() {
+            if token.is_name() && !tokens.get(at + 1).is_some_and(|next| next.is("(")) {
+                expr.names.push(token.folded.clone());
+            }
+        }
+        expr
+    }
+}
