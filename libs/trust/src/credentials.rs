@@ -2,9 +2,9 @@
 
 use crate::ca::ClusterCa;
 use crate::caller::Caller;
-use crate::issue_credential::UserCredential;
 use crate::pem::{FileStamp, certificates, private_key, stamp};
-use crate::{Role, Secret, ServerCertificate, TrustError};
+use crate::user_credential::UserCredential;
+use crate::{MalformedFile, Role, Secret, ServerCertificate, TrustError};
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
@@ -213,7 +213,7 @@ impl LoadedCredentials {
         if let Some(grant) = UserCredential::parse(&text) {
             let grant = grant.map_err(malformed)?;
             if *principal == Principal::Agent {
-                return Err(malformed("an agent cannot use a user credential".to_owned()));
+                return Err(malformed(MalformedFile::UserCredentialForAgent));
             }
             let client = client_config(&roots(&grant.authorities)?, vec![grant.certificate], grant.key)?;
             return Ok(LoadedCredentials {
@@ -296,7 +296,7 @@ pub fn first_secret(file: &Path) -> Result<String, TrustError> {
     let first = secrets.first().map(Secret::to_line);
     first.ok_or_else(|| TrustError::Malformed {
         file: file.display().to_string(),
-        why: "file is empty".to_owned(),
+        why: MalformedFile::Empty,
     })
 }
 

@@ -1,21 +1,11 @@
-//! User credentials: a file with a certificate, its key and the cluster's CA certificates.
+//! Issues user credentials. A credential is a file with a certificate, its key and the cluster's CA certificates.
 
 use crate::ca::ClusterCa;
 use crate::caller::Caller;
 use crate::credentials::read_secrets;
 use crate::{Role, TrustError};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::path::Path;
 use std::time::SystemTime;
-
-/// The contents of a credential file.
-pub(crate) struct UserCredential {
-    pub certificate: CertificateDer<'static>,
-    pub key: PrivateKeyDer<'static>,
-    /// The cluster's CA certificates.
-    pub authorities: Vec<CertificateDer<'static>>,
-}
 
 /// Issues a credential for `name` with `role` that expires at `until`, and returns the content of its file. `secret` is
 /// the path of the cluster secret.
@@ -53,32 +43,4 @@ pub fn is_credential_name(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
 
     name.len() <= 40 && name.chars().all(plain) && edge(name.chars().next()) && edge(name.chars().last())
-}
-
-impl UserCredential {
-    /// Parses a credential file. Returns `None` if the text is not in PEM format.
-    pub fn parse(text: &str) -> Option<Result<UserCredential, String>> {
-        text.contains("-----BEGIN ").then(|| {
-            let invalid = |what: &str, error: &dyn std::fmt::Display| {
-                format!("could not read the {what} of the credential: {error}")
-            };
-            let key =
-                PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| invalid("key", &error))?;
-            let certificates = CertificateDer::pem_slice_iter(text.as_bytes());
-            let mut certificates = certificates
-                .collect::<Result<Vec<_>, _>>()
-                .map_err(|error| invalid("certificate", &error))?
-                .into_iter();
-            let certificate = certificates.next().ok_or("credential contains no certificate")?;
-            let authorities: Vec<_> = certificates.collect();
-            match authorities.is_empty() {
-                true => Err("credential contains no CA certificate; request a new credential".to_owned()),
-                false => Ok(UserCredential {
-                    certificate,
-                    key,
-                    authorities,
-                }),
-            }
-        })
-    }
 }

@@ -10,6 +10,7 @@ mod caller;
 mod connector;
 mod credentials;
 mod issue_credential;
+mod malformed;
 mod not_before;
 mod pem;
 mod secret;
@@ -17,11 +18,13 @@ mod server_certificates;
 mod stream;
 mod tls_acceptor;
 mod trust;
+mod user_credential;
 
 pub use caller::{Caller, Role};
 pub use connector::{Connector, Dial, SystemResolver};
 pub use credentials::{Credentials, PkiFiles, Principal, first_secret, server_ca_pem};
 pub use issue_credential::{is_credential_name, issue_credential};
+pub use malformed::MalformedFile;
 pub use secret::Secret;
 pub use server_certificates::ServerCertificate;
 pub use stream::Stream;
@@ -43,7 +46,7 @@ pub enum TrustError {
     #[error("{file}: {why}")]
     File { file: String, why: String },
     #[error("file \"{file}\" contains no valid cluster secret: {why}")]
-    Malformed { file: String, why: String },
+    Malformed { file: String, why: MalformedFile },
     #[error(
         "invalid credential name {0:?}: use 1 to 40 lowercase letters, digits or hyphens, with a letter \
          or digit at both ends"

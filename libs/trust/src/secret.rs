@@ -1,6 +1,6 @@
 //! The cluster secret and its text format.
 
-use crate::TrustError;
+use crate::{MalformedFile, TrustError};
 use ring::digest;
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
@@ -35,31 +35,29 @@ impl Secret {
     ///
     /// # Errors
     /// The message describes the problem without quoting the content.
-    pub fn parse_file(text: &str) -> Result<Vec<Secret>, String> {
+    pub fn parse_file(text: &str) -> Result<Vec<Secret>, MalformedFile> {
         let lines = text.lines().map(str::trim).enumerate();
         let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
         let secrets = lines
-            .map(|(at, line)| Secret::parse_line(line).map_err(|why| format!("line {}: {why}", at + 1)))
-            .collect::<Result<Vec<Secret>, String>>()?;
+            .map(|(at, line)| Secret::parse_line(line, at + 1))
+            .collect::<Result<Vec<Secret>, MalformedFile>>()?;
         match secrets.is_empty() {
-            true => Err("file is empty; create a secret with \"pgctl secret new\"".to_owned()),
+            true => Err(MalformedFile::Empty),
             false => Ok(secrets),
         }
     }
 
-    fn parse_line(line: &str) -> Result<Secret, String> {
-        let Some(digits) = line.strip_prefix(PREFIX) else {
-            return Err(format!(
-                "a secret must begin with {PREFIX}; create one with \"pgctl secret new\""
-            ));
+    fn parse_line(text: &str, line: usize) -> Result<Secret, MalformedFile> {
+        let Some(digits) = text.strip_prefix(PREFIX) else {
+            return Err(MalformedFile::Prefix { line, prefix: PREFIX });
         };
         let bytes = decode_hex(digits).filter(|bytes| bytes.len() == LENGTH + CHECKSUM_LENGTH);
         let Some(bytes) = bytes else {
-            return Err("secret is incomplete or malformed; copy the file again".to_owned());
+            return Err(MalformedFile::Incomplete { line });
         };
         let (secret, check) = bytes.split_at(LENGTH);
         if checksum(secret) != check {
-            return Err("secret is damaged (checksum mismatch); copy the file again".to_owned());
+            return Err(MalformedFile::Checksum { line });
         }
         let mut array = [0; LENGTH];
         array.copy_from_slice(secret);
@@ -118,7 +116,10 @@ mod tests {
     fn parses_several_secrets_and_comments() {
         let (one, other) = (secret(), secret());
         let text = format!("# of main\n\n  {}\r\n{}\n", one.to_line(), other.to_line());
-        assert_eq!(Secret::parse_file(&text), Ok(vec![one, other]));
+        assert_eq!(
+            Secret::parse_file(&text).expect("the file should parse"),
+            [one, other]
+        );
     }
 
     #[test]
@@ -131,7 +132,9 @@ mod tests {
             ("\nhunter2", "line 2"),
             (short, "incomplete"),
         ] {
-            let why = Secret::parse_file(text).expect_err("the invalid secret file should be rejected");
+            let why = Secret::parse_file(text)
+                .expect_err("the invalid secret file should be rejected")
+                .to_string();
             assert!(why.contains(expected), "{text:?}: {why}");
             assert!(!why.contains("hunter2") && !why.contains(&line[20..40]), "{why}");
         }

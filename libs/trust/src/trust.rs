@@ -159,7 +159,7 @@ mod tests {
                        66687aad";
 
     /// Exchanges one byte between `client` and `server`, and returns whether the connection was encrypted.
-    async fn exchange_byte(client: &Trust, server: &Trust) -> Result<bool, String> {
+    async fn exchange_byte(client: &Trust, server: &Trust) -> io::Result<bool> {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener
             .local_addr()
@@ -178,21 +178,17 @@ mod tests {
             }
         };
         let call = async {
-            let stream = client.connect(|| TcpStream::connect(address)).await;
-            let mut stream = stream.map_err(|error| error.to_string())?;
-            stream.write_all(b"P").await.map_err(|error| error.to_string())?;
+            let mut stream = client.connect(|| TcpStream::connect(address)).await?;
+            stream.write_all(b"P").await?;
             let mut answer = [0];
-            stream
-                .read_exact(&mut answer)
-                .await
-                .map_err(|error| error.to_string())?;
+            stream.read_exact(&mut answer).await?;
             match answer == *b"!" {
                 true => Ok(matches!(stream, Stream::Tls(_))),
-                false => Err("refused".to_owned()),
+                false => Err(io::Error::other("unexpected reply")),
             }
         };
         tokio::select! {
-            () = serve => Err("the server ended".to_owned()),
+            () = serve => Err(io::Error::other("the server exited")),
             result = call => result,
         }
     }
@@ -207,8 +203,14 @@ mod tests {
             (&transitional, &closed, true),
             (&closed, &closed, true),
         ] {
-            assert_eq!(exchange_byte(one, other).await, Ok(encrypted));
-            assert_eq!(exchange_byte(other, one).await, Ok(encrypted));
+            assert_eq!(
+                exchange_byte(one, other).await.expect("exchange a byte"),
+                encrypted
+            );
+            assert_eq!(
+                exchange_byte(other, one).await.expect("exchange a byte"),
+                encrypted
+            );
         }
         assert!(exchange_byte(&open, &closed).await.is_err());
         assert!(exchange_byte(&closed, &open).await.is_err());

@@ -43,28 +43,25 @@ fn admin(file: &Path) -> Credentials {
 
 /// Connects `client` to `server` and sends one byte back, to confirm that both sides accepted. Returns the caller that
 /// the server identified.
-async fn handshake(client: &Credentials, server: &Credentials) -> Result<Caller, String> {
+async fn handshake(client: &Credentials, server: &Credentials) -> std::io::Result<Caller> {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("the socket should have an address");
     let serve = async {
         let (stream, _) = listener.accept().await.expect("a client should connect");
-        let (mut stream, caller) = server.accept(stream).await.map_err(|error| error.to_string())?;
-        stream.write_all(b"!").await.map_err(|error| error.to_string())?;
+        let (mut stream, caller) = server.accept(stream).await?;
+        stream.write_all(b"!").await?;
         // Keep the connection open until the client has read the byte.
         let _ = stream.read(&mut [0]).await;
-        Ok::<_, String>(caller)
+        std::io::Result::Ok(caller)
     };
     let call = async {
         let stream = TcpStream::connect(address)
             .await
             .expect("the listener should accept the connection");
-        let mut stream = client.connect(stream).await.map_err(|error| error.to_string())?;
+        let mut stream = client.connect(stream).await?;
         let mut byte = [0];
-        stream
-            .read_exact(&mut byte)
-            .await
-            .map_err(|error| error.to_string())?;
-        Ok::<_, String>(())
+        stream.read_exact(&mut byte).await?;
+        std::io::Result::Ok(())
     };
     let (served, called) = tokio::join!(serve, call);
     called.and(served)
@@ -186,7 +183,10 @@ async fn different_secret_gives_a_clear_error() {
     let refused = handshake(&agent(&other), &agent(&secret_file))
         .await
         .expect_err("the handshake should fail with a different secret");
-    assert!(refused.contains("different cluster secret"), "{refused}");
+    assert!(
+        refused.to_string().contains("different cluster secret"),
+        "{refused}"
+    );
 }
 
 #[tokio::test]
@@ -217,7 +217,10 @@ async fn user_credential_has_role_and_expiration() {
     let refused = handshake(&admin(&file), &agent(&secret_file))
         .await
         .expect_err("an expired credential should be rejected");
-    assert!(refused.to_lowercase().contains("expired"), "{refused}");
+    assert!(
+        refused.to_string().to_lowercase().contains("expired"),
+        "{refused}"
+    );
     assert!(issue_credential(&secret_file, "bob", Role::Agent, later).is_err());
     for name in ["", "Bob", "a.b", "-a", "a-", "a b"] {
         assert!(
@@ -287,7 +290,7 @@ async fn reports_server_without_tls() {
     let refused = refused
         .expect_err("the handshake with a plaintext server should fail")
         .to_string();
-    assert!(refused.contains("does not accept TLS"), "{refused}");
+    assert!(refused.to_string().contains("does not accept TLS"), "{refused}");
 }
 
 #[tokio::test]
