@@ -159,7 +159,8 @@ mod tests {
 
     #[test]
     fn parses_named_zones() {
-        if !std::path::Path::new("/usr/share/zoneinfo/Europe/Paris").exists() {
+        let has_zones = std::path::Path::new("/usr/share/zoneinfo/Europe/Paris").exists();
+        if !test_support::require("tzdata", has_zones, "/usr/share/zoneinfo has no time zone data") {
             return;
         }
         for (text, same) in [

@@ -47,8 +47,14 @@ async fn process_that_archives() {
     std::fs::write(dir.join("answered"), "").expect("write the success marker");
 }
 
-/// Returns the system calls that `test` makes, one per line, or `None` if strace cannot run.
-fn traced_calls(test: &str, dir: &Path) -> Option<Vec<String>> {
+/// Returns whether strace is installed and may trace a process.
+fn can_trace() -> bool {
+    let probe = Command::new("strace").args(["-f", "-y", "true"]).output();
+    probe.is_ok_and(|probe| probe.status.success())
+}
+
+/// Runs `test`, which must pass, and returns its system calls, one per line.
+fn traced_calls(test: &str, dir: &Path) -> Vec<String> {
     let out = dir.join("calls");
     let done = Command::new("strace")
         .args([
@@ -62,22 +68,21 @@ fn traced_calls(test: &str, dir: &Path) -> Option<Vec<String>> {
         .arg(std::env::current_exe().expect("locate the test executable"))
         .args(["--exact", test, "--ignored"])
         .env(DIR_VARIABLE, dir)
-        .output();
-    if !done.is_ok_and(|done| done.status.success()) {
-        return None;
-    }
-    let text = std::fs::read_to_string(out).ok()?;
-    Some(text.lines().map(str::to_owned).collect())
+        .output()
+        .expect("run strace");
+    assert!(done.status.success(), "the traced test failed: {done:?}");
+    let text = std::fs::read_to_string(out).expect("read the trace");
+    text.lines().map(str::to_owned).collect()
 }
 
 #[test]
 fn segment_and_directory_are_flushed_before_success() {
-    let dir = tempfile::tempdir().expect("create a directory");
-    std::fs::create_dir(dir.path().join("repository")).expect("a folder");
-    let Some(calls) = traced_calls("process_that_archives", dir.path()) else {
-        test_support::skip("strace", "could not run strace");
+    if !test_support::require("strace", can_trace(), "could not run strace") {
         return;
-    };
+    }
+    let dir = tempfile::tempdir().expect("create a directory");
+    std::fs::create_dir(dir.path().join("repository")).expect("create the repository directory");
+    let calls = traced_calls("process_that_archives", dir.path());
     assert!(dir.path().join("answered").exists(), "{calls:#?}");
     let name = "000000010000000000000005";
     let find = |predicate: &dyn Fn(&str) -> bool| calls.iter().position(|call| predicate(call));
