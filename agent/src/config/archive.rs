@@ -14,7 +14,12 @@ pub(super) fn repositories(reader: &mut Reader) -> Vec<RepositoryConfig> {
         let parsed = entry
             .try_deserialize::<RepositoryConfig>()
             .map_err(|error| redact::toml_error(&error.to_string()))
-            .and_then(|repository| repository.check().map(|()| repository));
+            .and_then(|repository| {
+                repository
+                    .check()
+                    .map(|()| repository)
+                    .map_err(|error| error.to_string())
+            });
         match parsed {
             Ok(repository) if !names.insert(repository.name.clone()) => {
                 let text = format!("repository name \"{}\" is listed twice", repository.name);

@@ -439,7 +439,7 @@ async fn restore(
     };
     let ready = |data: &Path| {
         recovery_config::configure(&RecoverySetup { data, ..setup }, args, account)
-            .map_err(|error| format!("could not configure recovery: {error}"))
+            .map_err(|error| std::io::Error::other(format!("could not configure recovery: {error}")))
     };
     let destination = Destination {
         data_dir: &into,

@@ -1,5 +1,6 @@
 //! The configuration of a repository: one `[[repository]]` entry.
 
+use crate::error::ConfigError;
 use crate::format::codec::Codec;
 use crate::retention::RetentionPolicy;
 use crate::store::bucket::{Azure, Gcs, S3};
@@ -85,7 +86,7 @@ impl RepositoryConfig {
     ///
     /// # Errors
     /// Fails unless exactly one of `path`, `s3`, `gcs` and `azure` is set.
-    pub fn location(&self) -> Result<StoreLocation<'_>, String> {
+    pub fn location(&self) -> Result<StoreLocation<'_>, ConfigError> {
         let configured = [
             self.path.as_ref().map(StoreLocation::Directory),
             self.s3.as_ref().map(StoreLocation::S3),
@@ -94,7 +95,7 @@ impl RepositoryConfig {
         ];
         match configured.into_iter().flatten().collect::<Vec<_>>().as_slice() {
             [one] => Ok(*one),
-            _ => Err("set exactly one of path, s3, gcs and azure".to_owned()),
+            _ => Err(ConfigError::Location),
         }
     }
 
@@ -102,18 +103,15 @@ impl RepositoryConfig {
     ///
     /// # Errors
     /// Describes the first invalid setting and its allowed values.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), ConfigError> {
         let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_' || c == '-';
         if !(1..=40).contains(&self.name.len()) || !self.name.chars().all(is_allowed) {
-            return Err(format!(
-                "name = {:?} must be 1 to 40 characters from a-z, 0-9, \"_\" and \"-\"",
-                self.name
-            ));
+            return Err(ConfigError::Name(self.name.clone()));
         }
         match self.location()? {
             StoreLocation::Directory(path) => {
                 if !path.is_absolute() {
-                    return Err(format!("path = {:?} must be an absolute path", path.display()));
+                    return Err(ConfigError::RelativePath(path.clone()));
                 }
             }
             StoreLocation::S3(s3) => s3.check()?,
@@ -121,10 +119,7 @@ impl RepositoryConfig {
             StoreLocation::Azure(azure) => azure.check()?,
         }
         if !(1..=19).contains(&self.compression_level) {
-            return Err(format!(
-                "compression_level = {} must be between 1 and 19",
-                self.compression_level
-            ));
+            return Err(ConfigError::CompressionLevel(self.compression_level));
         }
         let sources = [
             self.key_file.is_some(),
@@ -132,7 +127,7 @@ impl RepositoryConfig {
             !self.key_command.is_empty(),
         ];
         if sources.iter().filter(|configured| **configured).count() > 1 {
-            return Err("set at most one of key_file, key_variable and key_command".to_owned());
+            return Err(ConfigError::Exclusive("key_file, key_variable and key_command"));
         }
         if let Some(retention) = &self.retention {
             retention.check()?;
@@ -178,34 +173,55 @@ mod tests {
             endpoint: None,
         };
         type Change = Box<dyn Fn(&mut RepositoryConfig)>;
-        let invalid: [(&str, Change); 10] = [
-            ("anonymous", {
-                Box::new(move |c| {
-                    c.path = None;
-                    c.gcs = Some(gcs.clone());
-                })
-            }),
-            ("azure.account", {
-                Box::new(move |c| {
-                    c.path = None;
-                    c.azure = Some(azure.clone());
-                })
-            }),
-            ("name", Box::new(|c| c.name = "Main".to_owned())),
-            ("absolute", Box::new(|c| c.path = Some("srv".into()))),
-            ("exactly one", Box::new(|c| c.path = None)),
-            ("exactly one", {
+        let invalid: [(ConfigError, Change); 10] = [
+            (
+                ConfigError::Exclusive("gcs.service_account_file and gcs.anonymous"),
+                {
+                    Box::new(move |c| {
+                        c.path = None;
+                        c.gcs = Some(gcs.clone());
+                    })
+                },
+            ),
+            (
+                ConfigError::Empty {
+                    key: "azure.account",
+                    what: "a storage account",
+                },
+                {
+                    Box::new(move |c| {
+                        c.path = None;
+                        c.azure = Some(azure.clone());
+                    })
+                },
+            ),
+            (
+                ConfigError::Name("Main".to_owned()),
+                Box::new(|c| c.name = "Main".to_owned()),
+            ),
+            (
+                ConfigError::RelativePath("srv".into()),
+                Box::new(|c| c.path = Some("srv".into())),
+            ),
+            (ConfigError::Location, Box::new(|c| c.path = None)),
+            (ConfigError::Location, {
                 let s3 = s3.clone();
                 Box::new(move |c| c.s3 = Some(s3.clone()))
             }),
-            ("level", Box::new(|c| c.compression_level = 20)),
-            ("at most one", {
-                Box::new(|c| {
-                    c.key_file = Some("/k".into());
-                    c.key_variable = Some("K".to_owned());
-                })
-            }),
-            ("endpoint", {
+            (
+                ConfigError::CompressionLevel(20),
+                Box::new(|c| c.compression_level = 20),
+            ),
+            (
+                ConfigError::Exclusive("key_file, key_variable and key_command"),
+                {
+                    Box::new(|c| {
+                        c.key_file = Some("/k".into());
+                        c.key_variable = Some("K".to_owned());
+                    })
+                },
+            ),
+            (ConfigError::UrlScheme { key: "s3.endpoint" }, {
                 let s3 = S3 {
                     endpoint: Some("minio:9000".to_owned()),
                     ..s3.clone()
@@ -215,7 +231,7 @@ mod tests {
                     c.s3 = Some(s3.clone());
                 })
             }),
-            ("both", {
+            (ConfigError::PartialCredentials, {
                 let s3 = S3 {
                     access_key_id: Some("x".to_owned()),
                     ..s3.clone()
@@ -226,11 +242,10 @@ mod tests {
                 })
             }),
         ];
-        for (word, change) in invalid {
+        for (expected, change) in invalid {
             let mut config = good.clone();
             change(&mut config);
-            let error = config.check().expect_err(word);
-            assert!(error.contains(word), "{error}");
+            assert_eq!(config.check(), Err(expected));
         }
     }
 }

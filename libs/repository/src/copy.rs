@@ -15,7 +15,7 @@
 use crate::backup::backup_metadata::{BackupMetadata, readable_backups};
 use crate::backup::finish_backup::publish_metadata;
 use crate::dump::Dump;
-use crate::error::Error;
+use crate::error::{Error, Refusal};
 use crate::format::envelope::Kind;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
@@ -64,7 +64,7 @@ pub async fn copy(
     if from.id() == to.id() {
         return Err(Error::Refused {
             name: format!("cannot copy from \"{}\" to \"{}\"", from.name(), to.name()),
-            why: "source and destination are the same repository".to_owned(),
+            why: Refusal::SameRepository,
         });
     }
     let source = from.list(&incarnation.to_string()).await?;

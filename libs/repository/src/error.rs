@@ -1,6 +1,23 @@
-//! The error type of repository operations.
+//! The errors of repository operations. [`Error`] says which kind of failure occurred and whether a retry can help. The
+//! submodules have its causes. Every message includes its cause.
 
-use crate::format::encryption::KeyProblem;
+mod archive;
+mod config;
+mod file;
+mod key;
+mod object;
+mod refusal;
+mod restore;
+
+pub use archive::{ArchiveError, IncrementalError};
+pub use config::{ConfigError, ConnectError, PeriodError};
+pub use file::FileError;
+pub use key::{KeyError, KeyProblem};
+pub(crate) use object::Damage;
+pub use object::EncodeError;
+pub use refusal::{Refusal, SegmentError};
+pub use restore::{DestinationError, RemapError, TablespaceError};
+
 use agent_core::units::HumanDuration;
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -67,15 +84,15 @@ pub enum Error {
         hashes: String,
         quarantine: String,
     },
-    /// The input or request is invalid, for example a file whose content does not match its name.
+    /// The request about `name` was rejected, or failed for a reason outside the store.
     #[error("{name}: {why}")]
-    Refused { name: String, why: String },
-    /// The configuration is invalid.
+    Refused { name: String, why: Refusal },
+    /// The configuration is invalid, or names a store that cannot be opened.
     #[error("repository \"{repository}\": {why}")]
-    Config { repository: String, why: String },
+    Config { repository: String, why: ConnectError },
     /// A key needed for encryption or decryption is unavailable.
     #[error("repository \"{repository}\": {why}")]
-    Key { repository: String, why: String },
+    Key { repository: String, why: KeyError },
     /// The writer does not have the current encryption key.
     #[error("repository \"{repository}\": {problem}")]
     KeyRejected { repository: String, problem: KeyProblem },
@@ -89,6 +106,31 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns whether the same attempt can succeed later without an operator's action. If in doubt, returns `true`.
+    /// [`Error::is_outage`] is narrower: it covers only an unavailable store.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Error::Store { source, .. } => !matches!(
+                **source,
+                object_store::Error::PermissionDenied { .. }
+                    | object_store::Error::Unauthenticated { .. }
+                    | object_store::Error::NotSupported { .. }
+                    | object_store::Error::InvalidPath { .. }
+            ),
+            Error::Timeout { .. } | Error::Unresponsive { .. } | Error::File { .. } => true,
+            // An empty mount point looks like this until its volume is mounted.
+            Error::WrongRepository { .. } => true,
+            Error::Missing { .. }
+            | Error::Damaged { .. }
+            | Error::Conflict { .. }
+            | Error::KeyRejected { .. } => false,
+            Error::Refused { why, .. } => why.is_retryable(),
+            Error::Config { why, .. } => why.is_retryable(),
+            Error::Key { why, .. } => why.is_retryable(),
+        }
+    }
+
     /// Returns whether the store timed out or returned an error that may be transient.
     #[must_use]
     pub fn is_outage(&self) -> bool {
@@ -143,8 +185,70 @@ impl Error {
         }
     }
 
+    pub(crate) fn refused(name: impl ToString, why: impl Into<Refusal>) -> Error {
+        Error::Refused {
+            name: name.to_string(),
+            why: why.into(),
+        }
+    }
+
+    pub(crate) fn key(repository: &str, why: impl Into<KeyError>) -> Error {
+        Error::Key {
+            repository: repository.to_owned(),
+            why: why.into(),
+        }
+    }
+
     pub(crate) fn file(action: &'static str, path: &std::path::Path) -> impl FnOnce(std::io::Error) -> Error {
         let path = path.display().to_string();
         move |source| Error::File { action, path, source }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn store_error(source: object_store::Error) -> Error {
+        Error::Store {
+            repository: "main".to_owned(),
+            action: "read",
+            key: "a".to_owned(),
+            source: Box::new(source),
+        }
+    }
+
+    #[test]
+    fn only_temporary_failures_are_retryable() {
+        let timeout = KeyError::CommandTimeout {
+            program: "vault".to_owned(),
+            after: Duration::from_secs(30),
+        };
+        for error in [
+            store_error(object_store::Error::Generic {
+                store: "S3",
+                source: "connection refused".into(),
+            }),
+            Error::key("main", timeout),
+            Error::refused("restore", DestinationError::Locked),
+            Error::refused("backup", ArchiveError::NoEndMarker),
+        ] {
+            assert!(error.is_retryable(), "{error}");
+        }
+        for error in [
+            store_error(object_store::Error::PermissionDenied {
+                path: "a".to_owned(),
+                source: "403".into(),
+            }),
+            Error::Missing {
+                repository: "main".to_owned(),
+                key: "a".to_owned(),
+            },
+            Error::key("main", KeyError::Malformed),
+            Error::refused("restore", DestinationError::NotEmpty),
+            Error::refused("segment", SegmentError::NoHeader),
+        ] {
+            assert!(!error.is_retryable(), "{error}");
+        }
     }
 }

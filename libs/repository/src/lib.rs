@@ -7,6 +7,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `config`, `repository` | A repository's configuration; an open repository, which reads and writes complete objects |
+//! | `error` | The error types, and whether a retry can help |
 //! | `store` | Access to directories and buckets, with timeouts |
 //! | `format` | Object names, headers, compression, encryption and keys |
 //! | `wal` | Archived WAL: storage, validation, inventory and repair |
@@ -58,10 +59,12 @@ pub use config::{RepositoryConfig, StoreLocation};
 pub use copy::{CopyReport, SkippedObject, copy};
 pub use dump::directory_dump::{extract_directory_dump, write_directory_dump};
 pub use dump::{Dump, DumpWriter, Format as DumpFormat, dumps, expire_dumps, read_dump};
-pub use error::Error;
+pub use error::{
+    ArchiveError, ConfigError, ConnectError, DestinationError, EncodeError, Error, FileError,
+    IncrementalError, KeyError, KeyProblem, PeriodError, Refusal, RemapError, SegmentError, TablespaceError,
+};
 pub use format::cipher::Secret;
 pub use format::codec::Codec;
-pub use format::encryption::KeyProblem;
 pub use format::envelope::{Header, Kind};
 pub use format::layout::IncarnationKey;
 pub use format::rekey::{Rekeyed, rekey, rekey_only};

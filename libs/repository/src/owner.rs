@@ -3,7 +3,7 @@
 //! A restored copy has the same system identifier as its source, and may be bootstrapped under the same cluster name.
 //! It must not archive into the source's incarnation.
 
-use crate::error::Error;
+use crate::error::{Error, Refusal};
 use crate::format::envelope::Kind;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
@@ -142,11 +142,7 @@ pub async fn take_over(
     let number = last.map_or(0, |(number, _)| number) + 1;
     match write_owner(repository, incarnation, number, new_owner).await? {
         CreateOutcome::New => Ok(true),
-        CreateOutcome::Exists => Err(Error::Refused {
-            name: incarnation.to_string(),
-            why: "a concurrent takeover changed the owner; check the current owner, then try again"
-                .to_owned(),
-        }),
+        CreateOutcome::Exists => Err(Error::refused(incarnation, Refusal::ConcurrentTakeover)),
     }
 }
 

@@ -6,7 +6,7 @@
 mod marker;
 
 use crate::config::RepositoryConfig;
-use crate::error::Error;
+use crate::error::{EncodeError, Error, KeyError};
 use crate::format::cipher::{Secret, random_name};
 use crate::format::envelope::{self, Encoding, HEADER_MAX, Header, Kind};
 use crate::format::keys::{self, WrappedKey};
@@ -219,16 +219,13 @@ impl Repository {
         let Some(wrapping_key) = &self.repository_key else {
             return Ok(self.clone());
         };
-        let fail = |why: &str| Error::Key {
-            repository: self.name().to_owned(),
-            why: why.to_owned(),
-        };
-        let data = Secret::random().ok_or_else(|| fail("could not generate random bytes"))?;
+        let fail = |why: EncodeError| Error::key(self.name(), why);
+        let data = Secret::random().ok_or_else(|| fail(EncodeError::Random))?;
         let name = format!(
             "{name}-{}",
-            random_name().ok_or_else(|| fail("could not generate random bytes"))?
+            random_name().ok_or_else(|| fail(EncodeError::Random))?
         );
-        let json = keys::wrap(wrapping_key, &data, &name).map_err(|why| fail(&why))?;
+        let json = keys::wrap(wrapping_key, &data, &name).map_err(fail)?;
         self.create(incarnation.key(&name), Kind::Key, &name, BTreeMap::new(), json)
             .await?;
         let mut writer = self.clone();
@@ -258,10 +255,7 @@ impl Repository {
             Err(Error::Missing { .. } | Error::Damaged { .. }) => {}
             Err(error) => return Err(error),
         }
-        let json = keys::wrap(wrapping_key, data, name).map_err(|why| Error::Key {
-            repository: self.name().to_owned(),
-            why,
-        })?;
+        let json = keys::wrap(wrapping_key, data, name).map_err(|why| Error::key(self.name(), why))?;
         self.replace_object(&key, Kind::Key, name, BTreeMap::new(), json)
             .await?;
         Ok(true)
@@ -337,11 +331,8 @@ impl Repository {
         let sealing = tokio::task::spawn_blocking(move || {
             envelope::seal(kind, &owned, about, content.as_ref(), known_hash, &encoding)
         });
-        let sealed = sealing.await.map_err(|error| error.to_string()).and_then(|it| it);
-        sealed.map(Bytes::from).map_err(|why| Error::Refused {
-            name: name.to_owned(),
-            why,
-        })
+        let sealed = sealing.await.map_err(|error| Error::refused(name, error))?;
+        sealed.map(Bytes::from).map_err(|why| Error::refused(name, why))
     }
 
     /// Reads an object's header, and checks the object's length against it. Returns [`Error::Missing`] only if the
@@ -372,7 +363,7 @@ impl Repository {
             Some(cipher) => Some(self.data_key(key, &cipher.key).await?),
         };
         let opening = tokio::task::spawn_blocking(move || envelope::open(&object, data_key.as_ref()));
-        let opened = opening.await.map_err(|error| error.to_string()).and_then(|it| it);
+        let opened = opening.await.map_err(|error| self.damaged(key, error))?;
         opened.map_err(|why| self.damaged(key, why))
     }
 
@@ -421,10 +412,8 @@ impl Repository {
         name: &str,
         value: &impl Serialize,
     ) -> Result<CreateOutcome, Error> {
-        let json = serde_json::to_vec_pretty(value).map_err(|error| Error::Refused {
-            name: name.to_owned(),
-            why: error.to_string(),
-        })?;
+        let json = serde_json::to_vec_pretty(value)
+            .map_err(|error| Error::refused(name, EncodeError::Json(error)))?;
         let (created, _) = self.create(key, kind, name, BTreeMap::new(), json).await?;
         Ok(created)
     }
@@ -482,32 +471,32 @@ impl Repository {
         if let Some(key) = cached {
             return Ok(key);
         }
-        let fail = |why: String| Error::Key {
-            repository: self.name().to_owned(),
-            why,
-        };
+        let fail = |why: KeyError| Error::key(self.name(), why);
         let wrapping_key = self.repository_key.as_ref().ok_or_else(|| {
-            fail(format!(
-                "object \"{object_key}\" is encrypted; provide the key with key_file, key_variable or key_command"
-            ))
+            fail(KeyError::NotConfigured {
+                object: object_key.to_owned(),
+            })
         })?;
-        let incarnation = IncarnationKey::from_object_key(object_key)
-            .ok_or_else(|| fail(format!("object \"{object_key}\" belongs to no incarnation")))?;
+        let incarnation = IncarnationKey::from_object_key(object_key).ok_or_else(|| {
+            fail(KeyError::NoIncarnation {
+                object: object_key.to_owned(),
+            })
+        })?;
         let key = incarnation.key(name);
         let object = self
             .store
             .get(&key)
             .await?
-            .ok_or_else(|| fail(format!("data key \"{key}\" does not exist")))?;
+            .ok_or_else(|| fail(KeyError::DataKeyMissing(key.clone())))?;
         let (_, json) = envelope::open(&object, None).map_err(|why| self.damaged(&key, why))?;
         let wrapped: WrappedKey =
             serde_json::from_slice(&json).map_err(|error| self.damaged(&key, error.to_string()))?;
         let data = wrapping_key.unwrap_key(&wrapped.wrapped, name).ok_or_else(|| {
-            fail(format!(
-                "data key \"{key}\" is encrypted with key {}, but the configured key is {}",
-                wrapped.by,
-                wrapping_key.id()
-            ))
+            fail(KeyError::WrongKey {
+                key: key.clone(),
+                by: wrapped.by.clone(),
+                configured: wrapping_key.id(),
+            })
         })?;
         self.data_keys
             .lock()
@@ -547,11 +536,11 @@ impl Repository {
         }
     }
 
-    pub(crate) fn damaged(&self, key: &str, why: impl Into<String>) -> Error {
+    pub(crate) fn damaged(&self, key: &str, why: impl ToString) -> Error {
         Error::Damaged {
             repository: self.name().to_owned(),
             key: key.to_owned(),
-            why: why.into(),
+            why: why.to_string(),
         }
     }
 }

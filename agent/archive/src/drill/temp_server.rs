@@ -75,7 +75,7 @@ impl TempServer {
                 TablespaceRemap::new(&tablespace.location, &dir.join(tablespace.oid.to_string()))
             })
             .collect();
-        repository::map_tablespaces(tablespaces, &remaps)
+        Ok(repository::map_tablespaces(tablespaces, &remaps)?)
     }
 
     /// Returns the directory for the server's socket and for the socket that serves its WAL.

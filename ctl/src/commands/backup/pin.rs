@@ -153,7 +153,7 @@ mod tests {
     fn only_a_repository_without_the_backup_may_stay_unpinned() {
         let absent = || Error::Refused {
             name: String::new(),
-            why: String::new(),
+            why: repository::Refusal::NoSuchBackup,
         };
         let failed = Error::File {
             action: "write",

@@ -36,7 +36,7 @@ pub(super) fn map_locations(args: &Args, planned: &PreparedPlan) -> Result<Vec<T
     repository::map_tablespaces(&planned.sizes.1, &args.tablespace_map).map_err(|reason| {
         refused(
             "no-place",
-            reason,
+            reason.to_string(),
             "Run `pgctl restore --preview` to list the backup's tablespaces.",
         )
     })
@@ -49,8 +49,13 @@ pub(super) fn map_under(dir: &Path, planned: &PreparedPlan) -> Result<Vec<Tables
         .iter()
         .map(|space| TablespaceRemap::new(&space.location, &dir.join(space.oid.to_string())))
         .collect();
-    repository::map_tablespaces(spaces, &remaps)
-        .map_err(|reason| refused("no-place", reason, "Choose a shorter path for --scratch."))
+    repository::map_tablespaces(spaces, &remaps).map_err(|reason| {
+        refused(
+            "no-place",
+            reason.to_string(),
+            "Choose a shorter path for --scratch.",
+        )
+    })
 }
 
 /// Checks before anything is written that the target locations are usable and that each file system has enough space.
@@ -68,7 +73,7 @@ pub(super) fn check(
     check_places(into, places).map_err(|reason| {
         refused(
             "no-place",
-            reason,
+            reason.to_string(),
             "Check the locations with `pgctl restore --preview`, and change them with --tablespace-map.",
         )
     })?;

@@ -5,6 +5,7 @@
 //! included in full. Dropped files are simply absent.
 
 use crate::backup::backup_metadata::BackupMetadata;
+use crate::error::{ArchiveError, FileError, IncrementalError};
 use crate::restore::tablespaces::LOST_AND_FOUND;
 use agent_core::pg::Lsn;
 use ring::digest::{SHA256, digest};
@@ -52,7 +53,7 @@ struct HeaderReader(Vec<u8>);
 
 impl HeaderReader {
     /// Consumes the bytes of `piece` that belong to the header, and returns the header once it is complete.
-    fn feed(&mut self, piece: &mut &[u8]) -> Result<Option<Header>, String> {
+    fn feed(&mut self, piece: &mut &[u8]) -> Result<Option<Header>, IncrementalError> {
         while let missing @ 1.. = header_bytes(&self.0)? - self.0.len() {
             if piece.is_empty() {
                 return Ok(None);
@@ -64,7 +65,7 @@ impl HeaderReader {
         let count = read_u32(&self.0, 1) as usize;
         let pages: Vec<u32> = (0..count).map(|at| read_u32(&self.0, 3 + at)).collect();
         if pages.iter().any(|page| *page >= PAGES_MAX) || !pages.is_sorted_by(|a, b| a < b) {
-            return Err("incremental file has an invalid block list".to_owned());
+            return Err(IncrementalError::BlockList);
         }
         let truncation = read_u32(&self.0, 2);
         Ok(Some(Header { pages, truncation }))
@@ -89,7 +90,7 @@ struct ApplyState {
 }
 
 impl IncrementalFile {
-    pub(crate) fn open(path: &Path, mode: u32) -> Result<IncrementalFile, String> {
+    pub(crate) fn open(path: &Path, mode: u32) -> Result<IncrementalFile, FileError> {
         let file = os_account::scope(|| {
             File::options()
                 .write(true)
@@ -98,7 +99,7 @@ impl IncrementalFile {
                 .mode(mode)
                 .open(path)
         })
-        .map_err(|error| format!("could not open file \"{}\": {error}", path.display()))?;
+        .map_err(FileError::of("open file", path))?;
         Ok(IncrementalFile {
             file,
             header: HeaderReader::default(),
@@ -107,7 +108,7 @@ impl IncrementalFile {
     }
 
     /// Consumes the next bytes of the `INCREMENTAL.` file.
-    pub(crate) fn feed(&mut self, mut piece: &[u8]) -> Result<(), String> {
+    pub(crate) fn feed(&mut self, mut piece: &[u8]) -> Result<(), IncrementalError> {
         if self.state.is_none() {
             self.state = self.header.feed(&mut piece)?.map(|header| ApplyState {
                 length: header.length(),
@@ -118,24 +119,20 @@ impl IncrementalFile {
         self.write(piece)
     }
 
-    fn write(&mut self, mut piece: &[u8]) -> Result<(), String> {
+    fn write(&mut self, mut piece: &[u8]) -> Result<(), IncrementalError> {
         let Some(state) = &mut self.state else {
             return Ok(());
         };
         while !piece.is_empty() {
             let index = usize::try_from(state.written_bytes / PAGE_BYTES).unwrap_or(usize::MAX);
-            let page = state
-                .pages
-                .get(index)
-                .ok_or("incremental file has more blocks than its header lists")?;
+            let page = state.pages.get(index).ok_or(IncrementalError::ExtraBlocks)?;
             let page_offset = state.written_bytes % PAGE_BYTES;
             let page_remaining = usize::try_from(PAGE_BYTES - page_offset).unwrap_or(0);
             let (chunk, rest) = piece.split_at(piece.len().min(page_remaining));
             let at = u64::from(*page) * PAGE_BYTES + page_offset;
             self.file
                 .seek(SeekFrom::Start(at))
-                .and_then(|_| self.file.write_all(chunk))
-                .map_err(|error| error.to_string())?;
+                .and_then(|_| self.file.write_all(chunk))?;
             state.written_bytes += chunk.len() as u64;
             piece = rest;
         }
@@ -143,29 +140,29 @@ impl IncrementalFile {
     }
 
     /// Checks that the input was complete, and sets the file's final length.
-    pub(crate) fn finish(self) -> Result<(), String> {
-        let state = self.state.ok_or("incremental file header is truncated")?;
+    pub(crate) fn finish(self) -> Result<(), IncrementalError> {
+        let state = self.state.ok_or(IncrementalError::HeaderTruncated)?;
         if state.written_bytes != state.pages.len() as u64 * PAGE_BYTES {
-            return Err("incremental file has fewer blocks than its header lists".to_owned());
+            return Err(IncrementalError::MissingBlocks);
         }
         // This truncates the file, or extends it with pages that were never written.
         self.file
             .set_len(u64::from(state.length) * PAGE_BYTES)
-            .map_err(|error| error.to_string())
+            .map_err(IncrementalError::Io)
     }
 }
 
 /// Returns the header's length, or a lower bound while its fixed part is incomplete.
-fn header_bytes(header: &[u8]) -> Result<usize, String> {
+fn header_bytes(header: &[u8]) -> Result<usize, IncrementalError> {
     if header.len() < 12 {
         return Ok(12);
     }
     if read_u32(header, 0) != MAGIC {
-        return Err("incremental file has an invalid magic number".to_owned());
+        return Err(IncrementalError::Magic);
     }
     let (count, length) = (read_u32(header, 1), read_u32(header, 2));
     if count > PAGES_MAX || length > PAGES_MAX {
-        return Err("incremental file has an invalid block list".to_owned());
+        return Err(IncrementalError::BlockList);
     }
     let bytes = 12 + 4 * count as usize;
     // If pages follow, the header is padded to a page boundary.
@@ -183,27 +180,26 @@ fn read_u32(bytes: &[u8], index: usize) -> u32 {
 }
 
 /// Checks that the restored `backup_label` belongs to an incremental backup based on `parent`.
-pub(crate) fn check_parent(data_dir: &Path, parent: &BackupMetadata) -> Result<(), String> {
-    let label =
-        os_account::read_to_string(data_dir.join(LABEL)).map_err(|error| format!("{LABEL}: {error}"))?;
+pub(crate) fn check_parent(data_dir: &Path, parent: &BackupMetadata) -> Result<(), ArchiveError> {
+    let label = os_account::read_to_string(data_dir.join(LABEL)).map_err(FileError::at(LABEL))?;
     let from = label
         .lines()
         .find_map(|line| line.strip_prefix("INCREMENTAL FROM LSN: "))
         .and_then(|lsn| lsn.trim().parse::<Lsn>().ok());
     if from != Some(parent.start) {
-        let from = from.map_or("none".to_owned(), |from| from.to_string());
-        return Err(format!(
-            "incremental backup requires a parent with start LSN {from}, but backup \"{}\" starts at {}",
-            parent.id, parent.start
-        ));
+        return Err(ArchiveError::WrongParent {
+            required: from,
+            parent: parent.id.clone(),
+            start: parent.start,
+        });
     }
     Ok(())
 }
 
 /// Removes the files that the newer backup does not list, because they were dropped. At the top of a tablespace, which
 /// is reached through a link, unlisted entries are kept, because they may belong to other clusters.
-pub(crate) fn remove_all_but(dir: &Path, listed: &BTreeSet<PathBuf>) -> Result<(), String> {
-    let failed = |error: std::io::Error| format!("{}: {error}", dir.display());
+pub(crate) fn remove_all_but(dir: &Path, listed: &BTreeSet<PathBuf>) -> Result<(), FileError> {
+    let failed = FileError::at(dir);
     let is_link = dir.is_symlink();
     for entry in fs::read_dir(dir).map_err(failed)? {
         let path = entry.map_err(failed)?.path();
@@ -228,31 +224,30 @@ pub(crate) fn remove_all_but(dir: &Path, listed: &BTreeSet<PathBuf>) -> Result<(
 
 /// Rewrites `backup_label` and the manifest as those of a full backup. PostgreSQL does not start from an incremental
 /// backup, and the manifest must list the combined files.
-pub(crate) fn convert_to_full(into: &Path, changed: &BTreeSet<String>) -> Result<(), String> {
+pub(crate) fn convert_to_full(into: &Path, changed: &BTreeSet<String>) -> Result<(), FileError> {
     let label = into.join(LABEL);
-    let text = os_account::read_to_string(&label).map_err(|error| format!("{LABEL}: {error}"))?;
+    let text = os_account::read_to_string(&label).map_err(FileError::at(LABEL))?;
     let full_label: String = text
         .split_inclusive('\n')
         .filter(|line| !line.starts_with("INCREMENTAL FROM "))
         .collect();
-    os_account::write(&label, full_label).map_err(|error| format!("{LABEL}: {error}"))?;
+    os_account::write(&label, full_label).map_err(FileError::at(LABEL))?;
     let path = into.join(MANIFEST);
-    let text = os_account::read_large(&path).map_err(|error| format!("{MANIFEST}: {error}"))?;
+    let text = os_account::read_large(&path).map_err(FileError::at(MANIFEST))?;
     let mut manifest: Manifest =
-        serde_json::from_slice(&text).map_err(|error| format!("{MANIFEST}: {error}"))?;
+        serde_json::from_slice(&text).map_err(|error| FileError::at(MANIFEST)(error.into()))?;
     drop(text);
     for file in &mut manifest.files {
         let Some(listed) = &file.path else { continue };
         let name = target_path(listed).unwrap_or_else(|| listed.clone());
         if changed.contains(&name) || name == LABEL {
-            let (bytes, sum) =
-                size_and_checksum(&into.join(&name)).map_err(|error| format!("{name}: {error}"))?;
+            let (bytes, sum) = size_and_checksum(&into.join(&name)).map_err(FileError::at(&name))?;
             (file.path, file.bytes) = (Some(name), bytes);
             (file.algorithm, file.checksum) = (Some("CRC32C".to_owned()), Some(sum));
         }
     }
-    let serialized = serialize_manifest(&manifest).map_err(|error| format!("{MANIFEST}: {error}"))?;
-    os_account::write(&path, serialized).map_err(|error| format!("{MANIFEST}: {error}"))
+    let serialized = serialize_manifest(&manifest).map_err(|error| FileError::at(MANIFEST)(error.into()))?;
+    os_account::write(&path, serialized).map_err(FileError::at(MANIFEST))
 }
 
 #[derive(Deserialize)]
@@ -359,7 +354,7 @@ mod tests {
 
     /// Applies `incremental`, in chunks of `step` bytes, to a file with one page per fill byte in `before`. Returns the
     /// fill byte of each resulting page.
-    fn applied(before: &[u8], incremental: &[u8], step: usize) -> Result<Vec<u8>, String> {
+    fn applied(before: &[u8], incremental: &[u8], step: usize) -> Result<Vec<u8>, IncrementalError> {
         let dir = tempfile::tempdir().expect("create a temporary directory");
         let path = dir.path().join("1259");
         let pages: Vec<u8> = before
@@ -367,7 +362,7 @@ mod tests {
             .flat_map(|fill| vec![*fill; PAGE_BYTES as usize])
             .collect();
         fs::write(&path, pages).expect("write the parent's file");
-        let mut file = IncrementalFile::open(&path, 0o600)?;
+        let mut file = IncrementalFile::open(&path, 0o600).expect("open the parent's file");
         for piece in incremental.chunks(step) {
             file.feed(piece)?;
         }
@@ -399,12 +394,12 @@ mod tests {
                 ("longer by nothing", vec![], 4, vec![1, 2, 3, 0]),
             ] {
                 let found = applied(&[1, 2, 3], &incremental_file(&pages, length), step);
-                assert_eq!(found, Ok(after), "{case}, in steps of {step}");
+                assert_eq!(found.expect(case), after, "{case}, in steps of {step}");
             }
         }
         assert_eq!(
-            applied(&[], &incremental_file(&[(0, 7)], 1), 512),
-            Ok(vec![7]),
+            applied(&[], &incremental_file(&[(0, 7)], 1), 512).expect("apply the file"),
+            vec![7],
             "a new file"
         );
     }

@@ -12,7 +12,7 @@ pub(super) mod tar;
 pub(super) mod unreliable;
 pub(super) mod uploads;
 
-use crate::error::Error;
+use crate::error::{ArchiveError, EncodeError, Error, Refusal};
 use crate::format::envelope::{CONTENT_MAX, Kind, hash};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
@@ -20,7 +20,6 @@ use crate::restore::delta_restore::CONTROL_FILE;
 use crate::restore::tablespaces;
 use crate::store::WRITE_MAX;
 use agent_core::pg::{Lsn, SystemId, TimelineId};
-use agent_core::units::Size;
 use backup_metadata::{BackupMetadata, BlockIndexInfo, combined_hash};
 use blocks::{BlockMap, InterruptedBackup, MANIFEST, Mode, Splitter};
 use control_file::ControlCheck;
@@ -290,8 +289,8 @@ impl BackupWriter {
                 ..blocks
             }),
         };
-        let json =
-            serde_json::to_vec_pretty(&entry).map_err(|error| self.stores.refused(error.to_string()))?;
+        let json = serde_json::to_vec_pretty(&entry)
+            .map_err(|error| self.stores.refused(EncodeError::Json(error)))?;
         for repository in self.stores.repositories.iter() {
             let key = incarnation.backup(id);
             let create =
@@ -305,14 +304,14 @@ impl BackupWriter {
         Ok(entry)
     }
 
-    /// Returns an error message if retention has begun to delete this backup or its parent. Retention creates a
+    /// Returns the reason to fail if retention has begun to delete this backup or its parent. Retention creates a
     /// deletion marker before it checks for this backup's metadata, and removes the marker only after the deletion. So
     /// either retention sees the metadata, or this check sees the deletion.
     async fn check_concurrent_deletion(
         &self,
         repository: &Repository,
         entry: &BackupMetadata,
-    ) -> Result<Option<String>, Error> {
+    ) -> Result<Option<Refusal>, Error> {
         let (incarnation, id) = (&self.identity.incarnation, &self.identity.id);
         let is_being_deleted = repository.exists(&incarnation.deletion_marker(id)).await?;
         let first = entry.parts.iter().position(|part| part.exists());
@@ -322,17 +321,12 @@ impl BackupWriter {
                     .exists(&incarnation.part(id, first.unwrap_or(0)))
                     .await?)
         {
-            return Ok(Some(
-                "the backup ran for so long that retention deleted it as abandoned".to_owned(),
-            ));
+            return Ok(Some(Refusal::DeletedAsAbandoned));
         }
         if let Some(parent) = &self.identity.parent {
             let is_being_deleted = repository.exists(&incarnation.deletion_marker(parent)).await?;
             if is_being_deleted || !repository.exists(&incarnation.backup(parent)).await? {
-                return Ok(Some(format!(
-                    "parent backup \"{parent}\" was deleted during this incremental backup; take a full \
-                     backup"
-                )));
+                return Ok(Some(Refusal::ParentDeleted(parent.clone())));
             }
         }
         Ok(None)
@@ -347,12 +341,12 @@ struct ArchiveVisitors {
 }
 
 impl Visitor for ArchiveVisitors {
-    fn begin(&mut self, entry: &Entry) -> Result<(), String> {
+    fn begin(&mut self, entry: &Entry) -> Result<(), ArchiveError> {
         self.manifest.begin(entry)?;
         self.splitter.begin(entry)
     }
 
-    fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), String> {
+    fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), ArchiveError> {
         if entry.path == CONTROL_FILE {
             self.control_file.extend_from_slice(piece);
         }
@@ -360,7 +354,7 @@ impl Visitor for ArchiveVisitors {
         self.splitter.content(entry, piece)
     }
 
-    fn end(&mut self, entry: &Entry) -> Result<(), String> {
+    fn end(&mut self, entry: &Entry) -> Result<(), ArchiveError> {
         self.splitter.end(entry)
     }
 
@@ -377,7 +371,7 @@ struct ManifestCollector {
 }
 
 impl Visitor for ManifestCollector {
-    fn begin(&mut self, entry: &Entry) -> Result<(), String> {
+    fn begin(&mut self, entry: &Entry) -> Result<(), ArchiveError> {
         match &entry.kind {
             EntryKind::Link(to) => self.tablespaces.record_link(&entry.path, to),
             EntryKind::File | EntryKind::Directory => {
@@ -387,21 +381,20 @@ impl Visitor for ManifestCollector {
         }
     }
 
-    fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), String> {
+    fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), ArchiveError> {
         if entry.path == MANIFEST {
             if self.manifest.len() + piece.len() > CONTENT_MAX {
                 // The manifest is stored as one object. PostgreSQL writes about 170 bytes per file.
-                return Err(format!(
-                    "backup manifest exceeds {}: the server has too many files (tables, partitions, indexes)",
-                    Size(CONTENT_MAX as u64)
-                ));
+                return Err(ArchiveError::ManifestTooLarge {
+                    limit: CONTENT_MAX as u64,
+                });
             }
             self.manifest.extend_from_slice(piece);
         }
         Ok(())
     }
 
-    fn end(&mut self, _: &Entry) -> Result<(), String> {
+    fn end(&mut self, _: &Entry) -> Result<(), ArchiveError> {
         Ok(())
     }
 }
@@ -415,7 +408,7 @@ struct WalRange {
 
 impl ManifestCollector {
     /// Returns the WAL range that the backup needs according to the manifest, and the manifest's hash.
-    fn range(&self) -> Result<(WalRange, String), String> {
+    fn range(&self) -> Result<(WalRange, String), ArchiveError> {
         #[derive(Deserialize)]
         struct Manifest {
             #[serde(rename = "WAL-Ranges")]
@@ -431,14 +424,14 @@ impl ManifestCollector {
             end: Lsn,
         }
         if self.manifest.is_empty() {
-            return Err("tar archive has no backup_manifest: PostgreSQL 13 or later is required".to_owned());
+            return Err(ArchiveError::NoManifest);
         }
-        let manifest: Manifest = serde_json::from_slice(&self.manifest)
-            .map_err(|error| format!("could not parse backup_manifest: {error}"))?;
+        let manifest: Manifest =
+            serde_json::from_slice(&self.manifest).map_err(ArchiveError::InvalidManifest)?;
         let newest = manifest.ranges.iter().max_by_key(|range| range.timeline);
         let oldest = manifest.ranges.iter().min_by_key(|range| range.timeline);
         let (Some(newest), Some(oldest)) = (newest, oldest) else {
-            return Err("backup_manifest contains no WAL range".to_owned());
+            return Err(ArchiveError::NoWalRange);
         };
         let range = WalRange {
             timeline: TimelineId(newest.timeline),

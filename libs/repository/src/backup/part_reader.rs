@@ -4,7 +4,7 @@
 //! The content is not checked against the object's hash. The caller checks each block against the part's index.
 
 use crate::backup::backup_metadata::Part;
-use crate::error::Error;
+use crate::error::{Damage, Error};
 use crate::format::cipher::{self, Secret};
 use crate::format::codec::{Codec, FRAME_BYTES};
 use crate::format::envelope::{self, HEADER_MAX, Header};
@@ -124,8 +124,8 @@ fn stored_ranges(header: &Header, frames: &[Range<u64>]) -> Vec<Range<u64>> {
 }
 
 impl FetchedPart {
-    /// Decrypts the fetched ranges. An error describes damage in the part.
-    pub(crate) fn open(self) -> Result<PartReader, String> {
+    /// Decrypts the fetched ranges.
+    pub(crate) fn open(self) -> Result<PartReader, Damage> {
         let FetchedPart {
             header,
             header_line,
@@ -136,7 +136,7 @@ impl FetchedPart {
             for piece in &mut pieces {
                 let opened =
                     cipher::open_range(key, &cipher.salt, &header_line, piece.0, &piece.1, header.stored);
-                let (start, plain) = opened.ok_or("could not decrypt object")?;
+                let (start, plain) = opened.ok_or(Damage::Decrypt)?;
                 *piece = (start, plain.into());
             }
         }
@@ -146,7 +146,7 @@ impl FetchedPart {
             content = header
                 .codec
                 .decompress(payload, header.bytes as usize)
-                .map_err(decompression_error)?;
+                .map_err(Damage::Decompress)?;
         }
         Ok(PartReader {
             header,
@@ -170,9 +170,8 @@ pub(crate) struct PartReader {
 }
 
 impl PartReader {
-    /// Returns the content of `range`, which must be within a fetched range. An error describes damage in the part.
-    pub(crate) fn read(&mut self, range: Range<u64>) -> Result<&[u8], String> {
-        let truncated = || "object is truncated".to_owned();
+    /// Returns the content of `range`, which must be within a fetched range.
+    pub(crate) fn read(&mut self, range: Range<u64>) -> Result<&[u8], Damage> {
         if let Some(offsets) = &self.offsets {
             let frames = frames_of(&range);
             let start = frames.start * FRAME_BYTES as u64;
@@ -186,22 +185,18 @@ impl PartReader {
                 let (from, to) = offsets
                     .get(frame)
                     .zip(offsets.get(frame + 1))
-                    .ok_or_else(truncated)?;
+                    .ok_or(Damage::Truncated)?;
                 let mut pieces = self.pieces.iter();
                 let stored = pieces
                     .find_map(|(at, bytes)| bytes.get(from.checked_sub(*at)? as usize..(to - at) as usize));
                 let bytes = (self.header.bytes as usize - frame * FRAME_BYTES).min(FRAME_BYTES);
                 let codec = self.header.codec;
                 codec
-                    .append_frame(stored.ok_or_else(truncated)?, bytes, &mut self.content)
-                    .map_err(decompression_error)?;
+                    .append_frame(stored.ok_or(Damage::Truncated)?, bytes, &mut self.content)
+                    .map_err(Damage::Decompress)?;
             }
         }
         let within = (range.start - self.start) as usize..(range.end - self.start) as usize;
-        self.content.get(within).ok_or_else(truncated)
+        self.content.get(within).ok_or(Damage::Truncated)
     }
-}
-
-fn decompression_error(error: std::io::Error) -> String {
-    format!("could not decompress object: {error}")
 }

@@ -1,5 +1,6 @@
 //! A streaming parser for the ustar archives that PostgreSQL sends for a base backup.
 
+use crate::error::ArchiveError;
 use crate::store::WRITE_MAX;
 
 /// The size of a header, and the alignment of file content.
@@ -25,9 +26,9 @@ pub(crate) enum EntryKind {
 
 /// Receives each entry of an archive: `begin`, then `content` in chunks of at most [`WRITE_MAX`] bytes, then `end`.
 pub(crate) trait Visitor {
-    fn begin(&mut self, entry: &Entry) -> Result<(), String>;
-    fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), String>;
-    fn end(&mut self, entry: &Entry) -> Result<(), String>;
+    fn begin(&mut self, entry: &Entry) -> Result<(), ArchiveError>;
+    fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), ArchiveError>;
+    fn end(&mut self, entry: &Entry) -> Result<(), ArchiveError>;
     /// Receives the bytes that are not content: headers and padding.
     fn framing(&mut self, _: &[u8]) {}
 }
@@ -47,7 +48,7 @@ pub(crate) struct TarParser {
 
 impl TarParser {
     /// Parses the next bytes of the archive.
-    pub(crate) fn feed(&mut self, mut bytes: &[u8], visitor: &mut impl Visitor) -> Result<(), String> {
+    pub(crate) fn feed(&mut self, mut bytes: &[u8], visitor: &mut impl Visitor) -> Result<(), ArchiveError> {
         while !bytes.is_empty() {
             if let Some(entry) = &self.current
                 && self.remaining > 0
@@ -77,26 +78,26 @@ impl TarParser {
     }
 
     /// Checks that the archive is complete.
-    pub(crate) fn finish(&self) -> Result<(), String> {
+    pub(crate) fn finish(&self) -> Result<(), ArchiveError> {
         // pg_basebackup 13 and 14 do not pad the manifest that they append, so the second of the two
         // terminating zero blocks is incomplete.
         let is_trailer = self.ended && self.header.iter().all(|byte| *byte == 0);
         if self.current.is_some() || self.remaining > 0 || !(self.header.is_empty() || is_trailer) {
-            return Err("tar archive ends in the middle of a file".to_owned());
+            return Err(ArchiveError::TruncatedFile);
         }
         if !self.ended {
-            return Err("tar archive is truncated: end marker is missing".to_owned());
+            return Err(ArchiveError::NoEndMarker);
         }
         Ok(())
     }
 
-    fn process_header(&mut self, header: &[u8], visitor: &mut impl Visitor) -> Result<(), String> {
+    fn process_header(&mut self, header: &[u8], visitor: &mut impl Visitor) -> Result<(), ArchiveError> {
         if header.iter().all(|byte| *byte == 0) {
             self.ended = true;
             return Ok(());
         }
         if self.ended {
-            return Err("tar archive has data after its end marker".to_owned());
+            return Err(ArchiveError::DataAfterEnd);
         }
         let entry = parse_header(header)?;
         self.remaining = entry.bytes;
@@ -106,7 +107,7 @@ impl TarParser {
         self.end_if_done(visitor)
     }
 
-    fn end_if_done(&mut self, visitor: &mut impl Visitor) -> Result<(), String> {
+    fn end_if_done(&mut self, visitor: &mut impl Visitor) -> Result<(), ArchiveError> {
         if self.remaining == 0
             && let Some(entry) = self.current.take()
         {
@@ -120,7 +121,7 @@ fn clamp_len(remaining: u64, available: usize) -> usize {
     usize::try_from(remaining).unwrap_or(usize::MAX).min(available)
 }
 
-fn parse_header(header: &[u8]) -> Result<Entry, String> {
+fn parse_header(header: &[u8]) -> Result<Entry, ArchiveError> {
     let sum: u64 = header
         .iter()
         .enumerate()
@@ -128,7 +129,7 @@ fn parse_header(header: &[u8]) -> Result<Entry, String> {
         .map(u64::from)
         .sum();
     if parse_number(&header[148..156]) != Some(sum) {
-        return Err("incorrect checksum in tar header".to_owned());
+        return Err(ArchiveError::HeaderChecksum);
     }
     let name = parse_text(&header[..100])?;
     let prefix = parse_text(&header[345..500])?;
@@ -138,7 +139,10 @@ fn parse_header(header: &[u8]) -> Result<Entry, String> {
         format!("{prefix}/{name}")
     };
     let path = sanitize_path(&path)?;
-    let invalid = |what: &str| format!("invalid {what} in tar header of \"{path}\"");
+    let invalid = |field| ArchiveError::HeaderField {
+        field,
+        path: path.clone(),
+    };
     let mode = parse_number(&header[100..108]).ok_or_else(|| invalid("mode"))?;
     let bytes = parse_number(&header[124..136]).ok_or_else(|| invalid("size"))?;
     let kind = match header[156] {
@@ -146,10 +150,10 @@ fn parse_header(header: &[u8]) -> Result<Entry, String> {
         b'5' => EntryKind::Directory,
         b'2' => EntryKind::Link(parse_text(&header[157..257])?),
         other => {
-            return Err(format!(
-                "tar entry \"{path}\" has unsupported type {:?}",
-                char::from(other)
-            ));
+            return Err(ArchiveError::UnsupportedType {
+                path,
+                flag: char::from(other),
+            });
         }
     };
     Ok(Entry {
@@ -161,22 +165,22 @@ fn parse_header(header: &[u8]) -> Result<Entry, String> {
 }
 
 /// Normalizes a path, and rejects one that could escape the destination directory.
-pub(crate) fn sanitize_path(path: &str) -> Result<String, String> {
+pub(crate) fn sanitize_path(path: &str) -> Result<String, ArchiveError> {
     let components: Vec<&str> = path
         .split('/')
         .filter(|component| !component.is_empty() && *component != ".")
         .collect();
     if path.starts_with('/') || components.contains(&"..") {
-        return Err(format!("path {path:?} is outside the data directory"));
+        return Err(ArchiveError::UnsafePath(path.to_owned()));
     }
     Ok(components.join("/"))
 }
 
-fn parse_text(field: &[u8]) -> Result<String, String> {
+fn parse_text(field: &[u8]) -> Result<String, ArchiveError> {
     let end = field.iter().position(|byte| *byte == 0).unwrap_or(field.len());
     std::str::from_utf8(&field[..end])
         .map(str::to_owned)
-        .map_err(|_| "file name in tar archive is not valid UTF-8".to_owned())
+        .map_err(|_| ArchiveError::NameEncoding)
 }
 
 /// Parses a numeric field: octal digits, or a binary number if the highest bit is set.
@@ -228,11 +232,11 @@ pub(crate) mod tests {
     struct EntryRecorder(Vec<(String, Vec<u8>)>);
 
     impl Visitor for EntryRecorder {
-        fn begin(&mut self, entry: &Entry) -> Result<(), String> {
+        fn begin(&mut self, entry: &Entry) -> Result<(), ArchiveError> {
             self.0.push((entry.path.clone(), Vec::new()));
             Ok(())
         }
-        fn content(&mut self, _: &Entry, piece: &[u8]) -> Result<(), String> {
+        fn content(&mut self, _: &Entry, piece: &[u8]) -> Result<(), ArchiveError> {
             self.0
                 .last_mut()
                 .expect("an entry should have begun")
@@ -240,12 +244,12 @@ pub(crate) mod tests {
                 .extend_from_slice(piece);
             Ok(())
         }
-        fn end(&mut self, _: &Entry) -> Result<(), String> {
+        fn end(&mut self, _: &Entry) -> Result<(), ArchiveError> {
             Ok(())
         }
     }
 
-    fn parse_in_chunks(archive: &[u8], step: usize) -> Result<Vec<(String, Vec<u8>)>, String> {
+    fn parse_in_chunks(archive: &[u8], step: usize) -> Result<Vec<(String, Vec<u8>)>, ArchiveError> {
         let (mut parser, mut recorder) = (TarParser::default(), EntryRecorder::default());
         for piece in archive.chunks(step) {
             parser.feed(piece, &mut recorder)?;
@@ -320,14 +324,14 @@ pub(crate) mod tests {
     fn splits_large_file_into_bounded_chunks() {
         struct Longest(usize);
         impl Visitor for Longest {
-            fn begin(&mut self, _: &Entry) -> Result<(), String> {
+            fn begin(&mut self, _: &Entry) -> Result<(), ArchiveError> {
                 Ok(())
             }
-            fn content(&mut self, _: &Entry, piece: &[u8]) -> Result<(), String> {
+            fn content(&mut self, _: &Entry, piece: &[u8]) -> Result<(), ArchiveError> {
                 self.0 = self.0.max(piece.len());
                 Ok(())
             }
-            fn end(&mut self, _: &Entry) -> Result<(), String> {
+            fn end(&mut self, _: &Entry) -> Result<(), ArchiveError> {
                 Ok(())
             }
         }
@@ -343,7 +347,11 @@ pub(crate) mod tests {
     fn rejects_paths_outside_data_directory() {
         for path in ["../x", "/etc/passwd", "base/../../x"] {
             let archive = [entry(path, b'0', b"x"), vec![0; 1024]].concat();
-            assert!(parse_in_chunks(&archive, 512).is_err(), "{path}");
+            let parsed = parse_in_chunks(&archive, 512);
+            assert!(
+                matches!(parsed, Err(ArchiveError::UnsafePath(_))),
+                "{path}: {parsed:?}"
+            );
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::backup::backup_metadata::Part;
 use crate::backup::blocks::FinishedPart;
-use crate::error::Error;
+use crate::error::{Error, Refusal};
 use crate::format::envelope::{Kind, hash};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
@@ -48,7 +48,7 @@ impl UploadTargets {
     ) -> Result<EncodedObject, Error> {
         let hashed = content.clone();
         let hash = tokio::task::spawn_blocking(move || hash(&hashed)).await;
-        let hash = hash.map_err(|error| self.refused(error.to_string()))?;
+        let hash = hash.map_err(|error| self.refused(error))?;
         let mut objects = Vec::new();
         for repository in self.repositories.iter() {
             let object = repository.encode_object(
@@ -79,11 +79,8 @@ impl UploadTargets {
         Ok(encoded.hash)
     }
 
-    pub(crate) fn refused(&self, why: String) -> Error {
-        Error::Refused {
-            name: format!("backup \"{}\"", self.id),
-            why,
-        }
+    pub(crate) fn refused(&self, why: impl Into<Refusal>) -> Error {
+        Error::refused(format!("backup \"{}\"", self.id), why)
     }
 }
 
@@ -189,7 +186,7 @@ impl Uploads {
         };
         let outcome = oldest.await;
         self.in_flight.pop_front();
-        let (part, stored) = outcome.map_err(|error| targets.refused(error.to_string()))??;
+        let (part, stored) = outcome.map_err(|error| targets.refused(error))??;
         self.parts.push(part);
         self.stored_bytes += stored;
         Ok(())

@@ -236,8 +236,8 @@ fn fast_temp_dir() -> TempDir {
     created.expect("create a temporary directory")
 }
 
-fn write_recovery_signal(into: &Path) -> Result<(), String> {
-    fs::write(into.join(RECOVERY_SIGNAL), "").map_err(|error| error.to_string())
+fn write_recovery_signal(into: &Path) -> std::io::Result<()> {
+    fs::write(into.join(RECOVERY_SIGNAL), "")
 }
 
 /// Returns whether a server could start on the directory. If so, asserts that the restore is complete.

@@ -2,7 +2,7 @@
 
 use crate::backup::tar::{Entry, EntryKind, TarParser, Visitor};
 use crate::dump::{Dump, DumpWriter, read_dump};
-use crate::error::Error;
+use crate::error::{ArchiveError, Error, FileError, Refusal};
 use crate::repository::Repository;
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
@@ -36,20 +36,14 @@ pub async fn write_directory_dump(
             .and_then(|name| name.to_str())
             .unwrap_or_default();
         if !metadata.is_file() || name.is_empty() || name.len() >= 100 {
-            return Err(Error::Refused {
-                name: path.display().to_string(),
-                why: "unexpected file in a directory-format dump".to_owned(),
-            });
+            return Err(Error::refused(path.display(), Refusal::UnexpectedDumpFile));
         }
         writer.write(&tar_header(name, metadata.len())).await?;
         let mut remaining = metadata.len();
         while remaining > 0 {
             let length = file.read(&mut buffer).map_err(Error::file("read", &path))?;
             if length == 0 || length as u64 > remaining {
-                return Err(Error::Refused {
-                    name: path.display().to_string(),
-                    why: "file changed while being read".to_owned(),
-                });
+                return Err(Error::refused(path.display(), Refusal::FileChanged));
             }
             writer.write(&buffer[..length]).await?;
             remaining -= length as u64;
@@ -72,10 +66,9 @@ pub async fn extract_directory_dump(repository: &Repository, dump: &Dump, into: 
         walker.feed(bytes, &mut files).map_err(std::io::Error::other)
     })
     .await?;
-    walker.finish().map_err(|why| Error::Refused {
-        name: format!("dump \"{}\"", dump.id),
-        why,
-    })
+    walker
+        .finish()
+        .map_err(|why| Error::refused(format!("dump \"{}\"", dump.id), why))
 }
 
 struct FileExtractor {
@@ -93,9 +86,9 @@ impl FileExtractor {
 }
 
 impl Visitor for FileExtractor {
-    fn begin(&mut self, entry: &Entry) -> Result<(), String> {
+    fn begin(&mut self, entry: &Entry) -> Result<(), ArchiveError> {
         if entry.kind != EntryKind::File || entry.path.contains('/') {
-            return Err(format!("unexpected entry \"{}\" in dump", entry.path));
+            return Err(ArchiveError::UnexpectedDumpEntry(entry.path.clone()));
         }
         let path = self.into.join(&entry.path);
         let file = OpenOptions::new()
@@ -103,20 +96,16 @@ impl Visitor for FileExtractor {
             .create_new(true)
             .mode(0o600)
             .open(&path);
-        self.file = Some(file.map_err(|error| format!("{}: {error}", path.display()))?);
+        self.file = Some(file.map_err(FileError::at(&path))?);
         Ok(())
     }
 
-    fn content(&mut self, entry: &Entry, buffer: &[u8]) -> Result<(), String> {
-        match &mut self.file {
-            Some(file) => file
-                .write_all(buffer)
-                .map_err(|error| format!("{}: {error}", entry.path)),
-            None => Err(format!("file \"{}\" is not open", entry.path)),
-        }
+    fn content(&mut self, entry: &Entry, buffer: &[u8]) -> Result<(), ArchiveError> {
+        let file = self.file.as_mut().ok_or(ArchiveError::DataOutsideEntry)?;
+        Ok(file.write_all(buffer).map_err(FileError::at(&entry.path))?)
     }
 
-    fn end(&mut self, _: &Entry) -> Result<(), String> {
+    fn end(&mut self, _: &Entry) -> Result<(), ArchiveError> {
         self.file = None;
         Ok(())
     }
@@ -221,14 +210,14 @@ mod tests {
     fn tar_header_encodes_large_file_sizes() {
         struct EntryRecorder(Vec<(String, u64)>);
         impl Visitor for EntryRecorder {
-            fn begin(&mut self, entry: &Entry) -> Result<(), String> {
+            fn begin(&mut self, entry: &Entry) -> Result<(), ArchiveError> {
                 self.0.push((entry.path.clone(), entry.bytes));
                 Ok(())
             }
-            fn content(&mut self, _: &Entry, _: &[u8]) -> Result<(), String> {
+            fn content(&mut self, _: &Entry, _: &[u8]) -> Result<(), ArchiveError> {
                 Ok(())
             }
-            fn end(&mut self, _: &Entry) -> Result<(), String> {
+            fn end(&mut self, _: &Entry) -> Result<(), ArchiveError> {
                 Ok(())
             }
         }

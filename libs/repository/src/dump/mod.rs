@@ -3,7 +3,7 @@
 pub(super) mod directory_dump;
 
 use crate::backup::backup_metadata::Part;
-use crate::error::Error;
+use crate::error::{EncodeError, Error};
 use crate::format::envelope::{Kind, hash};
 use crate::format::keys::is_key_of;
 use crate::format::layout::IncarnationKey;
@@ -135,9 +135,8 @@ impl DumpWriter {
         }
         self.dump.ended_ms = ended_ms;
         self.dump.hash = self.hasher.finalize().to_hex().to_string();
-        let json = serde_json::to_vec_pretty(&self.dump).map_err(|error| Error::Refused {
-            name: format!("dump \"{}\"", self.dump.id),
-            why: error.to_string(),
+        let json = serde_json::to_vec_pretty(&self.dump).map_err(|error| {
+            Error::refused(format!("dump \"{}\"", self.dump.id), EncodeError::Json(error))
         })?;
         let key = self.incarnation.dump(&self.dump.id);
         for repository in &self.repositories {

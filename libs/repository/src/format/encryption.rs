@@ -4,7 +4,7 @@
 //! Each incarnation has its own record, because clusters can share a repository and rotate their keys independently.
 //! Versions up to 0.3.0 wrote no record, so the existence of data keys also proves encryption.
 
-use crate::error::Error;
+use crate::error::{EncodeError, Error, KeyProblem};
 use crate::format::envelope::{self, Encoding, Kind};
 use crate::format::keys::WrappedKey;
 use crate::format::layout::IncarnationKey;
@@ -23,21 +23,6 @@ const CONCURRENCY: usize = 16;
 struct Record {
     /// The ID of the current repository key.
     key: String,
-}
-
-/// Why a writer's key is rejected.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum KeyProblem {
-    #[error(
-        "the repository is encrypted, but no key is configured. Copy the key from a node that has it, set \
-         key_file in [[archive.repositories]], and restart the agent."
-    )]
-    Missing,
-    #[error(
-        "the current encryption key is {current}, but the configured key is {configured}. Install the current \
-         key. To change the repository's key instead, run \"pgctl repo rekey\"."
-    )]
-    Different { current: String, configured: String },
 }
 
 /// Accepts a writer that has one of the `current` keys, or any key if none is known.
@@ -83,14 +68,11 @@ pub(crate) async fn data_keys(
 
 /// Encodes the record that names `key_id` as the current key. The record itself is not encrypted.
 pub(crate) fn seal_record(key_id: &str) -> Result<Bytes, Error> {
-    let to_error = |why| Error::Refused {
-        name: "encryption record".to_owned(),
-        why,
-    };
+    let to_error = |why: EncodeError| Error::refused("encryption record", why);
     let record = Record {
         key: key_id.to_owned(),
     };
-    let json = serde_json::to_vec(&record).map_err(|error| to_error(error.to_string()))?;
+    let json = serde_json::to_vec(&record).map_err(|error| to_error(error.into()))?;
     let plain = Encoding::plain();
     let sealed = envelope::seal(Kind::Mark, "encryption", BTreeMap::new(), &json, None, &plain);
     sealed.map(Bytes::from).map_err(to_error)

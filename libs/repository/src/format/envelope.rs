@@ -3,9 +3,9 @@
 //! The header is `pgctl-object 1 CRC32C JSON` and a newline. So `head -1` describes an object, and `tail -n +2 | zstd
 //! -d` extracts an unencrypted one.
 
+use crate::error::{Damage, EncodeError};
 use crate::format::cipher::{self, Secret};
 use crate::format::codec::Codec;
-use agent_core::units::Size;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -110,17 +110,16 @@ pub(crate) fn seal(
     content: &[u8],
     known_hash: Option<String>,
     encoding: &Encoding,
-) -> Result<Vec<u8>, String> {
+) -> Result<Vec<u8>, EncodeError> {
     let compressed = match kind == Kind::Part && content.len() <= FRAMED_MAX {
         true => encoding.codec.compress_frames(content, encoding.level),
         false => (encoding.codec.compress(content, encoding.level)).map(|payload| (payload, Vec::new())),
     };
-    let (payload, frames) = compressed.map_err(|error| format!("could not compress object: {error}"))?;
-    let no_random = || "could not generate random bytes".to_owned();
+    let (payload, frames) = compressed.map_err(EncodeError::Compress)?;
     let (cipher, stored) = match &encoding.key {
         None => (None, payload.len()),
         Some((key, _)) => {
-            let salt = cipher::salt().ok_or_else(no_random)?;
+            let salt = cipher::salt().ok_or(EncodeError::Random)?;
             let key = key.clone();
             (
                 Some(CipherHeader { key, salt }),
@@ -139,14 +138,14 @@ pub(crate) fn seal(
         cipher,
         about,
     };
-    let json = serde_json::to_string(&header).map_err(|error| error.to_string())?;
+    let json = serde_json::to_string(&header)?;
     let line = format!("{MAGIC}{:08x} {json}\n", crc32c::crc32c(json.as_bytes()));
     if line.len() > HEADER_MAX {
-        return Err(format!("object header is too long ({})", Size(line.len() as u64)));
+        return Err(EncodeError::HeaderTooLong(line.len() as u64));
     }
     let payload = match (&encoding.key, &header.cipher) {
         (Some((_, key)), Some(cipher)) => {
-            cipher::seal(key, &cipher.salt, line.as_bytes(), &payload).ok_or("could not encrypt object")?
+            cipher::seal(key, &cipher.salt, line.as_bytes(), &payload).ok_or(EncodeError::Encrypt)?
         }
         _ => payload,
     };
@@ -154,55 +153,51 @@ pub(crate) fn seal(
 }
 
 /// Parses the header at the start of `object`. Returns it with the offset of the payload.
-pub(crate) fn header(object: &[u8]) -> Result<(Header, usize), String> {
+pub(crate) fn header(object: &[u8]) -> Result<(Header, usize), Damage> {
     let end = object
         .iter()
         .take(HEADER_MAX)
         .position(|byte| *byte == b'\n')
-        .ok_or("object header is missing")?;
-    let line = std::str::from_utf8(&object[..end]).map_err(|_| "object header is not valid UTF-8")?;
-    let rest = line
-        .strip_prefix(MAGIC)
-        .ok_or("unrecognized object format, possibly from a newer pgctl version")?;
-    let (sum, json) = rest.split_once(' ').ok_or("object header is truncated")?;
+        .ok_or(Damage::NoHeader)?;
+    let line = std::str::from_utf8(&object[..end]).map_err(|_| Damage::HeaderEncoding)?;
+    let rest = line.strip_prefix(MAGIC).ok_or(Damage::UnknownFormat)?;
+    let (sum, json) = rest.split_once(' ').ok_or(Damage::HeaderTruncated)?;
     if u32::from_str_radix(sum, 16) != Ok(crc32c::crc32c(json.as_bytes())) {
-        return Err("incorrect checksum in object header".to_owned());
+        return Err(Damage::HeaderChecksum);
     }
-    let header: Header =
-        serde_json::from_str(json).map_err(|error| format!("invalid object header: {error}"))?;
+    let header: Header = serde_json::from_str(json).map_err(Damage::HeaderJson)?;
     Ok((header, end + 1))
 }
 
 /// Decodes `object` and verifies its content. `key` is required if the header names a data key.
-pub(crate) fn open(object: &[u8], key: Option<&Secret>) -> Result<(Header, Vec<u8>), String> {
+pub(crate) fn open(object: &[u8], key: Option<&Secret>) -> Result<(Header, Vec<u8>), Damage> {
     let (header, start) = header(object)?;
     let payload = &object[start..];
     if payload.len() as u64 != header.stored {
-        return Err(format!(
-            "payload size is {} bytes, expected {}",
-            payload.len(),
-            header.stored
-        ));
+        return Err(Damage::PayloadSize {
+            found: payload.len(),
+            expected: header.stored,
+        });
     }
     let bytes = usize::try_from(header.bytes)
         .ok()
         .filter(|bytes| *bytes <= CONTENT_MAX)
-        .ok_or("size in object header exceeds the maximum")?;
+        .ok_or(Damage::TooLarge)?;
     let opened = match &header.cipher {
         None => None,
         Some(cipher) => {
-            let key = key.ok_or("data key is missing")?;
+            let key = key.ok_or(Damage::NoDataKey)?;
             let opened = cipher::open(key, &cipher.salt, &object[..start], payload);
-            Some(opened.ok_or("could not decrypt object")?)
+            Some(opened.ok_or(Damage::Decrypt)?)
         }
     };
     let payload = opened.as_deref().unwrap_or(payload);
     let content = header
         .codec
         .decompress(payload, bytes)
-        .map_err(|error| format!("could not decompress object: {error}"))?;
+        .map_err(Damage::Decompress)?;
     if hash(&content) != header.hash {
-        return Err("content does not match its hash".to_owned());
+        return Err(Damage::Hash);
     }
     Ok((header, content))
 }

@@ -2,7 +2,7 @@
 //! encrypted) with it.
 
 use crate::config::RepositoryConfig;
-use crate::error::Error;
+use crate::error::{Error, KeyError};
 use crate::format::cipher::Secret;
 use crate::format::encryption::{data_keys, recorded_key, seal_record};
 use crate::format::envelope::{self, Encoding, Kind};
@@ -88,22 +88,20 @@ struct Rotation<'a> {
 impl Rotation<'_> {
     /// Decrypts a data key that still needs the old key. Returns `None` if it already uses the new key.
     fn pending(&self, key: &str, wrapped: Option<&WrappedKey>) -> Result<Option<Secret>, Error> {
-        let wrapped = wrapped.ok_or_else(|| {
-            self.error(format!(
-                "data key \"{key}\" is damaged: objects encrypted with it cannot be read"
-            ))
-        })?;
+        let wrapped =
+            wrapped.ok_or_else(|| Error::key(self.repository, KeyError::DataKeyDamaged(key.to_owned())))?;
         if self.new.unwrap_key(&wrapped.wrapped, name_of(key)).is_some() {
             return Ok(None);
         }
         let data = self.old.unwrap_key(&wrapped.wrapped, name_of(key));
         data.map(Some).ok_or_else(|| {
-            self.error(format!(
-                "data key \"{key}\" is encrypted with key {}, which is neither the new key {} nor the old key {}",
-                wrapped.by,
-                self.new.id(),
-                self.old.id()
-            ))
+            let why = KeyError::NeitherKey {
+                key: key.to_owned(),
+                by: wrapped.by.clone(),
+                new: self.new.id().into(),
+                old: self.old.id().into(),
+            };
+            Error::key(self.repository, why)
         })
     }
 
@@ -112,14 +110,9 @@ impl Rotation<'_> {
         let sealed = keys::wrap(&self.new, data, name).and_then(|json| {
             envelope::seal(Kind::Key, name, BTreeMap::new(), &json, None, &Encoding::plain())
         });
-        sealed.map(Bytes::from).map_err(|why| self.error(why))
-    }
-
-    fn error(&self, why: String) -> Error {
-        Error::Key {
-            repository: self.repository.to_owned(),
-            why,
-        }
+        sealed
+            .map(Bytes::from)
+            .map_err(|why| Error::key(self.repository, why))
     }
 }
 
@@ -134,16 +127,11 @@ async fn rotate(
     old: &Secret,
     mut progress: impl FnMut(Rekeyed),
 ) -> Result<Rekeyed, Error> {
-    let key_error = |why: String| Error::Key {
-        repository: config.name.clone(),
-        why,
-    };
+    let key_error = |why| Error::key(&config.name, why);
     let new = keys::load_repository_key(config)
         .await
         .map_err(key_error)?
-        .ok_or_else(|| {
-            key_error("no encryption key is configured; set the new key in the configuration".to_owned())
-        })?;
+        .ok_or_else(|| key_error(KeyError::NoNewKey))?;
     let new_id = new.id();
     let rotation = Rotation {
         repository: &config.name,

@@ -2,6 +2,7 @@
 //!
 //! Files are compared by content, because sizes, timestamps and names prove nothing.
 
+use crate::error::{DestinationError, FileError, TablespaceError};
 use crate::restore::tablespaces::{self, TablespaceMapping};
 use agent_core::pg::SystemId;
 use nix::fcntl::{Flock, FlockArg};
@@ -84,12 +85,9 @@ pub(crate) fn prepare(
     data_dir: &Path,
     system_id: SystemId,
     mappings: &[TablespaceMapping],
-) -> Result<Flock<File>, String> {
-    let failed = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
+) -> Result<Flock<File>, DestinationError> {
     if let Some(pid) = process_using(data_dir) {
-        return Err(format!(
-            "directory is in use by process {pid}; stop the server first"
-        ));
+        return Err(DestinationError::InUse { pid });
     }
     reject_symlinks(data_dir, &data_dir.join(tablespaces::PG_TBLSPC))?;
     check_tablespaces(data_dir, mappings)?;
@@ -102,25 +100,25 @@ pub(crate) fn prepare(
             .ok()
             .and_then(|text| text.trim().parse().ok())
             .map(SystemId),
-        Err(error) => return Err(failed(&control, error)),
+        Err(error) => return Err(FileError::at(&control)(error).into()),
     };
     match found {
         Some(found) if found == system_id => {}
         Some(found) => {
-            return Err(format!(
-                "data directory has system identifier {found}, but the backup has {system_id}; restore into \
-                 an empty directory"
-            ));
+            return Err(DestinationError::OtherSystem {
+                found,
+                expected: system_id,
+            });
         }
         None => {
-            return Err(
-                "directory is neither empty nor a data directory; restore into an empty directory".to_owned(),
-            );
+            return Err(DestinationError::NotDataDirectory);
         }
     }
     let lock = begin(data_dir, system_id)?;
     match os_account::remove_file(&control) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(&control, error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            return Err(FileError::at(&control)(error).into());
+        }
         Err(_) => {}
         // Otherwise a power loss could leave the old control file with new pages.
         Ok(()) => flush_directory(control.parent().unwrap_or(data_dir))?,
@@ -131,16 +129,16 @@ pub(crate) fn prepare(
             .iter()
             .any(|mapping| link == link_path(data_dir, mapping) && is_linked(data_dir, mapping))
         {
-            os_account::remove_file(&link).map_err(|error| failed(&link, error))?;
+            os_account::remove_file(&link).map_err(FileError::at(&link))?;
         }
     }
     Ok(lock)
 }
 
 /// Marks the directory as an unfinished restore. The returned lock excludes concurrent restores.
-pub(crate) fn begin(data_dir: &Path, system_id: SystemId) -> Result<Flock<File>, String> {
+pub(crate) fn begin(data_dir: &Path, system_id: SystemId) -> Result<Flock<File>, DestinationError> {
     let marker_path = data_dir.join(RESTORE_MARKER);
-    let failed = |error: io::Error| format!("could not write file \"{}\": {error}", marker_path.display());
+    let failed = FileError::of("write file", &marker_path);
     let open = || {
         File::options()
             .write(true)
@@ -150,8 +148,8 @@ pub(crate) fn begin(data_dir: &Path, system_id: SystemId) -> Result<Flock<File>,
     };
     let file = os_account::scope(open).map_err(failed)?;
     let mut file = Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| match errno {
-        nix::Error::EWOULDBLOCK => "another restore is writing to this directory".to_owned(),
-        errno => failed(errno.into()),
+        nix::Error::EWOULDBLOCK => DestinationError::Locked,
+        errno => failed(errno.into()).into(),
     })?;
     let text = format!("{system_id}\n");
     file.write_all(text.as_bytes())
@@ -168,10 +166,10 @@ pub fn is_interrupted(directory: &Path) -> bool {
     directory.join(RESTORE_MARKER).is_file() && !directory.join(CONTROL_FILE).exists()
 }
 
-fn flush_directory(directory: &Path) -> Result<(), String> {
+fn flush_directory(directory: &Path) -> Result<(), FileError> {
     os_account::open(directory)
         .and_then(|directory| directory.sync_all())
-        .map_err(|error| format!("could not flush \"{}\": {error}", directory.display()))
+        .map_err(FileError::of("flush", directory))
 }
 
 fn link_path(data_dir: &Path, mapping: &TablespaceMapping) -> PathBuf {
@@ -199,7 +197,7 @@ fn tablespace_links(data_dir: &Path) -> Vec<(PathBuf, Option<PathBuf>)> {
 
 /// Checks that the tablespace locations may be written. A location is overwritten only if `data_dir` links to it and no
 /// running server does. All other locations must be empty.
-fn check_tablespaces(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<(), String> {
+fn check_tablespaces(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<(), DestinationError> {
     let (linked, new): (Vec<TablespaceMapping>, Vec<TablespaceMapping>) = mappings
         .iter()
         .cloned()
@@ -213,12 +211,12 @@ fn check_tablespaces(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<
                 .any(|(_, target)| *target == location)
         };
         if let Some(pid) = find_process_by_cwd(uses) {
-            return Err(format!(
-                "tablespace {0} at \"{1}\" is in use by process {pid}; stop that server, or choose another \
-                 location with --tablespace-map {0}=DIR",
-                mapping.oid,
-                mapping.to.display()
-            ));
+            return Err(TablespaceError::InUse {
+                oid: mapping.oid,
+                location: mapping.to,
+                pid,
+            }
+            .into());
         }
         reject_symlinks(&mapping.to, Path::new(""))?;
     }
@@ -227,20 +225,18 @@ fn check_tablespaces(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<
 
 /// Flushes all restored files, then renames the control file into place. After a power loss, a server therefore cannot
 /// start on incomplete data.
-pub(crate) fn finish(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<(), String> {
-    let flush_error = |path: &Path| format!("could not flush \"{}\"", path.display());
+pub(crate) fn finish(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<(), FileError> {
     // A tablespace may be on a separate file system. Flushing a file system again is cheap.
     for path in std::iter::once(data_dir).chain(mappings.iter().map(|path| path.to.as_path())) {
         os_account::open(path)
             .and_then(|dir| Ok(nix::unistd::syncfs(dir)?))
-            .map_err(|error| format!("{}: {error}", flush_error(path)))?;
+            .map_err(FileError::of("flush", path))?;
     }
     let control = data_dir.join(CONTROL_FILE);
     os_account::rename(data_dir.join(NEXT_CONTROL_FILE), &control)
-        .map_err(|error| format!("{NEXT_CONTROL_FILE}: {error}"))?;
+        .map_err(FileError::at(NEXT_CONTROL_FILE))?;
     flush_directory(control.parent().unwrap_or(data_dir))?;
-    os_account::remove_file(data_dir.join(RESTORE_MARKER))
-        .map_err(|error| format!("{RESTORE_MARKER}: {error}"))
+    os_account::remove_file(data_dir.join(RESTORE_MARKER)).map_err(FileError::at(RESTORE_MARKER))
 }
 
 /// Returns a process that uses the data directory. PostgreSQL processes have it as their working directory.
@@ -261,8 +257,8 @@ fn find_process_by_cwd(predicate: impl Fn(&Path) -> bool) -> Option<i32> {
 
 /// Rejects symbolic links, except directly in `allowed`, so that the restore cannot write or remove files outside the
 /// directory.
-fn reject_symlinks(dir: &Path, allowed: &Path) -> Result<(), String> {
-    let failed = |error: io::Error| format!("{}: {error}", dir.display());
+fn reject_symlinks(dir: &Path, allowed: &Path) -> Result<(), DestinationError> {
+    let failed = FileError::at(dir);
     for entry in fs::read_dir(dir).map_err(failed)? {
         let entry = entry.map_err(failed)?;
         if entry.file_name() == tablespaces::LOST_AND_FOUND {
@@ -270,11 +266,7 @@ fn reject_symlinks(dir: &Path, allowed: &Path) -> Result<(), String> {
         }
         let kind = entry.file_type().map_err(failed)?;
         if kind.is_symlink() && dir != allowed {
-            return Err(format!(
-                "\"{}\" is a symbolic link: delta restore does not follow links other than those \
-                 to tablespaces; restore into an empty directory",
-                entry.path().display()
-            ));
+            return Err(DestinationError::Symlink(entry.path()));
         }
         if kind.is_dir() {
             reject_symlinks(&entry.path(), allowed)?;
@@ -332,9 +324,18 @@ mod tests {
         fs::create_dir_all(into.join("global")).expect("create the data directory");
         let control = |id: u64| fs::write(into.join(CONTROL_FILE), [&id.to_le_bytes()[..], b"rest"].concat());
         let refused = |case: &str| prepare(&into, SystemId(7), &[]).expect_err(case);
-        assert!(refused("nobody's").contains("neither empty"));
+        assert!(matches!(
+            refused("no control file"),
+            DestinationError::NotDataDirectory
+        ));
         control(8).expect("write the control file");
-        assert!(refused("another system's").contains("system identifier 8"));
+        assert!(matches!(
+            refused("another cluster"),
+            DestinationError::OtherSystem {
+                found: SystemId(8),
+                ..
+            }
+        ));
         control(7).expect("written");
         let mut process = std::process::Command::new("sleep")
             .arg("600")
@@ -346,11 +347,11 @@ mod tests {
             assert!(begun.elapsed().as_secs() < 20, "the process did not start");
             std::thread::sleep(std::time::Duration::from_millis(5));
         }
-        assert!(refused("in use").contains("stop the server"));
+        assert!(matches!(refused("in use"), DestinationError::InUse { .. }));
         process.kill().expect("kill the process");
         process.wait().expect("wait for the process");
         std::os::unix::fs::symlink("/tmp", into.join("pg_wal")).expect("create the symbolic link");
-        assert!(refused("a link").contains("is a symbolic link"));
+        assert!(matches!(refused("a link"), DestinationError::Symlink(_)));
         fs::remove_file(into.join("pg_wal")).expect("remove the symbolic link");
         prepare(&into, SystemId(7), &[])
             .expect("an unused directory with the same system identifier should be accepted");

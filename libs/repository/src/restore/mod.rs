@@ -20,7 +20,9 @@ use crate::backup::backup_metadata::{BackupMetadata, combined_hash};
 use crate::backup::blocks::{self, Seed};
 use crate::backup::incremental::{self, IncrementalFile};
 use crate::backup::tar::{Entry, EntryKind, Visitor};
-use crate::error::Error;
+use crate::error::{
+    ArchiveError, DestinationError, Error, FileError, IncrementalError, Refusal, TablespaceError,
+};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::store::early_flush::EarlyFlush;
@@ -28,7 +30,7 @@ use delta_restore::{CONTROL_FILE, DeltaFile, NEXT_CONTROL_FILE};
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use tablespaces::{TablespaceLinks, TablespaceMapping};
@@ -73,28 +75,23 @@ pub async fn restore(
     backup: &BackupMetadata,
     mut destination: Destination<'_>,
     mut progress: impl FnMut(u64),
-    prepare_recovery: impl FnOnce(&Path) -> Result<(), String>,
+    prepare_recovery: impl FnOnce(&Path) -> io::Result<()>,
 ) -> Result<RestoreStats, Error> {
     let Destination {
         data_dir, mappings, ..
     } = destination;
-    let refused = |why: String| Error::Refused {
-        name: format!(
-            "cannot restore backup \"{}\" into \"{}\"",
-            backup.id,
-            data_dir.display()
-        ),
-        why,
-    };
+    let name = format!(
+        "cannot restore backup \"{}\" into \"{}\"",
+        backup.id,
+        data_dir.display()
+    );
+    let refused = |why: DestinationError| Error::refused(&name, why);
     let unmapped = backup
         .tablespaces
         .iter()
         .find(|tablespace| mappings.iter().all(|mapping| mapping.oid != tablespace.oid));
     if let Some(tablespace) = unmapped {
-        return Err(refused(format!(
-            "no location specified for tablespace {}",
-            tablespace.oid
-        )));
+        return Err(refused(TablespaceError::Unmapped { oid: tablespace.oid }.into()));
     }
     let chain = read_chain(repository, backup).await?;
     // A restore that was killed at its very start leaves only its marker, possibly empty.
@@ -102,17 +99,19 @@ pub async fn restore(
     let is_empty =
         entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == delta_restore::RESTORE_MARKER));
     let lock = if is_empty {
-        tablespaces::check(data_dir, mappings).and_then(|()| delta_restore::begin(data_dir, backup.system_id))
+        tablespaces::check(data_dir, mappings)
+            .map_err(DestinationError::Tablespace)
+            .and_then(|()| delta_restore::begin(data_dir, backup.system_id))
     } else if destination.delta || delta_restore::is_interrupted(data_dir) {
         delta_restore::prepare(data_dir, backup.system_id, mappings)
     } else {
-        Err("directory is not empty".to_owned())
+        Err(DestinationError::NotEmpty)
     };
     let _lock = lock.map_err(refused)?;
     destination.delta = !is_empty;
     os_account::set_permissions(data_dir, Permissions::from_mode(0o700))
         .map_err(Error::file("set permissions of", data_dir))?;
-    let links = TablespaceLinks::create(data_dir, mappings).map_err(refused)?;
+    let links = TablespaceLinks::create(data_dir, mappings).map_err(|error| refused(error.into()))?;
 
     let mut restored = None;
     if chain.iter().all(|entry| entry.blocks.is_some()) {
@@ -130,13 +129,13 @@ pub async fn restore(
         Some(stats) => stats,
         None => extract_archives(repository, &chain, &destination, links, progress).await?,
     };
-    prepare_recovery(data_dir).map_err(refused)?;
+    prepare_recovery(data_dir).map_err(|error| refused(DestinationError::PrepareRecovery(error)))?;
     // Flushing can block for a long time.
     let (owned_dir, mappings) = (data_dir.to_owned(), mappings.to_vec());
     let finished = tokio::task::spawn_blocking(move || delta_restore::finish(&owned_dir, &mappings)).await;
     finished
-        .unwrap_or_else(|error| Err(error.to_string()))
-        .map_err(refused)?;
+        .map_err(|error| Error::refused(&name, error))?
+        .map_err(|error| refused(error.into()))?;
     Ok(stats)
 }
 
@@ -147,7 +146,7 @@ pub async fn restore_into(
     data_dir: &Path,
     mappings: &[TablespaceMapping],
     progress: impl FnMut(u64),
-    prepare_recovery: impl FnOnce(&Path) -> Result<(), String>,
+    prepare_recovery: impl FnOnce(&Path) -> io::Result<()>,
 ) -> Result<RestoreStats, Error> {
     let (delta, seed) = (false, None);
     restore(
@@ -172,7 +171,7 @@ pub async fn restore_delta(
     data_dir: &Path,
     mappings: &[TablespaceMapping],
     progress: impl FnMut(u64),
-    prepare_recovery: impl FnOnce(&Path) -> Result<(), String>,
+    prepare_recovery: impl FnOnce(&Path) -> io::Result<()>,
 ) -> Result<RestoreStats, Error> {
     let (delta, seed) = (true, None);
     restore(
@@ -202,10 +201,7 @@ async fn extract_archives(
     let mut stats = RestoreStats::default();
     let mut parent: Option<&BackupMetadata> = None;
     for (index, entry) in chain.iter().enumerate() {
-        let failed = |why: String| Error::Refused {
-            name: format!("backup \"{}\"", entry.id),
-            why,
-        };
+        let failed = |why: ArchiveError| extraction_error(entry, why);
         let extractor = Extractor {
             data_dir: data_dir.to_owned(),
             is_delta: is_delta && index == 0,
@@ -216,15 +212,17 @@ async fn extract_archives(
             listed: link_paths(data_dir, mappings),
             changed: BTreeSet::new(),
             flush: EarlyFlush::start()
-                .map_err(|error| failed(format!("could not start flush thread: {error}")))?,
+                .map_err(ArchiveError::io("start flush thread"))
+                .map_err(failed)?,
             stats: RestoreStats::default(),
         };
         let extractor = extract_archive(repository, entry, extractor, &mut progress).await?;
         if let Some(parent) = parent {
             incremental::check_parent(data_dir, parent).map_err(failed)?;
-            incremental::remove_all_but(data_dir, &extractor.listed).map_err(failed)?;
+            incremental::remove_all_but(data_dir, &extractor.listed).map_err(|error| failed(error.into()))?;
             if extractor.is_last {
-                incremental::convert_to_full(data_dir, &extractor.changed).map_err(failed)?;
+                incremental::convert_to_full(data_dir, &extractor.changed)
+                    .map_err(|error| failed(error.into()))?;
             }
         }
         // Flushing can block.
@@ -232,9 +230,10 @@ async fn extract_archives(
         tokio::task::spawn_blocking(move || flush.finish())
             .await
             .unwrap_or_else(|error| Err(error.into()))
-            .map_err(|error| failed(format!("could not flush restored files to disk: {error}")))?;
+            .map_err(ArchiveError::io("flush restored files to disk"))
+            .map_err(failed)?;
         if extractor.is_delta {
-            incremental::remove_all_but(data_dir, &extractor.listed).map_err(failed)?;
+            incremental::remove_all_but(data_dir, &extractor.listed).map_err(|error| failed(error.into()))?;
         }
         links = extractor.links;
         stats.files = extractor.stats.files;
@@ -243,6 +242,18 @@ async fn extract_archives(
         parent = Some(entry);
     }
     Ok(stats)
+}
+
+fn extraction_error(backup: &BackupMetadata, why: ArchiveError) -> Error {
+    Error::refused(format!("backup \"{}\"", backup.id), Refusal::Archive(why))
+}
+
+/// Returns a function for `map_err` that adds the path of the `INCREMENTAL.` file.
+fn incremental_error(entry: &Entry) -> impl FnOnce(IncrementalError) -> ArchiveError {
+    |source| ArchiveError::Incremental {
+        path: entry.path.clone(),
+        source,
+    }
 }
 
 /// Returns the paths of the tablespace links, which must not be removed.
@@ -292,13 +303,11 @@ async fn extract_archive(
         let key = incarnation.backup(&backup.id);
         return Err(repository.damaged(&key, "part list does not match the hash of the backup"));
     }
-    let failed = |why: String| Error::Refused {
-        name: format!("backup \"{}\"", backup.id),
-        why,
-    };
+    let failed = |why: ArchiveError| extraction_error(backup, why);
     let mut parts = futures::stream::iter(fetches).buffered(PREFETCH_PARTS);
     let writer = WriteThread::spawn(extractor)
-        .map_err(|error| failed(format!("could not start writer thread: {error}")))?;
+        .map_err(ArchiveError::io("start writer thread"))
+        .map_err(failed)?;
     while let Some(content) = parts.try_next().await? {
         let bytes = content.len() as u64;
         if !writer.write(content).await {
@@ -337,7 +346,7 @@ enum OutputFile {
 }
 
 impl Extractor {
-    fn begin_file(&mut self, entry: &Entry) -> Result<OutputFile, String> {
+    fn begin_file(&mut self, entry: &Entry) -> Result<OutputFile, ArchiveError> {
         if (entry.path == CONTROL_FILE && !self.is_last) || self.links.is_skipped(&entry.path) {
             return Ok(OutputFile::Skipped);
         }
@@ -354,8 +363,7 @@ impl Extractor {
             CONTROL_FILE => self.data_dir.join(NEXT_CONTROL_FILE),
             path => self.data_dir.join(path),
         };
-        let create_error =
-            |error: std::io::Error| format!("could not create file \"{}\": {error}", path.display());
+        let create_error = |error| FileError::of("create file", &path)(error);
         if self.is_delta && path.is_file() {
             let existing = DeltaFile::open(&path, entry.mode & 0o700).map_err(create_error)?;
             self.listed.insert(path);
@@ -376,14 +384,12 @@ impl Extractor {
 }
 
 impl Visitor for Extractor {
-    fn begin(&mut self, entry: &Entry) -> Result<(), String> {
+    fn begin(&mut self, entry: &Entry) -> Result<(), ArchiveError> {
         match &entry.kind {
             EntryKind::Directory if self.links.is_skipped(&entry.path) => {}
             EntryKind::Directory => {
                 let path = self.data_dir.join(&entry.path);
-                let create_error = |error: std::io::Error| {
-                    format!("could not create directory \"{}\": {error}", path.display())
-                };
+                let create_error = |error| FileError::of("create directory", &path)(error);
                 os_account::create_dir_all(&path).map_err(create_error)?;
                 os_account::set_permissions(&path, Permissions::from_mode(0o700)).map_err(create_error)?;
                 self.listed.insert(path);
@@ -394,35 +400,33 @@ impl Visitor for Extractor {
         Ok(())
     }
 
-    fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), String> {
-        match self.open.as_mut().ok_or("unexpected data outside a tar entry")? {
+    fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), ArchiveError> {
+        match self.open.as_mut().ok_or(ArchiveError::DataOutsideEntry)? {
             OutputFile::New(file) => {
                 file.write_all(piece)
-                    .map_err(|error| format!("could not write file \"{}\": {error}", entry.path))?;
+                    .map_err(FileError::of("write file", &entry.path))?;
                 self.flush.record_write(file, piece.len() as u64);
             }
             OutputFile::Delta(existing) => existing
                 .feed(piece)
-                .map_err(|error| format!("could not write file \"{}\": {error}", entry.path))?,
-            OutputFile::Incremental(incremental) => incremental
-                .feed(piece)
-                .map_err(|error| format!("{}: {error}", entry.path))?,
+                .map_err(FileError::of("write file", &entry.path))?,
+            OutputFile::Incremental(incremental) => {
+                incremental.feed(piece).map_err(incremental_error(entry))?
+            }
             OutputFile::Skipped => {}
         }
         self.stats.bytes += piece.len() as u64;
         Ok(())
     }
 
-    fn end(&mut self, entry: &Entry) -> Result<(), String> {
+    fn end(&mut self, entry: &Entry) -> Result<(), ArchiveError> {
         if let Some(target) = self.open.take() {
             match target {
-                OutputFile::Incremental(incremental) => incremental
-                    .finish()
-                    .map_err(|error| format!("{}: {error}", entry.path))?,
+                OutputFile::Incremental(incremental) => {
+                    incremental.finish().map_err(incremental_error(entry))?
+                }
                 OutputFile::Delta(existing) => {
-                    self.stats.kept_bytes += existing
-                        .finish()
-                        .map_err(|error| format!("{}: {error}", entry.path))?;
+                    self.stats.kept_bytes += existing.finish().map_err(FileError::at(&entry.path))?;
                 }
                 OutputFile::New(_) | OutputFile::Skipped => {}
             }

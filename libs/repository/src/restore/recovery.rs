@@ -3,7 +3,7 @@
 //! Invariant: a file is reported as missing only if the plan allows it. PostgreSQL takes a missing file for the end of
 //! the archive, and would be promoted without the rest of its WAL.
 
-use crate::error::Error;
+use crate::error::{Error, Refusal};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::restore::restore_plan::{RecoveryTarget, RestorePlan};
@@ -239,10 +239,7 @@ impl RecoveryPlan {
                 &tablespace.location,
                 self.throw_away,
             )
-            .map_err(|why| Error::Refused {
-                name: segment.to_string(),
-                why,
-            })?;
+            .map_err(|why| Error::refused(segment, why))?;
         }
         Ok(())
     }
@@ -286,14 +283,7 @@ impl RecoveryPlan {
                 let json = serde_json::json!((segment.timeline, open)).to_string();
                 os_account::write(&path, json).map_err(Error::file("write", &path))
             }
-            Err(damage) => Err(Error::Refused {
-                name: segment.to_string(),
-                why: format!(
-                    "{damage}. Recovery stops here, because it could not reach the end of the archive. Restore from another \
-                     repository or a later backup, or accept the loss with a target before {}",
-                    damage.at
-                ),
-            }),
+            Err(damage) => Err(Error::refused(segment, Refusal::DamagedWal(damage))),
         }
     }
 

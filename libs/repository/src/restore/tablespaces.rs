@@ -2,6 +2,7 @@
 //! restore.
 
 use crate::backup::backup_metadata::BackupMetadata;
+use crate::error::{ArchiveError, FileError, RemapError, TablespaceError};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -38,9 +39,9 @@ pub struct TablespaceRemap {
 }
 
 impl FromStr for TablespaceRemap {
-    type Err = String;
+    type Err = RemapError;
 
-    fn from_str(text: &str) -> Result<TablespaceRemap, String> {
+    fn from_str(text: &str) -> Result<TablespaceRemap, RemapError> {
         let mut halves = vec![String::new()];
         let mut chars = text.chars().peekable();
         while let Some(character) = chars.next() {
@@ -52,13 +53,10 @@ impl FromStr for TablespaceRemap {
             }
         }
         let [old, new] = halves.as_slice() else {
-            return Err(r"expected OLD=NEW; write \= for an equals sign in a path".to_owned());
+            return Err(RemapError::Separator);
         };
         if old.is_empty() || new.is_empty() {
-            return Err(
-                "expected OLD=NEW, where OLD is the tablespace's location or OID and NEW is its new location"
-                    .to_owned(),
-            );
+            return Err(RemapError::EmptySide);
         }
         Ok(TablespaceRemap {
             old: old.clone(),
@@ -134,32 +132,26 @@ pub struct TablespaceMapping {
 pub fn map_tablespaces(
     tablespaces: &[Tablespace],
     remaps: &[TablespaceRemap],
-) -> Result<Vec<TablespaceMapping>, String> {
+) -> Result<Vec<TablespaceMapping>, TablespaceError> {
     for remap in remaps {
         if !tablespaces.iter().any(|tablespace| remap.matches(tablespace)) {
-            let known: Vec<String> = tablespaces
+            let known = tablespaces
                 .iter()
-                .map(|tablespace| format!("{} at {}", tablespace.oid, tablespace.location.display()))
-                .collect();
-            let known = match known.is_empty() {
-                true => "none outside of the data directory".to_owned(),
-                false => known.join(", "),
-            };
-            return Err(format!(
-                "the backup has no tablespace {}; it has {known}",
-                remap.old
-            ));
+                .map(|tablespace| (tablespace.oid, tablespace.location.clone()));
+            return Err(TablespaceError::Unknown {
+                name: remap.old.clone(),
+                known: known.collect(),
+            });
         }
     }
     let placed = tablespaces.iter().map(|tablespace| {
         let mut wanted = remaps.iter().filter(|remap| remap.matches(tablespace));
         let to = wanted.next().map_or(&tablespace.location, |remap| &remap.new);
         if wanted.next().is_some() {
-            return Err(format!(
-                "tablespace {} at \"{}\" is mapped twice",
-                tablespace.oid,
-                tablespace.location.display()
-            ));
+            return Err(TablespaceError::MappedTwice {
+                oid: tablespace.oid,
+                location: tablespace.location.clone(),
+            });
         }
         Ok(TablespaceMapping {
             oid: tablespace.oid,
@@ -171,25 +163,27 @@ pub fn map_tablespaces(
     placed.collect()
 }
 
-fn validate_location(path: &Path) -> Result<PathBuf, String> {
-    let display_path = path.display();
+fn validate_location(path: &Path) -> Result<PathBuf, TablespaceError> {
     if !path.is_absolute() {
-        return Err(format!("tablespace path \"{display_path}\" is not absolute"));
+        return Err(TablespaceError::RelativePath(path.to_owned()));
     }
     if path.components().any(|part| part == Component::ParentDir) {
-        return Err(format!("specify tablespace path \"{display_path}\" without `..`"));
+        return Err(TablespaceError::ParentComponent(path.to_owned()));
     }
-    let path = trimmed(path);
-    let is_invalid = path.to_str().is_none_or(|text| text.contains(['\n', '\r', '\'']));
-    if is_invalid || path.file_name().is_none() {
-        return Err(format!("invalid tablespace path \"{display_path}\""));
+    let location = trimmed(path);
+    let is_invalid = location
+        .to_str()
+        .is_none_or(|text| text.contains(['\n', '\r', '\'']));
+    if is_invalid || location.file_name().is_none() {
+        return Err(TablespaceError::InvalidPath(path.to_owned()));
     }
-    if path.as_os_str().len() > MAX_LOCATION_BYTES {
-        return Err(format!(
-            "tablespace path \"{display_path}\" is longer than {MAX_LOCATION_BYTES} bytes, which prevents base backups"
-        ));
+    if location.as_os_str().len() > MAX_LOCATION_BYTES {
+        return Err(TablespaceError::PathTooLong {
+            path: path.to_owned(),
+            limit: MAX_LOCATION_BYTES,
+        });
     }
-    Ok(path)
+    Ok(location)
 }
 
 /// Checks, before anything is written, that the data directory `data_dir` and the tablespace locations do not overlap, and
@@ -197,29 +191,24 @@ fn validate_location(path: &Path) -> Result<PathBuf, String> {
 ///
 /// # Errors
 /// Names the offending tablespace and the reason.
-pub fn check(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<(), String> {
-    let mut taken = vec![("the data directory".to_owned(), resolve_path(data_dir))];
+pub fn check(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<(), TablespaceError> {
+    let mut taken = vec![(None, resolve_path(data_dir))];
     for mapping in mappings {
-        let (to, resolved) = (mapping.to.display(), resolve_path(&mapping.to));
-        for (description, other) in &taken {
-            if resolved.starts_with(other) || other.starts_with(&resolved) {
-                return Err(format!(
-                    "tablespace {} at \"{to}\" overlaps {description} (\"{}\"); choose another location with \
-                     --tablespace-map {}=DIR",
-                    mapping.oid,
-                    other.display(),
-                    mapping.oid
-                ));
+        let (oid, location, resolved) = (mapping.oid, mapping.to.clone(), resolve_path(&mapping.to));
+        for (other, other_location) in &taken {
+            if resolved.starts_with(other_location) || other_location.starts_with(&resolved) {
+                return Err(TablespaceError::Overlap {
+                    oid,
+                    location,
+                    other: *other,
+                    other_location: other_location.clone(),
+                });
             }
         }
-        if let Some(name) = first_conflicting_entry(&mapping.to)? {
-            return Err(format!(
-                "directory \"{to}\" for tablespace {} is not empty (it contains \"{name}\") and may be in \
-                 use; choose another location with --tablespace-map {}=DIR",
-                mapping.oid, mapping.oid
-            ));
+        if let Some(entry) = first_conflicting_entry(&location)? {
+            return Err(TablespaceError::NotEmpty { oid, location, entry });
         }
-        taken.push((format!("tablespace {}", mapping.oid), resolved));
+        taken.push((Some(oid), resolved));
     }
     Ok(())
 }
@@ -239,8 +228,8 @@ fn resolve_path(path: &Path) -> PathBuf {
 }
 
 /// Returns the name of an entry that makes the directory unusable for a tablespace.
-fn first_conflicting_entry(path: &Path) -> Result<Option<String>, String> {
-    let failed = |error: std::io::Error| format!("{}: {error}", path.display());
+fn first_conflicting_entry(path: &Path) -> Result<Option<String>, FileError> {
+    let failed = FileError::at(path);
     let entries = match fs::read_dir(path) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -262,38 +251,31 @@ pub(crate) fn check_replayed_creation(
     oid: u32,
     location: &Path,
     is_temporary: bool,
-) -> Result<(), String> {
+) -> Result<(), TablespaceError> {
     let link = data.join(PG_TBLSPC).join(oid.to_string());
-    let display_path = location.display();
+    let location = location.to_owned();
     match fs::read_link(link) {
         // The creation was already replayed, or the tablespace was restored to that location.
         Ok(to) if to == location => return Ok(()),
-        Ok(to) => {
-            return Err(format!(
-                "WAL replay would create tablespace {oid} at \"{display_path}\", but it was restored to \"{}\"; \
-                 use a backup started after its creation (\"pgctl backup create\")",
-                to.display()
-            ));
+        Ok(restored) => {
+            return Err(TablespaceError::ReplayRemapped {
+                oid,
+                location,
+                restored,
+            });
         }
         Err(_) => {}
     }
     if is_temporary {
-        return Err(format!(
-            "WAL replay would create tablespace {oid} at \"{display_path}\", outside the temporary directory; use \
-             a later backup (\"pgctl backup create\") or an earlier target"
-        ));
+        return Err(TablespaceError::ReplayOutsideTemporary { oid, location });
     }
-    let entries = fs::read_dir(location).into_iter().flatten().flatten();
+    let entries = fs::read_dir(&location).into_iter().flatten().flatten();
     let mut names = entries.map(|entry| entry.file_name().display().to_string());
     let is_server_dir = |name: &String| {
         name.starts_with("PG_") && !SET_ASIDE_INFIXES.iter().any(|infix| name.contains(infix))
     };
     match names.find(is_server_dir) {
-        Some(name) => Err(format!(
-            "WAL replay would create tablespace {oid} at \"{display_path}\" and overwrite \"{name}\" of another \
-             server; use a later backup and remap the tablespace, choose an earlier target, or restore on \
-             another machine"
-        )),
+        Some(entry) => Err(TablespaceError::ReplayOverwrites { oid, location, entry }),
         None => Ok(()),
     }
 }
@@ -315,13 +297,13 @@ pub fn required_space(
     data_dir: &Path,
     data_bytes: u64,
     mappings: &[TablespaceMapping],
-) -> Result<Vec<FileSystemSpace>, String> {
+) -> Result<Vec<FileSystemSpace>, TablespaceError> {
     let mut found: BTreeMap<u64, FileSystemSpace> = BTreeMap::new();
     let tablespaces = mappings
         .iter()
         .map(|mapping| (mapping.to.as_path(), mapping.bytes));
     for (path, bytes) in std::iter::once((data_dir, data_bytes)).chain(tablespaces) {
-        let failed = |error: std::io::Error| format!("{}: {error}", path.display());
+        let failed = FileError::at(path);
         let resolved = resolve_path(path);
         let existing = resolved.ancestors().find(|dir| dir.exists());
         let existing = existing.unwrap_or(Path::new("/"));
@@ -353,11 +335,12 @@ pub(crate) struct TablespaceCollector(BTreeMap<u32, Tablespace>);
 
 impl TablespaceCollector {
     /// Registers a tablespace link. Rejects any other link.
-    pub(crate) fn record_link(&mut self, path: &str, to: &str) -> Result<(), String> {
+    pub(crate) fn record_link(&mut self, path: &str, to: &str) -> Result<(), ArchiveError> {
         let Some((oid, "")) = split_path(path) else {
-            return Err(format!(
-                "cannot back up the target of symbolic link \"{path}\": \"{to}\" is not a tablespace"
-            ));
+            return Err(ArchiveError::LinkInBackup {
+                path: path.to_owned(),
+                to: to.to_owned(),
+            });
         };
         let location = PathBuf::from(to);
         let tablespace = Tablespace {
@@ -366,7 +349,7 @@ impl TablespaceCollector {
             bytes: 0,
         };
         if self.0.insert(oid, tablespace).is_some() {
-            return Err(format!("tar archive contains tablespace {oid} twice"));
+            return Err(ArchiveError::DuplicateTablespace(oid));
         }
         Ok(())
     }
@@ -394,21 +377,22 @@ pub(crate) struct TablespaceLinks {
 
 impl TablespaceLinks {
     /// Creates the tablespace directories and the links to them.
-    pub(crate) fn create(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<TablespaceLinks, String> {
-        let failed =
-            |path: &Path, error: std::io::Error| format!("could not create \"{}\": {error}", path.display());
+    pub(crate) fn create(
+        data_dir: &Path,
+        mappings: &[TablespaceMapping],
+    ) -> Result<TablespaceLinks, FileError> {
         let mut dir_builder = fs::DirBuilder::new();
         dir_builder.recursive(true).mode(0o700);
         for mapping in mappings {
             os_account::scope(|| dir_builder.create(&mapping.to))
-                .map_err(|error| failed(&mapping.to, error))?;
+                .map_err(FileError::of("create", &mapping.to))?;
             if crate::restore::delta_restore::is_linked(data_dir, mapping) {
                 continue;
             }
             let link = data_dir.join(PG_TBLSPC).join(mapping.oid.to_string());
             os_account::scope(|| dir_builder.create(data_dir.join(PG_TBLSPC)))
                 .and_then(|()| os_account::symlink(&mapping.to, &link))
-                .map_err(|error| failed(&link, error))?;
+                .map_err(FileError::of("create", &link))?;
         }
         Ok(TablespaceLinks {
             placed: mappings.iter().map(|mapping| mapping.oid).collect(),
@@ -417,14 +401,17 @@ impl TablespaceLinks {
     }
 
     /// Handles a link in an archive. A tablespace without a mapping was dropped later in the chain.
-    pub(crate) fn record_link(&mut self, path: &str, to: &str) -> Result<(), String> {
+    pub(crate) fn record_link(&mut self, path: &str, to: &str) -> Result<(), ArchiveError> {
         match split_path(path) {
             Some((oid, "")) if self.placed.contains(&oid) => Ok(()),
             Some((oid, "")) => {
                 self.dropped.insert(oid);
                 Ok(())
             }
-            _ => Err(format!("link \"{path}\" to \"{to}\" is not a tablespace link")),
+            _ => Err(ArchiveError::LinkInRestore {
+                path: path.to_owned(),
+                to: to.to_owned(),
+            }),
         }
     }
 

@@ -4,6 +4,7 @@ use crate::backup::backup_metadata::BackupMetadata;
 use crate::backup::tar::tests::{entry, link};
 use crate::backup::{BackupIdentity, BackupWriter};
 use crate::config::RepositoryConfig;
+use crate::error::{ArchiveError, DestinationError, Error, Refusal, TablespaceError};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::restore::tablespaces::{TablespaceMapping, TablespaceRemap, map_tablespaces, restored_sizes};
@@ -143,7 +144,7 @@ impl Fixture {
         map_tablespaces(&backup.tablespaces, &remaps).expect("map the tablespaces")
     }
 
-    async fn restore(&self, backup: &BackupMetadata, mappings: &[TablespaceMapping]) -> Result<(), String> {
+    async fn restore(&self, backup: &BackupMetadata, mappings: &[TablespaceMapping]) -> Result<(), Error> {
         fs::create_dir_all(self.at("data")).expect("create the data directory");
         restore_into(
             &self.repository,
@@ -154,12 +155,22 @@ impl Fixture {
             |_| Ok(()),
         )
         .await
-        .map(|_| ())
-        .map_err(|error| error.to_string())
+        .map(drop)
     }
 
     fn read(&self, path: &str) -> Option<Vec<u8>> {
         fs::read(self.at(path)).ok()
+    }
+}
+
+/// Returns the reason why a restore has rejected a tablespace location.
+fn tablespace_error<T: std::fmt::Debug>(result: Result<T, Error>) -> TablespaceError {
+    match result {
+        Err(Error::Refused {
+            why: Refusal::Destination(DestinationError::Tablespace(error)),
+            ..
+        }) => error,
+        other => panic!("expected a rejected tablespace location: {other:?}"),
     }
 }
 
@@ -249,20 +260,17 @@ async fn rejects_bad_mapping_before_writing() {
     let fixture = Fixture::new().await;
     let backup = fixture.full().await;
     let mappings = fixture.temp_mappings(&backup);
-    let message = fixture
-        .restore(&backup, &mappings[..1])
-        .await
-        .expect_err("a tablespace without a mapping must be rejected");
+    let error = tablespace_error(fixture.restore(&backup, &mappings[..1]).await);
     assert!(
-        message.contains("no location specified for tablespace 16385"),
-        "{message}"
+        matches!(error, TablespaceError::Unmapped { oid: 16_385 }),
+        "{error}"
     );
     fs::create_dir_all(fixture.at("spaces/16385/PG_17_1")).expect("create another server's directory");
-    let message = fixture
-        .restore(&backup, &mappings)
-        .await
-        .expect_err("a location in use must be rejected");
-    assert!(message.contains("not empty"), "{message}");
+    let error = tablespace_error(fixture.restore(&backup, &mappings).await);
+    assert!(
+        matches!(error, TablespaceError::NotEmpty { oid: 16_385, .. }),
+        "{error}"
+    );
     assert!(!fixture.at("spaces/16384").exists() && !fixture.at("data/pg_tblspc").exists());
     remove(&fixture.at("spaces"));
     let inside: Vec<TablespaceMapping> = mappings
@@ -272,10 +280,11 @@ async fn rejects_bad_mapping_before_writing() {
             ..mapping.clone()
         })
         .collect();
-    fixture
-        .restore(&backup, &inside)
-        .await
-        .expect_err("a location inside the data directory must be rejected");
+    let error = tablespace_error(fixture.restore(&backup, &inside).await);
+    assert!(
+        matches!(error, TablespaceError::Overlap { other: None, .. }),
+        "{error}"
+    );
     fs::create_dir_all(fixture.at("data/global")).expect("create the data directory");
     fs::write(fixture.at("data/global/pg_control"), 77_u64.to_le_bytes()).expect("write the control file");
     let delta_result = restore_delta(
@@ -287,8 +296,11 @@ async fn rejects_bad_mapping_before_writing() {
         |_| Ok(()),
     )
     .await;
-    let message = delta_result.expect_err("in the data directory").to_string();
-    assert!(message.contains("overlaps"), "{message}");
+    let error = tablespace_error(delta_result);
+    assert!(
+        matches!(error, TablespaceError::Overlap { other: None, .. }),
+        "{error}"
+    );
     assert!(
         fixture.at("data/global/pg_control").exists(),
         "a rejected restore must not remove the control file"
@@ -330,7 +342,7 @@ async fn detects_damage_in_a_tablespace() {
 #[tokio::test]
 async fn rejects_links_other_than_tablespaces() {
     let fixture = Fixture::new().await;
-    for path in ["pg_wal", "base/5", "pg_tblspc/../x"] {
+    for (path, is_unsafe) in [("pg_wal", false), ("base/5", false), ("pg_tblspc/../x", true)] {
         let identity = BackupIdentity {
             id: "bad".to_owned(),
             incarnation: Fixture::incarnation(),
@@ -345,6 +357,18 @@ async fn rejects_links_other_than_tablespaces() {
         let mut writer = BackupWriter::begin(std::slice::from_ref(&fixture.repository), identity)
             .await
             .expect("begin the backup");
-        assert!(writer.write(&link(path, "/etc")).await.is_err(), "{path}");
+        let written = writer.write(&link(path, "/etc")).await;
+        let Err(Error::Refused {
+            why: Refusal::Archive(error),
+            ..
+        }) = written
+        else {
+            panic!("{path}: {written:?}");
+        };
+        match error {
+            ArchiveError::UnsafePath(found) if is_unsafe => assert_eq!(found, path),
+            ArchiveError::LinkInBackup { path: found, .. } if !is_unsafe => assert_eq!(found, path),
+            other => panic!("{path}: {other:?}"),
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! Extracts an archive on a dedicated thread, while the following parts are fetched, decompressed and verified.
 
 use crate::backup::tar::{TarParser, Visitor};
+use crate::error::ArchiveError;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 /// afterward.
 pub(crate) struct WriteThread<V> {
     pieces: Option<mpsc::Sender<Vec<u8>>>,
-    outcome: Option<oneshot::Receiver<Result<V, String>>>,
+    outcome: Option<oneshot::Receiver<Result<V, ArchiveError>>>,
     canceled: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
@@ -62,15 +63,10 @@ impl<V: Visitor + Send + 'static> WriteThread<V> {
     ///
     /// # Errors
     /// Fails if the visitor failed or the archive is incomplete.
-    pub(crate) async fn finish(mut self) -> Result<V, String> {
+    pub(crate) async fn finish(mut self) -> Result<V, ArchiveError> {
         self.pieces = None;
-        let outcome = self
-            .outcome
-            .take()
-            .ok_or("result of writer thread was already read")?;
-        outcome
-            .await
-            .unwrap_or_else(|_| Err("writer thread exited unexpectedly".to_owned()))
+        let outcome = self.outcome.take().ok_or(ArchiveError::WriterExited)?;
+        outcome.await.unwrap_or(Err(ArchiveError::WriterExited))
     }
 }
 
@@ -100,21 +96,21 @@ mod tests {
     }
 
     impl Visitor for PausingVisitor {
-        fn begin(&mut self, _: &Entry) -> Result<(), String> {
-            self.begun.send(()).map_err(|error| error.to_string())?;
-            self.proceed.recv().map_err(|error| error.to_string())?;
+        fn begin(&mut self, _: &Entry) -> Result<(), ArchiveError> {
+            self.begun.send(()).map_err(|_| ArchiveError::WriterExited)?;
+            self.proceed.recv().map_err(|_| ArchiveError::WriterExited)?;
             if self.fails {
-                Err("the disk is full".to_owned())
+                Err(ArchiveError::io("write")(io::ErrorKind::StorageFull.into()))
             } else {
                 Ok(())
             }
         }
 
-        fn content(&mut self, _: &Entry, _: &[u8]) -> Result<(), String> {
+        fn content(&mut self, _: &Entry, _: &[u8]) -> Result<(), ArchiveError> {
             Ok(())
         }
 
-        fn end(&mut self, _: &Entry) -> Result<(), String> {
+        fn end(&mut self, _: &Entry) -> Result<(), ArchiveError> {
             Ok(())
         }
     }
@@ -160,7 +156,11 @@ mod tests {
         proceed_sender.send(()).expect("let the visitor proceed");
         let writer = WriteThread::spawn(visitor).expect("spawn the thread");
         while writer.write(files(1)).await {}
-        assert_eq!(writer.finish().await.err().as_deref(), Some("the disk is full"));
+        let error = writer.finish().await.err();
+        assert!(
+            matches!(error, Some(ArchiveError::Io { action: "write", .. })),
+            "{error:?}"
+        );
     }
 
     #[tokio::test]

@@ -1,7 +1,7 @@
 //! Pins (an operator's exemptions from retention) and successful restore drills (test restores), both of which make
 //! retention keep a backup.
 
-use crate::error::Error;
+use crate::error::{EncodeError, Error, Refusal};
 use crate::format::cipher::random_name;
 use crate::format::envelope::Kind;
 use crate::format::layout::IncarnationKey;
@@ -88,12 +88,12 @@ pub(crate) async fn drills(
 /// # Errors
 /// Fails if no such finished backup exists, its deletion has begun, or the pin cannot be written.
 pub async fn pin(repository: &Repository, incarnation: &IncarnationKey, pin: &Pin) -> Result<(), Error> {
-    let refused = |why: &str| Error::Refused {
-        name: format!("could not pin backup \"{}\"", pin.backup),
-        why: why.to_owned(),
+    let missing_backup = || {
+        Error::refused(
+            format!("could not pin backup \"{}\"", pin.backup),
+            Refusal::NoSuchBackup,
+        )
     };
-    let missing_backup =
-        || refused("the backup is being deleted or does not exist; see \"pgctl backup list\"");
     let backup_exists = async || match repository.header(&incarnation.backup(&pin.backup)).await {
         Ok(_) => Ok(true),
         Err(error) if error.is_missing() => Ok(false),
@@ -137,8 +137,10 @@ pub async fn unpin(
 }
 
 pub(crate) fn random_marker_name(repository: &Repository) -> Result<String, Error> {
-    random_name().ok_or_else(|| Error::Refused {
-        name: format!("repository \"{}\"", repository.name()),
-        why: "could not generate random bytes".to_owned(),
+    random_name().ok_or_else(|| {
+        Error::refused(
+            format!("repository \"{}\"", repository.name()),
+            EncodeError::Random,
+        )
     })
 }

@@ -1,5 +1,6 @@
 //! The retention policy of a repository, and its duration format.
 
+use crate::error::{ConfigError, PeriodError};
 use agent_core::units::Unit;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -25,27 +26,25 @@ const UNITS: [(&str, i64); 5] = [
 ];
 
 impl FromStr for RetentionPeriod {
-    type Err = String;
+    type Err = PeriodError;
 
-    fn from_str(text: &str) -> Result<RetentionPeriod, String> {
+    fn from_str(text: &str) -> Result<RetentionPeriod, PeriodError> {
         // Reading "6m" as minutes would expire backups that were meant to be kept for months.
         if text
             .trim()
             .strip_suffix('m')
             .is_some_and(|number| number.trim().parse::<f64>().is_ok())
         {
-            return Err(format!(
-                "retention period {text:?} is ambiguous: write minutes as \"min\", and months as days, such as \"180d\""
-            ));
+            return Err(PeriodError::Ambiguous(text.to_owned()));
         }
         let seconds = Unit::Seconds
             .parse_with_unit(text)
-            .map_err(|error| format!("invalid duration {text:?}: {error}"))?;
+            .map_err(|error| PeriodError::Invalid(text.to_owned(), error))?;
         i64::try_from(seconds.saturating_mul(1_000))
             .ok()
             .filter(|ms| *ms <= 36_525 * DAY_MS)
             .map(|ms| RetentionPeriod { ms })
-            .ok_or_else(|| format!("duration {text:?} exceeds the maximum of 100 years"))
+            .ok_or_else(|| PeriodError::TooLong(text.to_owned()))
     }
 }
 
@@ -60,9 +59,9 @@ impl fmt::Display for RetentionPeriod {
 }
 
 impl TryFrom<String> for RetentionPeriod {
-    type Error = String;
+    type Error = PeriodError;
 
-    fn try_from(text: String) -> Result<RetentionPeriod, String> {
+    fn try_from(text: String) -> Result<RetentionPeriod, PeriodError> {
         text.parse()
     }
 }
@@ -142,17 +141,13 @@ impl RetentionPolicy {
     ///
     /// # Errors
     /// Describes the first invalid setting and its allowed values.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), ConfigError> {
         let calendar = [self.daily, self.weekly, self.monthly, self.yearly];
         if self.last.is_none() && self.within.is_none() && calendar.iter().all(|count| *count == 0) {
-            return Err(
-                "retention keeps nothing: specify at least one of last, within, daily, weekly, monthly \
-                 or yearly"
-                    .to_owned(),
-            );
+            return Err(ConfigError::RetentionKeepsNothing);
         }
         if self.last.is_some_and(|last| !(1..=10_000).contains(&last)) {
-            return Err("retention.last must be 1 to 10000".to_owned());
+            return Err(ConfigError::RetentionLast);
         }
         Ok(())
     }

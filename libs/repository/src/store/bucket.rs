@@ -1,5 +1,6 @@
 //! Configuration of repositories in cloud object stores: S3, Google Cloud Storage and Azure Blob Storage.
 
+use crate::error::ConfigError;
 use agent_core::redact::Secret;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -83,46 +84,48 @@ impl fmt::Debug for Azure {
 }
 
 impl S3 {
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), ConfigError> {
         require_name("s3.bucket", "a bucket", &self.bucket)?;
         validate_url("s3.endpoint", self.endpoint.as_deref())?;
         if self.access_key_id.is_some() != self.secret_access_key.is_some() {
-            return Err("set both s3.access_key_id and s3.secret_access_key, or neither".to_owned());
+            return Err(ConfigError::PartialCredentials);
         }
         Ok(())
     }
 }
 
 impl Gcs {
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), ConfigError> {
         require_name("gcs.bucket", "a bucket", &self.bucket)?;
         validate_url("gcs.endpoint", self.endpoint.as_deref())?;
         if self.anonymous && self.service_account_file.is_some() {
-            return Err("set at most one of gcs.service_account_file and gcs.anonymous".to_owned());
+            return Err(ConfigError::Exclusive(
+                "gcs.service_account_file and gcs.anonymous",
+            ));
         }
         Ok(())
     }
 }
 
 impl Azure {
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), ConfigError> {
         require_name("azure.container", "a container", &self.container)?;
         require_name("azure.account", "a storage account", &self.account)?;
         validate_url("azure.endpoint", self.endpoint.as_deref())
     }
 }
 
-fn require_name(key: &str, what: &str, value: &str) -> Result<(), String> {
+fn require_name(key: &'static str, what: &'static str, value: &str) -> Result<(), ConfigError> {
     if value.is_empty() {
-        return Err(format!("{key} must be the name of {what}"));
+        return Err(ConfigError::Empty { key, what });
     }
     Ok(())
 }
 
-fn validate_url(key: &str, value: Option<&str>) -> Result<(), String> {
+fn validate_url(key: &'static str, value: Option<&str>) -> Result<(), ConfigError> {
     let has_scheme = |url: &str| url.starts_with("http://") || url.starts_with("https://");
     if value.is_some_and(|url| !has_scheme(url)) {
-        return Err(format!("{key} must begin with https:// or http://"));
+        return Err(ConfigError::UrlScheme { key });
     }
     Ok(())
 }

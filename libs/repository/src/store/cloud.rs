@@ -1,6 +1,7 @@
 //! Builds clients for the HTTP-based object stores: S3, Google Cloud Storage and Azure.
 
 use crate::config::StoreLocation;
+use crate::error::ConnectError;
 use object_store::ObjectStore;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,26 +15,20 @@ use object_store::{ClientOptions, RetryConfig};
 pub(crate) fn connect(
     location: StoreLocation<'_>,
     timeout: Duration,
-) -> Result<Arc<dyn ObjectStore>, String> {
+) -> Result<Arc<dyn ObjectStore>, ConnectError> {
     match location {
-        StoreLocation::Directory(path) => Err(format!("{} is a directory", path.display())),
         #[cfg(feature = "s3")]
         StoreLocation::S3(s3) => s3_client(s3, timeout),
         #[cfg(feature = "gcs")]
         StoreLocation::Gcs(gcs) => gcs_client(gcs, timeout),
         #[cfg(feature = "azure")]
         StoreLocation::Azure(azure) => azure_client(azure, timeout),
-        #[allow(unreachable_patterns, reason = "each of them can be left out of a build")]
-        _ => Err(
-            "this build does not support the storage type; rebuild with the \"s3\", \"gcs\" or \"azure\" \
-             feature of the \"repository\" crate"
-                .to_owned(),
-        ),
+        _ => Err(ConnectError::Unsupported),
     }
 }
 
 #[cfg(feature = "s3")]
-fn s3_client(s3: &crate::store::bucket::S3, timeout: Duration) -> Result<Arc<dyn ObjectStore>, String> {
+fn s3_client(s3: &crate::store::bucket::S3, timeout: Duration) -> Result<Arc<dyn ObjectStore>, ConnectError> {
     let mut builder = object_store::aws::AmazonS3Builder::from_env()
         .with_bucket_name(&s3.bucket)
         // With Object Lock, S3 rejects uploads without a checksum. The request signature needs SHA-256 anyway.
@@ -51,12 +46,15 @@ fn s3_client(s3: &crate::store::bucket::S3, timeout: Duration) -> Result<Arc<dyn
             .with_access_key_id(id)
             .with_secret_access_key(secret.expose());
     }
-    let store = builder.build().map_err(|error| error.to_string())?;
+    let store = builder.build().map_err(Box::new)?;
     Ok(with_prefix(store, &s3.prefix))
 }
 
 #[cfg(feature = "gcs")]
-fn gcs_client(gcs: &crate::store::bucket::Gcs, timeout: Duration) -> Result<Arc<dyn ObjectStore>, String> {
+fn gcs_client(
+    gcs: &crate::store::bucket::Gcs,
+    timeout: Duration,
+) -> Result<Arc<dyn ObjectStore>, ConnectError> {
     let mut builder = object_store::gcp::GoogleCloudStorageBuilder::from_env()
         .with_bucket_name(&gcs.bucket)
         .with_client_options(client_options(gcs.endpoint.as_deref(), timeout))
@@ -72,7 +70,7 @@ fn gcs_client(gcs: &crate::store::bucket::Gcs, timeout: Duration) -> Result<Arc<
         // Cloud.
         builder = builder.with_bearer_token("").with_skip_signature(true);
     }
-    let store = builder.build().map_err(|error| error.to_string())?;
+    let store = builder.build().map_err(Box::new)?;
     Ok(with_prefix(store, &gcs.prefix))
 }
 
@@ -80,7 +78,7 @@ fn gcs_client(gcs: &crate::store::bucket::Gcs, timeout: Duration) -> Result<Arc<
 fn azure_client(
     azure: &crate::store::bucket::Azure,
     timeout: Duration,
-) -> Result<Arc<dyn ObjectStore>, String> {
+) -> Result<Arc<dyn ObjectStore>, ConnectError> {
     let mut builder = object_store::azure::MicrosoftAzureBuilder::from_env()
         .with_container_name(&azure.container)
         .with_account(&azure.account)
@@ -90,15 +88,11 @@ fn azure_client(
         builder = builder.with_endpoint(endpoint.clone());
     }
     if let Some(file) = &azure.access_key_file {
-        let key = limits::read_to_string(file).map_err(|error| {
-            format!(
-                "could not read azure.access_key_file \"{}\": {error}",
-                file.display()
-            )
-        })?;
+        let key = limits::read_to_string(file)
+            .map_err(crate::error::FileError::of("read azure.access_key_file", file))?;
         builder = builder.with_access_key(key.trim());
     }
-    let store = builder.build().map_err(|error| error.to_string())?;
+    let store = builder.build().map_err(Box::new)?;
     Ok(with_prefix(store, &azure.prefix))
 }
 

@@ -10,7 +10,7 @@ pub(super) mod io_timeout;
 pub(super) mod permissions;
 
 use crate::config::{RepositoryConfig, StoreLocation};
-use crate::error::Error;
+use crate::error::{ConnectError, Error};
 use bytes::Bytes;
 use futures::StreamExt;
 use io_timeout::{CallLimiter, IoTimeoutError, probe_directory};
@@ -83,12 +83,12 @@ pub(crate) struct Store {
 impl Store {
     /// Builds the clients for the configured store. A directory must already exist.
     pub(crate) async fn connect(config: &RepositoryConfig) -> Result<Store, Error> {
-        let config_error = |why: String| Error::Config {
+        let config_error = |why: ConnectError| Error::Config {
             repository: config.name.clone(),
             why,
         };
-        config.check().map_err(config_error)?;
-        match config.location().map_err(config_error)? {
+        let location = config.check().and_then(|()| config.location());
+        match location.map_err(|why| config_error(why.into()))? {
             StoreLocation::Directory(path) => {
                 let dir = path.clone();
                 let probed = probe_directory(path, CALL_TIMEOUT, move || open_directory(&dir)).await;
@@ -357,15 +357,12 @@ fn chunked_payload(object: &Bytes) -> PutPayload {
 }
 
 /// Opens a directory as an object store that fsyncs its writes.
-fn open_directory(path: &std::path::Path) -> Result<LocalFileSystem, String> {
+fn open_directory(path: &std::path::Path) -> Result<LocalFileSystem, ConnectError> {
     if !path.is_dir() {
-        return Err(format!(
-            "directory \"{}\" does not exist; create it or mount its volume",
-            path.display()
-        ));
+        return Err(ConnectError::NoDirectory(path.to_owned()));
     }
     let store = LocalFileSystem::new_with_prefix(path);
-    let store = store.map_err(|error| format!("could not open directory \"{}\": {error}", path.display()))?;
+    let store = store.map_err(|error| ConnectError::OpenDirectory(path.to_owned(), Box::new(error)))?;
     Ok(store.with_fsync(true))
 }
 

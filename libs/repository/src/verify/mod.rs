@@ -26,7 +26,7 @@ pub use repair::{repair, repair_segment};
 
 use crate::backup::backup_metadata::{BackupMetadata, chain};
 use crate::backup::unreliable::unreliable;
-use crate::error::Error;
+use crate::error::{Error, Refusal};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::store::ListedObject;
@@ -153,7 +153,7 @@ pub async fn verify(
         None => entries.iter().collect(),
         Some(id) => chain(&entries, id).ok_or_else(|| Error::Refused {
             name: format!("backup \"{id}\""),
-            why: "the backup, or a backup that it depends on, is missing or not finished".to_owned(),
+            why: Refusal::IncompleteChain,
         })?,
     };
     find_missing_backup_objects(incarnation, &all, &entries, &selected, &mut found);

@@ -6,7 +6,7 @@ use super::{DefectKind, Findings, VerifyReport, file_name};
 use crate::backup::backup_metadata::{BackupMetadata, combined_hash};
 use crate::backup::blocks::{check_part, read_index};
 use crate::backup::tar::{Entry, EntryKind, TarParser, Visitor};
-use crate::error::Error;
+use crate::error::{ArchiveError, Error};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::restore::tablespaces::TablespaceCollector;
@@ -186,10 +186,14 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
                             content.pages.blocks(path, first, blocks);
                         }
                     });
-                    parse_error = match entry.is_packed() {
-                        true => checked.err(),
-                        false => parser.feed(&piece, &mut content).and(checked).err(),
+                    let parsed = match entry.is_packed() {
+                        true => Ok(()),
+                        false => parser.feed(&piece, &mut content),
                     };
+                    parse_error = parsed
+                        .err()
+                        .map(|error| error.to_string())
+                        .or(checked.err().map(|damage| damage.to_string()));
                 }
                 Ok(_) => {}
                 Err((defect, why)) => {
@@ -204,7 +208,8 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
         self.report.backups += 1;
         let mut problems = Vec::new();
         let is_archive = !entry.is_packed();
-        problems.extend(parse_error.or_else(|| parser.finish().err().filter(|_| is_archive)));
+        let unfinished = parser.finish().err().filter(|_| is_archive);
+        problems.extend(parse_error.or(unfinished.map(|error| error.to_string())));
         if problems.is_empty() {
             if combined_hash(&entry.parts) != entry.hash {
                 problems.push("part list does not match the hash of the backup".to_owned());
@@ -311,7 +316,7 @@ struct ArchiveChecker {
 }
 
 impl Visitor for ArchiveChecker {
-    fn begin(&mut self, entry: &Entry) -> Result<(), String> {
+    fn begin(&mut self, entry: &Entry) -> Result<(), ArchiveError> {
         self.files.begin();
         self.pages.begin(entry);
         match &entry.kind {
@@ -321,13 +326,13 @@ impl Visitor for ArchiveChecker {
         Ok(())
     }
 
-    fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), String> {
+    fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), ArchiveError> {
         self.files.content(entry, piece);
         self.pages.content(entry, piece);
         Ok(())
     }
 
-    fn end(&mut self, entry: &Entry) -> Result<(), String> {
+    fn end(&mut self, entry: &Entry) -> Result<(), ArchiveError> {
         if entry.kind == EntryKind::File {
             self.files.end(entry);
         }

@@ -14,7 +14,7 @@ pub(super) mod wal_records;
 pub(super) mod wal_repair;
 pub(super) mod wal_scan;
 
-use crate::error::Error;
+use crate::error::{Error, Refusal};
 use crate::format::envelope::{Header, Kind, hash};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
@@ -116,10 +116,7 @@ impl WalFileContent {
                     .and_then(|text| TimelineHistory::parse(timeline, text))
                     .is_none()
                 {
-                    return Err(Error::Refused {
-                        name: name.to_string(),
-                        why: "invalid timeline history file".to_owned(),
-                    });
+                    return Err(Error::refused(name, Refusal::InvalidHistory));
                 }
             }
             WalName::Label(..) => {}
@@ -338,10 +335,7 @@ impl Repository {
             WalName::History(timeline) => incarnation.history(timeline),
             WalName::Label(..) => incarnation.label(&name.to_string()),
             WalName::Partial(_) => {
-                return Err(Error::Refused {
-                    name: name.to_string(),
-                    why: "partial WAL segments are stored per node under \"partial/\"".to_owned(),
-                });
+                return Err(Error::refused(name, Refusal::PartialSegment));
             }
         };
         let (header, content) = self.read(&key).await?;

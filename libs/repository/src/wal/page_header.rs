@@ -1,8 +1,8 @@
 //! Checks that a WAL segment matches its file name, using the header of its first page.
 
-use crate::error::Error;
+use crate::error::{Error, SegmentError};
 use crate::wal::wal_name::Segment;
-use agent_core::pg::SystemId;
+use agent_core::pg::{Lsn, SystemId};
 
 /// `XLP_LONG_HEADER`: the first page of each segment has the long header.
 const LONG_HEADER: u16 = 2;
@@ -24,14 +24,13 @@ pub struct SegmentHeader {
 /// # Errors
 /// Returns [`Error::Refused`] with the reason.
 pub fn check_segment(segment: Segment, system_id: SystemId, content: &[u8]) -> Result<SegmentHeader, Error> {
-    let header = parse_header(segment, content).map_err(|why| refused(segment, why))?;
+    let header = parse_header(segment, content).map_err(|why| Error::refused(segment, why))?;
     if header.system_id != system_id {
-        let why = format!(
-            "WAL segment is from a different database cluster: its system identifier is {}, expected \
-             {system_id}",
-            header.system_id
-        );
-        return Err(refused(segment, why));
+        let why = SegmentError::OtherSystem {
+            found: header.system_id,
+            expected: system_id,
+        };
+        return Err(Error::refused(segment, why));
     }
     Ok(header)
 }
@@ -44,16 +43,9 @@ pub fn has_pages_of(segment: Segment, segment_bytes: u64, content: &[u8]) -> boo
     pages.any(|(page, address)| page.get(8..16) == Some(&address.to_le_bytes()[..]))
 }
 
-fn refused(segment: Segment, why: String) -> Error {
-    Error::Refused {
-        name: segment.to_string(),
-        why,
-    }
-}
-
-fn parse_header(segment: Segment, content: &[u8]) -> Result<SegmentHeader, String> {
+fn parse_header(segment: Segment, content: &[u8]) -> Result<SegmentHeader, SegmentError> {
     if content.len() < HEADER_BYTES {
-        return Err(format!("WAL segment is too short ({} bytes)", content.len()));
+        return Err(SegmentError::TooShort(content.len()));
     }
     let u16_at = |at: usize| u16::from_le_bytes([content[at], content[at + 1]]);
     let u32_at =
@@ -62,31 +54,26 @@ fn parse_header(segment: Segment, content: &[u8]) -> Result<SegmentHeader, Strin
     let (info, timeline, address) = (u16_at(2), u32_at(4), u64_at(8));
     let (system_id, segment_bytes) = (SystemId(u64_at(24)), u64::from(u32_at(32)));
     if u16_at(0) == 0 || info & LONG_HEADER == 0 {
-        return Err("WAL segment header is missing".to_owned());
+        return Err(SegmentError::NoHeader);
     }
     if !segment_bytes.is_power_of_two() || !(1 << 20..=1 << 30).contains(&segment_bytes) {
-        return Err(format!(
-            "invalid segment size in WAL header: {segment_bytes} bytes"
-        ));
+        return Err(SegmentError::InvalidSize(segment_bytes));
     }
     if content.len() as u64 != segment_bytes {
-        return Err(format!(
-            "WAL segment is truncated or incomplete: size is {} bytes, expected {segment_bytes}",
-            content.len()
-        ));
+        return Err(SegmentError::Truncated {
+            found: content.len(),
+            expected: segment_bytes,
+        });
     }
     if address != segment.start(segment_bytes).0 {
-        return Err(format!(
-            "first page has address {}, expected {}: the WAL segment is recycled or misnamed",
-            agent_core::pg::Lsn(address),
-            segment.start(segment_bytes)
-        ));
+        return Err(SegmentError::WrongAddress {
+            found: Lsn(address),
+            expected: segment.start(segment_bytes),
+        });
     }
     // The first segment of a timeline begins with pages that were copied from its parent.
     if timeline > segment.timeline.0 {
-        return Err(format!(
-            "first page has timeline {timeline}, which is later than the timeline in the file name"
-        ));
+        return Err(SegmentError::LaterTimeline(timeline));
     }
     Ok(SegmentHeader {
         system_id,

@@ -58,8 +58,7 @@ async fn assert_restores(repository: &Repository, entry: &BackupMetadata, case: 
     let dir = fast_temp_dir();
     let into = dir.path().join("data");
     fs::create_dir(&into).expect("create the destination");
-    let write_recovery_signal =
-        |into: &Path| fs::write(into.join("recovery.signal"), "").map_err(|error| error.to_string());
+    let write_recovery_signal = |into: &Path| fs::write(into.join("recovery.signal"), "");
     let restored = restore_into(repository, entry, &into, &[], |_| {}, write_recovery_signal).await;
     assert!(
         restored.is_ok() && is_startable(&into, &entry.id),

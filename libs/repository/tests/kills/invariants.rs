@@ -155,9 +155,7 @@ async fn verify_and_restore_all(
         let dir = crate::fast_temp_dir();
         let into = dir.path().join("data");
         fs::create_dir(&into).expect("create the destination");
-        let write_recovery_signal = |into: &std::path::Path| {
-            fs::write(into.join("recovery.signal"), "").map_err(|error| error.to_string())
-        };
+        let write_recovery_signal = |into: &std::path::Path| fs::write(into.join("recovery.signal"), "");
         let restored = restore_into(repository, entry, &into, &[], |_| {}, write_recovery_signal).await;
         assert!(
             restored.is_ok() && is_startable(&into, &entry.id),

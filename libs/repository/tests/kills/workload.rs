@@ -334,8 +334,8 @@ impl Worker {
         let (from, id) = (self.workspace.restored_from(number), entry.id.clone());
         let write_recovery_signal = move |into: &std::path::Path| {
             // The restore counts as complete only with its control file, which is renamed after this.
-            fs::write(&from, &id).map_err(|error| error.to_string())?;
-            fs::write(into.join("recovery.signal"), "").map_err(|error| error.to_string())
+            fs::write(&from, &id)?;
+            fs::write(into.join("recovery.signal"), "")
         };
         if is_delta {
             restore_delta(source, entry, &into, &[], |_| {}, write_recovery_signal).await?;

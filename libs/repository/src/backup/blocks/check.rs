@@ -1,6 +1,7 @@
 //! Compares one part of a backup with its block index, for `pgctl backup verify`.
 
 use super::index::Run;
+use crate::error::Damage;
 
 /// Checks the hash of each stored block. Passes each run of consecutive blocks to `visit`, with its file path and first
 /// block number.
@@ -8,11 +9,11 @@ pub(crate) fn check_part(
     runs: &[Run],
     content: &[u8],
     mut visit: impl FnMut(&str, u32, &[u8]),
-) -> Result<(), String> {
+) -> Result<(), Damage> {
     for run in runs {
         let Some(range) = run.part_range() else { continue };
         let blocks = content.get(range.start as usize..range.end as usize);
-        let blocks = blocks.ok_or("block index points beyond its part")?;
+        let blocks = blocks.ok_or(Damage::IndexOutOfRange)?;
         run.check(blocks)?;
         visit(&run.path, run.first_block, blocks);
     }

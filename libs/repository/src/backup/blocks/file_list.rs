@@ -2,7 +2,7 @@
 //! per line.
 
 use crate::backup::backup_metadata::BackupMetadata;
-use crate::error::Error;
+use crate::error::{ArchiveError, Error};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use serde::{Deserialize, Serialize};
@@ -32,8 +32,8 @@ pub(super) enum ItemKind {
 }
 
 impl Item {
-    pub(super) fn append_to(&self, list: &mut Vec<u8>) -> Result<(), String> {
-        serde_json::to_writer(&mut *list, self).map_err(|error| error.to_string())?;
+    pub(super) fn append_to(&self, list: &mut Vec<u8>) -> Result<(), ArchiveError> {
+        serde_json::to_writer(&mut *list, self).map_err(ArchiveError::FileList)?;
         list.push(b'\n');
         Ok(())
     }
@@ -51,9 +51,9 @@ pub(super) async fn read(repository: &Repository, backup: &BackupMetadata) -> Re
     }
     let items = serde_json::Deserializer::from_slice(&content).into_iter::<Item>();
     let items = items.map(|item| {
-        let item = item.map_err(|error| error.to_string())?;
+        let item = item.map_err(ArchiveError::FileList)?;
         crate::backup::tar::sanitize_path(&item.path).map(|_| item)
     });
-    let items: Result<Vec<Item>, String> = items.collect();
+    let items: Result<Vec<Item>, ArchiveError> = items.collect();
     items.map_err(|why| repository.damaged(&key, format!("invalid file list: {why}")))
 }

@@ -3,7 +3,7 @@
 
 use super::BLOCK;
 use crate::backup::backup_metadata::Part;
-use crate::error::Error;
+use crate::error::{Damage, Error};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use futures::{Stream, StreamExt, stream};
@@ -121,14 +121,14 @@ impl Run {
     }
 
     /// Checks the content of the whole run.
-    pub(super) fn check(&self, content: &[u8]) -> Result<(), String> {
+    pub(super) fn check(&self, content: &[u8]) -> Result<(), Damage> {
         let mut blocks = content.chunks(BLOCK as usize);
         for (number, digest) in self.blocks().zip(&self.digests) {
             if !blocks.next().is_some_and(|block| digest.matches(block)) {
-                return Err(format!(
-                    "block {number} of \"{}\" does not match its hash",
-                    self.path
-                ));
+                return Err(Damage::BlockHash {
+                    path: self.path.clone(),
+                    block: number,
+                });
             }
         }
         Ok(())

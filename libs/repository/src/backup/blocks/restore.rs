@@ -7,7 +7,7 @@ use super::{BLOCK, MANIFEST};
 use crate::backup::backup_metadata::{BackupMetadata, manifest_of};
 use crate::backup::incremental;
 use crate::backup::part_reader::{self, PartReader};
-use crate::error::Error;
+use crate::error::{Damage, Error};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::restore::delta_restore::{CONTROL_FILE, NEXT_CONTROL_FILE};
@@ -371,7 +371,7 @@ impl RestoreDisk {
     }
 
     /// Writes `runs` from the part to their files. The inner error describes damage in the part.
-    fn write(&self, runs: &[Run], reader: &mut PartReader) -> io::Result<Result<(), String>> {
+    fn write(&self, runs: &[Run], reader: &mut PartReader) -> io::Result<Result<(), Damage>> {
         for runs in runs.chunk_by(|a, b| a.path == b.path) {
             let path = &runs[0].path;
             let file = self.open(path).map_err(with_path(path))?;

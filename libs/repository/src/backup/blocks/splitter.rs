@@ -5,6 +5,7 @@ use super::index::{self, Digest, Run};
 use super::map::BlockMap;
 use super::{BLOCK, MANIFEST};
 use crate::backup::tar::{Entry, EntryKind, Visitor};
+use crate::error::ArchiveError;
 use agent_core::pg::relation_file;
 use std::collections::VecDeque;
 
@@ -147,7 +148,7 @@ impl Visitor for Splitter {
         }
     }
 
-    fn begin(&mut self, entry: &Entry) -> Result<(), String> {
+    fn begin(&mut self, entry: &Entry) -> Result<(), ArchiveError> {
         let kind = match &entry.kind {
             EntryKind::Directory => ItemKind::Directory,
             EntryKind::Link(target) => ItemKind::Link {
@@ -164,8 +165,7 @@ impl Visitor for Splitter {
                     is_main_fork: relation_file::parse(&path).is_some_and(|file| file.is_main_fork),
                     path,
                     bytes: entry.bytes,
-                    stored_digests: stored_digests
-                        .map_err(|error| format!("could not read the block hashes: {error}"))?,
+                    stored_digests: stored_digests.map_err(ArchiveError::io("read the block hashes"))?,
                     combined: false,
                     received: 0,
                     pending: 0,
@@ -177,7 +177,7 @@ impl Visitor for Splitter {
         Item { path, kind }.append_to(&mut self.list)
     }
 
-    fn content(&mut self, _: &Entry, piece: &[u8]) -> Result<(), String> {
+    fn content(&mut self, _: &Entry, piece: &[u8]) -> Result<(), ArchiveError> {
         let Some(mut file) = self.file.take() else {
             self.framing(piece);
             return Ok(());
@@ -187,7 +187,7 @@ impl Visitor for Splitter {
         Ok(())
     }
 
-    fn end(&mut self, entry: &Entry) -> Result<(), String> {
+    fn end(&mut self, entry: &Entry) -> Result<(), ArchiveError> {
         let Some(file) = self.file.take() else {
             return Ok(());
         };

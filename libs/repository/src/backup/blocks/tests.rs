@@ -436,7 +436,7 @@ async fn an_interrupted_restore_continues() {
         &full,
         destination,
         |_| (),
-        |_| Err("killed".to_owned()),
+        |_| Err(std::io::Error::other("killed")),
     )
     .await;
     assert!(failed.is_err() && crate::is_interrupted(into));

@@ -44,25 +44,29 @@ fn maps_tablespaces_by_path_or_oid() {
     for text in ["", "=", "/a", "/a=", "=/a", "/a=/b=/c"] {
         assert!(text.parse::<TablespaceRemap>().is_err(), "{text:?}");
     }
-    for (texts, expected) in [
-        (vec!["/srv/slow=/new"], "16384 at /srv/fast"),
-        (vec!["16384=new"], "not absolute"),
-        (vec!["16384=/a/../b"], "without `..`"),
-        (vec!["16384=/"], "invalid tablespace path"),
-        (vec!["16384=/a", "/srv/fast=/b"], "mapped twice"),
-    ] {
-        let why = map_tablespaces(&tablespaces, &remaps(&texts)).expect_err(expected);
-        assert!(why.contains(expected), "{why}");
-    }
-    let long = format!("16384=/{}", "x".repeat(MAX_LOCATION_BYTES));
+    let rejected = |texts: &[&str]| {
+        map_tablespaces(&tablespaces, &remaps(texts)).expect_err("the mapping must be rejected")
+    };
     assert!(
-        map_tablespaces(&tablespaces, &remaps(&[&long])).is_err(),
-        "a path that is too long for a tar header must be rejected"
+        matches!(rejected(&["/srv/slow=/new"]), TablespaceError::Unknown { known, .. } if known[0] == (16_384, "/srv/fast".into()))
     );
+    assert!(matches!(
+        rejected(&["16384=new"]),
+        TablespaceError::RelativePath(_)
+    ));
+    assert!(matches!(
+        rejected(&["16384=/a/../b"]),
+        TablespaceError::ParentComponent(_)
+    ));
+    assert!(matches!(rejected(&["16384=/"]), TablespaceError::InvalidPath(_)));
+    assert!(matches!(
+        rejected(&["16384=/a", "/srv/fast=/b"]),
+        TablespaceError::MappedTwice { oid: 16_384, .. }
+    ));
+    let long = format!("16384=/{}", "x".repeat(MAX_LOCATION_BYTES));
+    assert!(matches!(rejected(&[&long]), TablespaceError::PathTooLong { .. }));
     assert!(
-        map_tablespaces(&[], &remaps(&["1=/a"]))
-            .expect_err("mapping a nonexistent tablespace must fail")
-            .contains("has none")
+        matches!(map_tablespaces(&[], &remaps(&["1=/a"])), Err(TablespaceError::Unknown { known, .. }) if known.is_empty())
     );
 }
 
@@ -93,20 +97,23 @@ fn rejects_occupied_or_overlapping_locations() {
             .collect();
         check(&at("data"), &mappings)
     };
-    assert_eq!(check_places(&["free", "new/deep", "aside"]), Ok(()));
-    for (mappings, why) in [
-        (vec!["used"], "not empty"),
-        (vec!["data/x"], "the data directory"),
-        (vec!["link/x"], "the data directory"),
-        (vec![""], "the data directory"),
-        (vec!["free", "free"], "overlaps tablespace 16384"),
-        (vec!["free/x", "free"], "overlaps tablespace 16384"),
-        (vec!["free", "free/x"], "overlaps tablespace 16384"),
+    check_places(&["free", "new/deep", "aside"]).expect("unused locations should be accepted");
+    assert!(matches!(
+        check_places(&["used"]),
+        Err(TablespaceError::NotEmpty { oid: 16_384, .. })
+    ));
+    for (mappings, expected) in [
+        (vec!["data/x"], None),
+        (vec!["link/x"], None),
+        (vec![""], None),
+        (vec!["free", "free"], Some(16_384)),
+        (vec!["free/x", "free"], Some(16_384)),
+        (vec!["free", "free/x"], Some(16_384)),
     ] {
-        let message = check_places(&mappings).expect_err(why);
+        let error = check_places(&mappings).expect_err("overlapping locations must be rejected");
         assert!(
-            message.contains(why) && message.contains("--tablespace-map"),
-            "{mappings:?}: {message}"
+            matches!(error, TablespaceError::Overlap { other, .. } if other == expected),
+            "{mappings:?}: {error}"
         );
     }
     fs::write(at("file"), "x").expect("write the file");
@@ -141,38 +148,30 @@ fn replay_cannot_create_tablespace_over_another_server() {
     let (data, mapping) = (at("data"), at("fast"));
     fs::create_dir_all(data.join(PG_TBLSPC)).expect("create pg_tblspc");
     let check_creation = |is_temporary| check_replayed_creation(&data, 16_384, &mapping, is_temporary);
-    assert_eq!(
-        check_creation(false),
-        Ok(()),
-        "a missing directory is left for the server to report"
-    );
+    check_creation(false).expect("a missing directory is left for the server to report");
     fs::create_dir_all(mapping.join("PG_15_1.before-restore-x")).expect("create the set-aside directory");
-    assert_eq!(check_creation(false), Ok(()));
-    assert!(
-        check_creation(true)
-            .expect_err("a temporary restore must not write outside its directory")
-            .contains("temporary")
-    );
+    check_creation(false).expect("a set-aside directory should be ignored");
+    assert!(matches!(
+        check_creation(true),
+        Err(TablespaceError::ReplayOutsideTemporary { .. })
+    ));
     fs::create_dir(mapping.join("PG_15_1")).expect("create the other server's directory");
-    assert!(
-        check_creation(false)
-            .expect_err("a location in use must be rejected")
-            .contains("another server")
-    );
+    assert!(matches!(
+        check_creation(false),
+        Err(TablespaceError::ReplayOverwrites { .. })
+    ));
     let link = data.join(PG_TBLSPC).join("16384");
     std::os::unix::fs::symlink(&mapping, &link).expect("create the symbolic link");
-    assert_eq!(
-        (check_creation(false), check_creation(true)),
-        (Ok(()), Ok(())),
+    assert!(
+        check_creation(false).is_ok() && check_creation(true).is_ok(),
         "the server's own tablespace must be accepted"
     );
     fs::remove_file(&link).expect("remove the symbolic link");
     std::os::unix::fs::symlink(at("elsewhere"), &link).expect("a link");
-    assert!(
-        check_creation(false)
-            .expect_err("a tablespace that was restored elsewhere must be rejected")
-            .contains("restored to")
-    );
+    assert!(matches!(
+        check_creation(false),
+        Err(TablespaceError::ReplayRemapped { .. })
+    ));
 }
 
 #[test]

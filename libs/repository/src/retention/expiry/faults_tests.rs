@@ -340,7 +340,7 @@ async fn crashed_expiry_keeps_backups_restorable_and_resumes() {
                 Ok(_) => run(&victim, days_from_now(5)).await.map(drop),
                 Err(_) => Err(Error::Refused {
                     name: String::new(),
-                    why: String::new(),
+                    why: crate::Refusal::NoSuchBackup,
                 }),
             };
             let case = format!("killed at call {calls}, effect {effect}");
