@@ -1,5 +1,6 @@
 //! The steps of an upgrade by logical replication, on the old cluster's primary.
 
+use super::error::{Gap, UpgradeError};
 use super::primary::{Primary, connect, fetch_new_cluster, query_without_timeout};
 use super::replication::health::ReplicationStatus;
 use super::replication::schema::{self, ClientPrograms, Database};
@@ -10,18 +11,13 @@ use super::{
     plan::disk_space,
 };
 use agent_core::cluster::{
-    ClusterState, ProcedureKind, StepError, Upgrade, UpgradeCommand, UpgradeHealth, UpgradePhase,
-    UpgradeRequest, WorkUnit,
+    ClusterState, ProcedureKind, Upgrade, UpgradeCommand, UpgradeHealth, UpgradePhase, UpgradeRequest,
+    WorkUnit,
 };
 use agent_core::ids::Epoch;
 use agent_core::redact;
 use agent_ports::{ProposeError, SchemaServer, SqlRole};
 use agent_postgres::{Instance, upgrade_role_sql};
-
-/// The error for a lost slot with `--copy-files`. The upgrade could fall back to copying rows, but that method was
-/// chosen to avoid this.
-pub(super) const SLOT_LOST_MESSAGE: &str = "the old cluster changed its primary, and later writes are missing on the new cluster; \
-    run `pgctl upgrade abort` and start again";
 
 /// The context of one step: the local node, and the state that the step is based on.
 pub(super) struct UpgradeExecutor<'a> {
@@ -52,10 +48,8 @@ impl UpgradeExecutor<'_> {
         }
     }
 
-    pub(super) async fn advance_to(&self, phase: UpgradePhase) -> Result<(), String> {
-        self.advance_from_turn(self.state.clients.turn, phase)
-            .await
-            .map_err(|error| error.to_string())
+    pub(super) async fn advance_to(&self, phase: UpgradePhase) -> Result<(), UpgradeError> {
+        Ok(self.advance_from_turn(self.state.clients.turn, phase).await?)
     }
 
     /// Proposes entering `phase`. `turn` is the sequence number of the client admission state (accepting or rejecting)
@@ -70,36 +64,35 @@ impl UpgradeExecutor<'_> {
         self.upgrades.propose(None, command).await
     }
 
-    pub(super) fn old_primary(&self) -> Result<Primary, String> {
+    pub(super) fn old_primary(&self) -> Result<Primary, UpgradeError> {
         Primary::of_old_cluster(self.state, self.upgrade)
     }
 
-    pub(super) async fn new_primary(&self) -> Result<Primary, String> {
+    pub(super) async fn new_primary(&self) -> Result<Primary, UpgradeError> {
         Primary::of_new_cluster(self.upgrades, self.state, self.upgrade).await
     }
 
-    pub(super) async fn databases(&self, old: &Primary) -> Result<Vec<Database>, String> {
+    pub(super) async fn databases(&self, old: &Primary) -> Result<Vec<Database>, UpgradeError> {
         schema::databases(&old.open("postgres").await?).await
     }
 
-    pub(super) async fn build(&self) -> Result<(), StepError> {
+    pub(super) async fn build(&self) -> Result<(), UpgradeError> {
         let session = self.local_session().await?;
         let sql = upgrade_role_sql(self.upgrade.password.expose());
-        session.rows(&sql).await.map_err(|error| error.message)?;
+        session.rows(&sql).await?;
         if self.upgrade.copies_files {
             self.provide_file_copy().await?;
         }
         let new = self.new_primary().await?;
         new.open("postgres").await?;
-        Ok(self.advance_to(UpgradePhase::Copying).await?)
+        self.advance_to(UpgradePhase::Copying).await
     }
 
-    pub(super) async fn local_session(&self) -> Result<Box<dyn agent_ports::SqlSession>, String> {
-        let session = self.server.open("postgres", SqlRole::Agent, &[]).await;
-        session.map_err(|error| error.message)
+    pub(super) async fn local_session(&self) -> Result<Box<dyn agent_ports::SqlSession>, UpgradeError> {
+        Ok(self.server.open("postgres", SqlRole::Agent, &[]).await?)
     }
 
-    pub(super) async fn copy(&self) -> Result<(), StepError> {
+    pub(super) async fn copy(&self) -> Result<(), UpgradeError> {
         let (old, new) = (self.old_primary()?, self.new_primary().await?);
         let system_id = fetch_new_cluster(self.upgrades, self.state, self.upgrade)
             .await?
@@ -140,7 +133,7 @@ impl UpgradeExecutor<'_> {
         old: &Primary,
         new: &Primary,
         databases: &[Database],
-    ) -> Result<(), StepError> {
+    ) -> Result<(), UpgradeError> {
         let (mut tables, mut ready, mut errors) = (0, 0, 0);
         for database in databases {
             let link = ReplicationLink {
@@ -173,11 +166,11 @@ impl UpgradeExecutor<'_> {
             query_without_timeout(&session, "ANALYZE").await?;
         }
         adapt_commits(old, new, databases).await?;
-        Ok(self.advance_to(UpgradePhase::Following).await?)
+        self.advance_to(UpgradePhase::Following).await
     }
 
     /// Monitors replication after the initial copy. Returns to copying if the new cluster has missed changes.
-    pub(super) async fn follow(&self) -> Result<(), StepError> {
+    pub(super) async fn follow(&self) -> Result<(), UpgradeError> {
         let (old, new) = (self.old_primary()?, self.new_primary().await?);
         let databases = self.databases(&old).await?;
         // If the old cluster has failed over with data loss, drop the slots, which can survive that after a rollback.
@@ -195,11 +188,9 @@ impl UpgradeExecutor<'_> {
             };
             if let Some(gap) = link.gap().await? {
                 if self.upgrade.copies_files {
-                    return Err(StepError::fatal(format!(
-                        "{gap}; run `pgctl upgrade abort` and start again"
-                    )));
+                    return Err(UpgradeError::GapAfterFileCopy(gap));
                 }
-                return Ok(self.advance_to(UpgradePhase::Copying).await?);
+                return self.advance_to(UpgradePhase::Copying).await;
             }
         }
         // Repair what a reverted cutover or an interrupted rollback may have left.
@@ -213,16 +204,15 @@ impl UpgradeExecutor<'_> {
     }
 
     /// Pauses before a disk fills up, or after a permanent error.
-    pub(super) async fn pause_automatically(&self) -> Result<(), String> {
+    pub(super) async fn pause_automatically(&self) -> Result<(), UpgradeError> {
         let pause = UpgradeCommand::Order {
             order: UpgradeRequest::Pause,
         };
-        let paused = self.upgrades.propose(None, pause).await;
-        paused.map_err(|error| error.to_string())
+        Ok(self.upgrades.propose(None, pause).await?)
     }
 
     /// Keeps the subscriptions disabled while the upgrade is paused. The old cluster retains the WAL meanwhile.
-    pub(super) async fn stay_paused(&self) -> Result<(), String> {
+    pub(super) async fn stay_paused(&self) -> Result<(), UpgradeError> {
         let (old, new) = (self.old_primary()?, self.new_primary().await?);
         for database in &self.databases(&old).await? {
             replication::pause(&new.open(&database.name).await?).await?;
@@ -247,7 +237,7 @@ impl UpgradeExecutor<'_> {
         Ok(())
     }
 
-    pub(super) fn require_no_rollout(&self) -> Result<(), String> {
+    pub(super) fn require_no_rollout(&self) -> Result<(), UpgradeError> {
         let busy = self
             .state
             .rollouts
@@ -255,15 +245,14 @@ impl UpgradeExecutor<'_> {
             .as_ref()
             .filter(|rollout| !rollout.phase.has_ended());
         if let Some(rollout) = busy {
-            return Err(format!(
-                "rollout \"{}\" has not finished; see `pgctl ddl status`",
-                rollout.plan.name
-            ));
+            return Err(UpgradeError::RolloutInProgress {
+                name: rollout.plan.name.clone(),
+            });
         }
         Ok(())
     }
 
-    pub(super) async fn run_switched(&self, request: Option<UpgradeRequest>) -> Result<(), StepError> {
+    pub(super) async fn run_switched(&self, request: Option<UpgradeRequest>) -> Result<(), UpgradeError> {
         let (old, new) = (self.old_primary()?, self.new_primary().await?);
         let channel = connect(self.upgrades, &new.agent).await?;
         set_new_cluster_admission(&channel, &new, self.upgrade.new_cluster_admission()).await?;
@@ -278,29 +267,30 @@ impl UpgradeExecutor<'_> {
                 database,
             };
             if request != Some(UpgradeRequest::Finish)
-                && let Some(gap) = link.gap().await?.or_else(|| {
-                    diverged.then(|| replication::Gap::PublisherLostCommits(database.name.clone()))
-                })
+                && let Some(gap) = link
+                    .gap()
+                    .await?
+                    .or_else(|| diverged.then(|| Gap::PublisherLostCommits(database.name.clone())))
             {
-                let why = format!("rollback is no longer possible: {gap}; run `pgctl upgrade finish`");
                 let health = UpgradeHealth {
                     lag_bytes: None,
                     error: Some(gap.to_string()),
                     can_roll_back: Some(false),
                 };
                 self.record_health(health).await;
+                let error = UpgradeError::RollbackImpossible(gap);
                 if request.is_some() {
-                    self.set_status(&why, true, None).await;
+                    self.set_status(&error.to_string(), true, None).await;
                     return Ok(());
                 }
-                return Err(StepError::needs_operator(why));
+                return Err(error);
             }
         }
         match request {
-            Some(UpgradeRequest::Rollback) => Ok(self.roll_back().await?),
+            Some(UpgradeRequest::Rollback) => self.roll_back().await,
             Some(UpgradeRequest::Finish) if self.back_up_before_finish().await => {
                 self.confirm_inheritance(&new.agent).await?;
-                Ok(self.advance_to(UpgradePhase::Finishing).await?)
+                self.advance_to(UpgradePhase::Finishing).await
             }
             Some(UpgradeRequest::Finish) => Ok(()),
             _ => {
@@ -310,12 +300,9 @@ impl UpgradeExecutor<'_> {
         }
     }
 
-    pub(super) async fn abort(&self) -> Result<(), String> {
+    pub(super) async fn abort(&self) -> Result<(), UpgradeError> {
         if self.upgrade.copies_files {
-            self.server
-                .drop_copy_slot()
-                .await
-                .map_err(|error| error.to_string())?;
+            self.server.drop_copy_slot().await?;
         }
         let session = self.local_session().await?;
         if cleanup::role_exists(session.as_ref()).await? {
@@ -328,13 +315,10 @@ impl UpgradeExecutor<'_> {
             id: self.upgrade.id.clone(),
             epoch: self.epoch,
         };
-        self.upgrades
-            .propose(None, command)
-            .await
-            .map_err(|error| error.to_string())
+        Ok(self.upgrades.propose(None, command).await?)
     }
 
-    pub(super) async fn finish(&self) -> Result<(), String> {
+    pub(super) async fn finish(&self) -> Result<(), UpgradeError> {
         let session = self.local_session().await?;
         let mut remarks = Vec::new();
         if cleanup::role_exists(session.as_ref()).await? {
@@ -356,7 +340,7 @@ impl UpgradeExecutor<'_> {
     }
 
     /// Hands the old version's backups over to the new cluster's retention, and ends the upgrade.
-    pub(super) async fn mark_finished(&self, mut remarks: Vec<String>) -> Result<(), String> {
+    pub(super) async fn mark_finished(&self, mut remarks: Vec<String>) -> Result<(), UpgradeError> {
         if let Err(why) = self.record_succession().await {
             remarks.push(format!(
                 "scheduled retention will not expire the old version's backups: {why}"
@@ -375,7 +359,7 @@ async fn adapt_commits(
     from: &Primary,
     to: &Primary,
     databases: &[Database],
-) -> Result<ReplicationStatus, String> {
+) -> Result<ReplicationStatus, UpgradeError> {
     let mut replication = ReplicationStatus::Current;
     // Each database takes a connection on both primaries.
     for batch in databases.chunks(4) {

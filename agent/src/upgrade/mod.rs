@@ -12,6 +12,7 @@
 //! * `finish`: the final backup, the cleanup, and the replacement of the old cluster.
 //! * `pg_upgrade`: the offline method, during which clients wait.
 //! * `primary`: finds either cluster's primary and opens sessions.
+//! * `error`: the errors, and whether a retry can resolve them.
 //! * `service`: the gRPC services for `pgctl` and between the two clusters.
 //!
 //! Invariants:
@@ -20,6 +21,7 @@
 //! * The node loop, the lease and promotions never wait for this module.
 
 mod cutover;
+mod error;
 mod executor;
 mod finish;
 mod new_cluster;
@@ -44,17 +46,16 @@ use agent_ports::connections::Connector;
 use agent_ports::wall_time::stamp;
 use agent_ports::{Consensus, ProposeError};
 use agent_postgres::{Instance, find_binaries};
+use error::UpgradeError;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Finds the binary directory of a major version. This runs the binaries, so it uses a blocking thread.
-async fn find_bin_dir(bin_dir: Option<&str>, major: u32) -> Result<PathBuf, String> {
+async fn find_bin_dir(bin_dir: Option<&str>, major: u32) -> Result<PathBuf, UpgradeError> {
     let bin_dir = bin_dir.map(PathBuf::from);
     let found = tokio::task::spawn_blocking(move || find_binaries(bin_dir.as_deref(), major)).await;
-    found
-        .map_err(|error| error.to_string())?
-        .map_err(|error| error.to_string())
+    Ok(found??)
 }
 
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);

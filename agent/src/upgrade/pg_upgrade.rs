@@ -5,10 +5,11 @@
 //! directory once it is complete.
 
 use super::cutover::reconcile::Difference;
+use super::error::UpgradeError;
 use super::executor::UpgradeExecutor;
 use super::find_bin_dir;
 use super::primary::fetch_new_cluster;
-use agent_core::cluster::{StepError, TransferMode, UPGRADE_GATE_LEVEL, UpgradePhase, UpgradeRequest};
+use agent_core::cluster::{TransferMode, UPGRADE_GATE_LEVEL, UpgradePhase, UpgradeRequest};
 use agent_core::pg::{ControlFile, ControlState};
 use agent_core::view::{PgObservation, Server};
 use agent_ports::wall_time::stamp;
@@ -42,7 +43,7 @@ fn has_checkpoint_of(standby: &PgObservation, primary: &ControlFile) -> bool {
 
 impl UpgradeExecutor<'_> {
     /// Describes the new version's binaries and directories on this node, once this upgrade owns them.
-    pub(super) async fn successor(&self) -> Result<Successor, String> {
+    pub(super) async fn successor(&self) -> Result<Successor, UpgradeError> {
         let paths = self.upgrades.file.paths(self.upgrade.to);
         // Until this upgrade owns the directory, the files of an aborted one may still be being removed.
         let claimed = async {
@@ -50,13 +51,13 @@ impl UpgradeExecutor<'_> {
                 tokio::time::sleep(REPORT_POLL).await;
             }
         };
-        tokio::time::timeout(REPORT_TIMEOUT, claimed).await.map_err(
-            |_| "the new cluster's agent has not started on the primary's node; see the agent log",
-        )?;
+        tokio::time::timeout(REPORT_TIMEOUT, claimed)
+            .await
+            .map_err(|_| UpgradeError::NewAgentNotStarted)?;
         Ok(Successor {
             major: self.upgrade.to,
             bin_dir: find_bin_dir(self.upgrade.bin_dir.as_deref(), self.upgrade.to).await?,
-            data_dir: paths.data_dir.ok_or("this node has no PostgreSQL server")?,
+            data_dir: paths.data_dir.ok_or(UpgradeError::NoServer)?,
             state_dir: paths.state_dir,
             // A file copy exists only to be converted, so `pg_upgrade` can link its files.
             transfer: self.upgrade.transfer.unwrap_or(TransferMode::Link),
@@ -64,24 +65,20 @@ impl UpgradeExecutor<'_> {
     }
 
     /// Initializes the new data directory and runs `pg_upgrade --check`. Clients are unaffected.
-    pub(super) async fn prepare_pg_upgrade(&self) -> Result<(), StepError> {
+    pub(super) async fn prepare_pg_upgrade(&self) -> Result<(), UpgradeError> {
         let successor = self.successor().await?;
         let begun = self.server.begin_successor(&successor).await;
-        // Both steps take seconds, and their errors require a change to the database or the host, so retrying is
-        // pointless.
-        begun.map_err(StepError::needs_operator)?;
-        self.check_compatibility(&successor)
-            .await
-            .map_err(StepError::needs_operator)?;
-        Ok(self.advance_to(UpgradePhase::Ready).await?)
+        begun.map_err(UpgradeError::Preparation)?;
+        self.check_compatibility(&successor).await?;
+        self.advance_to(UpgradePhase::Ready).await
     }
 
-    async fn check_compatibility(&self, successor: &Successor) -> Result<(), String> {
+    async fn check_compatibility(&self, successor: &Successor) -> Result<(), UpgradeError> {
         let checked = self.server.check_successor(successor).await;
-        checked.map_err(|error| error.to_string())
+        checked.map_err(UpgradeError::Preparation)
     }
 
-    pub(super) async fn stop_if_requested(&self) -> Result<(), String> {
+    pub(super) async fn stop_if_requested(&self) -> Result<(), UpgradeError> {
         let successor = self.successor().await?;
         if successor.progress() != ConversionProgress::Initialized {
             // Another node has become the primary.
@@ -105,22 +102,18 @@ impl UpgradeExecutor<'_> {
                 .members
                 .iter()
                 .find(|it| it.name == self.upgrades.file.config.node.name);
-            let local_member = local_member.ok_or("this node is not a member of the new cluster")?;
+            let local_member = local_member.ok_or(UpgradeError::NotInNewCluster)?;
             self.confirm_inheritance(&local_member.peer).await?;
             self.check_compatibility(&successor).await?;
             // A checkpoint now shortens the shutdown, during which clients wait.
             let session = self.local_session().await?;
             if successor.transfer == TransferMode::Swap {
-                let standbys = session
-                    .rows(SYNC_STANDBYS_SQL)
-                    .await
-                    .map_err(|error| error.message)?;
+                let standbys = session.rows(SYNC_STANDBYS_SQL).await?;
                 if standbys.is_empty() {
-                    return Err("no standby is in sync to preserve the data if pg_upgrade fails while swapping files; check \
-                        `pgctl list`, or run `pgctl upgrade abort` and start again with --pg-upgrade=link".to_owned());
+                    return Err(UpgradeError::NoStandbyForSwap);
                 }
             }
-            session.rows("CHECKPOINT").await.map_err(|error| error.message)
+            Ok(session.rows("CHECKPOINT").await?)
         };
         match ready.await {
             Ok(_) => self
@@ -136,16 +129,11 @@ impl UpgradeExecutor<'_> {
     }
 
     /// Finds the subscriptions that `pg_upgrade` would disable. It keeps their state only from PostgreSQL 17 on.
-    async fn subscriptions_that_stop(&self) -> Result<Vec<Difference>, String> {
+    async fn subscriptions_that_stop(&self) -> Result<Vec<Difference>, UpgradeError> {
         let sql = "SELECT format('subscription:%s:%s', datname, subname) FROM pg_catalog.pg_subscription \
                    JOIN pg_catalog.pg_database d ON d.oid = subdbid \
                    WHERE current_setting('server_version_num')::int < 170000";
-        let rows = self
-            .local_session()
-            .await?
-            .rows(sql)
-            .await
-            .map_err(|error| error.message)?;
+        let rows = self.local_session().await?.rows(sql).await?;
         let detail = "is disabled by pg_upgrade, and loses its position and its list of tables";
         Ok(rows
             .into_iter()
@@ -182,50 +170,53 @@ impl UpgradeExecutor<'_> {
     }
 
     /// Runs `pg_upgrade`, and reverts to the old version if it fails. Writes are unavailable until then.
-    pub(super) async fn convert(&self) -> Result<(), String> {
+    pub(super) async fn convert(&self) -> Result<(), UpgradeError> {
         let successor = self.successor().await?;
         let done = match successor.progress() {
             ConversionProgress::Converted => Ok(()),
             ConversionProgress::Initialized
                 if successor.transfer == TransferMode::Swap && !self.is_replicated().await =>
             {
-                Err("no standby has received the last WAL, so a failed swap could lose commits".to_owned())
+                Err(UpgradeError::LastWalNotReplicated)
             }
-            ConversionProgress::Initialized => {
-                let converted = self.server.convert(&successor).await;
-                converted.map_err(|error| error.to_string())
-            }
+            ConversionProgress::Initialized => self
+                .server
+                .convert(&successor)
+                .await
+                .map_err(UpgradeError::Postgres),
             ConversionProgress::NotStarted | ConversionProgress::Installed => {
-                Err("the agent exited while pg_upgrade was running".to_owned())
+                Err(UpgradeError::ConversionInterrupted)
             }
         };
         let Err(why) = done else {
             return self.advance_to(UpgradePhase::Switched).await;
         };
-        tracing::warn!(why, "cutover failed; returning to the old version");
+        tracing::warn!(
+            why = why.to_string(),
+            "cutover failed; returning to the old version"
+        );
         self.set_status(
             &format!("cutover failed and was reverted to the old version: {why}"),
             false,
             None,
         )
         .await;
-        let cleared = self.server.clear_successor(&successor).await;
-        cleared.map_err(|error| error.to_string())?;
+        self.server.clear_successor(&successor).await?;
         self.advance_to(UpgradePhase::Building).await
     }
 
     /// Hands the converted data directory to the new agent, and finishes the conversion once the new server accepts
     /// writes. Returns true when all of that is done.
-    pub(super) async fn activate_new_cluster(&self) -> Result<bool, String> {
+    pub(super) async fn activate_new_cluster(&self) -> Result<bool, UpgradeError> {
         let successor = self.successor().await?;
         match successor.progress() {
             ConversionProgress::Converted => {
-                let result = self.server.install_successor(&successor);
-                return result.map(|()| false).map_err(|error| error.to_string());
+                self.server.install_successor(&successor)?;
+                return Ok(false);
             }
             ConversionProgress::Installed => {}
             ConversionProgress::NotStarted | ConversionProgress::Initialized => {
-                return Err("the new version's data directory is missing on this node".to_owned());
+                return Err(UpgradeError::NewDataMissing);
             }
         }
         if self.upgrades.has_finished_conversion(self.upgrade) {
@@ -249,13 +240,9 @@ impl UpgradeExecutor<'_> {
             port.filter(|_| primary.name == self.state.name_of(self.upgrades.consensus.node_id()))
         {
             let finished = self.server.finish_successor(&successor, port).await;
-            finished.map_err(|error| {
-                format!(
-                    "the new version is serving clients, but its planner statistics are incomplete: {error}"
-                )
-            })?;
+            finished.map_err(UpgradeError::StatisticsIncomplete)?;
         }
-        let written = agent_ports::durable::replace(&successor.state_dir.join(DONE_FILE), b"");
-        written.map(|()| true).map_err(|error| error.to_string())
+        agent_ports::durable::replace(&successor.state_dir.join(DONE_FILE), b"")?;
+        Ok(true)
     }
 }

@@ -1,13 +1,14 @@
 //! Locates the primary of the old or the new cluster of a major upgrade, and opens sessions with it.
 
 use super::Upgrades;
+use super::error::{AgentError, UpgradeError};
 use super::new_cluster::node_file::with_port_offset;
 use super::replication::continuity::Promotion;
 use crate::config::HostPort;
 use agent_core::cluster::{ClusterState, Member, MemberKind, Upgrade};
 use agent_core::redact::Secret;
 use agent_core::time::WallTime;
-use agent_core::units::HumanDuration;
+
 use agent_ports::{SqlRows, SqlSession};
 use agent_postgres::{Session, UPGRADE_ROLE, write_conninfo};
 use futures::future::join_all;
@@ -47,9 +48,9 @@ pub(super) struct Primary {
 
 impl Primary {
     /// Returns the primary of this agent's own cluster.
-    pub fn of_old_cluster(state: &ClusterState, upgrade: &Upgrade) -> Result<Primary, String> {
+    pub fn of_old_cluster(state: &ClusterState, upgrade: &Upgrade) -> Result<Primary, UpgradeError> {
         let holder = state.holder.and_then(|holder| state.members.get(&holder));
-        let holder = holder.ok_or("this cluster has no primary")?;
+        let holder = holder.ok_or(UpgradeError::NoOldPrimary)?;
         let address = |member: &Member| {
             let advertised = HostPort::parse(&member.postgres)?;
             let port = upgrade.internal_port(advertised.port)?;
@@ -59,8 +60,9 @@ impl Primary {
             .data_members()
             .filter_map(|(_, member)| Some((member.name.clone(), address(member)?)));
         Ok(Primary {
-            address: address(holder)
-                .ok_or_else(|| format!("invalid server address \"{}\"", holder.postgres))?,
+            address: address(holder).ok_or_else(|| UpgradeError::InvalidServerAddress {
+                address: holder.postgres.clone(),
+            })?,
             agent: holder.peer.clone(),
             version: (upgrade.to, false),
             promotions: state.history.iter().map(Promotion::from).collect(),
@@ -75,19 +77,16 @@ impl Primary {
         upgrades: &Upgrades,
         state: &ClusterState,
         upgrade: &Upgrade,
-    ) -> Result<Primary, String> {
+    ) -> Result<Primary, UpgradeError> {
         let cluster = fetch_new_cluster(upgrades, state, upgrade).await?;
         let holder = cluster.members.iter().find(|member| member.holder);
         let holder = holder
             .filter(|holder| holder.gate_open == Some(true))
-            .ok_or("the new cluster has no primary yet")?;
+            .ok_or(UpgradeError::NoNewPrimary)?;
         let address = HostPort::parse(&holder.postgres);
         Ok(Primary {
-            address: address.ok_or_else(|| {
-                format!(
-                    "node \"{}\" has not reported the address of its new server",
-                    holder.name
-                )
+            address: address.ok_or_else(|| UpgradeError::ServerAddressUnknown {
+                node: holder.name.clone(),
             })?,
             agent: holder.peer.clone(),
             promotions: cluster.history.iter().map(Promotion::from).collect(),
@@ -138,25 +137,26 @@ impl Primary {
     }
 
     /// Opens a session as the upgrade's role, and checks that it reached the right cluster.
-    pub async fn open(&self, database: &str) -> Result<Session, String> {
+    pub async fn open(&self, database: &str) -> Result<Session, UpgradeError> {
         let target = pg_client::Target::tcp(&self.address.host, self.address.port, UPGRADE_ROLE)
             .with("password", self.password.expose())
             .with("dbname", database)
             .with("application_name", APPLICATION_NAME)
             .with("options", SESSION_OPTIONS);
         let to = format!("{} at {}", database, self.address);
-        let session = Session::open(&target, to, CONNECT_TIMEOUT).await;
-        let session = session.map_err(|error| error.to_string())?;
+        let session = Session::open(&target, to, CONNECT_TIMEOUT).await?;
         // For a moment after a rollback, an old port can still lead to the new cluster.
         let (new_version, is_new) = self.version;
         let sql =
             format!("SELECT 1 WHERE current_setting('server_version_num')::int / 10000 = {new_version}");
         let found = session
             .text("read the server version", &sql, CONNECT_TIMEOUT)
-            .await;
-        match found.map_err(|error| error.to_string())?.is_some() == is_new {
+            .await?;
+        match found.is_some() == is_new {
             true => Ok(session),
-            false => Err(format!("address {} leads to the other cluster", self.address)),
+            false => Err(UpgradeError::WrongCluster {
+                address: self.address.clone(),
+            }),
         }
     }
 
@@ -180,13 +180,11 @@ impl Primary {
 
     /// Runs a statement whose duration grows with the data. It times out only if its backend stops making progress.
     /// `session` must come from [`Primary::open`], which sets a lock timeout.
-    pub async fn run_long(&self, session: &Session, sql: &str) -> Result<SqlRows, String> {
+    pub async fn run_long(&self, session: &Session, sql: &str) -> Result<SqlRows, UpgradeError> {
         let pid = session
             .text("identify a backend", "SELECT pg_backend_pid()", STALL_TIMEOUT)
-            .await;
-        let pid = pid
-            .map_err(|error| error.to_string())?
-            .ok_or("the server reported no process ID")?;
+            .await?;
+        let pid = pid.ok_or(UpgradeError::NoBackendPid)?;
         let is_working_sql = format!(
             "SELECT 1 FROM pg_stat_activity WHERE {pid} IN (pid, leader_pid) \
              AND (wait_event_type IS NULL OR wait_event_type = 'IO')"
@@ -206,7 +204,7 @@ impl Primary {
         });
         tokio::select! {
             rows = query_without_timeout(session, sql) => rows,
-            () = stalled => Err(format!("a statement on {} made no progress for {}", self.address, HumanDuration(STALL_TIMEOUT))),
+            () = stalled => Err(UpgradeError::StatementStalled { server: self.address.clone(), after: STALL_TIMEOUT }),
         }
     }
 
@@ -231,28 +229,29 @@ impl Primary {
     }
 }
 
-pub(super) async fn query_without_timeout(session: &Session, sql: &str) -> Result<SqlRows, String> {
-    SqlSession::rows(session, sql)
-        .await
-        .map_err(|error| error.message)
+pub(super) async fn query_without_timeout(session: &Session, sql: &str) -> Result<SqlRows, UpgradeError> {
+    Ok(SqlSession::rows(session, sql).await?)
 }
 
 /// Runs a query and returns the first column of its first row.
-pub(super) async fn query_value(session: &Session, sql: &str) -> Result<String, String> {
+pub(super) async fn query_value(session: &Session, sql: &str) -> Result<String, UpgradeError> {
     let first = query_without_timeout(session, sql)
         .await?
         .into_iter()
         .flatten()
         .next()
         .flatten();
-    first.ok_or_else(|| "a query unexpectedly returned no value".to_owned())
+    first.ok_or(UpgradeError::NoValue)
 }
 
 /// Runs a query with two non-null columns, and returns the rows as a map.
-pub(super) async fn query_pairs(session: &Session, sql: &str) -> Result<BTreeMap<String, String>, String> {
+pub(super) async fn query_pairs(
+    session: &Session,
+    sql: &str,
+) -> Result<BTreeMap<String, String>, UpgradeError> {
     let pair = |row: Vec<Option<String>>| match <[_; 2]>::try_from(row) {
         Ok([Some(key), Some(value)]) => Ok((key, value)),
-        _ => Err("a query unexpectedly returned no value".to_owned()),
+        _ => Err(UpgradeError::NoValue),
     };
     query_without_timeout(session, sql)
         .await?
@@ -266,7 +265,7 @@ pub(super) async fn fetch_new_cluster(
     upgrades: &Upgrades,
     state: &ClusterState,
     upgrade: &Upgrade,
-) -> Result<Cluster, String> {
+) -> Result<Cluster, AgentError> {
     let is_witness = |kind: MemberKind| kind == MemberKind::Witness;
     let mut members: Vec<_> = state.members.values().collect();
     members.sort_by_key(|member| is_witness(member.kind));
@@ -276,11 +275,14 @@ pub(super) async fn fetch_new_cluster(
         let mut client = ControlClient::new(channel);
         match tokio::time::timeout(CONNECT_TIMEOUT, client.get_cluster(GetClusterRequest {})).await {
             Ok(Ok(cluster)) => Ok(cluster.into_inner()),
-            Ok(Err(status)) => Err(format!("{agent}: {}", status.message())),
-            Err(_) => Err(format!("agent {agent} did not respond")),
+            Ok(Err(status)) => Err(AgentError::Failed {
+                agent,
+                detail: status.message().to_owned(),
+            }),
+            Err(_) => Err(AgentError::Timeout { agent }),
         }
     });
-    let answers: Vec<Result<Cluster, String>> = join_all(requests).await;
+    let answers: Vec<Result<Cluster, AgentError>> = join_all(requests).await;
     let best = answers
         .iter()
         .flatten()
@@ -288,19 +290,20 @@ pub(super) async fn fetch_new_cluster(
     if let Some(cluster) = best {
         return Ok(cluster.clone());
     }
-    let why: Vec<String> = answers.into_iter().filter_map(Result::err).collect();
-    Err(format!(
-        "no agent of the new cluster responded: {}",
-        why.join("; ")
-    ))
+    let errors = answers.into_iter().filter_map(Result::err).collect();
+    Err(AgentError::NoneResponded(errors))
 }
 
-pub(super) async fn connect(upgrades: &Upgrades, agent: &str) -> Result<Channel, String> {
-    let endpoint = Endpoint::from_shared(format!("http://{agent}")).map_err(|error| error.to_string())?;
+pub(super) async fn connect(upgrades: &Upgrades, agent: &str) -> Result<Channel, AgentError> {
+    let endpoint = Endpoint::from_shared(format!("http://{agent}")).map_err(AgentError::InvalidAddress)?;
     let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT);
     let connecting = upgrades.connector.connect(&endpoint);
+    let agent = agent.to_owned();
     match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
-        Ok(connected) => connected.map_err(|error| format!("{agent}: {error}")),
-        Err(_) => Err(format!("could not connect to agent {agent}")),
+        Ok(connected) => connected.map_err(|error| AgentError::Failed {
+            agent,
+            detail: error.to_string(),
+        }),
+        Err(_) => Err(AgentError::ConnectTimeout { agent }),
     }
 }

@@ -2,6 +2,7 @@
 
 mod clients;
 
+use super::error::AgentError;
 use super::new_cluster::new_agent;
 use super::new_cluster::node_file::{new_cluster_name, with_port_offset};
 use super::plan::checks;
@@ -124,11 +125,11 @@ impl UpgradeService {
             &(self.upgrades.reports)(),
         )
         .await;
-        let mut reply = reply.map_err(|why| {
+        let mut reply = reply.map_err(|error| {
             refuse(
                 Code::Unavailable,
                 "no-server",
-                why,
+                error.to_string(),
                 "Use `pgctl list` to find a node with a running server.",
             )
         })?;
@@ -162,11 +163,11 @@ impl UpgradeService {
         let primary = state.holder.and_then(|holder| state.members.get(&holder));
         let reply = match (&self.upgrades.server, primary) {
             (None, Some(primary)) => {
-                let unreachable = |why| {
+                let unreachable = |error: AgentError| {
                     refuse(
                         Code::Unavailable,
                         "no-server",
-                        why,
+                        error.to_string(),
                         "Connect to the agent of a data node.",
                     )
                 };
@@ -289,7 +290,11 @@ impl Wire for UpgradeService {
                 if !address.is_empty()
                     && let Err(why) = with_port_offset(address, port_offset)
                 {
-                    return invalid("bad-port-offset", why, "Specify a different --port-offset.");
+                    return invalid(
+                        "bad-port-offset",
+                        why.to_string(),
+                        "Specify a different --port-offset.",
+                    );
                 }
             }
         }
@@ -388,11 +393,11 @@ impl Wire for UpgradeService {
             batch,
         } = request.into_inner();
         let compared = compare::compare_next(&self.upgrades, &after_database, &after_table, batch).await;
-        let compared = compared.map_err(|why| {
+        let compared = compared.map_err(|error| {
             refuse(
                 Code::Unavailable,
                 "not-comparable",
-                why,
+                error.to_string(),
                 "Both clusters need a primary. Check `pgctl upgrade status`.",
             )
         })?;
@@ -489,7 +494,7 @@ pub(super) async fn set_new_cluster_admission(
     channel: &Channel,
     new: &Primary,
     wanted: ClientAdmission,
-) -> Result<(), String> {
+) -> Result<(), AgentError> {
     if wanted.turn == 0 {
         // Sequence number 0 is the setting with which the cluster was bootstrapped, so it is already in effect.
         return Ok(());
@@ -498,15 +503,14 @@ pub(super) async fn set_new_cluster_admission(
         turn: wanted.turn,
         refused: wanted.refused.unwrap_or_default(),
     };
-    let mut client = ClientsClient::new(channel.clone());
+    let (mut client, agent) = (ClientsClient::new(channel.clone()), new.agent.clone());
     match tokio::time::timeout(ADMISSION_TIMEOUT, client.admit(request)).await {
         Ok(Ok(_)) => Ok(()),
-        Ok(Err(status)) => Err(format!(
-            "request to the new cluster's agent {} failed: {}",
-            new.agent,
-            status.message()
-        )),
-        Err(_) => Err(format!("the new cluster's agent {} did not respond", new.agent)),
+        Ok(Err(status)) => Err(AgentError::AdmissionFailed {
+            agent,
+            detail: status.message().to_owned(),
+        }),
+        Err(_) => Err(AgentError::AdmissionTimeout { agent }),
     }
 }
 

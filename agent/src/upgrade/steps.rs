@@ -1,5 +1,6 @@
 //! Connects major upgrades to the procedure runner: chooses the next step from the cluster state, and executes it.
 
+use super::error::UpgradeError;
 use super::executor::UpgradeExecutor;
 use super::{Upgrades, plan::disk_space};
 use agent_core::cluster::{
@@ -78,6 +79,7 @@ impl Executor for Upgrades {
                 result = executor.execute(step) => result,
                 () = executor.abort_is_overdue(), if precedes_cutover(step) => Ok(SOON),
             };
+            let result = result.map_err(|error| error.to_step_error(may_block_clients(step)));
             if let Err(error) = &result {
                 // `pgctl upgrade status` shows the note.
                 executor.set_status(&error.message, false, None).await;
@@ -111,7 +113,7 @@ impl UpgradeExecutor<'_> {
         tokio::time::sleep(ABORT_GRACE).await;
     }
 
-    async fn execute(&self, step: UpgradeStep) -> Result<Then, StepError> {
+    async fn execute(&self, step: UpgradeStep) -> Result<Then, UpgradeError> {
         match step {
             UpgradeStep::Enter(phase) => self.advance_to(phase).await?,
             UpgradeStep::Build => self.build().await?,
@@ -137,7 +139,7 @@ impl UpgradeExecutor<'_> {
                     && let Err(why) = self.record_succession().await
                 {
                     tracing::warn!(
-                        why,
+                        why = why.to_string(),
                         "scheduled retention may not expire the old version's backups"
                     );
                 }

@@ -7,12 +7,13 @@ use crate::config::HostPort;
 use crate::upgrade::cutover::extension_rows::ExtensionRows;
 use crate::upgrade::cutover::logical_slots::{self, ConsumerSlot, SlotOrigin};
 use crate::upgrade::cutover::sequences::Sequences;
+use crate::upgrade::error::{Gap, UpgradeError};
 use crate::upgrade::primary::Primary;
 use crate::upgrade::replication::continuity::{self, CommitMode};
 use crate::upgrade::replication::schema::Database;
 use crate::upgrade::replication::slot_copies;
 use crate::upgrade::replication::wal_marker;
-use crate::upgrade::replication::{self, Gap, ReplicationLink, SubscriptionStart, query_text};
+use crate::upgrade::replication::{self, ReplicationLink, SubscriptionStart, query_text};
 use agent_postgres::Session;
 use futures::future::try_join_all;
 use std::time::Duration;
@@ -48,7 +49,7 @@ pub(in crate::upgrade) async fn prepare(
     from: &Primary,
     to: &Primary,
     databases: &[Database],
-) -> Result<PreparedCutover, String> {
+) -> Result<PreparedCutover, UpgradeError> {
     let mut pairs: Vec<DatabasePair> = try_join_all(databases.iter().map(|database| async move {
         let name = &database.name;
         let pair = DatabasePair {
@@ -60,7 +61,7 @@ pub(in crate::upgrade) async fn prepare(
             consumers: Vec::new(),
         };
         if continuity::verify(to, &pair.to).await?.is_none() {
-            return Err(Gap::SubscriberFailedOver(name.clone()).to_string());
+            return Err(Gap::SubscriberFailedOver(name.clone()).into());
         }
         continuity::make_asynchronous(&pair.to).await?;
         // The cluster that serves clients is complete by definition, and becomes the subscriber.
@@ -79,7 +80,7 @@ pub(in crate::upgrade) async fn prepare(
         // Replace any slot left by a reverted attempt. Creating a slot is slow, so it happens before the pause.
         replication::drop_slot(&pair.to, &pair.database).await?;
         replication::create_reverse_slot(&pair.to, &pair.database).await?;
-        Ok::<_, String>(pair)
+        Ok::<_, UpgradeError>(pair)
     }))
     .await?;
     let without_slot = slot_copies::synchronize_to_standbys(to, &pairs).await?;
@@ -150,7 +151,7 @@ pub(in crate::upgrade) async fn drop_new_consumer_slots(pairs: &[DatabasePair]) 
             if let Err(why) = logical_slots::drop_slot(&pair.to, &consumer.slot).await {
                 tracing::warn!(
                     slot = consumer.slot,
-                    why,
+                    why = why.to_string(),
                     "could not drop a leftover logical replication slot"
                 );
             }
@@ -162,8 +163,8 @@ pub(in crate::upgrade) async fn drop_new_consumer_slots(pairs: &[DatabasePair]) 
 /// clients.
 pub(in crate::upgrade) async fn finish_replication(
     pairs: &[DatabasePair],
-    copy_rest: impl Future<Output = Result<(), String>>,
-) -> Result<(), String> {
+    copy_rest: impl Future<Output = Result<(), UpgradeError>>,
+) -> Result<(), UpgradeError> {
     let drain = try_join_all(pairs.iter().map(|pair| async move {
         pair.require_no_prepared_transaction().await?;
         pair.wait_for_marker(DRAIN_TIMEOUT).await?;
@@ -182,7 +183,7 @@ pub(in crate::upgrade) async fn reverse_replication(
     from: &Primary,
     to: &Primary,
     databases: &[Database],
-) -> Result<(), String> {
+) -> Result<(), UpgradeError> {
     for database in databases {
         // Stop the old direction first, so that rows are not replicated back.
         let old_direction = ReplicationLink {
@@ -219,18 +220,17 @@ pub(in crate::upgrade) async fn wait_for_marker(
     database: &Database,
     kind: MarkerKind,
     timeout: Duration,
-) -> Result<(), String> {
+) -> Result<(), UpgradeError> {
     let begun = tokio::time::Instant::now();
     let pause = || async move {
         if begun.elapsed() > timeout {
-            return Err(format!(
-                "replication of database \"{}\" did not catch up within {} ms",
-                database.name,
-                timeout.as_millis()
-            ));
+            return Err(UpgradeError::MarkerTimeout {
+                database: database.name.clone(),
+                timeout,
+            });
         }
         tokio::time::sleep(POLL).await;
-        Ok::<(), String>(())
+        Ok::<(), UpgradeError>(())
     };
     if wal_marker::is_used(from).await? {
         let mut wait = wal_marker::MarkerWait::default();
@@ -242,9 +242,7 @@ pub(in crate::upgrade) async fn wait_for_marker(
     let (row, number) = (kind as i32, rand::random::<u64>() >> 1);
     let sent = format!("UPDATE pgctl_upgrade.mark SET turn = {number} WHERE id = {row} RETURNING 1");
     let sent = query_text(from, "write a replication marker", &sent).await?;
-    sent.ok_or(
-        "the marker row is missing from table \"pgctl_upgrade.mark\"; run `pgctl upgrade abort` and start again",
-    )?;
+    sent.ok_or(UpgradeError::MarkerRowMissing)?;
     let arrived = format!("SELECT 1 FROM pgctl_upgrade.mark WHERE id = {row} AND turn = {number}");
     while query_text(to, "wait for a replication marker", &arrived)
         .await?
@@ -257,7 +255,7 @@ pub(in crate::upgrade) async fn wait_for_marker(
 
 impl DatabasePair {
     /// Waits until a commit reaches the subscriber within [`MAX_LAG`].
-    async fn catch_up(&self) -> Result<(), String> {
+    async fn catch_up(&self) -> Result<(), UpgradeError> {
         let begun = tokio::time::Instant::now();
         while begun.elapsed() < CATCH_UP_TIMEOUT {
             let sent = tokio::time::Instant::now();
@@ -266,25 +264,24 @@ impl DatabasePair {
                 return Ok(());
             }
         }
-        Err(format!(
-            "replication lag in database \"{}\" stayed above {} s",
-            self.database.name,
-            MAX_LAG.as_secs()
-        ))
+        Err(UpgradeError::LagTooHigh {
+            database: self.database.name.clone(),
+            limit: MAX_LAG,
+        })
     }
 
-    pub async fn wait_for_marker(&self, timeout: Duration) -> Result<(), String> {
+    pub async fn wait_for_marker(&self, timeout: Duration) -> Result<(), UpgradeError> {
         wait_for_marker(&self.from, &self.to, &self.database, MarkerKind::Cutover, timeout).await
     }
 
-    async fn require_no_prepared_transaction(&self) -> Result<(), String> {
+    async fn require_no_prepared_transaction(&self) -> Result<(), UpgradeError> {
         let sql = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database() LIMIT 1";
         match query_text(&self.from, "check for prepared transactions", sql).await? {
             None => Ok(()),
-            Some(gid) => Err(format!(
-                "database \"{}\" has prepared transaction {gid}; commit it or roll it back",
-                self.database.name
-            )),
+            Some(gid) => Err(UpgradeError::PreparedTransaction {
+                database: self.database.name.clone(),
+                gid,
+            }),
         }
     }
 }

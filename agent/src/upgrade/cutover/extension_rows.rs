@@ -7,6 +7,7 @@
 //! Invariant: a cluster that never received an extension's rows is never their source, because the other cluster may
 //! have the only copy.
 
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::query_without_timeout;
 use crate::upgrade::replication::query_text;
 use crate::upgrade::replication::schema::UPGRADE_SCHEMA;
@@ -46,7 +47,7 @@ pub(in crate::upgrade) struct ExtensionRows {
 
 impl ExtensionRows {
     /// Finds the tables and copies them once, so that any rejection happens before clients are paused.
-    pub async fn prepare(from: &Session, to: &Session) -> Result<ExtensionRows, String> {
+    pub async fn prepare(from: &Session, to: &Session) -> Result<ExtensionRows, UpgradeError> {
         let mut found = ExtensionRows::default();
         for row in query_without_timeout(from, &config_tables_query()).await? {
             let [Some(extension), Some(name), Some(condition)] = row.as_slice() else {
@@ -83,7 +84,7 @@ impl ExtensionRows {
                 record_received(extension, to).await
             };
             if let Err(why) = written.await {
-                rejected.push((extension.clone(), why));
+                rejected.push((extension.clone(), why.to_string()));
             }
         }
         for (extension, why) in rejected {
@@ -98,7 +99,7 @@ impl ExtensionRows {
     }
 
     /// Makes the target's rows equal to the source's.
-    pub async fn synchronize(&self, from: &Session, to: &Session) -> Result<(), String> {
+    pub async fn synchronize(&self, from: &Session, to: &Session) -> Result<(), UpgradeError> {
         for extension_tables in self.by_extension.values() {
             let sql = extension_tables.statements(from).await?;
             if sql != extension_tables.last_applied {
@@ -111,7 +112,7 @@ impl ExtensionRows {
 
 impl ExtensionTables {
     /// Builds the SQL that replaces the target's rows. Sent as one string, the statements run in a single transaction.
-    async fn statements(&self, from: &Session) -> Result<String, String> {
+    async fn statements(&self, from: &Session) -> Result<String, UpgradeError> {
         let mut sql = vec!["SET CONSTRAINTS ALL DEFERRED".to_owned()];
         if self.is_referenced {
             // Disable triggers, or the deletion would cascade to the application's rows. Without such a reference, the
@@ -140,7 +141,7 @@ impl ExtensionTables {
 }
 
 /// Records that a cluster has received the rows of `extension`, and may be their source from now on.
-async fn record_received(extension: &str, session: &Session) -> Result<(), String> {
+async fn record_received(extension: &str, session: &Session) -> Result<(), UpgradeError> {
     let received = query_text(session, ACTION, &format!("SELECT {RECEIVED_SQL}"))
         .await?
         .unwrap_or_default();
@@ -167,7 +168,7 @@ fn config_tables_query() -> String {
     )
 }
 
-async fn is_referenced(session: &Session, table: &str) -> Result<bool, String> {
+async fn is_referenced(session: &Session, table: &str) -> Result<bool, UpgradeError> {
     let sql = format!(
         "SELECT 1 FROM pg_constraint WHERE contype = 'f' AND confrelid = to_regclass({}) \
          AND NOT EXISTS (SELECT FROM pg_extension WHERE conrelid = ANY (extconfig) AND confrelid = ANY (extconfig)) LIMIT 1",
@@ -176,7 +177,7 @@ async fn is_referenced(session: &Session, table: &str) -> Result<bool, String> {
     Ok(query_text(session, ACTION, &sql).await?.is_some())
 }
 
-async fn columns(session: &Session, table: &str) -> Result<Vec<String>, String> {
+async fn columns(session: &Session, table: &str) -> Result<Vec<String>, UpgradeError> {
     let sql = format!(
         "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped \
          AND attgenerated = '' ORDER BY attnum",

@@ -8,6 +8,7 @@
 //! commits.
 
 use crate::upgrade::cutover::cutover_database::{CATCH_UP_TIMEOUT, DatabasePair};
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::query_without_timeout;
 use crate::upgrade::replication::query_text;
 use agent_postgres::{Session, UPGRADE_SLOT_PREFIX, sql_literal};
@@ -45,7 +46,7 @@ struct SourceSlot {
 ///
 /// Inactive slots count too, because a consumer that is briefly away, or that polls, looks the same as one that is gone
 /// for good.
-pub(in crate::upgrade) async fn migrate_logical_slots(pair: &mut DatabasePair) -> Result<(), String> {
+pub(in crate::upgrade) async fn migrate_logical_slots(pair: &mut DatabasePair) -> Result<(), UpgradeError> {
     let mut pending = Vec::new();
     for slot in consumer_slots(&pair.from).await? {
         match slot_start_lsn(&pair.to, &slot.name).await? {
@@ -72,7 +73,7 @@ pub(in crate::upgrade) async fn migrate_logical_slots(pair: &mut DatabasePair) -
 }
 
 /// Lists the database's usable logical slots, except those of the upgrade and of table synchronization.
-async fn consumer_slots(session: &Session) -> Result<Vec<SourceSlot>, String> {
+async fn consumer_slots(session: &Session) -> Result<Vec<SourceSlot>, UpgradeError> {
     let sql = format!(
         "SELECT slot_name, plugin, active::text FROM pg_replication_slots \
          WHERE slot_type = 'logical' AND NOT temporary AND wal_status <> 'lost' AND database = current_database() \
@@ -85,13 +86,13 @@ async fn consumer_slots(session: &Session) -> Result<Vec<SourceSlot>, String> {
             plugin: plugin.clone(),
             is_active: active == "true",
         }),
-        _ => Err("could not list the logical replication slots".to_owned()),
+        _ => Err(UpgradeError::UnexpectedRows("list the logical replication slots")),
     });
     slots.collect()
 }
 
 /// Returns the slot's confirmed LSN, or `None` if the slot is missing or has lost its WAL.
-async fn slot_start_lsn(session: &Session, slot: &str) -> Result<Option<String>, String> {
+async fn slot_start_lsn(session: &Session, slot: &str) -> Result<Option<String>, UpgradeError> {
     let sql = format!(
         "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = {} AND wal_status <> 'lost'",
         sql_literal(slot)
@@ -104,17 +105,14 @@ async fn create_temporary_slot(
     session: &Session,
     number: usize,
     source: &SourceSlot,
-) -> Result<String, String> {
+) -> Result<String, UpgradeError> {
     let sql = format!(
         "SELECT slot_name FROM pg_create_logical_replication_slot('{UPGRADE_SLOT_PREFIX}reader_{number}_' || pg_backend_pid(), {}, true)",
         sql_literal(&source.plugin)
     );
     let name = query_text(session, "create a logical replication slot for a consumer", &sql).await?;
-    name.ok_or_else(|| {
-        format!(
-            "could not create the replacement for replication slot \"{}\": the server returned no name",
-            source.name
-        )
+    name.ok_or_else(|| UpgradeError::ConsumerSlotNotCreated {
+        slot: source.name.clone(),
     })
 }
 
@@ -122,14 +120,14 @@ async fn create_temporary_slot(
 async fn wait_for_consumers(
     pair: &DatabasePair,
     pending_slots: &[(String, SourceSlot)],
-) -> Result<(), String> {
+) -> Result<(), UpgradeError> {
     let target_lsn = query_text(
         &pair.from,
         "read the current WAL position",
         "SELECT pg_current_wal_lsn()",
     )
     .await?;
-    let target_lsn = target_lsn.ok_or("could not read the current WAL position")?;
+    let target_lsn = target_lsn.ok_or(UpgradeError::UnexpectedRows("read the current WAL position"))?;
     let names: Vec<String> = pending_slots
         .iter()
         .map(|(_, slot)| sql_literal(&slot.name))
@@ -147,14 +145,11 @@ async fn wait_for_consumers(
     .await?
     {
         if begun.elapsed() > CATCH_UP_TIMEOUT {
-            return Err(format!(
-                "the consumer of replication slot \"{slot}\" in database \"{}\" did not catch up within {} s and would miss \
-                 changes on the other cluster; retry when it has caught up, or drop the slot if it is unused: SELECT \
-                 pg_drop_replication_slot({})",
-                pair.database.name,
-                CATCH_UP_TIMEOUT.as_secs(),
-                sql_literal(&slot)
-            ));
+            return Err(UpgradeError::ConsumerLagging {
+                slot,
+                database: pair.database.name.clone(),
+                timeout: CATCH_UP_TIMEOUT,
+            });
         }
         tokio::time::sleep(POLL).await;
     }
@@ -162,7 +157,11 @@ async fn wait_for_consumers(
 }
 
 /// Replaces a temporary slot with a permanent copy, under the name that its consumer uses.
-async fn make_permanent(session: &Session, temporary: &str, slot: String) -> Result<ConsumerSlot, String> {
+async fn make_permanent(
+    session: &Session,
+    temporary: &str,
+    slot: String,
+) -> Result<ConsumerSlot, UpgradeError> {
     let origin = match slot_start_lsn(session, &slot).await? {
         Some(_) => SlotOrigin::Recreated,
         None => SlotOrigin::Created,
@@ -181,14 +180,14 @@ async fn make_permanent(session: &Session, temporary: &str, slot: String) -> Res
     drop_slot(session, temporary).await?;
     Ok(ConsumerSlot {
         start_lsn: start_lsn
-            .ok_or_else(|| format!("replication slot \"{slot}\" has no position on the other cluster"))?,
+            .ok_or_else(|| UpgradeError::ConsumerSlotWithoutPosition { slot: slot.clone() })?,
         slot,
         origin,
     })
 }
 
 /// Drops the slot if it exists. Fails if it is active.
-pub(in crate::upgrade) async fn drop_slot(session: &Session, slot: &str) -> Result<(), String> {
+pub(in crate::upgrade) async fn drop_slot(session: &Session, slot: &str) -> Result<(), UpgradeError> {
     let sql = format!(
         "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = {}",
         sql_literal(slot)

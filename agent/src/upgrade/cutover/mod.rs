@@ -8,6 +8,7 @@ pub(super) mod not_valid_constraints;
 pub(super) mod reconcile;
 pub(super) mod sequences;
 
+use super::error::UpgradeError;
 use super::executor::UpgradeExecutor;
 use super::new_cluster::forwarding::route_subscriptions;
 use super::primary::{connect, fetch_new_cluster};
@@ -31,7 +32,7 @@ const READINESS_POLL: Duration = Duration::from_millis(250);
 impl UpgradeExecutor<'_> {
     /// Switches clients to the new cluster. Until the entry that records the switch is committed, any failure reverts
     /// the attempt.
-    pub(super) async fn cut_over(&self) -> Result<(), String> {
+    pub(super) async fn cut_over(&self) -> Result<(), UpgradeError> {
         let readiness = self.wait_until_ready().await;
         let (old, new) = (self.old_primary()?, self.new_primary().await?);
         let databases = self.databases(&old).await?;
@@ -45,9 +46,7 @@ impl UpgradeExecutor<'_> {
         let ready = async {
             readiness?;
             if lost_commits_since(&old, self.upgrade.phase_since) {
-                return Err(
-                    "the old cluster failed over with data loss, so the new one may have diverged".to_owned(),
-                );
+                return Err(UpgradeError::OldClusterLostCommits);
             }
             let (forwards, obstacles) = self.decide_on_forwarding().await?;
             let publisher = if forwards {
@@ -61,7 +60,7 @@ impl UpgradeExecutor<'_> {
             let mut snapshot = gate.pass(blocking).await?;
             snapshot.remarks.extend(remark);
             let channel = connect(self.upgrades, &new.agent).await?;
-            Ok::<_, String>((
+            Ok::<_, UpgradeError>((
                 snapshot,
                 cutover_database::prepare(&old, &new, &databases).await?,
                 channel,
@@ -106,7 +105,7 @@ impl UpgradeExecutor<'_> {
     }
 
     /// Switches clients back to the old cluster, like a cutover in reverse.
-    pub(super) async fn roll_back(&self) -> Result<(), String> {
+    pub(super) async fn roll_back(&self) -> Result<(), UpgradeError> {
         let (old, new) = (self.old_primary()?, self.new_primary().await?);
         let databases = self.databases(&old).await?;
         let channel = connect(self.upgrades, &new.agent).await?;
@@ -120,7 +119,7 @@ impl UpgradeExecutor<'_> {
         let ready = async {
             self.adopt_changes(&new).await?;
             let snapshot = gate.pass(Vec::new()).await?;
-            Ok::<_, String>((snapshot, cutover_database::prepare(&new, &old, &databases).await?))
+            Ok::<_, UpgradeError>((snapshot, cutover_database::prepare(&new, &old, &databases).await?))
         };
         let (snapshot, ready) = match ready.await {
             Ok(ready) => ready,
@@ -142,7 +141,7 @@ impl UpgradeExecutor<'_> {
             .as_ref()
             .map(Upgrade::new_cluster_admission);
         let work = async {
-            let wanted = wanted.ok_or("the upgrade has ended")?;
+            let wanted = wanted.ok_or(UpgradeError::Ended)?;
             set_new_cluster_admission(&channel, &new, wanted).await?;
             cutover_database::finish_replication(&ready.pairs, gate.pass_again(&snapshot, &ready.pairs)).await
         };
@@ -176,7 +175,7 @@ impl UpgradeExecutor<'_> {
         &self,
         ready: &PreparedCutover,
         phase: UpgradePhase,
-    ) -> Result<Option<Instant>, String> {
+    ) -> Result<Option<Instant>, UpgradeError> {
         let begun = async {
             let backends = match ready.pairs.first() {
                 Some(pair) => backend_ids(&pair.from).await?,
@@ -197,7 +196,7 @@ impl UpgradeExecutor<'_> {
         &self,
         phase: UpgradePhase,
         backends: BTreeSet<i32>,
-    ) -> Result<Option<Instant>, String> {
+    ) -> Result<Option<Instant>, UpgradeError> {
         let poolers = (self.upgrades.poolers)();
         let paused = OptionFuture::from(poolers.as_ref().map(|poolers| poolers.pause(backends)));
         let hold = match paused.await.transpose() {
@@ -235,17 +234,14 @@ impl UpgradeExecutor<'_> {
         &self,
         begun: Instant,
         turn: u64,
-        work: impl Future<Output = Result<(), String>>,
+        work: impl Future<Output = Result<(), UpgradeError>>,
         success_phase: UpgradePhase,
         failure_phase: UpgradePhase,
-    ) -> Result<(), String> {
+    ) -> Result<(), UpgradeError> {
         let remaining = CUTOVER_TIMEOUT.saturating_sub(begun.elapsed());
         let outcome = match tokio::time::timeout(remaining, work).await {
             Ok(outcome) => outcome,
-            Err(_) => Err(format!(
-                "disconnecting clients and applying the last changes took longer than {}",
-                HumanDuration(CUTOVER_TIMEOUT)
-            )),
+            Err(_) => Err(UpgradeError::PauseTooLong(CUTOVER_TIMEOUT)),
         };
         let why = match outcome {
             Ok(()) => match self.advance_from_turn(turn, success_phase).await {
@@ -255,11 +251,11 @@ impl UpgradeExecutor<'_> {
                 }
                 // The entry may have been committed despite the error. The log accepts whichever of the two entries
                 // comes first.
-                Err(error) => error.to_string(),
+                Err(error) => error.into(),
             },
             Err(why) => why,
         };
-        tracing::warn!(why, "clients were not switched");
+        tracing::warn!(why = why.to_string(), "clients were not switched");
         if let Err(error) = self.advance_from_turn(turn, failure_phase).await {
             // The next step sees in the state which entry, if any, was committed.
             tracing::warn!(%error, "could not immediately revert the attempt to switch clients");
@@ -286,7 +282,7 @@ impl UpgradeExecutor<'_> {
 
     /// Waits until this node has applied `phase`, and returns its turn: the number of the latest change of whether
     /// clients are accepted.
-    async fn wait_for_phase(&self, phase: UpgradePhase) -> Result<u64, String> {
+    async fn wait_for_phase(&self, phase: UpgradePhase) -> Result<u64, UpgradeError> {
         let mut states = self.upgrades.consensus.watch();
         let has_phase = |state: &Arc<ClusterState>| {
             let upgrade = state.upgrade.as_ref();
@@ -295,16 +291,13 @@ impl UpgradeExecutor<'_> {
         let seen = tokio::time::timeout(CUTOVER_TIMEOUT, states.wait_for(has_phase)).await;
         match seen {
             Ok(Ok(state)) => Ok(state.clients.turn),
-            _ => Err(format!(
-                "this agent did not receive the updated cluster state within {}",
-                HumanDuration(CUTOVER_TIMEOUT)
-            )),
+            _ => Err(UpgradeError::StateNotApplied(CUTOVER_TIMEOUT)),
         }
     }
 
     /// Waits until the new cluster is ready to serve clients. Its standbys may still be joining when the phase
     /// `following` begins.
-    async fn wait_until_ready(&self) -> Result<(), String> {
+    async fn wait_until_ready(&self) -> Result<(), UpgradeError> {
         self.require_no_rollout()?;
         let deadline = Instant::now() + cutover_database::CATCH_UP_TIMEOUT;
         loop {
@@ -316,27 +309,23 @@ impl UpgradeExecutor<'_> {
     }
 
     /// Checks that the new cluster's synchronous standbys are in place.
-    async fn check_ready_to_serve(&self) -> Result<(), String> {
+    async fn check_ready_to_serve(&self) -> Result<(), UpgradeError> {
         let cluster = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
         // A single-server cluster is always degraded, as the old one was.
         let data_nodes = cluster.members.iter().filter(|member| member.kind == "data");
         let has_standbys = data_nodes.count() > 1;
         match cluster.sync {
             Some(sync) if sync.changing || (sync.degraded && has_standbys) => {
-                Err("the new cluster does not have its standbys in sync; run `pgctl list` against the new cluster's agents".to_owned())
+                Err(UpgradeError::StandbysNotInSync)
             }
             _ => Ok(()),
         }
     }
 }
 
-async fn backend_ids(session: &Session) -> Result<BTreeSet<i32>, String> {
+async fn backend_ids(session: &Session) -> Result<BTreeSet<i32>, UpgradeError> {
     let sql = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend' AND client_port > 0";
-    let rows = session.rows("list the backends", sql, CUTOVER_TIMEOUT).await;
-    let pids = rows
-        .map_err(|error| error.to_string())?
-        .into_iter()
-        .flatten()
-        .flatten();
+    let rows = session.rows("list the backends", sql, CUTOVER_TIMEOUT).await?;
+    let pids = rows.into_iter().flatten().flatten();
     Ok(pids.filter_map(|pid| pid.parse().ok()).collect())
 }

@@ -1,6 +1,7 @@
 //! Handles `NOT VALID` check constraints, which old rows may violate. They are dropped on the new cluster before the
 //! initial copy, and added again afterward.
 
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::{query_pairs, query_without_timeout};
 use agent_postgres::Session;
 
@@ -12,14 +13,17 @@ const CONSTRAINTS: &str = "SET LOCAL search_path = pg_catalog; \
     FROM pg_constraint, coalesce('TABLE ' || nullif(conrelid, 0)::regclass, 'DOMAIN ' || contypid::regtype) object \
     WHERE contype = 'c' AND NOT convalidated AND coninhcount = 0 ORDER BY 1";
 
-pub(in crate::upgrade) async fn remove(subscriber: &Session) -> Result<(), String> {
+pub(in crate::upgrade) async fn remove(subscriber: &Session) -> Result<(), UpgradeError> {
     for drop in query_pairs(subscriber, CONSTRAINTS).await?.keys() {
         query_without_timeout(subscriber, drop).await?;
     }
     Ok(())
 }
 
-pub(in crate::upgrade) async fn restore(publisher: &Session, subscriber: &Session) -> Result<(), String> {
+pub(in crate::upgrade) async fn restore(
+    publisher: &Session,
+    subscriber: &Session,
+) -> Result<(), UpgradeError> {
     let present = query_pairs(subscriber, CONSTRAINTS).await?;
     for (drop, add) in query_pairs(publisher, CONSTRAINTS).await? {
         if !present.contains_key(&drop) {

@@ -1,5 +1,6 @@
 //! Copies the values of sequences, which logical replication ignores. Time and memory are linear in their number.
 
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::{query_pairs, query_without_timeout};
 use agent_postgres::{Session, sql_literal};
 use futures::future::try_join_all;
@@ -13,7 +14,7 @@ const LIST_SQL: &str = "SELECT c.oid, format('%I.%I', n.nspname, c.relname) \
     WHERE c.relkind = 'S' AND c.relpersistence <> 't' AND n.nspname !~ '^pg_' AND n.nspname NOT IN ('pgctl', 'pgctl_upgrade') \
     AND (NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e') \
     OR c.oid IN (SELECT unnest(extconfig) FROM pg_extension))";
-const UNREADABLE: &str = "could not read the value of a sequence";
+const READ_ACTION: &str = "read the value of a sequence";
 
 struct Sequence {
     /// The OID on the source.
@@ -34,7 +35,7 @@ pub(in crate::upgrade) struct Sequences(Vec<Sequence>);
 
 impl Sequences {
     /// Copies every value, so that only those that change afterward are written while clients wait.
-    pub async fn prepare(from: &Session, to: &Session) -> Result<Sequences, String> {
+    pub async fn prepare(from: &Session, to: &Session) -> Result<Sequences, UpgradeError> {
         let listed = query_pairs(from, LIST_SQL).await?.into_iter();
         let mut all: Vec<_> = listed
             .map(|(oid, name)| Sequence {
@@ -52,13 +53,13 @@ impl Sequences {
         Ok(Sequences(all))
     }
 
-    pub async fn copy_changes(&self, from: &Session, to: &Session) -> Result<(), String> {
+    pub async fn copy_changes(&self, from: &Session, to: &Session) -> Result<(), UpgradeError> {
         let batches = self.0.chunks(BATCH_SIZE).map(|batch| copy(batch, from, to));
         try_join_all(batches).await.map(drop)
     }
 }
 
-async fn copy(batch: &[Sequence], from: &Session, to: &Session) -> Result<Vec<Value>, String> {
+async fn copy(batch: &[Sequence], from: &Session, to: &Session) -> Result<Vec<Value>, UpgradeError> {
     let values = read(batch, from).await?;
     let changed = batch
         .iter()
@@ -83,7 +84,7 @@ async fn copy(batch: &[Sequence], from: &Session, to: &Session) -> Result<Vec<Va
     Ok(values)
 }
 
-async fn read(batch: &[Sequence], from: &Session) -> Result<Vec<Value>, String> {
+async fn read(batch: &[Sequence], from: &Session) -> Result<Vec<Value>, UpgradeError> {
     let oids: Vec<&str> = batch.iter().map(|it| it.oid.as_str()).collect();
     let sql = format!(
         "SELECT pg_catalog.pg_sequence_last_value(id) FROM unnest('{{{}}}'::oid[]) WITH ORDINALITY s (id, n) ORDER BY n",
@@ -95,7 +96,7 @@ async fn read(batch: &[Sequence], from: &Session) -> Result<Vec<Value>, String> 
         .flatten()
         .collect();
     if called.len() != batch.len() {
-        return Err(UNREADABLE.to_owned());
+        return Err(UpgradeError::UnexpectedRows(READ_ACTION));
     }
     // `pg_sequence_last_value` returns NULL after `RESTART` or `setval(..., false)`, although the sequence has a value.
     let unused = batch.iter().zip(&called).filter(|(_, last)| last.is_none());
@@ -119,5 +120,5 @@ async fn read(batch: &[Sequence], from: &Session) -> Result<Vec<Value>, String> 
         })
     };
     let values: Option<Vec<Value>> = called.into_iter().map(value).collect();
-    values.ok_or_else(|| UNREADABLE.to_owned())
+    values.ok_or(UpgradeError::UnexpectedRows(READ_ACTION))
 }

@@ -1,5 +1,6 @@
 //! Removes an upgrade's database objects and role from a cluster, and verifies that none remain.
 
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::Primary;
 use crate::upgrade::replication;
 use crate::upgrade::replication::schema::{Database, UPGRADE_SCHEMA};
@@ -16,7 +17,7 @@ const ACTION: &str = "remove the upgrade's database objects";
 pub(in crate::upgrade) async fn drop_objects(
     primary: &Primary,
     databases: &[Database],
-) -> Result<(), String> {
+) -> Result<(), UpgradeError> {
     for database in databases {
         let session = primary.open(&database.name).await?;
         replication::unsubscribe(&session).await?;
@@ -25,26 +26,24 @@ pub(in crate::upgrade) async fn drop_objects(
             "DROP EVENT TRIGGER IF EXISTS pgctl_upgrade_change; DROP EVENT TRIGGER IF EXISTS pgctl_upgrade_drop; \
              DROP PUBLICATION IF EXISTS pgctl_upgrade; DROP SCHEMA IF EXISTS {UPGRADE_SCHEMA} CASCADE"
         );
-        let done = session.execute(ACTION, &sql, SQL_TIMEOUT).await;
-        done.map_err(|error| error.to_string())?;
+        session.execute(ACTION, &sql, SQL_TIMEOUT).await?;
         // Objects that the upgrade's role created, as in an extension update, would prevent dropping it.
         let reassign = format!(
             "DO $$ BEGIN IF EXISTS (SELECT FROM pg_shdepend WHERE refobjid = '{UPGRADE_ROLE}'::regrole AND deptype = 'o') \
              THEN EXECUTE format('REASSIGN OWNED BY {UPGRADE_ROLE} TO %s', {BOOTSTRAP_SUPERUSER}::regrole); END IF; END $$"
         );
-        let done = session.execute(ACTION, &reassign, SQL_TIMEOUT).await;
-        done.map_err(|error| error.to_string())?;
+        session.execute(ACTION, &reassign, SQL_TIMEOUT).await?;
         if let Some(remaining) = find_leftover(&session).await? {
-            return Err(format!(
-                "could not clean up database \"{}\": {remaining} still exists",
-                database.name
-            ));
+            return Err(UpgradeError::LeftoverObject {
+                database: database.name.clone(),
+                object: remaining,
+            });
         }
     }
     Ok(())
 }
 
-async fn find_leftover(session: &Session) -> Result<Option<String>, String> {
+async fn find_leftover(session: &Session) -> Result<Option<String>, UpgradeError> {
     let sql = format!(
         "SELECT 'the schema ' || nspname FROM pg_namespace WHERE nspname = '{UPGRADE_SCHEMA}' \
          UNION ALL SELECT 'the publication ' || pubname FROM pg_publication WHERE pubname = 'pgctl_upgrade' \
@@ -54,19 +53,19 @@ async fn find_leftover(session: &Session) -> Result<Option<String>, String> {
          UNION ALL SELECT 'the slot ' || slot_name FROM pg_replication_slots \
            WHERE slot_name LIKE 'upgrade_%' AND database = current_database() LIMIT 1"
     );
-    let remaining = session.text(ACTION, &sql, SQL_TIMEOUT).await;
-    remaining.map_err(|error| error.to_string())
+    Ok(session.text(ACTION, &sql, SQL_TIMEOUT).await?)
 }
 
 /// Returns whether the upgrade's role exists. It is dropped last, so other objects may remain while it does.
-pub(in crate::upgrade) async fn role_exists(session: &dyn SqlSession) -> Result<bool, String> {
+pub(in crate::upgrade) async fn role_exists(session: &dyn SqlSession) -> Result<bool, UpgradeError> {
     let sql = format!("SELECT 1 FROM pg_roles WHERE rolname = '{UPGRADE_ROLE}'");
-    let rows = session.rows(&sql).await.map_err(|error| error.message)?;
+    let rows = session.rows(&sql).await?;
     Ok(!rows.is_empty())
 }
 
 /// Drops the upgrade's role. `session` must belong to another role.
-pub(in crate::upgrade) async fn drop_role(session: &dyn SqlSession) -> Result<(), String> {
+pub(in crate::upgrade) async fn drop_role(session: &dyn SqlSession) -> Result<(), UpgradeError> {
     let sql = format!("DROP ROLE IF EXISTS {UPGRADE_ROLE}");
-    session.rows(&sql).await.map(drop).map_err(|error| error.message)
+    session.rows(&sql).await?;
+    Ok(())
 }

@@ -1,6 +1,7 @@
 //! Backs up the new cluster and verifies the backup before `finish` makes a rollback impossible. Afterward, hands the old
 //! version's backups over to the new cluster's retention.
 
+use crate::upgrade::error::AgentError;
 use crate::upgrade::executor::UpgradeExecutor;
 use crate::upgrade::primary::{connect, fetch_new_cluster};
 use agent_core::cluster::{NO_BACKUP, UpgradeRequest};
@@ -9,9 +10,34 @@ use proto::archive::archive_client::ArchiveClient;
 use repository::{
     IncarnationKey, Repository, RepositoryConfig, foreign_owner, readable_backups, supersede, verify,
 };
+use std::io;
 use std::time::Duration;
 
 const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Why the final backup, or the handover of the old version's backups, failed.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::upgrade) enum BackupError {
+    #[error(transparent)]
+    Agent(#[from] AgentError),
+    #[error("the new cluster has no primary")]
+    NoPrimary,
+    /// The new cluster's agent refused the backup, or reported its failure.
+    #[error("{detail}")]
+    Failed { detail: String },
+    #[error(transparent)]
+    Repository(#[from] repository::Error),
+    #[error("a repository did not answer")]
+    RepositoryTimeout,
+    #[error("the backup is missing in repository \"{repository}\"")]
+    Missing { repository: String },
+    #[error("\"{key}\" failed verification: {detail}")]
+    Corrupt { key: String, detail: String },
+    #[error(transparent)]
+    ThreadNotStarted(io::Error),
+    #[error("access to the repositories was interrupted")]
+    Interrupted,
+}
 
 impl UpgradeExecutor<'_> {
     /// Returns whether the upgrade may finish. If not, the request was dropped with a reason, or replaced by another
@@ -41,7 +67,7 @@ impl UpgradeExecutor<'_> {
 
     /// Hands the old version's backups over to the new cluster's retention. They can expire from then on, so rollback
     /// must already be impossible.
-    pub(in crate::upgrade) async fn record_succession(&self) -> Result<(), String> {
+    pub(in crate::upgrade) async fn record_succession(&self) -> Result<(), BackupError> {
         let repositories = self.upgrades.file.config.repositories.clone();
         let Some(system_id) = self.state.system_id.filter(|_| !repositories.is_empty()) else {
             return Ok(());
@@ -62,18 +88,18 @@ impl UpgradeExecutor<'_> {
                         Some(_) => Ok(()),
                     }
                 };
-                result = record.await.map_err(|error| error.to_string()).and(result);
+                result = record.await.map_err(BackupError::Repository).and(result);
             }
             result
         });
         let recorded = tokio::time::timeout(RECORD_TIMEOUT, work).await;
-        recorded.map_err(|_| "a repository did not answer".to_owned())?
+        recorded.map_err(|_| BackupError::RepositoryTimeout)?
     }
 
-    async fn back_up(&self) -> Result<(), String> {
+    async fn back_up(&self) -> Result<(), BackupError> {
         let cluster = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
         let primary = cluster.members.iter().find(|member| member.holder);
-        let primary = primary.ok_or("the new cluster has no primary")?;
+        let primary = primary.ok_or(BackupError::NoPrimary)?;
         let repositories = self.upgrades.file.config.repositories.clone();
         let incarnation = IncarnationKey::from_parts(&cluster.name, &cluster.system_id);
         // The ID stays the same after a restart of this agent, so that the backup is not repeated.
@@ -91,11 +117,15 @@ impl UpgradeExecutor<'_> {
             ..CreateBackupRequest::default()
         };
         let mut client = ArchiveClient::new(connect(self.upgrades, &primary.peer).await?);
-        let failed = |status: tonic::Status| status.message().to_owned();
+        let failed = |status: tonic::Status| BackupError::Failed {
+            detail: status.message().to_owned(),
+        };
         let mut stream = client.create_backup(request).await.map_err(failed)?.into_inner();
         while let Some(progress) = stream.message().await.map_err(failed)? {
             if progress.outcome.is_some_and(|outcome| !outcome.succeeded) {
-                return Err(progress.message);
+                return Err(BackupError::Failed {
+                    detail: progress.message,
+                });
             }
         }
         self.set_status("verifying the backup of the new cluster", false, None)
@@ -109,23 +139,21 @@ async fn verify_backup(
     repositories: Vec<RepositoryConfig>,
     incarnation: IncarnationKey,
     id: String,
-) -> Result<(), String> {
+) -> Result<(), BackupError> {
     let work = async move {
         for config in &repositories {
-            let failed = |error: repository::Error| error.to_string();
-            let repository = Repository::open(config).await.map_err(failed)?;
-            let (backups, _) = readable_backups(&repository, &incarnation)
-                .await
-                .map_err(failed)?;
+            let repository = Repository::open(config).await?;
+            let (backups, _) = readable_backups(&repository, &incarnation).await?;
             let backup = backups.iter().find(|backup| backup.id.ends_with(&id));
-            let backup =
-                backup.ok_or_else(|| format!("the backup is missing in repository \"{}\"", config.name))?;
+            let backup = backup.ok_or_else(|| BackupError::Missing {
+                repository: config.name.clone(),
+            })?;
             let verified = verify(&repository, &incarnation, None, Some(&backup.id), |_, _| {}).await;
-            if let Some(finding) = verified.map_err(failed)?.findings.first() {
-                return Err(format!(
-                    "\"{}\" failed verification: {}",
-                    finding.key, finding.why
-                ));
+            if let Some(finding) = verified?.findings.first() {
+                return Err(BackupError::Corrupt {
+                    key: finding.key.clone(),
+                    detail: finding.why.clone(),
+                });
             }
         }
         Ok(())
@@ -135,8 +163,8 @@ async fn verify_backup(
 
 /// Runs `work` on a thread that the lease does not depend on.
 async fn run_on_new_thread(
-    work: impl Future<Output = Result<(), String>> + Send + 'static,
-) -> Result<(), String> {
+    work: impl Future<Output = Result<(), BackupError>> + Send + 'static,
+) -> Result<(), BackupError> {
     let (mut sender, receiver) = tokio::sync::oneshot::channel();
     let thread = std::thread::Builder::new()
         .name("upgrade-backup".to_owned())
@@ -148,12 +176,10 @@ async fn run_on_new_thread(
                         () = sender.closed() => Ok(()),
                     }
                 }),
-                Err(error) => Err(error.to_string()),
+                Err(error) => Err(BackupError::ThreadNotStarted(error)),
             };
             drop(sender.send(result));
         });
-    thread.map_err(|error| error.to_string())?;
-    receiver
-        .await
-        .map_err(|_| "access to the repositories was interrupted".to_owned())?
+    thread.map_err(BackupError::ThreadNotStarted)?;
+    receiver.await.map_err(|_| BackupError::Interrupted)?
 }

@@ -6,6 +6,7 @@
 use crate::config::Loaded;
 use crate::config::successor::Successor;
 use crate::shutdown::remove_kernel_lease;
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::fetch_new_cluster;
 use crate::upgrade::{Upgrades, find_bin_dir};
 use agent_core::cluster::{ClusterState, Upgrade, UpgradePhase};
@@ -86,7 +87,7 @@ impl Upgrades {
     }
 
     /// Commits the move. The new agent and its server must have stopped.
-    pub(in crate::upgrade) async fn record_move(&self, upgrade: &Upgrade) -> Result<(), String> {
+    pub(in crate::upgrade) async fn record_move(&self, upgrade: &Upgrade) -> Result<(), UpgradeError> {
         let (config, paths) = (self.file.config.clone(), self.file.paths(upgrade.to));
         let bin_dir = match config.postgres {
             Some(_) => Some(find_bin_dir(upgrade.bin_dir.as_deref(), upgrade.to).await?),
@@ -110,10 +111,7 @@ impl Upgrades {
             };
             successor.write(state_dir)
         };
-        let recorded = tokio::task::spawn_blocking(record).await;
-        recorded
-            .map_err(|it| it.to_string())?
-            .map_err(|it| it.to_string())
+        Ok(tokio::task::spawn_blocking(record).await??)
     }
 }
 

@@ -4,6 +4,7 @@
 //! them. The old servers still need each other, so a third port bypasses the redirect. See `docs/safety.md`, "Port forwarding".
 
 use crate::upgrade::cutover::reconcile::Difference;
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::executor::UpgradeExecutor;
 use crate::upgrade::new_cluster::node_file::NodeFile;
 use crate::upgrade::primary::{Primary, query_pairs, query_without_timeout};
@@ -72,6 +73,15 @@ impl Ports<'_> {
     }
 }
 
+/// Why the redirects could not be installed.
+#[derive(Debug, thiserror::Error)]
+enum RedirectError {
+    #[error(transparent)]
+    Kernel(#[from] nix::errno::Errno),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
 /// An nf_tables table, and the redirects that it is known to contain.
 struct RedirectTable {
     state_dir: PathBuf,
@@ -86,7 +96,7 @@ impl RedirectTable {
         }
     }
 
-    async fn set(&mut self, wanted: Vec<Redirect>) -> Result<(), String> {
+    async fn set(&mut self, wanted: Vec<Redirect>) -> Result<(), RedirectError> {
         let is_current = self.installed.take().as_ref() == Some(&wanted);
         let table = Redirects::for_agent(&self.state_dir);
         self.installed = Some(if is_current && wanted.is_empty() {
@@ -96,10 +106,7 @@ impl RedirectTable {
                 true => Ok(wanted),
                 false => table.set(&wanted).map(|()| wanted),
             };
-            let result = tokio::task::spawn_blocking(install).await;
-            result
-                .map_err(|it| it.to_string())?
-                .map_err(|it| it.to_string())?
+            tokio::task::spawn_blocking(install).await??
         });
         Ok(())
     }
@@ -166,7 +173,9 @@ async fn is_reachable(host: &str, port: Option<u16>) -> bool {
 
 impl UpgradeExecutor<'_> {
     /// Decides and records whether the coming cutover forwards the ports. Returns the reasons against it.
-    pub(in crate::upgrade) async fn decide_on_forwarding(&self) -> Result<(bool, Vec<Difference>), String> {
+    pub(in crate::upgrade) async fn decide_on_forwarding(
+        &self,
+    ) -> Result<(bool, Vec<Difference>), UpgradeError> {
         if self.state.level < UPGRADE_GATE_LEVEL {
             return Ok((false, Vec::new()));
         }
@@ -181,7 +190,7 @@ impl UpgradeExecutor<'_> {
         Ok((forwards, [unreachable, consumers].concat()))
     }
 
-    async fn test_bypass(&self) -> Result<Vec<Difference>, String> {
+    async fn test_bypass(&self) -> Result<Vec<Difference>, UpgradeError> {
         let mut found = Vec::new();
         for (_, member) in self.state.data_members() {
             let Some((host, port)) = member.server() else {
@@ -215,17 +224,13 @@ impl UpgradeExecutor<'_> {
 
     /// Finds the `pgoutput` consumers. Through a forwarded port, they would resume at an LSN of the old cluster and
     /// silently skip changes.
-    async fn consumers_with_positions(&self) -> Result<Vec<Difference>, String> {
+    async fn consumers_with_positions(&self) -> Result<Vec<Difference>, UpgradeError> {
         let sql = format!(
             "SELECT slot_name FROM pg_replication_slots WHERE plugin = 'pgoutput' AND NOT temporary \
              AND NOT starts_with(slot_name, '{UPGRADE_SLOT_PREFIX}')"
         );
-        let rows = self.local_session().await?.rows(&sql).await;
-        let slots = rows
-            .map_err(|error| error.message)?
-            .into_iter()
-            .flatten()
-            .flatten();
+        let rows = self.local_session().await?.rows(&sql).await?;
+        let slots = rows.into_iter().flatten().flatten();
         let detail = "has a consumer that must be stopped now, and its position reset after the cutover";
         Ok(slots
             .map(|slot| Difference::new(format!("logical-slot:{slot}"), detail))
@@ -238,7 +243,7 @@ pub(in crate::upgrade) async fn route_subscriptions(
     old: &Primary,
     new: &Primary,
     databases: &[Database],
-) -> Result<(), String> {
+) -> Result<(), UpgradeError> {
     let sql = format!(
         "SELECT datname, subconninfo FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid WHERE subname = '{UPGRADE_OBJECT_NAME}'"
     );

@@ -2,6 +2,7 @@
 //! changes back for a rollback.
 
 use crate::upgrade::Upgrades;
+use crate::upgrade::error::{AgentError, UpgradeError};
 use crate::upgrade::executor::UpgradeExecutor;
 use crate::upgrade::new_cluster::node_file::with_port_offset;
 use crate::upgrade::primary::{Primary, connect};
@@ -58,12 +59,15 @@ impl Upgrades {
         &self,
         agent: &str,
         state: &Predecessor,
-    ) -> Result<(Inheritance, Inheritance), String> {
+    ) -> Result<(Inheritance, Inheritance), UpgradeError> {
         let request = InheritRequest {
-            predecessor: serde_json::to_string(state).map_err(|error| error.to_string())?,
+            predecessor: serde_json::to_string(state)?,
         };
         let mut client = ClientsClient::new(connect(self, agent).await?);
-        let failed = |why: &str| format!("could not copy the cluster's settings to agent {agent}: {why}");
+        let failed = |detail: &str| AgentError::InheritanceFailed {
+            agent: agent.to_owned(),
+            detail: detail.to_owned(),
+        };
         let reply = tokio::time::timeout(INHERIT_TIMEOUT, client.inherit(request)).await;
         let reply = reply.map_err(|_| failed("timed out"))?;
         let reply = reply.map_err(|status| failed(status.message()))?.into_inner();
@@ -77,7 +81,7 @@ impl UpgradeExecutor<'_> {
     pub(in crate::upgrade) async fn confirm_inheritance(
         &self,
         agent: &str,
-    ) -> Result<Option<(Inheritance, Inheritance)>, String> {
+    ) -> Result<Option<(Inheritance, Inheritance)>, UpgradeError> {
         match self.upgrades.consensus.state().as_predecessor() {
             Some(state) => self.upgrades.send_state(agent, &state).await.map(Some),
             None => Ok(None),
@@ -85,7 +89,7 @@ impl UpgradeExecutor<'_> {
     }
 
     /// Adopts the changes that operators have made directly on the new cluster.
-    pub(in crate::upgrade) async fn adopt_changes(&self, new: &Primary) -> Result<(), String> {
+    pub(in crate::upgrade) async fn adopt_changes(&self, new: &Primary) -> Result<(), UpgradeError> {
         match self.confirm_inheritance(&new.agent).await? {
             Some((inherited, current)) if inherited != current => {
                 self.update(UpgradeUpdate::Adopt(Box::new(inherited), Box::new(current)))
@@ -95,12 +99,11 @@ impl UpgradeExecutor<'_> {
         }
     }
 
-    pub(in crate::upgrade) async fn update(&self, update: UpgradeUpdate) -> Result<(), String> {
+    pub(in crate::upgrade) async fn update(&self, update: UpgradeUpdate) -> Result<(), UpgradeError> {
         // Older agents could not apply the entry.
         if self.state.level < UPGRADE_GATE_LEVEL {
             return Ok(());
         }
-        let updated = self.upgrades.update(&self.upgrade.id, update).await;
-        updated.map_err(|error| error.to_string())
+        Ok(self.upgrades.update(&self.upgrade.id, update).await?)
     }
 }

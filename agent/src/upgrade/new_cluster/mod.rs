@@ -1,5 +1,6 @@
 //! Runs the new cluster's agent on each node, and gives it the old cluster's state and ports.
 
+mod error;
 pub(super) mod forwarding;
 pub(super) mod inheritance;
 pub(super) mod new_agent;

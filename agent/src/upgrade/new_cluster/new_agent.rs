@@ -3,6 +3,7 @@
 //! The new agent is this same program with its own configuration, and exits with its parent. As usual, its server keeps
 //! running and the next agent adopts it.
 
+use crate::upgrade::new_cluster::error::NewAgentError;
 use crate::upgrade::new_cluster::node_file::new_cluster_name;
 use crate::upgrade::{Replaced, Upgrades, finish::cleanup};
 use agent_core::cluster::{ClusterState, TransferMode, Upgrade, UpgradeCommand, UpgradePhase};
@@ -82,7 +83,9 @@ impl Upgrades {
                         self.ensure_new_agent(&state, upgrade, &mut agent).await?;
                         if self.is_next_to_move(&state, upgrade).await {
                             self.stop_for_move(&state, upgrade, agent.take()).await?;
-                            self.record_move(upgrade).await?;
+                            self.record_move(upgrade)
+                                .await
+                                .map_err(NewAgentError::RecordMove)?;
                             has_moved = true;
                         }
                         Ok(false)
@@ -108,9 +111,12 @@ impl Upgrades {
                 return Err(Replaced);
             }
             if let Err(why) = &done {
-                tracing::warn!(why, "could not manage the new cluster's agent on this node");
+                tracing::warn!(
+                    why = why.to_string(),
+                    "could not manage the new cluster's agent on this node"
+                );
             }
-            let is_idle = done == Ok(true);
+            let is_idle = matches!(done, Ok(true));
             let keep_running = tokio::select! {
                 changed = states.changed() => changed.is_ok(),
                 () = tokio::time::sleep(POLL_INTERVAL), if !is_idle => true,
@@ -131,11 +137,11 @@ impl Upgrades {
         state: &ClusterState,
         upgrade: &Upgrade,
         agent: Option<Child>,
-    ) -> Result<(), String> {
+    ) -> Result<(), NewAgentError> {
         tracing::info!("restarting this node's part of the new cluster on the old ports");
         stop_agent_and_server(agent)
             .await
-            .map_err(|error| error.to_string())?;
+            .map_err(NewAgentError::Process)?;
         let paths = self.file.paths(upgrade.to);
         match paths.data_dir {
             Some(data_dir) => {
@@ -151,9 +157,9 @@ impl Upgrades {
         state: &ClusterState,
         upgrade: &Upgrade,
         agent: &mut Option<Child>,
-    ) -> Result<(), String> {
+    ) -> Result<(), NewAgentError> {
         let is_running = match agent {
-            Some(child) => child.try_wait().map_err(|error| error.to_string())?.is_none(),
+            Some(child) => child.try_wait().map_err(NewAgentError::Process)?.is_none(),
             None => false,
         };
         if !is_running {
@@ -166,22 +172,20 @@ impl Upgrades {
                     .postgres
                     .as_ref()
                     .map(|_| find_binaries(bin_dir, wanted.to));
-                let programs = programs.transpose().map_err(|error| error.to_string())?;
+                let programs = programs.transpose()?;
                 let text = node_file.new_agent_config(&state, &wanted, programs.as_deref())?;
                 let paths = node_file.paths(wanted.to);
                 if let Some(path) = paths.foreign_files().first() {
-                    return Err(format!(
-                        "\"{path}\" exists, but does not belong to this upgrade; move it away"
-                    ));
+                    return Err(NewAgentError::ForeignFile { path: path.clone() });
                 }
                 let dir = paths.state_dir;
                 write_state_dir(&dir, &wanted.id.0, &text)
                     .and_then(|()| node_file.write_predecessor_info(&state, &wanted))
-                    .map_err(|error| format!("{}: {error}", dir.display()))?;
-                Ok::<_, String>(dir)
+                    .map_err(|error| NewAgentError::file(&dir, error))?;
+                Ok::<_, NewAgentError>(dir)
             });
-            let dir = prepared.await.map_err(|error| error.to_string())??;
-            *agent = Some(spawn_agent(&dir.join(CONFIG_FILE)).map_err(|error| error.to_string())?);
+            let dir = prepared.await??;
+            *agent = Some(spawn_agent(&dir.join(CONFIG_FILE)).map_err(NewAgentError::Process)?);
             tracing::info!(
                 version = upgrade.to,
                 "started the new cluster's agent on this node"
@@ -198,15 +202,14 @@ impl Upgrades {
 
     /// Cleans up after a `pg_upgrade` run that was reverted. Each node does this itself, because the current primary
     /// may be another node, which cannot see how far the run got here.
-    async fn clear_reverted_conversion(&self, upgrade: &Upgrade) -> Result<(), String> {
+    async fn clear_reverted_conversion(&self, upgrade: &Upgrade) -> Result<(), NewAgentError> {
         let is_copying = upgrade.copies_files && (self.writable)().is_some();
         let is_reverted =
             matches!(upgrade.phase, UpgradePhase::Building | UpgradePhase::Ready) && !is_copying;
         let successor = self.successor(upgrade.to);
         match (&self.server, successor) {
             (Some(server), Some(successor)) if is_reverted && successor.is_begun() => {
-                let cleared = server.clear_successor(&successor).await;
-                cleared.map_err(|error| error.to_string())
+                Ok(server.clear_successor(&successor).await?)
             }
             _ => Ok(()),
         }
@@ -226,7 +229,11 @@ impl Upgrades {
 
     /// Kills this node's new server, waits until no lease renewal that this node has granted in the new cluster can
     /// still be valid, and then reports that.
-    async fn stop_new_cluster_here(&self, state: &ClusterState, upgrade: &Upgrade) -> Result<(), String> {
+    async fn stop_new_cluster_here(
+        &self,
+        state: &ClusterState,
+        upgrade: &Upgrade,
+    ) -> Result<(), NewAgentError> {
         let me = self.consensus.node_id();
         if upgrade.ended.contains(&me) {
             return Ok(());
@@ -242,8 +249,7 @@ impl Upgrades {
             id: upgrade.id.clone(),
             node: me,
         };
-        let proposed = self.propose(None, command).await;
-        proposed.map_err(|error| error.to_string())
+        Ok(self.propose(None, command).await?)
     }
 
     async fn kill_new_server(
@@ -252,7 +258,7 @@ impl Upgrades {
         to: u32,
         data_dir: &Path,
         state_dir: &Path,
-    ) -> Result<(), String> {
+    ) -> Result<(), NewAgentError> {
         // The state no longer records which cluster name an aborted upgrade used, so try both.
         for replaces in [false, true] {
             let (cluster, node) = (
@@ -283,26 +289,28 @@ impl Upgrades {
         };
         let session: &dyn SqlSession = &session;
         let done = async {
-            let standby = session.rows("SELECT pg_is_in_recovery()").await;
-            let standby = standby.map_err(|error| error.message)?;
+            let standby = session.rows("SELECT pg_is_in_recovery()").await?;
             let standby = standby.first().and_then(|row| row.first()?.as_deref()) != Some("f");
             match (standby, upgrade.phase) {
                 (true, _) => Ok(()),
                 (false, UpgradePhase::Finished) => cleanup::drop_role(session).await,
                 (false, UpgradePhase::Building) => {
-                    let created = session.rows(&upgrade_role_sql(upgrade.password.expose())).await;
-                    created.map(drop).map_err(|error| error.message)
+                    session.rows(&upgrade_role_sql(upgrade.password.expose())).await?;
+                    Ok(())
                 }
                 (false, _) => Ok(()),
             }
         };
         if let Err(why) = done.await {
-            tracing::warn!(why, "could not configure the upgrade's role on the new server");
+            tracing::warn!(
+                why = why.to_string(),
+                "could not configure the upgrade's role on the new server"
+            );
         }
     }
 
     /// Returns the version and ID of each aborted upgrade that has left files on this node.
-    async fn aborted_upgrades_here(&self, state: &ClusterState) -> Result<Vec<(u32, String)>, String> {
+    async fn aborted_upgrades_here(&self, state: &ClusterState) -> Result<Vec<(u32, String)>, NewAgentError> {
         if state.upgrades_given_up.is_empty() {
             return Ok(Vec::new());
         }
@@ -313,7 +321,7 @@ impl Upgrades {
             state_dirs.retain(|(_, id)| aborted.iter().any(|aborted| aborted.0 == *id));
             state_dirs
         });
-        found.await.map_err(|error| error.to_string())
+        Ok(found.await?)
     }
 
     /// Kills the servers and removes the files of aborted upgrades. Returns true once nothing is left.
@@ -321,7 +329,7 @@ impl Upgrades {
     /// An upgrade must be explicitly recorded as aborted. Its absence from the state proves nothing, because the state
     /// may be old. The new agent's child processes may write briefly after it has exited, so removal is repeated until
     /// a pass finds nothing.
-    async fn remove_aborted_upgrades(&self, state: &ClusterState) -> Result<bool, String> {
+    async fn remove_aborted_upgrades(&self, state: &ClusterState) -> Result<bool, NewAgentError> {
         let mut clean = true;
         for (to, _) in self.aborted_upgrades_here(state).await? {
             let paths = self.file.paths(to);
@@ -330,10 +338,7 @@ impl Upgrades {
                 self.kill_new_server(state, to, &data_dir, &paths.state_dir)
                     .await?;
                 if let (Some(server), Some(successor)) = (&self.server, self.successor(to)) {
-                    server
-                        .discard_successor(&successor)
-                        .await
-                        .map_err(|error| error.to_string())?;
+                    server.discard_successor(&successor).await?;
                 }
                 if remove_with_siblings(&data_dir).await? {
                     clean = false;
@@ -362,18 +367,16 @@ fn rollback_is_pending(state: &ClusterState) -> bool {
 }
 
 /// Kills all remaining processes of a server, whether or not its `postmaster.pid` still exists.
-async fn kill_server(killer: impl FnOnce() -> TreeKiller + Send + 'static) -> Result<(), String> {
-    let killed = tokio::task::spawn_blocking(move || killer().kill(EXIT_TIMEOUT));
-    let killed = killed.await.map_err(|error| error.to_string())?;
-    killed.map(drop).map_err(|error| error.to_string())
+async fn kill_server(killer: impl FnOnce() -> TreeKiller + Send + 'static) -> Result<(), NewAgentError> {
+    tokio::task::spawn_blocking(move || killer().kill(EXIT_TIMEOUT)).await??;
+    Ok(())
 }
 
 /// Removes redirects that were left by an agent that did not see the abort.
-async fn stop_forwarding(state_dir: &Path) -> Result<(), String> {
+async fn stop_forwarding(state_dir: &Path) -> Result<(), NewAgentError> {
     let table = Redirects::for_agent(state_dir);
-    let removed = tokio::task::spawn_blocking(move || table.set(&[])).await;
-    let removed = removed.map_err(|error| error.to_string())?;
-    removed.map_err(|error| format!("could not stop forwarding the ports: {error}"))
+    let removed = tokio::task::spawn_blocking(move || table.set(&[])).await?;
+    removed.map_err(NewAgentError::StopForwarding)
 }
 
 fn write_state_dir(dir: &Path, id: &str, text: &str) -> io::Result<()> {
@@ -471,15 +474,15 @@ fn upgrade_state_dirs(state_dir: &Path) -> Vec<(u32, String)> {
 }
 
 /// Removes the data directory and its siblings named `NAME.*`. Returns whether anything was removed.
-async fn remove_with_siblings(data_dir: &Path) -> Result<bool, String> {
-    let describe = |error: io::Error| format!("{}: {error}", data_dir.display());
+async fn remove_with_siblings(data_dir: &Path) -> Result<bool, NewAgentError> {
+    let failed = |error| NewAgentError::file(data_dir, error);
     let name = format!("{}.", data_dir.file_name().unwrap_or_default().to_string_lossy());
     let mut siblings = match tokio::fs::read_dir(data_dir.parent().unwrap_or(data_dir)).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        siblings => siblings.map_err(describe)?,
+        siblings => siblings.map_err(failed)?,
     };
     let mut removed = false;
-    while let Some(entry) = siblings.next_entry().await.map_err(describe)? {
+    while let Some(entry) = siblings.next_entry().await.map_err(failed)? {
         if entry.file_name().to_string_lossy().starts_with(&name) {
             removed |= remove_path(&entry.path()).await?;
         }
@@ -488,7 +491,7 @@ async fn remove_with_siblings(data_dir: &Path) -> Result<bool, String> {
 }
 
 /// Removes a file or directory, including a data directory's external `pg_wal`. Returns whether it existed.
-async fn remove_path(path: &Path) -> Result<bool, String> {
+async fn remove_path(path: &Path) -> Result<bool, NewAgentError> {
     if let Some(wal) = external_wal_dir(path) {
         Box::pin(remove_path(&wal)).await?;
     }
@@ -498,13 +501,13 @@ async fn remove_path(path: &Path) -> Result<bool, String> {
         Ok(_) => os_account::managed::remove_file(&target),
         Err(error) => Err(error),
     });
-    was_removed(path, removing.await.map_err(|error| error.to_string())?)
+    was_removed(path, removing.await?)
 }
 
-fn was_removed(path: &Path, removed: io::Result<()>) -> Result<bool, String> {
+fn was_removed(path: &Path, removed: io::Result<()>) -> Result<bool, NewAgentError> {
     match removed {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(format!("{}: {error}", path.display())),
+        Err(error) => Err(NewAgentError::file(path, error)),
     }
 }

@@ -2,6 +2,8 @@
 //! ports and binaries.
 
 use crate::config::{self, FencePolicy, HostPort, NodeConfig, Postgres};
+use crate::upgrade::error::PortOffsetError;
+use crate::upgrade::new_cluster::error::NewAgentError;
 use agent_core::cluster::{
     ARCHIVE_PARAMETERS, ClusterState, SETTING_KEYS, ServerSettings, StonithMode, Upgrade,
 };
@@ -138,7 +140,7 @@ impl NodeFile {
         state: &ClusterState,
         upgrade: &Upgrade,
         bin_dir: Option<&Path>,
-    ) -> Result<String, String> {
+    ) -> Result<String, NewAgentError> {
         let config = &self.config;
         let paths = self.paths(upgrade.to);
         let offset = upgrade.port_offset;
@@ -210,8 +212,11 @@ impl NodeFile {
                 ));
             }
         }
-        config::with_changes(&self.path, config::process_environment(), changes)
-            .map_err(|error| error.to_string())
+        Ok(config::with_changes(
+            &self.path,
+            config::process_environment(),
+            changes,
+        )?)
     }
 }
 
@@ -248,17 +253,18 @@ pub(in crate::upgrade) fn new_cluster_name(state: &ClusterState, to: u32, replac
 }
 
 /// A member's address with a port that is higher by `offset`.
-pub(in crate::upgrade) fn with_port_offset(address: &str, offset: u16) -> Result<String, String> {
+pub(in crate::upgrade) fn with_port_offset(address: &str, offset: u16) -> Result<String, PortOffsetError> {
     let moved = HostPort::parse(address).and_then(|address| {
         let port = address.port.checked_add(offset)?;
         Some(HostPort { port, ..address }.to_string())
     });
-    moved.ok_or_else(|| {
-        format!("cannot add {offset} to the port of address \"{address}\"; choose another --port-offset")
+    moved.ok_or_else(|| PortOffsetError {
+        address: address.to_owned(),
+        offset,
     })
 }
 
-fn offset_listen_address(address: SocketAddr, offset: u16) -> Result<Value, String> {
+fn offset_listen_address(address: SocketAddr, offset: u16) -> Result<Value, PortOffsetError> {
     with_port_offset(&address.to_string(), offset).map(Value::from)
 }
 

@@ -1,6 +1,7 @@
 //! Sizes the new servers for logical replication, and checks what the old server and its machine must provide.
 
 use crate::upgrade::cutover::reconcile::SUBSCRIBER_LIMITS;
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::plan::checks::{Severity, check_result};
 use agent_core::units::Size;
 use agent_ports::SqlSession;
@@ -32,9 +33,9 @@ pub(in crate::upgrade) struct ClusterScale {
 pub(in crate::upgrade) struct Parameters(BTreeMap<String, u64>);
 
 impl Parameters {
-    pub async fn read(session: &dyn SqlSession) -> Result<Parameters, String> {
+    pub async fn read(session: &dyn SqlSession) -> Result<Parameters, UpgradeError> {
         let sql = "SELECT name, setting FROM pg_settings WHERE vartype = 'integer'";
-        let rows = session.rows(sql).await.map_err(|error| error.message)?;
+        let rows = session.rows(sql).await?;
         let read = |row: Vec<Option<String>>| {
             let [name, value] = <[_; 2]>::try_from(row).ok()?;
             Some((name?, value?.parse().ok()?))
@@ -42,13 +43,17 @@ impl Parameters {
         Ok(Parameters(rows.into_iter().filter_map(read).collect()))
     }
 
-    fn get(&self, name: &str) -> Result<u64, String> {
+    fn get(&self, name: &'static str) -> Result<u64, UpgradeError> {
         let value = self.0.get(name).copied();
-        value.ok_or_else(|| format!("could not read parameter \"{name}\""))
+        value.ok_or(UpgradeError::MissingParameter(name))
     }
 
     /// Returns the minimum parameter values for the new servers. None is lower than on the old server.
-    pub fn for_new_servers(&self, scale: ClusterScale, to: u32) -> Result<BTreeMap<String, u64>, String> {
+    pub fn for_new_servers(
+        &self,
+        scale: ClusterScale,
+        to: u32,
+    ) -> Result<BTreeMap<String, u64>, UpgradeError> {
         let mut minimums = default_parameters(scale.databases, to);
         // The schema is loaded in one transaction, which locks each relation, and its types and constraints.
         let locks = (4 * scale.relations).div_ceil(self.get("max_connections")?.max(1));
@@ -80,13 +85,9 @@ pub(in crate::upgrade) async fn checks(
     parameters: &Parameters,
     scale: ClusterScale,
     copies_files: bool,
-) -> Result<Vec<Check>, String> {
+) -> Result<Vec<Check>, UpgradeError> {
     let sql = SUBSCRIBER_LIMITS.replace("$DATABASES", &scale.databases.to_string());
-    let too_low = session
-        .rows(&sql)
-        .await
-        .map_err(|error| error.message)?
-        .into_iter();
+    let too_low = session.rows(&sql).await?.into_iter();
     let too_low = too_low.map(|row| row.into_iter().flatten().collect::<Vec<_>>().join(" "));
 
     // pg_dump and CREATE PUBLICATION lock every table, and applications need the rest of the lock table.
@@ -180,18 +181,18 @@ fn available_memory() -> Option<u64> {
 }
 
 /// Measures the current WAL rate, in bytes per second.
-async fn wal_rate(session: &dyn SqlSession) -> Result<u64, String> {
+async fn wal_rate(session: &dyn SqlSession) -> Result<u64, UpgradeError> {
     let position = async || {
         let sql = "SELECT CASE WHEN pg_is_in_recovery() THEN coalesce(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) \
                    ELSE pg_current_wal_lsn() END - '0/0'";
-        let rows = session.rows(sql).await.map_err(|error| error.message)?;
+        let rows = session.rows(sql).await?;
         let bytes = rows
             .into_iter()
             .flatten()
             .flatten()
             .next()
             .and_then(|it| it.parse::<u64>().ok());
-        bytes.ok_or_else(|| "could not read the WAL position".to_owned())
+        bytes.ok_or(UpgradeError::UnexpectedRows("read the WAL position"))
     };
     let first = position().await?;
     tokio::time::sleep(WAL_SAMPLE_INTERVAL).await;

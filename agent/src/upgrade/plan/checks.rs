@@ -1,6 +1,7 @@
 //! The read-only checks of `pgctl upgrade plan`, which find blockers while the server keeps serving.
 
 use crate::upgrade::cutover::reconcile::MAX_TEMPLATE_BYTES;
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::plan::capacity::{self, ClusterScale, Parameters};
 use crate::upgrade::plan::check_queries::{CHECKS, Check, CheckScope, applies};
 use crate::upgrade::{find_bin_dir, plan::disk_space};
@@ -31,7 +32,7 @@ pub(in crate::upgrade) async fn plan(
     transfer: Option<TransferMode>,
     copies_files: bool,
     view: &ClusterView,
-) -> Result<PlanReply, String> {
+) -> Result<PlanReply, UpgradeError> {
     let cluster = open(server, "postgres").await?;
     let mut results = vec![
         check_new_version(server, to, bin_dir).await,
@@ -39,7 +40,7 @@ pub(in crate::upgrade) async fn plan(
         check_watchdog(state, view),
     ];
     let databases = "SELECT datname, pg_database_size(oid) FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY oid";
-    let databases = cluster.rows(databases).await.map_err(|error| error.message)?;
+    let databases = cluster.rows(databases).await?;
     let mut bytes = 0;
     let mut names: Vec<String> = Vec::new();
     for row in databases {
@@ -56,7 +57,7 @@ pub(in crate::upgrade) async fn plan(
     let tablespaces: u64 = tablespaces
         .first()
         .and_then(|bytes| bytes.parse().ok())
-        .ok_or("could not read the size of the tablespaces")?;
+        .ok_or(UpgradeError::UnexpectedRows("read the size of the tablespaces"))?;
     let in_data_dir = bytes.saturating_sub(tablespaces);
     results.push(check_result(
         "room",
@@ -105,7 +106,7 @@ pub(in crate::upgrade) async fn plan(
                 .first()
                 .and_then(|it| it.parse().ok());
             *max_count = count
-                .ok_or("could not count the tables")
+                .ok_or(UpgradeError::UnexpectedRows("count the tables"))
                 .map(|count: u64| count.max(*max_count))?;
         }
     }
@@ -125,8 +126,7 @@ pub(in crate::upgrade) async fn plan(
         let parameters = Parameters::read(cluster.as_ref()).await?;
         results.extend(capacity::checks(cluster.as_ref(), &parameters, scale, copies_files).await?);
         reply.parameters = parameters.for_new_servers(scale, to)?.into_iter().collect();
-        let initdb_options = server.matching_initdb_options(to).await;
-        reply.initdb_options = initdb_options.map_err(|error| error.to_string())?;
+        reply.initdb_options = server.matching_initdb_options(to).await?;
         // Drop the old cluster's checksum option, because copying rows is an opportunity to enable data checksums.
         reply
             .initdb_options
@@ -136,15 +136,13 @@ pub(in crate::upgrade) async fn plan(
     Ok(reply)
 }
 
-async fn open(server: &Instance, database: &str) -> Result<Box<dyn SqlSession>, String> {
-    let session = server
-        .open(database, SqlRole::Agent, &["statement_timeout=30000"])
-        .await;
-    session.map_err(|error| error.message)
+async fn open(server: &Instance, database: &str) -> Result<Box<dyn SqlSession>, UpgradeError> {
+    let settings = ["statement_timeout=30000"];
+    Ok(server.open(database, SqlRole::Agent, &settings).await?)
 }
 
-async fn query_column(session: &dyn SqlSession, sql: &str) -> Result<Vec<String>, String> {
-    let rows = session.rows(sql).await.map_err(|error| error.message)?;
+async fn query_column(session: &dyn SqlSession, sql: &str) -> Result<Vec<String>, UpgradeError> {
+    let rows = session.rows(sql).await?;
     Ok(rows
         .into_iter()
         .filter_map(|row| row.into_iter().next()?)
@@ -192,7 +190,7 @@ async fn check_new_version(server: &Instance, to: u32, bin_dir: Option<&str>) ->
     } else if !agent_postgres::SUPPORTED_MAJORS.contains(&to) {
         found.push(format!("this agent does not support PostgreSQL {to}"));
     } else if let Err(why) = find_bin_dir(bin_dir, to).await {
-        found.push(why);
+        found.push(why.to_string());
     }
     let hint = "Install the new version's server packages on every node, or specify the directory of the binaries with --bin-dir.";
     check_result(
@@ -210,7 +208,7 @@ async fn check_extensions(
     new_bin_dir: &Path,
     to: u32,
     databases: &[String],
-) -> Result<Found, String> {
+) -> Result<Found, UpgradeError> {
     let (id, title) = ("extensions", "the new version has the extensions that are in use");
     let available = match server.installed_extensions(new_bin_dir).await {
         Ok(available) => available,

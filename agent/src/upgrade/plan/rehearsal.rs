@@ -1,6 +1,7 @@
 //! Implements `pgctl upgrade plan --rehearse`, which loads the configuration and schema into a temporary server of the
 //! new version.
 
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::plan::checks::{Severity, check_result};
 use crate::upgrade::{Upgrades, find_bin_dir};
 use agent_core::cluster::TransferMode;
@@ -28,7 +29,7 @@ impl Upgrades {
                 .server
                 .as_ref()
                 .zip(paths.data_dir)
-                .ok_or("this node has no server")?;
+                .ok_or(UpgradeError::NoServer)?;
             let successor = Successor {
                 major: to,
                 bin_dir: find_bin_dir(bin_dir.as_deref(), to).await?,
@@ -36,16 +37,10 @@ impl Upgrades {
                 state_dir: paths.state_dir,
                 transfer: TransferMode::Copy,
             };
-            server
-                .rehearse(&successor, &minimums)
-                .await
-                .map_err(|error| error.to_string())
+            Ok::<_, UpgradeError>(server.rehearse(&successor, &minimums).await?)
         });
-        let found = task
-            .await
-            .map_err(|error| error.to_string())
-            .and_then(|found| found);
-        let found = found.unwrap_or_else(|why| vec![why]);
+        let found = task.await.unwrap_or_else(|error| Err(error.into()));
+        let found = found.unwrap_or_else(|error| vec![error.to_string()]);
         check_result(
             "rehearsal",
             "the new version accepts the configuration and the schema",

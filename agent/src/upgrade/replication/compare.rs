@@ -6,6 +6,7 @@
 
 use crate::upgrade::Upgrades;
 use crate::upgrade::cutover::cutover_database::{self, MarkerKind};
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::{Primary, query_without_timeout};
 use crate::upgrade::replication::schema::{self, Database};
 use agent_core::cluster::UpgradePhase;
@@ -50,11 +51,11 @@ pub(in crate::upgrade) async fn compare_next(
     after_database: &str,
     after_table: &str,
     batch: bool,
-) -> Result<Option<CompareReply>, String> {
+) -> Result<Option<CompareReply>, UpgradeError> {
     let state = upgrades.consensus.state();
-    let upgrade = state.upgrade.as_ref().ok_or("no upgrade is in progress")?;
+    let upgrade = state.upgrade.as_ref().ok_or(UpgradeError::NotInProgress)?;
     if matches!(upgrade.phase, UpgradePhase::Building | UpgradePhase::Copying) {
-        return Err("the initial copy is not complete".to_owned());
+        return Err(UpgradeError::CopyIncomplete);
     }
     let old = Primary::of_old_cluster(&state, upgrade)?;
     let new = Primary::of_new_cluster(upgrades, &state, upgrade).await?;
@@ -94,7 +95,7 @@ async fn compare_all(
     subscriber: &Primary,
     database: &Database,
     tables: Vec<String>,
-) -> Result<Vec<ComparedTable>, String> {
+) -> Result<Vec<ComparedTable>, UpgradeError> {
     let mut all = Vec::new();
     if tables.is_empty() {
         return Ok(all);
@@ -126,7 +127,7 @@ async fn tables_after(
     database: &Database,
     after: &str,
     limit: u32,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, UpgradeError> {
     let after = match after {
         "" => "0".to_owned(),
         name => format!("{}::regclass", agent_postgres::sql_literal(name)),
@@ -146,7 +147,7 @@ async fn take_matching_snapshots(
     (from, to): (&Session, &Session),
     database: &Database,
     table: &str,
-) -> Result<(), String> {
+) -> Result<(), UpgradeError> {
     let locker = publisher.open(&database.name).await?;
     // The server releases the lock even if this agent stalls.
     let limit = LOCK_TIMEOUT.as_millis();
@@ -170,7 +171,7 @@ async fn compare_table(
     (subscriber, to): (&Primary, &Session),
     database: &Database,
     table: &str,
-) -> Result<TableComparison, String> {
+) -> Result<TableComparison, UpgradeError> {
     let sql = checksum_query(from, table).await?;
     let mut unmatched: Option<Vec<String>> = None;
     let mut rows = 0;
@@ -233,7 +234,7 @@ async fn compare_table(
 
 /// Builds the query that computes the buckets. It uses the primary key if there is one, so that an updated row stays in
 /// its bucket.
-async fn checksum_query(session: &Session, table: &str) -> Result<String, String> {
+async fn checksum_query(session: &Session, table: &str) -> Result<String, UpgradeError> {
     let literal = agent_postgres::sql_literal(table);
     let key = format!(
         "SELECT string_agg(format('t.%I::text', a.attname), ', ' ORDER BY a.attnum) FROM pg_index i \
@@ -249,12 +250,12 @@ async fn checksum_query(session: &Session, table: &str) -> Result<String, String
     ))
 }
 
-async fn buckets(server: &Primary, session: &Session, sql: &str) -> Result<Buckets, String> {
+async fn buckets(server: &Primary, session: &Session, sql: &str) -> Result<Buckets, UpgradeError> {
     let rows = server.run_long(session, sql).await?;
     let read = |row: Vec<Option<String>>| {
         let [bucket, count, sum] = <[Option<String>; 3]>::try_from(row).ok()?;
         Some((bucket?, (count?, sum?)))
     };
     let buckets: Option<Buckets> = rows.into_iter().map(read).collect();
-    buckets.ok_or_else(|| "could not compute the checksum of a table".to_owned())
+    buckets.ok_or(UpgradeError::UnexpectedRows("compute the checksum of a table"))
 }

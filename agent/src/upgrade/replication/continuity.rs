@@ -8,6 +8,7 @@
 //! subscriber's database records the mode and the timeline on which the subscriber was last known to be complete.
 
 use crate::upgrade::cutover::cutover_database::{MarkerKind, wait_for_marker};
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::Primary;
 use crate::upgrade::replication::wal_marker;
 use crate::upgrade::replication::{self, ReplicationLink, UPGRADE_OBJECT_NAME, query_text};
@@ -102,7 +103,7 @@ impl Baseline {
         })
     }
 
-    async fn read(session: &Session) -> Result<Option<Baseline>, String> {
+    async fn read(session: &Session) -> Result<Option<Baseline>, UpgradeError> {
         let comment = query_text(
             session,
             ACTION,
@@ -119,7 +120,7 @@ pub(in crate::upgrade) fn lost_commits_since(publisher: &Primary, since: WallTim
     publisher.promotions.iter().any(|it| it.lossy && it.at >= since)
 }
 
-async fn timeline(session: &Session) -> Result<u32, String> {
+async fn timeline(session: &Session) -> Result<u32, UpgradeError> {
     let hex = query_text(
         session,
         ACTION,
@@ -127,14 +128,14 @@ async fn timeline(session: &Session) -> Result<u32, String> {
     )
     .await?;
     hex.and_then(|hex| u32::from_str_radix(&hex, 16).ok())
-        .ok_or_else(|| "could not read the subscriber's timeline".to_owned())
+        .ok_or(UpgradeError::UnexpectedRows("read the subscriber's timeline"))
 }
 
 /// Records that the server of `session` is complete now, and how its subscription commits from now on.
 pub(in crate::upgrade) async fn record_baseline(
     session: &Session,
     commits: CommitMode,
-) -> Result<(), String> {
+) -> Result<(), UpgradeError> {
     let baseline = Baseline {
         timeline: timeline(session).await?,
         commits,
@@ -147,7 +148,7 @@ pub(in crate::upgrade) async fn record_baseline(
     } else {
         "TABLE"
     };
-    let json = serde_json::to_string(&baseline).map_err(|error| error.to_string())?;
+    let json = serde_json::to_string(&baseline)?;
     query_text(
         session,
         ACTION,
@@ -162,9 +163,9 @@ pub(in crate::upgrade) async fn record_baseline(
 pub(in crate::upgrade) async fn verify(
     subscriber: &Primary,
     session: &Session,
-) -> Result<Option<CommitMode>, String> {
+) -> Result<Option<CommitMode>, UpgradeError> {
     if subscriber.promotions.last().map(|it| it.timeline) != Some(timeline(session).await?) {
-        return Err("the subscribing cluster is changing its primary".to_owned());
+        return Err(UpgradeError::SubscriberChangingPrimary);
     }
     let Some(mut baseline) = Baseline::read(session)
         .await?
@@ -182,14 +183,17 @@ pub(in crate::upgrade) async fn verify(
 }
 
 /// Lets a verified subscription run at full speed. The baseline changes first, with a synchronous commit.
-pub(in crate::upgrade) async fn make_asynchronous(session: &Session) -> Result<(), String> {
+pub(in crate::upgrade) async fn make_asynchronous(session: &Session) -> Result<(), UpgradeError> {
     record_baseline(session, CommitMode::Asynchronous).await?;
     set_synchronous_commit(session, "off").await
 }
 
 /// The subscription options for a `synchronous_commit` mode. PostgreSQL 18 defaults to parallel apply workers, which keep
 /// the mode in which their transaction began, and could commit asynchronously long after a marker has passed.
-pub(in crate::upgrade) async fn commit_options(subscriber: &Session, mode: &str) -> Result<String, String> {
+pub(in crate::upgrade) async fn commit_options(
+    subscriber: &Session,
+    mode: &str,
+) -> Result<String, UpgradeError> {
     let sql = "SELECT 1 WHERE current_setting('server_version_num')::int >= 180000";
     let streaming = query_text(subscriber, ACTION, sql)
         .await?
@@ -197,7 +201,7 @@ pub(in crate::upgrade) async fn commit_options(subscriber: &Session, mode: &str)
     Ok(format!("synchronous_commit = {mode}{streaming}"))
 }
 
-async fn set_synchronous_commit(session: &Session, mode: &str) -> Result<(), String> {
+async fn set_synchronous_commit(session: &Session, mode: &str) -> Result<(), UpgradeError> {
     if replication::subscription_column(session, "subsynccommit")
         .await?
         .is_some_and(|current| current != mode)
@@ -215,7 +219,7 @@ async fn set_synchronous_commit(session: &Session, mode: &str) -> Result<(), Str
 
 impl ReplicationLink<'_> {
     /// Makes the subscription synchronous if it keeps up, and asynchronous if it does not. Returns whether it keeps up.
-    pub async fn adapt_commits(&self) -> Result<bool, String> {
+    pub async fn adapt_commits(&self) -> Result<bool, UpgradeError> {
         let name = &self.database.name;
         let (from, to) = (self.from.open(name).await?, self.to.open(name).await?);
         let Some(commits) = verify(self.to, &to).await? else {

@@ -3,65 +3,60 @@
 //! The files are copied, recovered to the exact LSN at which replication starts, and converted by `pg_upgrade`. The
 //! primary keeps serving clients meanwhile.
 
-use crate::upgrade::executor::{SLOT_LOST_MESSAGE, UpgradeExecutor};
+use crate::upgrade::error::UpgradeError;
+use crate::upgrade::executor::UpgradeExecutor;
 use crate::upgrade::primary::{Primary, fetch_new_cluster};
 use crate::upgrade::replication::schema::{self, Database};
 use crate::upgrade::replication::{self, ReplicationLink, SubscriptionStart};
-use agent_core::cluster::StepError;
+
 use agent_core::cluster::UpgradeRequest;
 use agent_core::pg::Lsn;
 use agent_postgres::{ConversionProgress, PgError, Successor};
 
 impl UpgradeExecutor<'_> {
     /// Ensures that the new cluster's agent on this node has the converted data directory.
-    pub(in crate::upgrade) async fn provide_file_copy(&self) -> Result<(), StepError> {
+    pub(in crate::upgrade) async fn provide_file_copy(&self) -> Result<(), UpgradeError> {
         let successor = self.successor().await?;
         loop {
             match successor.progress() {
                 ConversionProgress::Installed => return Ok(()),
                 ConversionProgress::Converted => {
-                    let result = self.server.install_successor(&successor);
-                    result.map_err(|error| error.to_string())?;
+                    self.server.install_successor(&successor)?;
                 }
                 ConversionProgress::NotStarted | ConversionProgress::Initialized => {
                     let new = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
                     if !new.system_id.is_empty() {
                         // An earlier primary has already provided a copy.
-                        return Err(StepError::fatal(SLOT_LOST_MESSAGE));
+                        return Err(UpgradeError::FileCopySlotLost);
                     }
                     tokio::select! {
                         done = self.copy_and_convert(&successor) => done?,
-                        () = self.wait_for_abort() => return Err(StepError::retry("the upgrade was aborted")),
+                        () = self.wait_for_abort() => return Err(UpgradeError::Aborted),
                     }
                 }
             }
         }
     }
 
-    async fn copy_and_convert(&self, successor: &Successor) -> Result<(), StepError> {
-        let describe = |error: PgError| error.to_string();
+    async fn copy_and_convert(&self, successor: &Successor) -> Result<(), UpgradeError> {
         // Check the replica identities now, although they are checked again after the copy, so that a retry does not
         // repeat the copy in vain.
         let old = self.old_primary()?;
         for database in &self.databases(&old).await? {
             schema::require_replica_identities(&old.open(&database.name).await?, self.upgrade.to).await?;
         }
-        self.server.begin_successor(successor).await.map_err(describe)?;
+        self.server.begin_successor(successor).await?;
         let checked = self.server.check_successor(successor).await;
-        checked.map_err(StepError::needs_operator)?;
+        checked.map_err(UpgradeError::Preparation)?;
         self.set_status("copying the data files", false, None).await;
-        self.server.take_upgrade_copy(successor).await.map_err(describe)?;
+        self.server.take_upgrade_copy(successor).await?;
         let databases = self.databases(&old).await?;
         let end = self.begin_replication(&old, &databases).await?;
         self.set_status("converting the copy with pg_upgrade", false, None)
             .await;
-        // Treat failures of the server or of a program as fatal, because a retry would take another base backup of
-        // production while the schema stays frozen.
         let classify = |error| match error {
-            PgError::StartFailed { .. } | PgError::Program { .. } => {
-                StepError::fatal(format!("{error}; run `pgctl upgrade abort` and start again"))
-            }
-            error => StepError::retry(error),
+            PgError::StartFailed { .. } | PgError::Program { .. } => UpgradeError::FileCopyUnusable(error),
+            error => UpgradeError::Postgres(error),
         };
         self.server
             .recover_copy_to(successor, end)
@@ -72,7 +67,7 @@ impl UpgradeExecutor<'_> {
 
     /// Freezes the schema and creates the slots that retain every later row change for the new cluster. Returns the LSN
     /// up to which the copy must be recovered.
-    async fn begin_replication(&self, old: &Primary, databases: &[Database]) -> Result<Lsn, String> {
+    async fn begin_replication(&self, old: &Primary, databases: &[Database]) -> Result<Lsn, UpgradeError> {
         let mut end = Lsn(0);
         for database in databases {
             let session = old.open(&database.name).await?;
@@ -102,7 +97,7 @@ impl UpgradeExecutor<'_> {
         old: &Primary,
         new: &Primary,
         databases: &[Database],
-    ) -> Result<(), StepError> {
+    ) -> Result<(), UpgradeError> {
         for database in databases {
             let link = ReplicationLink {
                 from: old,
@@ -110,7 +105,7 @@ impl UpgradeExecutor<'_> {
                 database,
             };
             if !link.has_slot().await? {
-                return Err(StepError::fatal(SLOT_LOST_MESSAGE));
+                return Err(UpgradeError::FileCopySlotLost);
             }
             link.subscribe(SubscriptionStart::AfterFileCopy).await?;
         }

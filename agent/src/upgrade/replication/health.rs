@@ -1,9 +1,10 @@
 //! Reports the lag of replication between the clusters, and the error that stops it.
 
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::executor::UpgradeExecutor;
 use crate::upgrade::primary::{Primary, query_without_timeout};
 use crate::upgrade::replication::UPGRADE_OBJECT_NAME;
-use agent_core::cluster::{ErrorClass, StepError, UpgradeHealth, UpgradeUpdate};
+use agent_core::cluster::{UpgradeHealth, UpgradeUpdate};
 use agent_core::redact;
 use agent_postgres::{Session, UPGRADE_SLOT_PREFIX};
 use std::time::Instant;
@@ -31,12 +32,12 @@ impl UpgradeExecutor<'_> {
         (from, to): (&Primary, &Primary),
         status: ReplicationStatus,
         is_reverse: bool,
-    ) -> Result<(), StepError> {
+    ) -> Result<(), UpgradeError> {
         let failure = match status {
             ReplicationStatus::Current => None,
             status => find_failure(&to.open("postgres").await?, status).await?,
         };
-        let error = failure.as_ref().map(|it| redact::status_message(&it.message));
+        let error = failure.as_ref().map(|it| redact::status_message(&it.to_string()));
         self.record_health(UpgradeHealth {
             lag_bytes: lag_bytes(&from.open("postgres").await?).await?,
             can_roll_back: is_reverse.then_some(error.is_none()),
@@ -45,7 +46,7 @@ impl UpgradeExecutor<'_> {
         .await;
         let table_error = failure
             .as_ref()
-            .filter(|it| it.class == ErrorClass::NeedsOperator && !is_reverse);
+            .filter(|it| matches!(it, UpgradeError::TableReplication { .. }) && !is_reverse);
         if status == ReplicationStatus::Current {
             self.upgrades.persistent_error.clear();
         } else if let Some(error) = table_error {
@@ -53,7 +54,7 @@ impl UpgradeExecutor<'_> {
             if self
                 .upgrades
                 .persistent_error
-                .recurs(&error.message, failures, Instant::now())
+                .recurs(&error.to_string(), failures, Instant::now())
             {
                 self.pause_automatically().await?;
             }
@@ -72,12 +73,15 @@ impl UpgradeExecutor<'_> {
             self.set_status("", false, None).await;
         }
         if let Err(error) = self.update(UpgradeUpdate::Health(health)).await {
-            tracing::debug!(error, "could not record the health of the upgrade");
+            tracing::debug!(
+                error = error.to_string(),
+                "could not record the health of the upgrade"
+            );
         }
     }
 }
 
-async fn failed_workers(subscriber: &Session) -> Result<u64, String> {
+async fn failed_workers(subscriber: &Session) -> Result<u64, UpgradeError> {
     let sql = format!(
         "SELECT sum(apply_error_count + sync_error_count) FROM pg_stat_subscription_stats WHERE subname = '{UPGRADE_OBJECT_NAME}'"
     );
@@ -89,10 +93,12 @@ async fn failed_workers(subscriber: &Session) -> Result<u64, String> {
         .next();
     count
         .and_then(|count| count.parse().ok())
-        .ok_or_else(|| "could not read the error counters of the subscriptions".to_owned())
+        .ok_or(UpgradeError::UnexpectedRows(
+            "read the error counters of the subscriptions",
+        ))
 }
 
-async fn lag_bytes(publisher: &Session) -> Result<Option<u64>, String> {
+async fn lag_bytes(publisher: &Session) -> Result<Option<u64>, UpgradeError> {
     let sql = format!(
         "SELECT greatest(max(pg_current_wal_lsn() - confirmed_flush_lsn), 0) FROM pg_replication_slots \
          WHERE starts_with(slot_name, '{UPGRADE_SLOT_PREFIX}') HAVING count(confirmed_flush_lsn) > 0"
@@ -113,7 +119,10 @@ async fn lag_bytes(publisher: &Session) -> Result<Option<u64>, String> {
 ///
 /// A failing worker exits and is restarted, so it is absent or has just started. A worker that is merely slow has been
 /// running for longer.
-async fn find_failure(subscriber: &Session, status: ReplicationStatus) -> Result<Option<StepError>, String> {
+async fn find_failure(
+    subscriber: &Session,
+    status: ReplicationStatus,
+) -> Result<Option<UpgradeError>, UpgradeError> {
     let (copying, worker) = match status {
         ReplicationStatus::CopyHadErrors => (
             "AND EXISTS (SELECT FROM pg_stat_subscription_stats t WHERE t.subid = s.oid \
@@ -142,17 +151,11 @@ async fn find_failure(subscriber: &Session, status: ReplicationStatus) -> Result
         .unwrap_or_default();
     let log: String = log.into_iter().flatten().flatten().collect();
     Ok(match last_error(&log) {
-        Some((Some(table), error)) => Some(StepError::needs_operator(format!(
-            "replication fails in table \"{table}\": {error}"
-        ))),
-        Some((None, error)) => Some(StepError::retry(format!(
-            "replication fails in database \"{database}\": {error}"
-        ))),
+        Some((Some(table), detail)) => Some(UpgradeError::TableReplication { table, detail }),
+        Some((None, detail)) => Some(UpgradeError::DatabaseReplication { database, detail }),
         // The counters also include old errors that have been resolved.
         None if status == ReplicationStatus::CopyHadErrors => None,
-        None => Some(StepError::retry(format!(
-            "replication fails in database \"{database}\"; see the server log of the subscribing cluster's primary"
-        ))),
+        None => Some(UpgradeError::WorkerRestarting { database }),
     })
 }
 

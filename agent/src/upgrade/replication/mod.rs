@@ -10,6 +10,7 @@ pub(super) mod schema;
 pub(super) mod slot_copies;
 pub(super) mod wal_marker;
 
+use super::error::{Gap, UpgradeError};
 use super::new_cluster::node_file::FAILOVER_SLOTS_VERSION;
 use super::primary::{Primary, query_without_timeout};
 use agent_core::pg::Lsn;
@@ -29,17 +30,6 @@ pub(super) struct ReplicationLink<'a> {
     pub database: &'a Database,
 }
 
-/// The reason why changes of the named database may be missing on the subscriber.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum Gap {
-    #[error("the replication slot for database \"{0}\" was lost")]
-    SlotLost(String),
-    #[error("the subscribing cluster failed over and may have missed changes in database \"{0}\"")]
-    SubscriberFailedOver(String),
-    #[error("the publishing cluster failed over with data loss, so database \"{0}\" may have diverged")]
-    PublisherLostCommits(String),
-}
-
 /// The progress of the initial copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct CopyProgress {
@@ -54,27 +44,24 @@ pub(super) fn slot_name(database: &Database) -> String {
     format!("{UPGRADE_SLOT_PREFIX}{}", database.oid)
 }
 
-async fn execute_sql(session: &Session, action: &'static str, sql: &str) -> Result<(), String> {
-    session
-        .execute(action, sql, SQL_TIMEOUT)
-        .await
-        .map_err(|error| error.to_string())
+async fn execute_sql(session: &Session, action: &'static str, sql: &str) -> Result<(), UpgradeError> {
+    Ok(session.execute(action, sql, SQL_TIMEOUT).await?)
 }
 
 pub(super) async fn query_text(
     session: &Session,
     action: &'static str,
     sql: &str,
-) -> Result<Option<String>, String> {
-    session
-        .text(action, sql, SQL_TIMEOUT)
-        .await
-        .map_err(|error| error.to_string())
+) -> Result<Option<String>, UpgradeError> {
+    Ok(session.text(action, sql, SQL_TIMEOUT).await?)
 }
 
 /// Reads one `pg_subscription` column of this database's upgrade subscription. Returns `None` if there is no
 /// subscription.
-pub(super) async fn subscription_column(session: &Session, column: &str) -> Result<Option<String>, String> {
+pub(super) async fn subscription_column(
+    session: &Session,
+    column: &str,
+) -> Result<Option<String>, UpgradeError> {
     let sql = format!(
         "SELECT {column} FROM pg_subscription WHERE subname = '{UPGRADE_OBJECT_NAME}' \
          AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())"
@@ -91,7 +78,7 @@ const TABLES: &str = "SELECT string_agg(format('%I.%I', n.nspname, c.relname), '
     AND NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e')";
 
 /// Creates the publication of all replicated tables, unless it exists.
-pub(super) async fn publish(session: &Session) -> Result<(), String> {
+pub(super) async fn publish(session: &Session) -> Result<(), UpgradeError> {
     let action = "publish the tables";
     let exists_sql = format!("SELECT 1 FROM pg_publication WHERE pubname = '{UPGRADE_OBJECT_NAME}'");
     if query_text(session, action, &exists_sql).await?.is_some() {
@@ -122,7 +109,7 @@ pub(super) enum SubscriptionStart {
 
 impl ReplicationLink<'_> {
     /// Creates the subscription if necessary, and enables it.
-    pub async fn subscribe(&self, start: SubscriptionStart) -> Result<(), String> {
+    pub async fn subscribe(&self, start: SubscriptionStart) -> Result<(), UpgradeError> {
         let copy = start == SubscriptionStart::CopyRows;
         let action = "subscribe to the other cluster";
         let to = self.to.open(&self.database.name).await?;
@@ -191,7 +178,7 @@ impl ReplicationLink<'_> {
     /// After a cutover, this first stores the start position in the subscriber's replication origin. The publisher's
     /// standbys synchronize the slot only periodically. After a failover, their copy could start before the cutover,
     /// and would send the subscriber's own rows back to it.
-    async fn enable(&self, to: &Session, start: SubscriptionStart) -> Result<(), String> {
+    async fn enable(&self, to: &Session, start: SubscriptionStart) -> Result<(), UpgradeError> {
         let action = "enable the subscription";
         if start == SubscriptionStart::AtCutover {
             let from = self.from.open(&self.database.name).await?;
@@ -217,12 +204,12 @@ impl ReplicationLink<'_> {
     }
 
     /// Drops the subscription, if there is one. The publisher's slot is kept.
-    pub async fn unsubscribe(&self) -> Result<(), String> {
+    pub async fn unsubscribe(&self) -> Result<(), UpgradeError> {
         unsubscribe(&self.to.open(&self.database.name).await?).await
     }
 
     /// Why the subscriber can no longer be shown to receive every change; `None` if it can.
-    pub async fn gap(&self) -> Result<Option<Gap>, String> {
+    pub async fn gap(&self) -> Result<Option<Gap>, UpgradeError> {
         let name = &self.database.name;
         if !self.has_slot().await? {
             return Ok(Some(Gap::SlotLost(name.clone())));
@@ -234,7 +221,7 @@ impl ReplicationLink<'_> {
     }
 
     /// Returns whether the publisher's slot exists and has not lost WAL.
-    pub async fn has_slot(&self) -> Result<bool, String> {
+    pub async fn has_slot(&self) -> Result<bool, UpgradeError> {
         let from = self.from.open(&self.database.name).await?;
         let sql = format!(
             "SELECT 1 FROM pg_replication_slots WHERE slot_name = '{}' AND wal_status IS DISTINCT FROM 'lost'",
@@ -245,7 +232,7 @@ impl ReplicationLink<'_> {
             .is_some())
     }
 
-    pub async fn copy_progress(&self) -> Result<CopyProgress, String> {
+    pub async fn copy_progress(&self) -> Result<CopyProgress, UpgradeError> {
         let to = self.to.open(&self.database.name).await?;
         let errors = "SELECT coalesce(sum(apply_error_count + sync_error_count), 0) FROM pg_stat_subscription_stats s \
                       JOIN pg_subscription u ON u.oid = s.subid AND u.subdbid = \
@@ -255,14 +242,15 @@ impl ReplicationLink<'_> {
         );
         let rows = to
             .rows("check the progress of the initial copy", &sql, SQL_TIMEOUT)
-            .await;
-        let rows = rows.map_err(|error| error.to_string())?;
+            .await?;
         let number = |column: usize| {
             let text = rows.first()?.get(column)?.as_deref()?;
             text.parse::<u64>().ok()
         };
         let (Some(tables), Some(ready), Some(errors)) = (number(0), number(1), number(2)) else {
-            return Err("could not read the progress of the initial copy from the new cluster".to_owned());
+            return Err(UpgradeError::UnexpectedRows(
+                "read the progress of the initial copy from the new cluster",
+            ));
         };
         Ok(CopyProgress {
             tables,
@@ -276,7 +264,7 @@ impl ReplicationLink<'_> {
 ///
 /// Table synchronization workers would finish their table, so they are terminated, and the partial copies are vacuumed
 /// to free their disk space.
-pub(super) async fn pause(to: &Session) -> Result<(), String> {
+pub(super) async fn pause(to: &Session) -> Result<(), UpgradeError> {
     let action = "disable the subscription";
     match subscription_column(to, "subenabled").await?.as_deref() {
         Some("t") => {
@@ -307,7 +295,7 @@ pub(super) async fn pause(to: &Session) -> Result<(), String> {
 }
 
 /// Returns whether the server's version can synchronize logical slots to standbys.
-pub(super) async fn supports_failover_slots(session: &Session) -> Result<bool, String> {
+pub(super) async fn supports_failover_slots(session: &Session) -> Result<bool, UpgradeError> {
     let sql = format!(
         "SELECT current_setting('server_version_num')::int >= {}",
         FAILOVER_SLOTS_VERSION * 10_000
@@ -316,7 +304,7 @@ pub(super) async fn supports_failover_slots(session: &Session) -> Result<bool, S
     Ok(answer.as_deref() == Some("t"))
 }
 
-pub(super) async fn unsubscribe(to: &Session) -> Result<(), String> {
+pub(super) async fn unsubscribe(to: &Session) -> Result<(), UpgradeError> {
     let action = "drop the subscription";
     if subscription_column(to, "subname").await?.is_none() {
         return Ok(());
@@ -332,7 +320,7 @@ pub(super) async fn unsubscribe(to: &Session) -> Result<(), String> {
 }
 
 /// Drops a database's upgrade slot and any slots left by its initial copy, terminating their WAL senders.
-pub(super) async fn drop_slot(session: &Session, database: &Database) -> Result<(), String> {
+pub(super) async fn drop_slot(session: &Session, database: &Database) -> Result<(), UpgradeError> {
     let action = "drop the upgrade's replication slot";
     let other_side = format!("SELECT to_regclass('{UPGRADE_SCHEMA}.other_side')");
     let sync_slots = match query_text(session, action, &other_side).await? {
@@ -351,10 +339,9 @@ pub(super) async fn drop_slot(session: &Session, database: &Database) -> Result<
     let begun = tokio::time::Instant::now();
     while query_text(session, action, &active_sql).await?.is_some() {
         if begun.elapsed() > SQL_TIMEOUT {
-            return Err(format!(
-                "could not drop replication slot \"{}\": the slot is still active",
-                slot_name(database)
-            ));
+            return Err(UpgradeError::SlotActive {
+                slot: slot_name(database),
+            });
         }
         query_text(session, action, &terminate_sql).await?;
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -370,7 +357,10 @@ pub(super) async fn drop_slot(session: &Session, database: &Database) -> Result<
 ///
 /// During a cutover the subscription commits asynchronously, because a single worker that waited for every commit could
 /// not keep up. So one synchronous commit here covers all of them, before this cluster accepts clients.
-pub(super) async fn start_reverse_slot_here(session: &Session, database: &Database) -> Result<(), String> {
+pub(super) async fn start_reverse_slot_here(
+    session: &Session,
+    database: &Database,
+) -> Result<(), UpgradeError> {
     let action = "make the replicated changes durable";
     execute_sql(session, action, "SET synchronous_commit = on").await?;
     execute_sql(
@@ -388,23 +378,24 @@ pub(super) async fn start_reverse_slot_here(session: &Session, database: &Databa
 
 /// Creates the slot for a file copy and returns its LSN. This waits for running transactions. The slot does not survive
 /// a change of primary.
-pub(super) async fn create_initial_slot(session: &Session, database: &Database) -> Result<Lsn, String> {
+pub(super) async fn create_initial_slot(session: &Session, database: &Database) -> Result<Lsn, UpgradeError> {
     let sql = format!(
         "SELECT lsn FROM pg_create_logical_replication_slot('{}', 'pgoutput')",
         slot_name(database)
     );
     let rows = query_without_timeout(session, &sql).await?;
     let lsn = rows.first().and_then(|row| row.first()?.as_deref()?.parse().ok());
-    lsn.ok_or_else(|| {
-        format!(
-            "the replication slot for database \"{}\" has no position",
-            database.name
-        )
+    lsn.ok_or_else(|| UpgradeError::SlotWithoutPosition {
+        database: database.name.clone(),
     })
 }
 
 /// Advances the slot to `end`, so that earlier commits are not sent.
-pub(super) async fn advance_slot_to(session: &Session, database: &Database, end: Lsn) -> Result<(), String> {
+pub(super) async fn advance_slot_to(
+    session: &Session,
+    database: &Database,
+    end: Lsn,
+) -> Result<(), UpgradeError> {
     let sql = format!(
         "SELECT pg_replication_slot_advance(slot_name, '{end}') FROM pg_replication_slots \
          WHERE slot_name = '{}' AND confirmed_flush_lsn < '{end}'",
@@ -414,7 +405,7 @@ pub(super) async fn advance_slot_to(session: &Session, database: &Database, end:
 }
 
 /// Creates the slot for reverse replication, as a failover slot if the version supports that.
-pub(super) async fn create_reverse_slot(session: &Session, database: &Database) -> Result<(), String> {
+pub(super) async fn create_reverse_slot(session: &Session, database: &Database) -> Result<(), UpgradeError> {
     let failover_arguments = match supports_failover_slots(session).await? {
         true => ", false, false, true",
         false => "",

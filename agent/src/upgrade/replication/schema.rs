@@ -1,10 +1,11 @@
 //! Copies roles, databases and schemas with the new version's `pg_dump`, `pg_dumpall` and `psql`.
 
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::plan::check_queries::CHECKS;
 use crate::upgrade::primary::{Primary, query_without_timeout};
 use crate::upgrade::replication::query_text;
 use crate::upgrade::replication::wal_marker;
-use agent_core::units::HumanDuration;
+
 use agent_postgres::{Instance, Session, UPGRADE_ROLE, quote_name, sql_literal, while_program_works};
 use std::path::Path;
 use std::process::Stdio;
@@ -32,10 +33,9 @@ pub(in crate::upgrade) struct Database {
 }
 
 /// Lists the databases that are replicated.
-pub(in crate::upgrade) async fn databases(old: &Session) -> Result<Vec<Database>, String> {
+pub(in crate::upgrade) async fn databases(old: &Session) -> Result<Vec<Database>, UpgradeError> {
     let sql = "SELECT datname, oid FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY oid";
-    let rows = old.rows("list the databases", sql, SQL_TIMEOUT).await;
-    let rows = rows.map_err(|error| error.to_string())?;
+    let rows = old.rows("list the databases", sql, SQL_TIMEOUT).await?;
     let read = |row: Vec<Option<String>>| {
         let [name, oid] = <[Option<String>; 2]>::try_from(row).ok()?;
         Some(Database {
@@ -53,16 +53,13 @@ pub(in crate::upgrade) async fn prepare(
     system_id: &str,
     to: u32,
     level: u64,
-) -> Result<(), String> {
+) -> Result<(), UpgradeError> {
     let exists = format!(
         "SELECT 1 FROM pg_namespace WHERE nspname = {}",
         sql_literal(UPGRADE_SCHEMA)
     );
     let action = "prepare a database for the upgrade";
-    let found = session
-        .text(action, &exists, SQL_TIMEOUT)
-        .await
-        .map_err(|error| error.to_string())?;
+    let found = session.text(action, &exists, SQL_TIMEOUT).await?;
     if found.is_some() {
         return Ok(());
     }
@@ -78,14 +75,14 @@ pub(in crate::upgrade) async fn prepare(
          CREATE VIEW {UPGRADE_SCHEMA}.other_side AS SELECT {}::text AS system_id; {FREEZE_SCHEMA_SQL} COMMIT",
         sql_literal(system_id)
     );
-    session
-        .execute(action, &sql, SQL_TIMEOUT)
-        .await
-        .map_err(|error| error.to_string())
+    Ok(session.execute(action, &sql, SQL_TIMEOUT).await?)
 }
 
 /// Fails if publishing a table would make its updates fail. Tables and databases can be newer than the plan.
-pub(in crate::upgrade) async fn require_replica_identities(session: &Session, to: u32) -> Result<(), String> {
+pub(in crate::upgrade) async fn require_replica_identities(
+    session: &Session,
+    to: u32,
+) -> Result<(), UpgradeError> {
     let checks = CHECKS.iter();
     for check in checks.filter(|check| ["replica-identity", "generated-identity"].contains(&check.id)) {
         let sql = format!(
@@ -93,7 +90,10 @@ pub(in crate::upgrade) async fn require_replica_identities(session: &Session, to
             check.sql.replace("$TO", &to.to_string())
         );
         if let Some(table) = query_text(session, "check the replica identities", &sql).await? {
-            return Err(format!("cannot replicate table {table}. {}", check.hint));
+            return Err(UpgradeError::NoReplicaIdentity {
+                table,
+                hint: check.hint,
+            });
         }
     }
     Ok(())
@@ -143,7 +143,7 @@ pub(in crate::upgrade) struct ClientPrograms<'a> {
 
 impl ClientPrograms<'_> {
     /// Copies roles, their settings and memberships, and tablespaces. Idempotent.
-    async fn copy_globals(&self, old: &Primary, new: &Primary) -> Result<(), String> {
+    async fn copy_globals(&self, old: &Primary, new: &Primary) -> Result<(), UpgradeError> {
         let dump = self
             .run("pg_dumpall", &["--globals-only"], old, "postgres", None)
             .await?;
@@ -167,32 +167,34 @@ impl ClientPrograms<'_> {
                 .is_some_and(|(_, message)| !DUPLICATE_SQLSTATES.iter().any(|code| message.starts_with(code)))
         });
         match unexpected_error {
-            Some(line) => Err(format!(
-                "could not create a role or tablespace on the new cluster: {line}"
-            )),
+            Some(line) => Err(UpgradeError::GlobalsRejected {
+                detail: line.to_owned(),
+            }),
             None => Ok(()),
         }
     }
 
     /// Copies a database with its settings and schema. The schema is loaded in one transaction, so it is complete if
     /// the upgrade's schema exists.
-    pub async fn copy_schema(&self, old: &Primary, new: &Primary, database: &Database) -> Result<(), String> {
+    pub async fn copy_schema(
+        &self,
+        old: &Primary,
+        new: &Primary,
+        database: &Database,
+    ) -> Result<(), UpgradeError> {
         let admin_session = new.open("postgres").await?;
         let action = "check for a database on the new cluster";
         let name = sql_literal(&database.name);
         let exists = format!("SELECT 1 FROM pg_database WHERE datname = {name}");
-        let exists = admin_session
-            .text(action, &exists, SQL_TIMEOUT)
-            .await
-            .map_err(|error| error.to_string())?;
+        let exists = admin_session.text(action, &exists, SQL_TIMEOUT).await?;
         if exists.is_some() {
             let session = new.open(&database.name).await?;
             let complete = format!(
                 "SELECT 1 FROM pg_namespace WHERE nspname = {}",
                 sql_literal(UPGRADE_SCHEMA)
             );
-            let complete = session.text(action, &complete, SQL_TIMEOUT).await;
-            if complete.map_err(|error| error.to_string())?.is_some() {
+            let complete = session.text(action, &complete, SQL_TIMEOUT).await?;
+            if complete.is_some() {
                 return Ok(());
             }
         }
@@ -206,8 +208,7 @@ impl ClientPrograms<'_> {
             &exclude,
         ];
         let dump = self.run("pg_dump", &arguments, old, &database.name, None).await?;
-        let (create, schema) =
-            split_at_connect(&dump.stdout).ok_or("the output of pg_dump contains no \\connect command")?;
+        let (create, schema) = split_at_connect(&dump.stdout).ok_or(UpgradeError::DumpWithoutConnect)?;
         if exists.is_none() {
             self.run(
                 "psql",
@@ -219,8 +220,7 @@ impl ClientPrograms<'_> {
             .await?;
         }
         let sql = "SELECT DISTINCT name FROM pg_available_extension_versions WHERE schema IS NOT NULL";
-        let rows = admin_session.rows("list extensions", sql, SQL_TIMEOUT).await;
-        let rows = rows.map_err(|error| error.to_string())?;
+        let rows = admin_session.rows("list extensions", sql, SQL_TIMEOUT).await?;
         let fixed_schema_extensions: Vec<String> = rows
             .into_iter()
             .filter_map(|row| row.into_iter().next()?)
@@ -244,12 +244,12 @@ impl ClientPrograms<'_> {
     }
 
     /// Returns a script that creates the database with its rows.
-    pub async fn dump_database(&self, server: &Primary, name: &str) -> Result<String, String> {
+    pub async fn dump_database(&self, server: &Primary, name: &str) -> Result<String, UpgradeError> {
         let arguments = ["--create", "--no-subscriptions"];
         Ok(self.run("pg_dump", &arguments, server, name, None).await?.stdout)
     }
 
-    pub async fn load(&self, server: &Primary, script: String) -> Result<(), String> {
+    pub async fn load(&self, server: &Primary, script: String) -> Result<(), UpgradeError> {
         let arguments = ["-X", "-q", "-v", "ON_ERROR_STOP=1"];
         self.run("psql", &arguments, server, "postgres", Some(script))
             .await
@@ -262,12 +262,12 @@ impl ClientPrograms<'_> {
     /// byte.
     async fn run(
         &self,
-        program: &str,
+        program: &'static str,
         arguments: &[&str],
         server: &Primary,
         database: &str,
         input: Option<String>,
-    ) -> Result<ProgramOutput, String> {
+    ) -> Result<ProgramOutput, UpgradeError> {
         let path = self.bin_dir.join(program);
         let (conninfo, password) = server.program_conninfo(database, self.server.superuser());
         let mut command = self.server.program_command(&path);
@@ -286,7 +286,7 @@ impl ClientPrograms<'_> {
             .stderr(Stdio::piped());
         let mut command = tokio::process::Command::from(command);
         let started = command.kill_on_drop(true).spawn();
-        let mut child = started.map_err(|error| format!("could not start {}: {error}", path.display()))?;
+        let mut child = started.map_err(|source| UpgradeError::ProgramNotStarted { path, source })?;
         let (pid, stdin) = (child.id(), child.stdin.take());
         let write = async {
             if let (Some(mut stdin), Some(text)) = (stdin, input) {
@@ -298,20 +298,19 @@ impl ClientPrograms<'_> {
         let finished = async { tokio::join!(write, child.wait_with_output()).1 };
         let done = while_program_works(pid, PROGRAM_STALL_TIMEOUT, Box::pin(finished))
             .await
-            .ok_or_else(|| {
-                format!(
-                    "{program} made no progress for {}",
-                    HumanDuration(PROGRAM_STALL_TIMEOUT)
-                )
+            .ok_or(UpgradeError::ProgramStalled {
+                program,
+                after: PROGRAM_STALL_TIMEOUT,
             })?
-            .map_err(|error| format!("{program}: {error}"))?;
+            .map_err(|source| UpgradeError::ProgramIo { program, source })?;
         let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
         if !done.status.success() {
-            return Err(format!(
-                "{program} failed for database \"{database}\": {}: {}",
-                done.status,
-                stderr.trim()
-            ));
+            return Err(UpgradeError::ProgramFailed {
+                program,
+                database: database.to_owned(),
+                status: done.status,
+                stderr: stderr.trim().to_owned(),
+            });
         }
         Ok(ProgramOutput {
             stdout: done.stdout.into_iter().map(char::from).collect(),
@@ -426,7 +425,7 @@ fn without_upgrade_objects(schema: &str) -> String {
 pub(in crate::upgrade) async fn update_extensions(
     new: &Primary,
     databases: &[Database],
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, UpgradeError> {
     let outdated = "SELECT quote_ident(name) FROM pg_available_extensions WHERE installed_version <> default_version ORDER BY name";
     let mut failures = Vec::new();
     for database in databases {

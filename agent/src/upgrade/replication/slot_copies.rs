@@ -5,6 +5,7 @@
 
 use crate::config::HostPort;
 use crate::upgrade::cutover::cutover_database::DatabasePair;
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::{Primary, query_without_timeout};
 use crate::upgrade::replication::{slot_name, supports_failover_slots};
 use agent_core::units::HumanDuration;
@@ -21,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(in crate::upgrade) async fn synchronize_to_standbys(
     to: &Primary,
     pairs: &[DatabasePair],
-) -> Result<Vec<HostPort>, String> {
+) -> Result<Vec<HostPort>, UpgradeError> {
     let Some(first) = pairs.first() else {
         return Ok(Vec::new());
     };
@@ -39,7 +40,7 @@ pub(in crate::upgrade) async fn synchronize_to_standbys(
     let copying = join_all(standbys.iter().map(|standby| async {
         let copied = wait_for_slot_copies(standby, &names, pairs.len(), deadline).await;
         if let Err(why) = &copied {
-            tracing::warn!(server = %standby.address, why, "standby has no copy of the reverse replication slot");
+            tracing::warn!(server = %standby.address, why = why.to_string(), "standby has no copy of the reverse replication slot");
         }
         copied.is_err().then(|| standby.address.clone())
     }));
@@ -63,7 +64,7 @@ pub(in crate::upgrade) async fn synchronize_to_standbys(
 
 /// Advances the slots on the primary. A standby's copy becomes usable only once the original has passed the WAL from
 /// before the copy was created, which needs a running-transactions record.
-async fn advance_slots(primary: &Session, names: &str) -> Result<(), String> {
+async fn advance_slots(primary: &Session, names: &str) -> Result<(), UpgradeError> {
     query_without_timeout(primary, "SELECT pg_log_standby_snapshot()").await?;
     let sql = format!(
         "SELECT pg_replication_slot_advance(slot_name, pg_current_wal_flush_lsn()) FROM pg_replication_slots \
@@ -77,7 +78,7 @@ async fn wait_for_slot_copies(
     names: &str,
     count: usize,
     deadline: Instant,
-) -> Result<(), String> {
+) -> Result<(), UpgradeError> {
     let session = standby.open("postgres").await?;
     let copied = format!(
         "SELECT count(*) FROM pg_replication_slots WHERE slot_name IN ({names}) AND synced AND NOT temporary \
@@ -85,7 +86,7 @@ async fn wait_for_slot_copies(
     );
     while query_without_timeout(&session, &copied).await?.is_empty() {
         if Instant::now() > deadline {
-            return Err(format!("timed out after {}", HumanDuration(SYNC_TIMEOUT)));
+            return Err(UpgradeError::SlotSyncTimeout(SYNC_TIMEOUT));
         }
         // A reload wakes the slot synchronization worker, which then runs immediately.
         query_without_timeout(&session, "SELECT pg_reload_conf()").await?;

@@ -1,6 +1,7 @@
 //! Proves that a subscriber has caught up without replicating a row, which a `FOR ALL TABLES` publication would also
 //! send to its own subscribers. `pgctl_upgrade.mark` is then a sequence. The proof is in `docs/safety.md`, "WAL marker".
 
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::replication::schema::Database;
 use crate::upgrade::replication::{UPGRADE_OBJECT_NAME, query_text, slot_name, subscription_column};
 use agent_core::pg::Lsn;
@@ -11,7 +12,7 @@ pub(in crate::upgrade) const MIN_FEATURE_LEVEL: u64 = 3;
 const ACTION: &str = "wait for a replication marker";
 
 /// Whether this database uses WAL markers instead of marker rows.
-pub(in crate::upgrade) async fn is_used(session: &Session) -> Result<bool, String> {
+pub(in crate::upgrade) async fn is_used(session: &Session) -> Result<bool, UpgradeError> {
     let sql = "SELECT 1 FROM pg_class WHERE oid = 'pgctl_upgrade.mark'::regclass AND relkind = 'S'";
     Ok(query_text(session, "check the replication marker", sql)
         .await?
@@ -28,7 +29,7 @@ struct Worker {
 impl Worker {
     /// Reads the worker's state. Returns `None` until a worker has received a message. Parallel apply workers have no
     /// position, and are ignored.
-    async fn read(subscriber: &Session) -> Result<Option<Worker>, String> {
+    async fn read(subscriber: &Session) -> Result<Option<Worker>, UpgradeError> {
         let sql = "(SELECT pid || ' ' || received_lsn FROM pg_stat_subscription \
                    WHERE subid = pg_subscription.oid AND relid IS NULL AND received_lsn IS NOT NULL)";
         Ok(subscription_column(subscriber, sql).await?.and_then(|found| {
@@ -70,7 +71,7 @@ impl MarkerWait {
         from: &Session,
         to: &Session,
         database: &Database,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, UpgradeError> {
         let slot = slot_name(database);
         let Some(marker) = self.marker else {
             if let Some(before) = Worker::read(to).await? {
@@ -98,11 +99,11 @@ impl MarkerWait {
 }
 
 /// Returns the end of the WAL, and commits after it so that the WAL sender has a later position to report.
-async fn write(publisher: &Session, slot: &str) -> Result<Lsn, String> {
+async fn write(publisher: &Session, slot: &str) -> Result<Lsn, UpgradeError> {
     // Without the publication, PostgreSQL 18 sends no rows but still reports progress.
     let published = format!("SELECT 1 FROM pg_publication WHERE pubname = '{UPGRADE_OBJECT_NAME}'");
     if query_text(publisher, ACTION, &published).await?.is_none() {
-        return Err(format!("publication \"{UPGRADE_OBJECT_NAME}\" does not exist"));
+        return Err(UpgradeError::PublicationMissing(UPGRADE_OBJECT_NAME));
     }
     let sql = format!(
         "SELECT pg_current_wal_insert_lsn(), setval('pgctl_upgrade.mark', 1) FROM pg_replication_slots \
@@ -110,7 +111,9 @@ async fn write(publisher: &Session, slot: &str) -> Result<Lsn, String> {
     );
     let lsn = query_text(publisher, "write a replication marker", &sql).await?;
     lsn.and_then(|lsn| lsn.parse().ok())
-        .ok_or_else(|| format!("replication slot \"{slot}\" is missing or ahead of the publisher's WAL"))
+        .ok_or_else(|| UpgradeError::SlotMissingOrAhead {
+            slot: slot.to_owned(),
+        })
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Compares the settings and authentication files of the two servers on one node.
 
 use super::Difference;
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::{query_pairs, query_without_timeout};
 use agent_core::cluster::ARCHIVE_PARAMETERS;
 use agent_core::redact;
@@ -67,7 +68,7 @@ pub(super) struct ConfigComparison {
     pub unknown: Vec<String>,
 }
 
-pub(super) async fn compare(from: &Session, to: &Session) -> Result<ConfigComparison, String> {
+pub(super) async fn compare(from: &Session, to: &Session) -> Result<ConfigComparison, UpgradeError> {
     let (source, target) = tokio::try_join!(query_pairs(from, SETTINGS), query_pairs(to, SETTINGS))?;
     let mut compared = compare_settings(&source, &target, &query_pairs(to, PARAMETERS).await?);
     for (setting, file) in [("hba_file", "pg_hba.conf"), ("ident_file", "pg_ident.conf")] {

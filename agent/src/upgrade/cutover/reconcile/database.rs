@@ -4,6 +4,7 @@
 use super::inventory::Inventory;
 use super::{Difference, Direction, large_objects};
 use crate::upgrade::cutover::cutover_database::{CATCH_UP_TIMEOUT, MarkerKind, wait_for_marker};
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::{query_pairs, query_value, query_without_timeout};
 use crate::upgrade::replication::{ReplicationLink, UPGRADE_OBJECT_NAME};
 use agent_postgres::{Session, sql_literal};
@@ -37,7 +38,7 @@ const MATERIALIZED_VIEWS: &str = "SET LOCAL search_path = pg_catalog; \
 pub(super) async fn check(
     link: &ReplicationLink<'_>,
     direction: Direction,
-) -> Result<(Vec<Difference>, String), String> {
+) -> Result<(Vec<Difference>, String), UpgradeError> {
     let name = &link.database.name;
     let (from, to) = tokio::try_join!(link.from.open(name), link.to.open(name))?;
     // The source has run the application's event triggers for these changes already.
@@ -60,7 +61,10 @@ pub(super) async fn check(
     );
     found.extend(refresh_materialized_views(link, &from, &to).await?);
     if let Err(why) = try_reverse_subscription(link, &from, &to).await {
-        found.push(Difference::new("reverse-replication:subscription", why));
+        found.push(Difference::new(
+            "reverse-replication:subscription",
+            why.to_string(),
+        ));
     }
     Ok((
         found.into_iter().map(|it| it.in_database(name)).collect(),
@@ -72,7 +76,7 @@ async fn refresh_materialized_views(
     link: &ReplicationLink<'_>,
     from: &Session,
     to: &Session,
-) -> Result<Vec<Difference>, String> {
+) -> Result<Vec<Difference>, UpgradeError> {
     let views: Vec<String> = query_without_timeout(from, MATERIALIZED_VIEWS)
         .await?
         .into_iter()
@@ -99,7 +103,7 @@ async fn refresh_materialized_views(
 
 /// Copies the ledger of schema changes. It cannot change during an upgrade. If the ledger consists of views, it is
 /// copied with the schema instead.
-async fn copy_ledger(from: &Session, to: &Session) -> Result<Vec<Difference>, String> {
+async fn copy_ledger(from: &Session, to: &Session) -> Result<Vec<Difference>, UpgradeError> {
     let tables = "SELECT 'pgctl.' || relname FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('pgctl') \
                   AND relkind = 'r' AND relname IN ('rollout_steps', 'versions')";
     let mut found = Vec::new();
@@ -128,19 +132,28 @@ async fn copy_ledger(from: &Session, to: &Session) -> Result<Vec<Difference>, St
     Ok(found)
 }
 
+/// Why the trial subscription failed. The text continues a sentence that begins with the name of a [`Difference`].
+#[derive(Debug, thiserror::Error)]
+enum TrialError {
+    #[error(transparent)]
+    Query(#[from] UpgradeError),
+    #[error("needs publication \"{UPGRADE_OBJECT_NAME}\" on the other cluster")]
+    NoPublication,
+    #[error("could not be created: {0}")]
+    Rejected(#[source] UpgradeError),
+}
+
 /// Proves that the current publisher can log in to the other cluster, and has every table that the other cluster
 /// publishes.
 async fn try_reverse_subscription(
     link: &ReplicationLink<'_>,
     from: &Session,
     to: &Session,
-) -> Result<(), String> {
+) -> Result<(), TrialError> {
     let published =
         format!("SELECT 1 FROM pg_catalog.pg_publication WHERE pubname = '{UPGRADE_OBJECT_NAME}'");
     if query_without_timeout(to, &published).await?.is_empty() {
-        return Err(format!(
-            "needs publication \"{UPGRADE_OBJECT_NAME}\" on the other cluster"
-        ));
+        return Err(TrialError::NoPublication);
     }
     let sql = format!(
         "BEGIN; CREATE SUBSCRIPTION {UPGRADE_OBJECT_NAME}_trial CONNECTION {} PUBLICATION {UPGRADE_OBJECT_NAME} \
@@ -148,7 +161,5 @@ async fn try_reverse_subscription(
         sql_literal(&link.to.subscription_conninfo(&link.database.name))
     );
     let tried = query_without_timeout(from, &sql).await;
-    tried
-        .map(drop)
-        .map_err(|why| format!("could not be created: {why}"))
+    tried.map(drop).map_err(TrialError::Rejected)
 }

@@ -1,6 +1,7 @@
 //! Compares named items of two servers, and executes the statements that make them equal.
 
 use super::Difference;
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::query_without_timeout;
 use agent_postgres::Session;
 use std::collections::BTreeMap;
@@ -55,7 +56,7 @@ impl Mismatch<'_> {
 }
 
 impl Inventory {
-    pub async fn read(session: &Session, sql: &str) -> Result<Inventory, String> {
+    pub async fn read(session: &Session, sql: &str) -> Result<Inventory, UpgradeError> {
         let item = |row: Vec<Option<String>>| {
             let [rank, name, definition, establish, remove] = <[_; 5]>::try_from(row).ok()?;
             let item = Item {
@@ -73,7 +74,7 @@ impl Inventory {
             .collect();
         items
             .map(Inventory)
-            .ok_or_else(|| "could not read the system catalogs".to_owned())
+            .ok_or(UpgradeError::UnexpectedRows("read the system catalogs"))
     }
 
     /// Keeps the target's items whose names begin with `prefix`, even if this inventory lacks them.
@@ -106,7 +107,7 @@ impl Inventory {
     }
 
     /// Changes `target` so that the result of `sql` there matches this inventory. Returns the differences that remain.
-    pub async fn apply_to(&self, target: &Session, sql: &str) -> Result<Vec<Difference>, String> {
+    pub async fn apply_to(&self, target: &Session, sql: &str) -> Result<Vec<Difference>, UpgradeError> {
         let mut present = Inventory::read(target, sql).await?;
         let mut errors = BTreeMap::new();
         // Make two passes, because one statement can change other items: a new owner takes over the former owner's

@@ -2,6 +2,7 @@
 
 use super::Difference;
 use super::inventory::Inventory;
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::{query_pairs, query_value, query_without_timeout};
 use agent_postgres::Session;
 
@@ -11,14 +12,14 @@ const PROPERTIES: &str = include_str!("large_objects.sql");
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Returns a fingerprint that changes whenever a large object of the database does, without reading the contents.
-pub(super) async fn version(session: &Session) -> Result<String, String> {
+pub(super) async fn version(session: &Session) -> Result<String, UpgradeError> {
     let sql = "SET LOCAL search_path = pg_catalog; \
         SELECT concat(count(*), ' ', sum(hashtextextended(concat(tableoid, xmin, ctid), 0))) FROM \
         (SELECT tableoid, xmin, ctid FROM pg_largeobject UNION ALL SELECT tableoid, xmin, ctid FROM pg_largeobject_metadata) t";
     query_value(session, sql).await
 }
 
-pub(super) async fn synchronize(from: &Session, to: &Session) -> Result<Vec<Difference>, String> {
+pub(super) async fn synchronize(from: &Session, to: &Session) -> Result<Vec<Difference>, UpgradeError> {
     let (wanted, present) = tokio::try_join!(query_pairs(from, CONTENTS), query_pairs(to, CONTENTS))?;
     if wanted.is_empty() && present.is_empty() {
         return Ok(Vec::new());
@@ -43,7 +44,7 @@ pub(super) async fn synchronize(from: &Session, to: &Session) -> Result<Vec<Diff
 
 /// Copies one large object. A copy that overlaps a write is repeated while clients are paused, because the [`version`]
 /// has changed.
-async fn copy(from: &Session, to: &Session, oid: &str) -> Result<(), String> {
+async fn copy(from: &Session, to: &Session, oid: &str) -> Result<(), UpgradeError> {
     let mut create = format!("SELECT pg_catalog.lo_create({oid});");
     for offset in (0..).step_by(CHUNK_BYTES) {
         let read =

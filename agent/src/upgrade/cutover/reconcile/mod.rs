@@ -12,6 +12,7 @@ mod templates;
 pub(in crate::upgrade) use templates::MAX_TEMPLATE_BYTES;
 
 use crate::upgrade::cutover::cutover_database::DatabasePair;
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::executor::UpgradeExecutor;
 use crate::upgrade::find_bin_dir;
 use crate::upgrade::primary::{Primary, query_pairs};
@@ -70,7 +71,7 @@ impl Difference {
 pub(in crate::upgrade) fn require_accepted(
     upgrade: &Upgrade,
     differences: &[Difference],
-) -> Result<(), String> {
+) -> Result<(), UpgradeError> {
     let blocking: Vec<_> = differences
         .iter()
         .filter(|it| !upgrade.accepts(&it.name))
@@ -78,10 +79,9 @@ pub(in crate::upgrade) fn require_accepted(
     if blocking.is_empty() {
         return Ok(());
     }
-    Err(format!(
-        "remove these differences between the clusters, or accept them with --accept NAME: {}",
-        describe(&blocking)
-    ))
+    Err(UpgradeError::UnacceptedDifferences {
+        list: describe(&blocking),
+    })
 }
 
 pub(in crate::upgrade) fn describe(differences: &[&Difference]) -> String {
@@ -117,7 +117,7 @@ pub(in crate::upgrade) struct GateSnapshot {
 impl UpgradeGate<'_> {
     /// Reconciles the clusters, and fails on any difference that was not accepted. `found` lists differences that the
     /// caller already knows.
-    pub async fn pass(&self, mut found: Vec<Difference>) -> Result<GateSnapshot, String> {
+    pub async fn pass(&self, mut found: Vec<Difference>) -> Result<GateSnapshot, UpgradeError> {
         let (from, to) = tokio::try_join!(self.from.open("postgres"), self.to.open("postgres"))?;
         // Apply the roles before the databases, whose objects need them. They are applied again below, because a role
         // can be dropped only after its objects.
@@ -170,7 +170,11 @@ impl UpgradeGate<'_> {
     }
 
     /// While clients are paused: copies the roles, settings and large objects that have changed since [`UpgradeGate::pass`].
-    pub async fn pass_again(&self, snapshot: &GateSnapshot, pairs: &[DatabasePair]) -> Result<(), String> {
+    pub async fn pass_again(
+        &self,
+        snapshot: &GateSnapshot,
+        pairs: &[DatabasePair],
+    ) -> Result<(), UpgradeError> {
         let mut found = Vec::new();
         if let Some(pair) = pairs.first() {
             let globals = self.read_globals(&snapshot.session).await?;
@@ -186,7 +190,7 @@ impl UpgradeGate<'_> {
                     return Ok(Vec::new());
                 }
                 let remaining = large_objects::synchronize(&pair.from, &pair.to).await?;
-                Ok::<_, String>(
+                Ok::<_, UpgradeError>(
                     remaining
                         .into_iter()
                         .map(|it| it.in_database(&pair.database.name))
@@ -199,7 +203,7 @@ impl UpgradeGate<'_> {
 
     /// Fails on differences that the operator has not accepted. While some agents are too old for `--accept`,
     /// differences are only reported.
-    fn require_accepted(&self, found: &[Difference]) -> Result<(), String> {
+    fn require_accepted(&self, found: &[Difference]) -> Result<(), UpgradeError> {
         match self.executor.state.level >= UPGRADE_GATE_LEVEL {
             true => require_accepted(self.executor.upgrade, found),
             false => Ok(()),
@@ -214,11 +218,15 @@ impl UpgradeGate<'_> {
         include_str!("globals.sql").replace("$TARGET", &target.to_string())
     }
 
-    async fn read_globals(&self, session: &Session) -> Result<Inventory, String> {
+    async fn read_globals(&self, session: &Session) -> Result<Inventory, UpgradeError> {
         Inventory::read(session, &self.globals_query()).await
     }
 
-    async fn apply_globals(&self, mut wanted: Inventory, to: &Session) -> Result<Vec<Difference>, String> {
+    async fn apply_globals(
+        &self,
+        mut wanted: Inventory,
+        to: &Session,
+    ) -> Result<Vec<Difference>, UpgradeError> {
         if self.direction == Direction::Rollback && self.executor.upgrade.options.is_empty() {
             // A cutover by release 0.2.0 lost these settings, so the old cluster has the only copy.
             wanted.tolerate(&self.read_globals(to).await?, "default:");
@@ -228,7 +236,10 @@ impl UpgradeGate<'_> {
 
     /// Compares the two clusters' configuration. It uses both servers on the same node if possible, because nodes can
     /// be configured differently.
-    async fn compare_configuration(&self, from: &Session) -> Result<configuration::ConfigComparison, String> {
+    async fn compare_configuration(
+        &self,
+        from: &Session,
+    ) -> Result<configuration::ConfigComparison, UpgradeError> {
         let to = match self.to.on_node_of(self.from).open("postgres").await {
             Ok(session) => session,
             Err(_) => self.to.open("postgres").await?,

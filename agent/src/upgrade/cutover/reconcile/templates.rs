@@ -4,6 +4,7 @@
 use super::database::OBJECTS;
 use super::inventory::Inventory;
 use super::{Difference, Direction, UpgradeGate};
+use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::{query_pairs, query_without_timeout};
 use crate::upgrade::replication::schema::ClientPrograms;
 use agent_postgres::quote_name;
@@ -17,7 +18,7 @@ impl UpgradeGate<'_> {
     pub(super) async fn check_templates(
         &self,
         programs: &ClientPrograms<'_>,
-    ) -> Result<Vec<Difference>, String> {
+    ) -> Result<Vec<Difference>, UpgradeError> {
         let mut found = Vec::new();
         for (name, bytes) in query_pairs(&self.from.open("postgres").await?, TEMPLATES).await? {
             let source = self.from.open(&name).await?;
@@ -50,7 +51,7 @@ impl UpgradeGate<'_> {
         Ok(found)
     }
 
-    async fn copy_template(&self, programs: &ClientPrograms<'_>, name: &str) -> Result<(), String> {
+    async fn copy_template(&self, programs: &ClientPrograms<'_>, name: &str) -> Result<(), UpgradeError> {
         let dump = programs.dump_database(self.from, name).await?;
         let target = self.to.open("postgres").await?;
         let quoted = quote_name(name);
