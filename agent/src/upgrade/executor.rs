@@ -2,9 +2,10 @@
 
 use super::error::{Gap, UpgradeError};
 use super::primary::{Primary, connect, fetch_new_cluster, query_without_timeout};
-use super::replication::health::ReplicationStatus;
-use super::replication::schema::{self, ClientPrograms, Database};
-use super::replication::{self, ReplicationLink, SubscriptionStart};
+
+use super::replication::database::Database;
+use super::replication::schema::{self, ClientPrograms};
+use super::replication::{self, ReplicationLink, ReplicationStatus, SubscriptionStart};
 use super::service::set_new_cluster_admission;
 use super::{
     Upgrades, cutover::cutover_database, cutover::not_valid_constraints, find_bin_dir, finish::cleanup,

@@ -12,6 +12,7 @@
 //! * `finish`: the final backup, the cleanup, and the replacement of the old cluster.
 //! * `pg_upgrade`: the offline method, during which clients wait.
 //! * `primary`: finds either cluster's primary and opens sessions.
+//! * `promotion`: the history of either cluster.
 //! * `error`: the errors, and whether a retry can resolve them.
 //! * `service`: the gRPC services for `pgctl` and between the two clusters.
 //!
@@ -28,6 +29,7 @@ mod new_cluster;
 mod pg_upgrade;
 mod plan;
 mod primary;
+mod promotion;
 mod replication;
 mod service;
 mod steps;

@@ -3,7 +3,7 @@
 use super::Upgrades;
 use super::error::{AgentError, UpgradeError};
 use super::new_cluster::node_file::with_port_offset;
-use super::replication::continuity::Promotion;
+use super::promotion::Promotion;
 use crate::config::HostPort;
 use agent_core::cluster::{ClusterState, Member, MemberKind, Upgrade};
 use agent_core::redact::Secret;

@@ -4,43 +4,28 @@
 //! reverse replication is positioned.
 
 use crate::config::HostPort;
+use crate::upgrade::cutover::database_pair::{DatabasePair, SlotOrigin};
 use crate::upgrade::cutover::extension_rows::ExtensionRows;
-use crate::upgrade::cutover::logical_slots::{self, ConsumerSlot, SlotOrigin};
+use crate::upgrade::cutover::logical_slots;
 use crate::upgrade::cutover::sequences::Sequences;
 use crate::upgrade::error::{Gap, UpgradeError};
 use crate::upgrade::primary::Primary;
 use crate::upgrade::replication::continuity::{self, CommitMode};
-use crate::upgrade::replication::schema::Database;
+use crate::upgrade::replication::database::Database;
 use crate::upgrade::replication::slot_copies;
-use crate::upgrade::replication::wal_marker;
-use crate::upgrade::replication::{self, ReplicationLink, SubscriptionStart, query_text};
-use agent_postgres::Session;
+
+use crate::upgrade::replication::{self, ReplicationLink, SubscriptionStart};
+
 use futures::future::try_join_all;
 use std::time::Duration;
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-const POLL: Duration = Duration::from_millis(1);
-/// How long replication may take to catch up before clients are paused.
-pub(in crate::upgrade) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Clients are not paused while replication lags by more than this.
-const MAX_LAG: Duration = Duration::from_secs(1);
 
 /// The result of the preparation that runs before clients are paused.
 pub(in crate::upgrade) struct PreparedCutover {
     pub pairs: Vec<DatabasePair>,
     /// The target's standbys that have not synchronized the reverse replication slots.
     without_slot: Vec<HostPort>,
-}
-
-/// One database, with a session on each cluster.
-pub(in crate::upgrade) struct DatabasePair {
-    pub database: Database,
-    pub from: Session,
-    pub to: Session,
-    sequences: Sequences,
-    extension_rows: ExtensionRows,
-    /// The consumers whose slots are ready on the target.
-    pub consumers: Vec<ConsumerSlot>,
 }
 
 /// Does all the work that is possible before clients are paused: opens sessions, lets replication catch up, and creates
@@ -198,90 +183,4 @@ pub(in crate::upgrade) async fn reverse_replication(
             .await?;
     }
     Ok(())
-}
-
-/// The purpose of a marker, a row that is written to check that replication has caught up. Each purpose has its own
-/// row, so that they do not overwrite each other.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::upgrade) enum MarkerKind {
-    Cutover = 1,
-    Comparison = 2,
-}
-
-/// Commits a marker row on `from` and waits for it on `to`. Commits are applied in order, so all earlier ones have then
-/// arrived.
-///
-/// The marker is a random number. After a failover the subscriber may have rows that the publisher has lost, and a
-/// counter could mistake one of those for the new marker. A database without the marker table uses a [`wal_marker`]
-/// instead.
-pub(in crate::upgrade) async fn wait_for_marker(
-    from: &Session,
-    to: &Session,
-    database: &Database,
-    kind: MarkerKind,
-    timeout: Duration,
-) -> Result<(), UpgradeError> {
-    let begun = tokio::time::Instant::now();
-    let pause = || async move {
-        if begun.elapsed() > timeout {
-            return Err(UpgradeError::MarkerTimeout {
-                database: database.name.clone(),
-                timeout,
-            });
-        }
-        tokio::time::sleep(POLL).await;
-        Ok::<(), UpgradeError>(())
-    };
-    if wal_marker::is_used(from).await? {
-        let mut wait = wal_marker::MarkerWait::default();
-        while !wait.has_caught_up(from, to, database).await? {
-            pause().await?;
-        }
-        return Ok(());
-    }
-    let (row, number) = (kind as i32, rand::random::<u64>() >> 1);
-    let sent = format!("UPDATE pgctl_upgrade.mark SET turn = {number} WHERE id = {row} RETURNING 1");
-    let sent = query_text(from, "write a replication marker", &sent).await?;
-    sent.ok_or(UpgradeError::MarkerRowMissing)?;
-    let arrived = format!("SELECT 1 FROM pgctl_upgrade.mark WHERE id = {row} AND turn = {number}");
-    while query_text(to, "wait for a replication marker", &arrived)
-        .await?
-        .is_none()
-    {
-        pause().await?;
-    }
-    Ok(())
-}
-
-impl DatabasePair {
-    /// Waits until a commit reaches the subscriber within [`MAX_LAG`].
-    async fn catch_up(&self) -> Result<(), UpgradeError> {
-        let begun = tokio::time::Instant::now();
-        while begun.elapsed() < CATCH_UP_TIMEOUT {
-            let sent = tokio::time::Instant::now();
-            self.wait_for_marker(CATCH_UP_TIMEOUT).await?;
-            if sent.elapsed() <= MAX_LAG {
-                return Ok(());
-            }
-        }
-        Err(UpgradeError::LagTooHigh {
-            database: self.database.name.clone(),
-            limit: MAX_LAG,
-        })
-    }
-
-    pub async fn wait_for_marker(&self, timeout: Duration) -> Result<(), UpgradeError> {
-        wait_for_marker(&self.from, &self.to, &self.database, MarkerKind::Cutover, timeout).await
-    }
-
-    async fn require_no_prepared_transaction(&self) -> Result<(), UpgradeError> {
-        let sql = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database() LIMIT 1";
-        match query_text(&self.from, "check for prepared transactions", sql).await? {
-            None => Ok(()),
-            Some(gid) => Err(UpgradeError::PreparedTransaction {
-                database: self.database.name.clone(),
-                gid,
-            }),
-        }
-    }
 }

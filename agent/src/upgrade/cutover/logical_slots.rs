@@ -7,7 +7,7 @@
 //! confirmed, whatever crashes occur. So a new slot stays temporary until the consumer has confirmed all earlier
 //! commits.
 
-use crate::upgrade::cutover::cutover_database::{CATCH_UP_TIMEOUT, DatabasePair};
+use crate::upgrade::cutover::database_pair::{CATCH_UP_TIMEOUT, ConsumerSlot, DatabasePair, SlotOrigin};
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::query_without_timeout;
 use crate::upgrade::replication::query_text;
@@ -16,24 +16,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const POLL: Duration = Duration::from_millis(100);
-
-/// A consumer's slot on the target cluster.
-pub(in crate::upgrade) struct ConsumerSlot {
-    pub slot: String,
-    /// The LSN at which the slot's changes begin.
-    pub start_lsn: String,
-    pub origin: SlotOrigin,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::upgrade) enum SlotOrigin {
-    /// The slot was created for this cutover or rollback.
-    Created,
-    /// An existing slot was replaced by one that starts now.
-    Recreated,
-    /// An existing slot was kept. It has all changes since clients left that cluster.
-    Reused,
-}
 
 struct SourceSlot {
     name: String,

@@ -2,6 +2,7 @@
 //! cluster serves them.
 
 pub(super) mod cutover_database;
+pub(super) mod database_pair;
 pub(super) mod extension_rows;
 pub(super) mod logical_slots;
 pub(super) mod not_valid_constraints;
@@ -299,7 +300,7 @@ impl UpgradeExecutor<'_> {
     /// `following` begins.
     async fn wait_until_ready(&self) -> Result<(), UpgradeError> {
         self.require_no_rollout()?;
-        let deadline = Instant::now() + cutover_database::CATCH_UP_TIMEOUT;
+        let deadline = Instant::now() + database_pair::CATCH_UP_TIMEOUT;
         loop {
             match self.check_ready_to_serve().await {
                 Err(_) if Instant::now() < deadline => tokio::time::sleep(READINESS_POLL).await,

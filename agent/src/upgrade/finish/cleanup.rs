@@ -3,7 +3,8 @@
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::Primary;
 use crate::upgrade::replication;
-use crate::upgrade::replication::schema::{Database, UPGRADE_SCHEMA};
+use crate::upgrade::replication::database::Database;
+use crate::upgrade::replication::schema::UPGRADE_SCHEMA;
 use agent_ports::SqlSession;
 use agent_postgres::{Session, UPGRADE_ROLE};
 use std::time::Duration;

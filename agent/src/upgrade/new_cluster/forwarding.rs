@@ -8,7 +8,7 @@ use crate::upgrade::error::UpgradeError;
 use crate::upgrade::executor::UpgradeExecutor;
 use crate::upgrade::new_cluster::node_file::NodeFile;
 use crate::upgrade::primary::{Primary, query_pairs, query_without_timeout};
-use crate::upgrade::replication::schema::Database;
+use crate::upgrade::replication::database::Database;
 use crate::upgrade::replication::{UPGRADE_OBJECT_NAME, subscription_column};
 use agent_core::cluster::{ClusterState, UPGRADE_GATE_LEVEL, Upgrade, UpgradePhase, UpgradeUpdate};
 use agent_fencing::kernel_lease::{Redirect, Redirects};

@@ -2,7 +2,7 @@
 
 use crate::upgrade::cutover::reconcile::SUBSCRIBER_LIMITS;
 use crate::upgrade::error::UpgradeError;
-use crate::upgrade::plan::checks::{Severity, check_result};
+use crate::upgrade::plan::findings::{Severity, check_result};
 use agent_core::units::Size;
 use agent_ports::SqlSession;
 use proto::upgrade::Check;

@@ -1,6 +1,6 @@
 //! The checks of `pgctl upgrade plan` that are a single query. `$TO` stands for the new major version.
 
-use crate::upgrade::plan::checks::Severity;
+use crate::upgrade::plan::findings::Severity;
 use crate::upgrade::replication::wal_marker;
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -4,6 +4,7 @@ use crate::upgrade::cutover::reconcile::MAX_TEMPLATE_BYTES;
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::plan::capacity::{self, ClusterScale, Parameters};
 use crate::upgrade::plan::check_queries::{CHECKS, Check, CheckScope, applies};
+use crate::upgrade::plan::findings::{Severity, check_result};
 use crate::upgrade::{find_bin_dir, plan::disk_space};
 use agent_core::cluster::{ClusterState, TransferMode, UPGRADE_LEVEL};
 use agent_core::view::{ClusterView, WatchdogState};
@@ -11,17 +12,6 @@ use agent_ports::{SchemaServer, SqlRole, SqlSession};
 use agent_postgres::Instance;
 use proto::upgrade::{Check as Found, PlanReply};
 use std::path::Path;
-
-/// The maximum number of findings reported for one check.
-const MAX_FINDINGS: usize = 20;
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::upgrade) enum Severity {
-    /// Findings are reported, but the upgrade can start.
-    Warn,
-    /// Findings prevent the upgrade.
-    Block,
-}
 
 /// Runs the checks against the local server, and computes the new cluster's parameters.
 pub(in crate::upgrade) async fn plan(
@@ -147,37 +137,6 @@ async fn query_column(session: &dyn SqlSession, sql: &str) -> Result<Vec<String>
         .into_iter()
         .filter_map(|row| row.into_iter().next()?)
         .collect())
-}
-
-pub(in crate::upgrade) fn check_result(
-    id: &str,
-    title: &str,
-    verdict: Severity,
-    mut found: Vec<String>,
-    hint: &str,
-) -> Found {
-    let verdict = match verdict {
-        _ if found.is_empty() => "pass",
-        Severity::Warn => "warn",
-        Severity::Block => "block",
-    };
-    if found.len() > MAX_FINDINGS {
-        let more = found.len() - MAX_FINDINGS;
-        found.truncate(MAX_FINDINGS);
-        found.push(format!("and {more} more"));
-    }
-    Found {
-        id: id.to_owned(),
-        verdict: verdict.to_owned(),
-        title: title.to_owned(),
-        next: if found.is_empty() {
-            String::new()
-        } else {
-            hint.to_owned()
-        },
-        found,
-        ..Default::default()
-    }
 }
 
 async fn check_new_version(server: &Instance, to: u32, bin_dir: Option<&str>) -> Found {

@@ -2,7 +2,7 @@
 //! new version.
 
 use crate::upgrade::error::UpgradeError;
-use crate::upgrade::plan::checks::{Severity, check_result};
+use crate::upgrade::plan::findings::{Severity, check_result};
 use crate::upgrade::{Upgrades, find_bin_dir};
 use agent_core::cluster::TransferMode;
 use agent_core::redact;

@@ -5,10 +5,11 @@
 //! bucket must be seen equal at least once.
 
 use crate::upgrade::Upgrades;
-use crate::upgrade::cutover::cutover_database::{self, MarkerKind};
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::{Primary, query_without_timeout};
-use crate::upgrade::replication::schema::{self, Database};
+use crate::upgrade::replication::database::Database;
+use crate::upgrade::replication::marker::{MarkerKind, wait_for_marker};
+use crate::upgrade::replication::schema;
 use agent_core::cluster::UpgradePhase;
 use agent_postgres::Session;
 use proto::upgrade::{CompareReply, ComparedTable};
@@ -105,7 +106,7 @@ async fn compare_all(
         query_without_timeout(&from, OUTPUT_SETTINGS),
         query_without_timeout(&to, OUTPUT_SETTINGS)
     )?;
-    cutover_database::wait_for_marker(&from, &to, database, MarkerKind::Comparison, CATCH_UP_TIMEOUT).await?;
+    wait_for_marker(&from, &to, database, MarkerKind::Comparison, CATCH_UP_TIMEOUT).await?;
     let begun = Instant::now();
     for name in tables {
         let compared = compare_table((publisher, &from), (subscriber, &to), database, &name).await?;
@@ -156,7 +157,7 @@ async fn take_matching_snapshots(
         2 * limit
     );
     query_without_timeout(&locker, &lock).await?;
-    cutover_database::wait_for_marker(from, to, database, MarkerKind::Comparison, LOCK_TIMEOUT).await?;
+    wait_for_marker(from, to, database, MarkerKind::Comparison, LOCK_TIMEOUT).await?;
     let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1";
     tokio::try_join!(
         query_without_timeout(from, snapshot),
@@ -179,8 +180,7 @@ async fn compare_table(
     while idle_rounds < MAX_IDLE_ROUNDS {
         if unmatched.is_some() {
             tokio::time::sleep(ROUND_INTERVAL).await;
-            cutover_database::wait_for_marker(from, to, database, MarkerKind::Comparison, CATCH_UP_TIMEOUT)
-                .await?;
+            wait_for_marker(from, to, database, MarkerKind::Comparison, CATCH_UP_TIMEOUT).await?;
         }
         let is_exact = unmatched.is_some()
             && take_matching_snapshots(publisher, (from, to), database, table)

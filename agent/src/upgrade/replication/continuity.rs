@@ -7,15 +7,16 @@
 //! So a subscription is synchronous while it keeps up, and asynchronous while it does not. A [`Baseline`] in the
 //! subscriber's database records the mode and the timeline on which the subscriber was last known to be complete.
 
-use crate::upgrade::cutover::cutover_database::{MarkerKind, wait_for_marker};
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::Primary;
+use crate::upgrade::promotion::Promotion;
+use crate::upgrade::replication::marker::{MarkerKind, wait_for_marker};
 use crate::upgrade::replication::wal_marker;
 use crate::upgrade::replication::{self, ReplicationLink, UPGRADE_OBJECT_NAME, query_text};
-use agent_core::cluster::{Cause, EpochRecord};
+
 use agent_core::time::WallTime;
 use agent_postgres::{Session, sql_literal};
-use proto::control as wire;
+
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -37,45 +38,6 @@ pub(in crate::upgrade) enum CommitMode {
 struct Baseline {
     timeline: u32,
     commits: CommitMode,
-}
-
-/// One entry of a cluster's history.
-#[derive(Debug, Clone, Default)]
-pub(in crate::upgrade) struct Promotion {
-    timeline: u32,
-    node: String,
-    at: WallTime,
-    /// The previous primary shut down cleanly, and this one has all its WAL.
-    clean_switchover: bool,
-    /// Even synchronous commits may be gone: a loss was accepted, or the cluster was restored.
-    lossy: bool,
-}
-
-/// The text that every release's coordinator records for a clean shutdown. A mismatch only makes the check stricter.
-const CLEAN_SHUTDOWN: &str = "was shut down cleanly";
-
-impl From<&EpochRecord> for Promotion {
-    fn from(record: &EpochRecord) -> Promotion {
-        Promotion {
-            timeline: record.timeline.0,
-            node: record.holder_name.clone(),
-            at: record.granted_at,
-            clean_switchover: record.cause == Cause::Switchover && record.why.contains(CLEAN_SHUTDOWN),
-            lossy: record.may_have_lost_bytes.is_some() || record.cause == Cause::Restore,
-        }
-    }
-}
-
-impl From<&wire::EpochRecord> for Promotion {
-    fn from(record: &wire::EpochRecord) -> Promotion {
-        Promotion {
-            timeline: record.timeline,
-            node: record.holder.clone(),
-            at: WallTime(record.granted_at_unix_ms),
-            clean_switchover: record.cause == "switchover" && record.why.contains(CLEAN_SHUTDOWN),
-            lossy: record.may_have_lost_bytes.is_some() || record.cause == "restore",
-        }
-    }
 }
 
 impl Baseline {

@@ -6,7 +6,8 @@
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::executor::UpgradeExecutor;
 use crate::upgrade::primary::{Primary, fetch_new_cluster};
-use crate::upgrade::replication::schema::{self, Database};
+use crate::upgrade::replication::database::Database;
+use crate::upgrade::replication::schema;
 use crate::upgrade::replication::{self, ReplicationLink, SubscriptionStart};
 
 use agent_core::cluster::UpgradeRequest;

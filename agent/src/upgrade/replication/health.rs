@@ -3,7 +3,7 @@
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::executor::UpgradeExecutor;
 use crate::upgrade::primary::{Primary, query_without_timeout};
-use crate::upgrade::replication::UPGRADE_OBJECT_NAME;
+use crate::upgrade::replication::{ReplicationStatus, UPGRADE_OBJECT_NAME};
 use agent_core::cluster::{UpgradeHealth, UpgradeUpdate};
 use agent_core::redact;
 use agent_postgres::{Session, UPGRADE_SLOT_PREFIX};
@@ -12,17 +12,6 @@ use std::time::Instant;
 /// Selects the end of the subscriber's server log. PostgreSQL reports the errors of its workers nowhere else.
 const LOG_TAIL: &str = "SELECT encode(pg_read_binary_file(file, greatest((pg_stat_file(file)).size - 32768, 0), 32768), 'escape') \
     FROM pg_current_logfile('stderr') file WHERE file IS NOT NULL";
-
-/// The state of replication that the current step has observed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::upgrade) enum ReplicationStatus {
-    /// Replication is keeping up, or the initial copy has had no errors.
-    Current,
-    /// Replication may be slow or failing.
-    Lagging,
-    /// Tables are being copied, and workers have failed at some time.
-    CopyHadErrors,
-}
 
 impl UpgradeExecutor<'_> {
     /// Records the upgrade's health, and returns an error while replication is failing. `is_reverse` means that the old

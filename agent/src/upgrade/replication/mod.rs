@@ -3,8 +3,10 @@
 
 pub(super) mod compare;
 pub(super) mod continuity;
+pub(super) mod database;
 pub(super) mod file_copy;
 pub(super) mod health;
+pub(super) mod marker;
 pub(super) mod persistent_error;
 pub(super) mod schema;
 pub(super) mod slot_copies;
@@ -16,7 +18,8 @@ use super::primary::{Primary, query_without_timeout};
 use agent_core::pg::Lsn;
 use agent_postgres::{Session, UPGRADE_SLOT_PREFIX, sql_literal};
 use continuity::CommitMode;
-use schema::{Database, UPGRADE_SCHEMA};
+use database::Database;
+use schema::UPGRADE_SCHEMA;
 use std::time::Duration;
 
 const SQL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,6 +31,17 @@ pub(super) struct ReplicationLink<'a> {
     pub from: &'a Primary,
     pub to: &'a Primary,
     pub database: &'a Database,
+}
+
+/// The state of replication that the current step has observed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReplicationStatus {
+    /// Replication is keeping up, or the initial copy has had no errors.
+    Current,
+    /// Replication may be slow or failing.
+    Lagging,
+    /// Tables are being copied, and workers have failed at some time.
+    CopyHadErrors,
 }
 
 /// The progress of the initial copy.

@@ -3,6 +3,7 @@
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::plan::check_queries::CHECKS;
 use crate::upgrade::primary::{Primary, query_without_timeout};
+use crate::upgrade::replication::database::Database;
 use crate::upgrade::replication::query_text;
 use crate::upgrade::replication::wal_marker;
 
@@ -23,14 +24,6 @@ pub(in crate::upgrade) const UPGRADE_SCHEMA: &str = "pgctl_upgrade";
 /// Excludes the heartbeat tables that each cluster's agents maintain themselves. The rest of the `pgctl` schema records
 /// schema changes (rollouts), and is copied.
 const EXCLUDE_HEARTBEAT: &str = "--exclude-table=pgctl.(epoch|epoch_unix_us|pulse|pulse_unix_us)";
-
-/// A database of the old cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::upgrade) struct Database {
-    pub name: String,
-    /// The OID in the old cluster. Slots in both clusters are named after it.
-    pub oid: String,
-}
 
 /// Lists the databases that are replicated.
 pub(in crate::upgrade) async fn databases(old: &Session) -> Result<Vec<Database>, UpgradeError> {

@@ -4,7 +4,7 @@
 //! wait, a failover just after the cutover would make rollback impossible.
 
 use crate::config::HostPort;
-use crate::upgrade::cutover::cutover_database::DatabasePair;
+use crate::upgrade::cutover::database_pair::DatabasePair;
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::{Primary, query_without_timeout};
 use crate::upgrade::replication::{slot_name, supports_failover_slots};

@@ -2,7 +2,7 @@
 //! send to its own subscribers. `pgctl_upgrade.mark` is then a sequence. The proof is in `docs/safety.md`, "WAL marker".
 
 use crate::upgrade::error::UpgradeError;
-use crate::upgrade::replication::schema::Database;
+use crate::upgrade::replication::database::Database;
 use crate::upgrade::replication::{UPGRADE_OBJECT_NAME, query_text, slot_name, subscription_column};
 use agent_core::pg::Lsn;
 use agent_postgres::Session;

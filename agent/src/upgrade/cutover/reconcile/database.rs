@@ -3,9 +3,10 @@
 
 use super::inventory::Inventory;
 use super::{Difference, Direction, large_objects};
-use crate::upgrade::cutover::cutover_database::{CATCH_UP_TIMEOUT, MarkerKind, wait_for_marker};
+use crate::upgrade::cutover::database_pair::CATCH_UP_TIMEOUT;
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::{query_pairs, query_value, query_without_timeout};
+use crate::upgrade::replication::marker::{MarkerKind, wait_for_marker};
 use crate::upgrade::replication::{ReplicationLink, UPGRADE_OBJECT_NAME};
 use agent_postgres::{Session, sql_literal};
 

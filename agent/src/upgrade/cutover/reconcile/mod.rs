@@ -11,13 +11,14 @@ mod templates;
 
 pub(in crate::upgrade) use templates::MAX_TEMPLATE_BYTES;
 
-use crate::upgrade::cutover::cutover_database::DatabasePair;
+use crate::upgrade::cutover::database_pair::DatabasePair;
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::executor::UpgradeExecutor;
 use crate::upgrade::find_bin_dir;
 use crate::upgrade::primary::{Primary, query_pairs};
 use crate::upgrade::replication::ReplicationLink;
-use crate::upgrade::replication::schema::{ClientPrograms, Database};
+use crate::upgrade::replication::database::Database;
+use crate::upgrade::replication::schema::ClientPrograms;
 use agent_core::cluster::{UPGRADE_GATE_LEVEL, Upgrade};
 use agent_postgres::Session;
 use futures::future::try_join_all;

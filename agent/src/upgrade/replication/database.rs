@@ -1,0 +1,9 @@
+//! Identifies a replicated database in both clusters.
+
+/// A database of the old cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::upgrade) struct Database {
+    pub name: String,
+    /// The OID in the old cluster. Slots in both clusters are named after it.
+    pub oid: String,
+}
