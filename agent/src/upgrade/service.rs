@@ -181,6 +181,44 @@ impl UpgradeService {
         reject_blocked(&reply).map(|()| reply)
     }
 
+    /// Checks that `role` may be the `--preview-role` of an upgrade with this transfer mode.
+    async fn check_preview_role(
+        &self,
+        state: &ClusterState,
+        role: &str,
+        transfer: Option<TransferMode>,
+    ) -> Result<(), Status> {
+        require_gate_level(state, "--preview-role")?;
+        let invalid =
+            |message: &str, hint: &str| Err(refuse(Code::InvalidArgument, "bad-preview-role", message, hint));
+        if role.len() > 63 || role.starts_with('/') || role.contains(|it: char| it.is_control() || it == '"')
+        {
+            return invalid(
+                &format!("invalid role name {role:?}"),
+                "Specify the name of one role.",
+            );
+        }
+        // A witness has no server to ask, and forwards only the plan.
+        if let Some(server) = &self.upgrades.server
+            && !server
+                .is_unprivileged(role)
+                .await
+                .map_err(|error| Status::unavailable(error.to_string()))?
+        {
+            return invalid(
+                &format!("role \"{role}\" does not exist, cannot log in, or is privileged"),
+                "Specify a role without superuser, replication and server file privileges.",
+            );
+        }
+        if transfer.is_some() || state.data_members().count() < 2 {
+            return invalid(
+                "--preview-role needs a standby that runs the new version before the cutover",
+                "Add a data node, and do not use --pg-upgrade.",
+            );
+        }
+        Ok(())
+    }
+
     fn status(&self) -> wire::Status {
         let state = self.upgrades.consensus.state();
         wire::Status {
@@ -267,75 +305,14 @@ impl Wire for UpgradeService {
         let request = request_id(request)?;
         self.require_upgrade_level()?;
         let state = self.upgrades.consensus.state();
-        let invalid =
-            |id: &str, message: String, hint: &str| Err(refuse(Code::InvalidArgument, id, message, hint));
-        let name = new_cluster_name(&state, to, replace);
-        if name.len() > NAME_MAX {
-            return invalid(
-                "name-too-long",
-                format!("the new cluster's name \"{name}\" would exceed {NAME_MAX} characters"),
-                "Rename the cluster first.",
-            );
-        }
-        let offset = u16::try_from(port_offset).ok().filter(|offset| *offset > 0);
-        let Some(port_offset) = offset else {
-            return invalid(
-                "bad-port-offset",
-                format!("invalid port offset: {port_offset}"),
-                "Specify a --port-offset of at least 1 that results in valid ports.",
-            );
-        };
-        for member in state.members.values() {
-            for address in [&member.peer, &member.http, &member.postgres] {
-                if !address.is_empty()
-                    && let Err(why) = with_port_offset(address, port_offset)
-                {
-                    return invalid(
-                        "bad-port-offset",
-                        why.to_string(),
-                        "Specify a different --port-offset.",
-                    );
-                }
-            }
-        }
+        require_short_name(&state, to, replace)?;
+        let port_offset = parse_port_offset(&state, port_offset)?;
         if replace {
             require_gate_level(&state, "--replace")?;
         }
         let preview_role = Some(preview_role).filter(|role| !role.is_empty());
         if let Some(role) = &preview_role {
-            require_gate_level(&state, "--preview-role")?;
-            if role.len() > 63
-                || role.starts_with('/')
-                || role.contains(|it: char| it.is_control() || it == '"')
-            {
-                return invalid(
-                    "bad-preview-role",
-                    format!("invalid role name {role:?}"),
-                    "Specify the name of one role.",
-                );
-            }
-            // On a witness, the plan below redirects the request.
-            if let Some(server) = &self.upgrades.server
-                && !server
-                    .is_unprivileged(role)
-                    .await
-                    .map_err(|error| Status::unavailable(error.to_string()))?
-            {
-                return invalid(
-                    "bad-preview-role",
-                    format!("role \"{role}\" does not exist, cannot log in, or is privileged"),
-                    "Specify a role without superuser, replication and server file privileges.",
-                );
-            }
-            if transfer.is_some() || state.data_members().count() < 2 {
-                let message =
-                    "--preview-role needs a standby that runs the new version before the cutover".to_owned();
-                return invalid(
-                    "bad-preview-role",
-                    message,
-                    "Add a data node, and do not use --pg-upgrade.",
-                );
-            }
+            self.check_preview_role(&state, role, transfer).await?;
         }
         let mut options = UpgradeOptions::default();
         // Run the checks only if an upgrade can start. Otherwise the state machine rejects the request, or repeats its
@@ -472,6 +449,44 @@ impl Wire for UpgradeService {
     }
 }
 
+/// Fails if the new cluster's name would be too long.
+#[allow(clippy::result_large_err, reason = "the RPC's own type")]
+fn require_short_name(state: &ClusterState, to: u32, replace: bool) -> Result<(), Status> {
+    let name = new_cluster_name(state, to, replace);
+    if name.len() <= NAME_MAX {
+        return Ok(());
+    }
+    Err(refuse(
+        Code::InvalidArgument,
+        "name-too-long",
+        format!("the new cluster's name \"{name}\" would exceed {NAME_MAX} characters"),
+        "Rename the cluster first.",
+    ))
+}
+
+/// Checks that `requested` results in valid ports for every member.
+#[allow(clippy::result_large_err, reason = "the RPC's own type")]
+fn parse_port_offset(state: &ClusterState, requested: u32) -> Result<u16, Status> {
+    let invalid =
+        |message: String, hint: &str| refuse(Code::InvalidArgument, "bad-port-offset", message, hint);
+    let Some(offset) = u16::try_from(requested).ok().filter(|offset| *offset > 0) else {
+        return Err(invalid(
+            format!("invalid port offset: {requested}"),
+            "Specify a --port-offset of at least 1 that results in valid ports.",
+        ));
+    };
+    let addresses = state
+        .members
+        .values()
+        .flat_map(|member| [&member.peer, &member.http, &member.postgres]);
+    for address in addresses.filter(|address| !address.is_empty()) {
+        with_port_offset(address, offset)
+            .map_err(|error| invalid(error.to_string(), "Specify a different --port-offset."))?;
+    }
+    Ok(offset)
+}
+
+/// Fails unless every agent supports `feature`, which needs the feature level of the upgrade gate.
 #[allow(clippy::result_large_err, reason = "the RPC's own type")]
 fn require_gate_level(state: &ClusterState, feature: &str) -> Result<(), Status> {
     if state.level >= UPGRADE_GATE_LEVEL {

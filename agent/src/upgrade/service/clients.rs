@@ -1,4 +1,12 @@
-//! Serves the requests that the agents of the two clusters send to each other.
+//! The gRPC service `Clients`, through which the old cluster's agents control the new cluster during an upgrade.
+//!
+//! The old cluster's replicated state decides which cluster serves clients. The new cluster has its own Raft log, so it
+//! receives that decision (`Admit`) and the old cluster's settings (`Inherit`) through this service.
+//!
+//! Invariants:
+//! * Both requests can be repeated, because the sender retries them after a timeout, a restart or a failover.
+//! * A successful reply to `Admit` means that the primary's server enforces the decision. A rollback relies on this
+//!   before it replicates the last changes.
 
 use super::super::PROPOSAL_TIMEOUT;
 use super::{ADMISSION_TIMEOUT, POLL, UpgradeService, propose_error_status, require_gate_level};
@@ -11,6 +19,10 @@ use tonic::{Code, Request, Response, Status};
 
 #[tonic::async_trait]
 impl Clients for UpgradeService {
+    /// Commits the old cluster's state to this cluster's log, unless it is already there. Any agent can serve this.
+    ///
+    /// The reply has the state as it was inherited, and as it is now. Before a rollback, the old cluster adopts the
+    /// difference: the changes that operators have made directly on this cluster.
     async fn inherit(
         &self,
         request: Request<wire::InheritRequest>,
@@ -42,6 +54,11 @@ impl Clients for UpgradeService {
         }))
     }
 
+    /// Commits whether this cluster accepts clients, and waits until the server applies that. Only the primary's agent
+    /// can serve this, because it must observe its own server.
+    ///
+    /// `turn` is the sequence number of the decision. `refused` is the reason for rejecting clients, or empty to accept
+    /// them.
     async fn admit(
         &self,
         request: Request<wire::AdmitRequest>,
