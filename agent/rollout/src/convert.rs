@@ -7,16 +7,27 @@ use agent_core::cluster::{
 use agent_core::redact;
 use proto::rollout as wire;
 
+/// Why a plan or step that was received over gRPC is invalid.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidPlan {
+    #[error("database name must be 1 to 63 bytes long")]
+    DatabaseName,
+    #[error("unsupported step class {0:?}; update this agent")]
+    UnknownClass(String),
+    #[error("a step has no statement")]
+    EmptyStep,
+}
+
 /// Converts a plan received over gRPC.
 ///
 /// # Errors
 ///
 /// Fails if a step has an unknown class or no statement, or if the database name is invalid.
-pub(super) fn plan(plan: wire::Plan) -> Result<RolloutPlan, String> {
+pub(super) fn plan(plan: wire::Plan) -> Result<RolloutPlan, InvalidPlan> {
     if plan.database.is_empty() || plan.database.len() > 63 {
-        return Err("database name must be 1 to 63 bytes long".to_owned());
+        return Err(InvalidPlan::DatabaseName);
     }
-    let steps: Result<Vec<RolloutStep>, String> = plan.steps.into_iter().map(step).collect();
+    let steps: Result<Vec<RolloutStep>, InvalidPlan> = plan.steps.into_iter().map(step).collect();
     let requested_limits = plan.limits.unwrap_or_default();
     Ok(RolloutPlan {
         name: plan.name.chars().take(200).collect(),
@@ -54,7 +65,7 @@ fn limits_to_proto(plan: &RolloutPlan) -> wire::Limits {
     }
 }
 
-pub(super) fn step(step: wire::Step) -> Result<RolloutStep, String> {
+pub(super) fn step(step: wire::Step) -> Result<RolloutStep, InvalidPlan> {
     let class = step.class.unwrap_or_default();
     let class = match class.kind.as_str() {
         "transaction" => StepClass::Transaction,
@@ -82,10 +93,10 @@ pub(super) fn step(step: wire::Step) -> Result<RolloutStep, String> {
             filter: class.filter,
         },
         "outside" => StepClass::Outside,
-        other => return Err(format!("unsupported step class {other:?}; update this agent")),
+        other => return Err(InvalidPlan::UnknownClass(other.to_owned())),
     };
     if step.sql.iter().all(|sql| sql.trim().is_empty()) {
-        return Err("a step has no statement".to_owned());
+        return Err(InvalidPlan::EmptyStep);
     }
     Ok(RolloutStep {
         sql: step.sql,

@@ -120,8 +120,9 @@ impl Wire for RolloutService {
         let wire::TraceRequest { database, steps } = request.into_inner();
         let server = self.local_server()?;
         self.require_rollout_role()?;
-        let steps: Result<Vec<RolloutStep>, String> = steps.into_iter().map(convert::step).collect();
-        let steps = steps.map_err(|why| refuse(Code::InvalidArgument, "bad-rollout", why, ""))?;
+        let steps: Result<Vec<RolloutStep>, _> = steps.into_iter().map(convert::step).collect();
+        let steps =
+            steps.map_err(|error| refuse(Code::InvalidArgument, "bad-rollout", error.to_string(), ""))?;
         let _one_at_a_time = self.rollouts.temp_server_lock.lock().await;
         let traced = trace::trace_steps(server.as_ref(), &database, &steps)
             .await
@@ -129,7 +130,7 @@ impl Wire for RolloutService {
                 refuse(
                     Code::FailedPrecondition,
                     "no-trace",
-                    why,
+                    why.to_string(),
                     "Use --no-trace to plan from the SQL text and the system catalogs only.",
                 )
             })?;
@@ -145,7 +146,7 @@ impl Wire for RolloutService {
         let request = request_id(request)?;
         self.require_rollout_role()?;
         let plan = convert::plan(plan.unwrap_or_default())
-            .map_err(|why| refuse(Code::InvalidArgument, "bad-rollout", why, ""))?;
+            .map_err(|error| refuse(Code::InvalidArgument, "bad-rollout", error.to_string(), ""))?;
         self.propose(Some(request.clone()), RolloutCommand::Start { plan })
             .await?;
         let has_started = |rollouts: &Rollouts| {

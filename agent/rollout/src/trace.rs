@@ -7,7 +7,7 @@ use super::sql::{Db, field, literal, name};
 use agent_core::cluster::{RolloutStep, StepClass};
 use agent_core::rollout::lock_strength;
 use agent_core::units::HumanDuration;
-use agent_ports::{SchemaServer, SqlError, SqlRole, SqlRows, SqlSession};
+use agent_ports::{PortError, SchemaServer, SqlError, SqlRole, SqlRows, SqlSession};
 use proto::rollout as wire;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,35 +17,42 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The load timeout per MiB of the schema dump. No other session can hold a lock on the temporary server.
 const LOAD_TIMEOUT_PER_MIB: Duration = Duration::from_secs(120);
 
+/// Why the temporary server could not be prepared for a trace.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TraceError {
+    /// The schema could not be dumped, or the temporary server could not be started.
+    #[error(transparent)]
+    Server(#[from] PortError),
+    #[error(transparent)]
+    Sql(#[from] SqlError),
+    #[error("could not load the schema within {}", HumanDuration(*.0))]
+    LoadTimeout(Duration),
+    #[error("could not load the schema into a temporary server: {0}")]
+    Load(#[source] SqlError),
+}
+
 /// Traces the steps in order. Each step sees the effects of the previous ones.
 pub(super) async fn trace_steps(
     server: &dyn SchemaServer,
     database: &str,
     steps: &[RolloutStep],
-) -> Result<Vec<wire::Traced>, String> {
+) -> Result<Vec<wire::Traced>, TraceError> {
     let dump = server.dump(database).await?;
-    let error_message = |error: SqlError| error.message;
     let role = server.rollout_role().unwrap_or_default();
-    let privileges = read_privileges(server, database, role)
-        .await
-        .map_err(error_message)?;
+    let privileges = read_privileges(server, database, role).await?;
     let temp_server = server.scratch().await?;
     let loader = temp_server
         .open(SqlRole::Agent, &["check_function_bodies=off"])
-        .await
-        .map_err(error_message)?;
+        .await?;
     load(loader.as_ref(), &dump, &privileges.memberships).await?;
-    grant(loader.as_ref(), role, &privileges)
-        .await
-        .map_err(error_message)?;
+    grant(loader.as_ref(), role, &privileges).await?;
     // Use the rollout role, so that the script has the same privileges as in the cluster.
     let mut session = temp_server
         .open(
             SqlRole::Rollout,
             &["client_min_messages=debug1", "check_function_bodies=off"],
         )
-        .await
-        .map_err(error_message)?;
+        .await?;
     let mut traced = Vec::new();
     for step in steps {
         traced.push(trace_step(session.as_mut(), step).await);
@@ -106,7 +113,7 @@ fn create_role_sql(role: &str) -> String {
 }
 
 /// Loads a schema dump. The roles that it names are created first, without privileges, so that they can own objects.
-async fn load(session: &dyn SqlSession, dump: &str, memberships: &[String]) -> Result<(), String> {
+async fn load(session: &dyn SqlSession, dump: &str, memberships: &[String]) -> Result<(), TraceError> {
     let mut script = String::new();
     for role in roles(dump).iter().chain(memberships) {
         script.push_str(&create_role_sql(role));
@@ -122,14 +129,9 @@ async fn load(session: &dyn SqlSession, dump: &str, memberships: &[String]) -> R
     let timeout = LOAD_TIMEOUT_PER_MIB * u32::try_from(1 + (script.len() >> 20)).unwrap_or(u32::MAX);
     let loaded = tokio::time::timeout(timeout, session.rows(&script)).await;
     loaded
-        .map_err(|_| format!("could not load the schema within {}", HumanDuration(timeout)))?
+        .map_err(|_| TraceError::LoadTimeout(timeout))?
         .map(drop)
-        .map_err(|error| {
-            format!(
-                "could not load the schema into a temporary server: {}",
-                error.message
-            )
-        })
+        .map_err(TraceError::Load)
 }
 
 /// Returns the roles that a dump names in `OWNER TO`, `GRANT ... TO` and `FOR ROLE`.
