@@ -1,8 +1,9 @@
 //! Runs the actions of one decision in order, in a task outside the node loop.
 
 use super::actions::{PerformError, perform, server_of, spawn_background};
-use super::node::{BackgroundTask, Node};
+use super::node::Node;
 use super::reinit::ReinitError;
+use super::state::BackgroundTask;
 use agent_core::decide::node::NodeAction;
 use agent_core::time::MonoTime;
 use agent_core::units::HumanDuration;
@@ -92,12 +93,12 @@ async fn run_actions(node: Arc<Node>, rule: String, actions: Vec<NodeAction>) ->
             if !matches!(error, PerformError::Reinit(ReinitError::StillBlocked(_))) {
                 tracing::error!(rule, %error, "could not perform an action on the server");
             }
-            node.lock_state().last_error = Some(error.to_string());
+            node.lock_state().work.last_error = Some(error.to_string());
             return PAUSE_AFTER_FAILURE;
         }
         let mut driver_state = node.lock_state();
         if driver_state.memory.job_failed_at.is_none() {
-            driver_state.last_error = None;
+            driver_state.work.last_error = None;
         }
     }
     if in_background {

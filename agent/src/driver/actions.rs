@@ -5,12 +5,13 @@
 //! to follow.
 
 use super::copy;
-use super::node::{BackgroundTask, DriverState, ManagedServer, Node, server_conf};
+use super::node::{ManagedServer, Node, server_conf};
 use super::promote::{open_gate, promote};
 use super::reinit::{ReinitError, set_data_aside};
 use super::restore;
 use super::retry_log::{Failures, warn_if};
 use super::start::start;
+use super::state::BackgroundTask;
 use crate::integrations::HookEvent;
 use crate::lease::PacketFilterError;
 use agent_core::cluster::{Command, SyncRule};
@@ -35,8 +36,6 @@ const URGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an action waits for a fence to complete.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// After this many failed rewinds, the node is reinitialized.
-const MAX_REWIND_FAILURES: u32 = 3;
 
 /// An error from executing an action.
 #[derive(Debug, thiserror::Error)]
@@ -110,7 +109,7 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
         NodeAction::Restart => {
             tracing::info!("restarting the server at an operator's request");
             node.run_hooks(HookEvent::BeforeRestart).await;
-            node.lock_state().restarting = true;
+            node.lock_state().restart.begin();
             let stopped = stop(server).await;
             if let Err(error) = &stopped {
                 report_kill(node, error);
@@ -177,34 +176,30 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
 }
 
 /// Starts a long job on the data directory, unless one is running. The server counts as busy until it finishes.
-fn spawn_job<F>(node: &Arc<Node>, name: &str, work: F)
+fn spawn_job<F>(node: &Arc<Node>, name: &'static str, work: F)
 where
     F: Future<Output = Result<(), PerformError>> + Send + 'static,
 {
-    let mut driver_state = node.lock_state();
-    if driver_state.job.is_some() {
+    if !node.lock_state().work.begin_job(name) {
         return;
     }
-    driver_state.job = Some(name.to_owned());
-    drop(driver_state);
-    let (node, name) = (node.clone(), name.to_owned());
+    let node = node.clone();
     tokio::spawn(async move {
         tracing::info!(job = name, "job started");
         let outcome = work.await;
         let mut driver_state = node.lock_state();
-        driver_state.job = None;
+        driver_state.work.end_job();
         match outcome {
             Ok(()) => {
                 tracing::info!(job = name, "job completed");
-                driver_state.last_error = None;
+                driver_state.work.last_error = None;
                 driver_state.memory.job_failed_at = None;
                 driver_state.memory.jobs_failed = 0;
             }
             Err(error) => {
                 tracing::error!(job = name, %error, "job failed");
-                driver_state.last_error = Some(format!("{name}: {error}"));
-                driver_state.memory.job_failed_at = Some(node.clock.now());
-                driver_state.memory.jobs_failed = driver_state.memory.jobs_failed.saturating_add(1);
+                driver_state.work.last_error = Some(format!("{name}: {error}"));
+                driver_state.record_job_failure(node.clock.now());
             }
         }
         drop(driver_state);
@@ -217,7 +212,7 @@ pub(super) fn spawn_background<F>(node: &Arc<Node>, kind: BackgroundTask, work: 
 where
     F: Future<Output = Result<(), String>> + Send + 'static,
 {
-    if !node.lock_state().background_tasks.insert(kind) {
+    if !node.lock_state().work.begin_task(kind) {
         return;
     }
     let node = node.clone();
@@ -225,20 +220,15 @@ where
         let started = node.clock.now();
         if let Err(error) = work.await {
             let now = node.clock.now();
-            let persistent = node
-                .lock_state()
-                .task_failures
-                .entry(kind)
-                .or_default()
-                .record(started, now);
+            let persistent = node.lock_state().work.record_task_failure(kind, started, now);
             let urgent = persistent || kind == BackgroundTask::Fence;
             warn_if!(urgent, error, "could not {}; retrying", kind.action());
             // Back off, so that a failing task is not retried in every iteration of the loop.
             tokio::time::sleep(Duration::from_millis(200)).await;
         } else {
-            node.lock_state().task_failures.remove(&kind);
+            node.lock_state().work.record_task_success(kind);
         }
-        node.lock_state().background_tasks.remove(&kind);
+        node.lock_state().work.end_task(kind);
         node.wake_loop.notify_one();
     });
 }
@@ -304,23 +294,10 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
             driver_state.memory.broken = server.instance.half_rewound();
             // The role for a source cluster may lack the privileges for a rewind, but can always take a base backup.
             if error.is_caused_by_data() || (from.outside && error.is_denied()) {
-                record_rewind_failure(&mut driver_state, epoch);
+                driver_state.record_rewind_failure(epoch);
             }
             Err(error.into())
         }
-    }
-}
-
-/// Counts a failed rewind. After [`MAX_REWIND_FAILURES`] failures in one epoch, the node is reinitialized.
-fn record_rewind_failure(driver_state: &mut DriverState, epoch: Epoch) {
-    let before = if driver_state.rewind_failures.0 == epoch {
-        driver_state.rewind_failures.1
-    } else {
-        0
-    };
-    driver_state.rewind_failures = (epoch, before + 1);
-    if before + 1 >= MAX_REWIND_FAILURES {
-        driver_state.memory.rewind_failed = Some(epoch);
     }
 }
 
@@ -356,7 +333,7 @@ async fn stop_diverged(
         let mut driver_state = node.lock_state();
         if driver_state.memory.lineage == Some(epoch) {
             // The standby was rewound, or seemed not to need it, and is still beyond the fork.
-            record_rewind_failure(&mut driver_state, epoch);
+            driver_state.record_rewind_failure(epoch);
         }
         driver_state.memory.diverged = Some(epoch);
     }
@@ -383,7 +360,7 @@ fn report_kill(node: &Arc<Node>, error: &impl std::fmt::Display) {
         .restart
         .as_ref()
         .filter(|restart| restart.turn == Some(node.id()));
-    node.lock_state().killed_for = restart.map(|restart| restart.request.clone());
+    node.lock_state().restart.killed_for = restart.map(|restart| restart.request.clone());
     record_event(
         node,
         "shutdown-stalled",

@@ -2,19 +2,16 @@
 //! to choose the first primary.
 
 use super::actions::spawn_background;
-use super::node::{BackgroundTask, ManagedServer, Node};
+use super::node::{ManagedServer, Node};
 use super::node_loop::MAX_REPORT_AGE;
+use super::state::BackgroundTask;
 use agent_core::cluster::ClusterState;
-use agent_core::pg::{Lsn, SystemId, WalScan};
+use agent_core::pg::WalScan;
 use agent_core::view::PgObservation;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const RESCAN_AFTER: Duration = Duration::from_secs(1);
-
-/// The system identifier, last checkpoint and postmaster PID at the time of a scan. The scan describes the data
-/// directory only while they stay the same.
-pub(super) type ScanKey = (SystemId, Lsn, Option<i32>);
 
 /// Returns the latest scan of the WAL, if another node has data too. Keeps scanning in the background.
 pub(super) fn wal_scan(
@@ -41,11 +38,10 @@ pub(super) fn wal_scan(
                 error: error.to_string(),
             },
         };
-        scanning.lock_state().wal_scan = Some((key, scan));
+        scanning.lock_state().wal_scan.record(key, scan);
         // A blocked bootstrap must not keep the disk busy.
         tokio::time::sleep(RESCAN_AFTER.max(started.elapsed() * 4)).await;
         Ok(())
     });
-    let latest = node.lock_state().wal_scan.clone();
-    latest.filter(|(of, _)| *of == key).map(|(_, scan)| scan)
+    node.lock_state().wal_scan.get(key)
 }

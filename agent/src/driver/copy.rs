@@ -3,7 +3,8 @@
 //! A source that fails is added to `failed_rungs`, the set of copy sources to skip.
 
 use super::actions::{PerformError, record_event, server_of, spawn_background};
-use super::node::{BackgroundTask, Node};
+use super::node::Node;
+use super::state::BackgroundTask;
 use agent_core::cluster::{ClusterState, ProcedureKind, WorkUnit};
 use agent_core::decide::node::{CopySource, RestorableBackup};
 use agent_core::ids::Epoch;
@@ -14,8 +15,6 @@ use agent_postgres::PgError;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long the result of a backup search is cached.
-const BACKUP_CACHE_TTL: Duration = Duration::from_secs(60);
 /// A repository that does not respond within this time is treated as having no backup.
 const BACKUP_SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -24,9 +23,7 @@ pub(super) fn cached_backup(node: &Node, now: MonoTime) -> Option<Option<Restora
     if node.restores.get().is_none() {
         return Some(None);
     }
-    let driver_state = node.lock_state();
-    let (at, found) = driver_state.backup.as_ref()?;
-    (now.since(*at) < BACKUP_CACHE_TTL).then(|| found.clone())
+    node.lock_state().copy.cached_backup(now)
 }
 
 pub(super) fn start_backup_search(node: &Arc<Node>, state: &ClusterState) {
@@ -52,7 +49,7 @@ pub(super) fn start_backup_search(node: &Arc<Node>, state: &ClusterState) {
             }
         };
         let now = task_node.clock.now();
-        task_node.lock_state().backup = Some((now, found));
+        task_node.lock_state().copy.record_backup_search(now, found);
         Ok(())
     });
 }
@@ -127,11 +124,7 @@ async fn record_copy(node: &Node, epoch: Epoch, copy_source: Option<CopySource>)
         Some(CopySource::Repository) => node.mark_rewound(epoch).await?,
         _ => node.set_data_state(Some(epoch), false).await?,
     }
-    let mut driver_state = node.lock_state();
-    driver_state.last_copy_source = copy_source;
-    driver_state.memory.diverged = None;
-    driver_state.memory.rewind_failed = None;
-    driver_state.rewind_failures.1 = 0;
+    node.lock_state().record_copy(copy_source);
     Ok(())
 }
 

@@ -3,7 +3,8 @@
 
 use super::node::Node;
 use super::peers::{Peers, call_with_timeout, envelope};
-use super::reinit::{Request, check_volumes};
+use super::reinit::check_volumes;
+use super::state::ReinitRequest;
 use agent_core::cluster::{ProcedureKind, ServerSettings, SourceSite};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::site_handover::RemoteServer;
@@ -46,7 +47,7 @@ impl DriverServer {
         state
             .may_start(ProcedureKind::Reinit)
             .map_err(|refusal| refusal.to_string())?;
-        match &node.lock_state().job {
+        match node.lock_state().work.job() {
             Some(job) => Err(format!(
                 "{job} is in progress; wait until \"pgctl list\" shows that it has finished"
             )),
@@ -161,7 +162,7 @@ impl LocalServerControl for DriverServer {
     fn reinit_unrecorded(&self, epoch: Epoch, delete_old_data: bool) {
         tracing::info!("reinitializing the standby at an operator's request");
         let mut driver_state = self.node.lock_state();
-        driver_state.reinit.request = Some(Request {
+        driver_state.reinit.request = Some(ReinitRequest {
             epoch,
             delete_old_data,
         });

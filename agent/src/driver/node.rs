@@ -7,29 +7,27 @@
 //! * A *fence receipt* confirms that this node's server has stopped.
 
 use super::data_state::{DataState, DataStateFile};
-use super::restore::{RestoreMarker, RestoreMarkerFile};
-use super::retry_log::Failures;
+use super::restore_marker::RestoreMarkerFile;
 use super::single_flight::SingleFlight;
+use super::state::DriverState;
 use super::{Clock, Reports};
 use crate::integrations::{HookEvent, Hooks, Poolers};
 use crate::lease::Lease;
-use agent_core::cluster::{Release, SyncRule};
-use agent_core::decide::node::{Conf, CopySource, Effect, NodeMemory, RestorableBackup};
+use agent_core::cluster::Release;
+use agent_core::decide::node::{Conf, Effect};
 use agent_core::ids::{Epoch, NodeId};
-use agent_core::pg::{Lsn, WalScan};
 use agent_core::probe_results::ProbeResults;
 use agent_core::reason::Reason;
 use agent_core::shared::Shared;
 use agent_core::time::MonoTime;
-use agent_core::view::{ArchiveReport, FenceReceipt, NodeReport, PgObservation, Preparation, Progress};
+use agent_core::view::{ArchiveReport, FenceReceipt, NodeReport, PgObservation};
 use agent_fencing::Fencer;
 use agent_fencing::kernel_lease::KernelLeaseSetup;
 use agent_fencing::stonith::Stonith;
 use agent_fencing::watchdog::Watchdog;
 use agent_ports::connections::Connector;
 use agent_ports::{Consensus, Restores};
-use agent_postgres::{Credentials, Instance, Recovery, ServerConf};
-use std::collections::{BTreeMap, BTreeSet};
+use agent_postgres::{Instance, Recovery, ServerConf};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -78,6 +76,8 @@ pub struct Node {
     pub(super) driver_state: Mutex<DriverState>,
     /// Locked while the file is being written.
     data_state_file: tokio::sync::Mutex<DataStateFile>,
+    /// The file that records an in-place restore. It is written without holding `driver_state`.
+    pub(super) marker_file: RestoreMarkerFile,
 }
 
 /// Values that are specific to this start of the agent.
@@ -111,112 +111,10 @@ pub struct ManagedServer {
     pub(super) wal_backlog: tokio::sync::Mutex<()>,
 }
 
-/// An operation that may block for long. It runs outside the node loop, because health checks fail when the loop
-/// stalls.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum BackgroundTask {
-    /// Makes the epoch's first commit, and then starts accepting writes.
-    OpenGate,
-    /// Records the WAL position that standbys must confirm to complete a synchronous set change.
-    MarkSync,
-    /// Prepares the primary for a switchover.
-    Checkpoint,
-    /// Proposes a change of the cluster state through Raft.
-    Propose,
-    /// Maintains the physical replication slots.
-    Slots,
-    LogicalSlots,
-    SearchBackup,
-    /// Records that rewound or restored data has become consistent.
-    MarkConsistent,
-    /// Completes the timeline history in the operator's WAL archive.
-    ArchiveHistory,
-    /// Terminates the sessions that block WAL replay.
-    ReplayConflicts,
-    /// Restores the agent's lines in a configuration file that was replaced.
-    RestoreAgentLines,
-    /// Finds the end of WAL during bootstrap.
-    ScanWal,
-    Fence,
-}
-
-impl BackgroundTask {
-    /// Completes the message "could not ...".
-    pub(super) fn action(self) -> &'static str {
-        match self {
-            BackgroundTask::OpenGate => "start accepting writes",
-            BackgroundTask::MarkSync => "mark the change of the synchronous set in the WAL",
-            BackgroundTask::Checkpoint => "prepare the switchover",
-            BackgroundTask::Propose => "update the cluster state",
-            BackgroundTask::Slots => "maintain the physical replication slots",
-            BackgroundTask::LogicalSlots => "maintain the logical replication slots",
-            BackgroundTask::SearchBackup => "search for a backup",
-            BackgroundTask::MarkConsistent => "mark the data directory as consistent",
-            BackgroundTask::ArchiveHistory => "archive the timeline history",
-            BackgroundTask::ReplayConflicts => "terminate the sessions that block replay",
-            BackgroundTask::RestoreAgentLines => "restore the agent's lines in the configuration files",
-            BackgroundTask::ScanWal => "find the end of WAL",
-            BackgroundTask::Fence => "fence the server",
-        }
-    }
-}
-
 /// The configuration that was last applied to the server, or `None` if it is unknown.
 #[derive(Default)]
 pub(super) struct AppliedConf {
     pub conf: Option<Conf>,
-}
-
-/// The driver's mutable state.
-pub(super) struct DriverState {
-    pub memory: NodeMemory,
-    /// The state of the data directory during an in-place restore.
-    pub restored: Option<RestoreMarker>,
-    pub restored_file: RestoreMarkerFile,
-    /// Since when this standby has been streaming without interruption.
-    pub streaming_since: Option<MonoTime>,
-    /// Since when this standby has had an upstream without streaming steadily.
-    pub without_stream_since: Option<MonoTime>,
-    /// This standby's last observed end of WAL.
-    pub last_wal_end: Option<Lsn>,
-    /// The time and result of the last search for a backup.
-    pub backup: Option<(MonoTime, Option<RestorableBackup>)>,
-    /// The reasons for choosing the source of the copy in progress.
-    pub copy_reasons: Vec<Reason>,
-    /// The source of the last copy, kept until the standby streams steadily.
-    pub last_copy_source: Option<CopySource>,
-    pub reinit: super::reinit::Reinit,
-    /// The name of the long job that is running on the data directory.
-    pub job: Option<String>,
-    /// The epoch for which the promotion hooks ran.
-    pub promoted: Option<Epoch>,
-    /// The epoch in which the timeline history in the operator's WAL archive was completed.
-    pub history_archived: Option<Epoch>,
-    /// How much of the Raft log has taken effect on the server.
-    pub progress: Progress,
-    /// The passwords that were last applied to the server.
-    pub credentials: Option<Credentials>,
-    /// How far this primary has prepared a switchover.
-    pub preparation: Option<Preparation>,
-    /// The PID of the postmaster that this agent started last.
-    pub started: Option<i32>,
-    /// Set between the stop and the start of a restart that an operator requested.
-    pub restarting: bool,
-    /// The rolling restart during which the server had to be killed.
-    pub killed_for: Option<agent_core::ids::RequestId>,
-    /// The running background tasks. At most one of each kind runs at a time.
-    pub background_tasks: BTreeSet<BackgroundTask>,
-    /// The failures of each background task since its last success.
-    pub task_failures: BTreeMap<BackgroundTask, Failures>,
-    /// An epoch, and the number of failed rewinds in it.
-    pub rewind_failures: (Epoch, u32),
-    /// The latest scan for the end of WAL during bootstrap.
-    pub wal_scan: Option<(super::bootstrap::ScanKey, WalScan)>,
-    /// The latest confirmation that this node's server has stopped.
-    pub receipt: Option<FenceReceipt>,
-    pub last_error: Option<String>,
-    /// The reasons for the last decision, for `pgctl explain`.
-    pub explain: Vec<Reason>,
 }
 
 impl Node {
@@ -236,26 +134,19 @@ impl Node {
         } = start;
         let data_state_file = DataStateFile::new(state_dir);
         let stored = data_state_file.load();
-        let restored_file = RestoreMarkerFile::new(state_dir);
-        let (restored, restore_state_unknown) = match restored_file.load() {
-            Ok(restored) => (restored, false),
-            Err(error) => {
-                // If restored data were started normally, it could be mistaken for the cluster's data.
-                tracing::error!(
-                    error,
-                    "could not read the restore state of the data directory; the server will not be started"
-                );
-                (None, true)
-            }
+        let marker_file = RestoreMarkerFile::new(state_dir);
+        let marker = marker_file.load().inspect_err(|error| {
+            // If restored data were started normally, it could be mistaken for the cluster's data.
+            tracing::error!(
+                error = error.to_string(),
+                "could not read the restore state of the data directory; the server will not be started"
+            );
+        });
+        let stored = DataState {
+            broken: stored.broken || marker.is_err(),
+            ..stored
         };
-        let memory = NodeMemory {
-            lineage: stored.lineage,
-            broken: stored.broken || restore_state_unknown,
-            rewound: stored.rewound,
-            start: incarnation,
-            restored: restored.as_ref().map(|mark| mark.data().clone()),
-            ..NodeMemory::default()
-        };
+        let driver_state = DriverState::new(incarnation, stored, marker.unwrap_or_default());
         Arc::new(Node {
             clock,
             incarnation,
@@ -286,34 +177,8 @@ impl Node {
             passwords_outdated: Notify::new(),
             wake_loop: Notify::new(),
             data_state_file: tokio::sync::Mutex::new(data_state_file),
-            driver_state: Mutex::new(DriverState {
-                memory,
-                restored,
-                restored_file,
-                streaming_since: None,
-                without_stream_since: None,
-                last_wal_end: None,
-                backup: None,
-                copy_reasons: Vec::new(),
-                last_copy_source: None,
-                reinit: Default::default(),
-                job: None,
-                promoted: None,
-                history_archived: None,
-                progress: Progress::default(),
-                credentials: None,
-                preparation: None,
-                started: None,
-                restarting: false,
-                killed_for: None,
-                background_tasks: BTreeSet::new(),
-                task_failures: BTreeMap::new(),
-                rewind_failures: (Epoch(0), 0),
-                wal_scan: None,
-                receipt: None,
-                last_error: None,
-                explain: Vec::new(),
-            }),
+            marker_file,
+            driver_state: Mutex::new(driver_state),
         })
     }
 
@@ -395,7 +260,7 @@ impl Node {
     /// Returns the reasons for this node's last decision.
     #[must_use]
     pub fn explain(&self) -> Vec<Reason> {
-        self.lock_state().explain.clone()
+        self.lock_state().explanation.reasons().to_vec()
     }
 
     /// Returns the other nodes' reports that are no older than `age`.
@@ -410,26 +275,10 @@ impl Node {
 
     /// Stores a fence receipt and reports it to the coordinator immediately.
     pub(super) fn record_receipt(&self, receipt: FenceReceipt) {
-        let mut driver_state = self.lock_state();
-        if driver_state
-            .receipt
-            .is_none_or(|old| (old.epoch, old.incarnation) <= (receipt.epoch, receipt.incarnation))
-        {
-            // Keep the receipt of a clean shutdown. It has the end of WAL, which a later receipt for the same epoch may
-            // lack.
-            let keep_old = driver_state
-                .receipt
-                .is_some_and(|old| old.epoch == receipt.epoch && old.clean_end.is_some());
-            if !keep_old {
-                driver_state.receipt = Some(receipt);
-            }
-        }
-        drop(driver_state);
+        self.lock_state().primary.record_receipt(receipt);
         self.report_now.notify_one();
     }
-}
 
-impl Node {
     /// Records the epoch whose timeline history the data directory follows (`lineage`), and whether the directory is
     /// unusable. Only the caller waits for the disk.
     pub(super) async fn set_data_state(&self, lineage: Option<Epoch>, broken: bool) -> std::io::Result<()> {
@@ -471,10 +320,7 @@ impl Node {
         if updated != before {
             let file = file.clone();
             run_blocking(move || file.store(updated)).await?;
-            let mut driver_state = self.lock_state();
-            driver_state.memory.lineage = updated.lineage;
-            driver_state.memory.broken = updated.broken;
-            driver_state.memory.rewound = updated.rewound;
+            self.lock_state().set_data_state(updated);
         }
         Ok(())
     }
@@ -487,28 +333,6 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work)
         .await
         .map_err(std::io::Error::other)?
-}
-
-impl DriverState {
-    pub(super) fn data_state(&self) -> DataState {
-        DataState {
-            lineage: self.memory.lineage,
-            broken: self.memory.broken,
-            rewound: self.memory.rewound,
-        }
-    }
-
-    /// Drops the WAL marker of a synchronous set change unless it belongs to `rule`.
-    pub(super) fn retain_sync_mark_for(&mut self, rule: Option<&SyncRule>) {
-        if self
-            .memory
-            .sync_mark
-            .as_ref()
-            .is_some_and(|(marked_rule, _)| Some(marked_rule) != rule)
-        {
-            self.memory.sync_mark = None;
-        }
-    }
 }
 
 /// Converts the core's configuration to the form that `agent_postgres` uses.

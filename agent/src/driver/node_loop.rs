@@ -5,13 +5,12 @@
 use super::action_task::{self, ActionTask};
 use super::actions::{restore_agent_lines, spawn_background};
 use super::copy;
-use super::node::{BackgroundTask, ManagedServer, Node};
+use super::node::{ManagedServer, Node};
 use super::retry_log::warn_if;
+use super::state::BackgroundTask;
 use crate::integrations::HookEvent;
 use agent_core::cluster::{ClusterState, Membership};
-use agent_core::decide::node::{
-    Conf, FIND_BACKUP_RULE, NodeAction, NodeView, StandbyLiveness, decide, decide_while_busy,
-};
+use agent_core::decide::node::{Conf, FIND_BACKUP_RULE, NodeAction, NodeView, decide, decide_while_busy};
 use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;
 use agent_core::view::{FenceReceipt, PgObservation, Server, Upstream};
@@ -27,9 +26,6 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(250);
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 /// How often the replication slots are maintained.
 const SLOT_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a standby must stream at every observation before it counts as streaming. A WAL receiver whose WAL was
-/// removed from the primary appears to stream briefly on each attempt.
-const STEADY_STREAMING: Duration = Duration::from_secs(3);
 /// How long a standby that is not streaming is polled at the short interval.
 const FAST_POLL_WINDOW: Duration = Duration::from_secs(10);
 /// PostgreSQL tries `restore_command` before it streams. For this long after a change of primary the command is interrupted,
@@ -73,7 +69,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         if current.epoch != last_epoch {
             stream_first_until = Some(now.plus(PREFER_STREAMING_WINDOW)).filter(|_| last_epoch != Epoch(0));
             last_epoch = current.epoch;
-            reset_epoch_memory(&node);
+            node.lock_state().reset_epoch_memory();
         }
         let not_streaming = match &pg.server {
             Server::Standby(standby) => !standby.receiver.as_ref().is_some_and(|it| it.streaming),
@@ -169,11 +165,11 @@ async fn observe_server(
     pg.vitals = server.probe_results.borrow().clone();
     pg.wal_scan = super::bootstrap::wal_scan(node, server, &state, &pg);
     let driver_state = node.lock_state();
-    if let Some(job) = &driver_state.job {
-        pg.server = Server::Busy { job: job.clone() };
+    if let Some(job) = driver_state.work.job() {
+        pg.server = Server::Busy { job: job.to_owned() };
     }
     if pg.trouble.is_none() {
-        pg.trouble.clone_from(&driver_state.last_error);
+        pg.trouble.clone_from(&driver_state.work.last_error);
     }
     drop(driver_state);
     let changed = node.observed.send_if_modified(|observed| {
@@ -222,7 +218,7 @@ fn decide_and_start(
     action_task: &mut ActionTask,
 ) -> Duration {
     // A job holds the operation lock for minutes. No decision that depends on the configuration is made meanwhile.
-    let busy = node.lock_state().job.is_some();
+    let busy = node.lock_state().work.has_job();
     // A standby's configuration depends on the primary's values of some settings.
     let outdated = matches!(pg.server, Server::Standby(_)) && server.instance.limits_have_changed();
     let applied = server.operation_lock.try_lock();
@@ -246,7 +242,7 @@ fn decide_and_start(
         }
     };
     if let Some(doing) = doing {
-        node.lock_state().explain.clone_from(&decision.reasons);
+        node.lock_state().explanation.record_while_busy(&decision.reasons);
         if !decision.actions.is_empty() {
             let running = server.instance.postmaster().borrow().is_some();
             warn_if!(
@@ -270,19 +266,10 @@ fn decide_and_start(
     };
     {
         let mut driver_state = node.lock_state();
-        let is_copy =
-            |action: &NodeAction| matches!(action, NodeAction::Copy { .. } | NodeAction::Restore { .. });
-        if decision.actions.iter().any(is_copy) {
-            driver_state.copy_reasons.clone_from(&decision.reasons);
-        }
-        driver_state.explain.clone_from(&decision.reasons);
-        if driver_state.job.is_some() {
-            // During a copy, operators want to know why its source was chosen.
-            let copy_reasons = driver_state.copy_reasons.clone();
-            driver_state.explain.extend(copy_reasons);
-        } else if decision.actions.is_empty() {
-            driver_state.copy_reasons.clear();
-        }
+        let has_job = driver_state.work.has_job();
+        driver_state
+            .explanation
+            .record(&decision.reasons, &decision.actions, has_job);
     }
     if decision.rule == FIND_BACKUP_RULE {
         copy::start_backup_search(node, state);
@@ -298,8 +285,9 @@ fn decide_and_start(
     let connecting = decision.rule == "not-streaming"
         && node
             .lock_state()
-            .without_stream_since
-            .is_some_and(|since| now.since(since) < FAST_POLL_WINDOW);
+            .streaming
+            .connecting_for(now)
+            .is_some_and(|elapsed| elapsed < FAST_POLL_WINDOW);
     // Do not poll fast while a standby is silent, because its WAL sender exits only at its timeout.
     if (in_transition && node.lock_state().memory.presence.silent.is_empty()) || connecting {
         sleep = sleep.min(BUSY_INTERVAL);
@@ -332,9 +320,9 @@ fn record_progress(node: &Node, view: &NodeView<'_>, actions: &[NodeAction], ind
         Server::NoData | Server::Down | Server::Busy { .. } | Server::Unusable { .. } => true,
     };
     let mut driver_state = node.lock_state();
-    driver_state.progress.rotation = view.state.procedures.rotation_record().map(|record| record.id);
-    driver_state.progress.settings_version = has_settings.then_some(settings.version);
-    if std::mem::replace(&mut driver_state.progress.effective, index) != index {
+    driver_state.applied.progress.rotation = view.state.procedures.rotation_record().map(|record| record.id);
+    driver_state.applied.progress.settings_version = has_settings.then_some(settings.version);
+    if driver_state.applied.advance_to(index) {
         node.report_now.notify_one();
     }
 }
@@ -363,17 +351,6 @@ fn view<'a>(node: &Node, state: &'a ClusterState, pg: PgObservation, conf: Optio
         watchdog: node.watchdog.as_ref().map(|watchdog| watchdog.report()),
         backup,
     }
-}
-
-/// Clears the memory that is valid only within one epoch.
-fn reset_epoch_memory(node: &Node) {
-    let mut driver_state = node.lock_state();
-    driver_state.memory.absent_since.clear();
-    driver_state.memory.presence = StandbyLiveness::default();
-    driver_state.memory.not_streaming_since = None;
-    driver_state.memory.adopting_since = None;
-    driver_state.memory.sync_mark = None;
-    driver_state.memory.failed_rungs.clear();
 }
 
 /// Updates the timestamps and other memory that decisions use.
@@ -413,39 +390,10 @@ fn update_memory(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
                 .receiver
                 .as_ref()
                 .is_some_and(|receiver| receiver.streaming);
-            driver_state.streaming_since = streaming.then(|| driver_state.streaming_since.unwrap_or(now));
-            let steady = driver_state
-                .streaming_since
-                .is_some_and(|since| now.since(since) >= STEADY_STREAMING);
-            // A standby that replays WAL from the archive makes progress without streaming.
-            let end = standby.position.lsn.max(standby.replay);
-            let made_progress = driver_state
-                .last_wal_end
-                .replace(end)
-                .is_none_or(|before| end > before);
-            if steady {
-                driver_state.last_copy_source = None;
-                // Reset these here, because a standby cluster never has the epoch change that would reset them.
-                driver_state.rewind_failures.1 = 0;
-                driver_state.memory.failed_rungs.clear();
-            }
-            if steady || standby.upstream.is_none() {
-                driver_state.memory.not_streaming_since = None;
-                driver_state.without_stream_since = None;
-            } else {
-                driver_state.without_stream_since.get_or_insert(now);
-                if made_progress {
-                    driver_state.memory.not_streaming_since = Some(now);
-                }
-                driver_state.memory.not_streaming_since.get_or_insert(now);
-            }
+            let wal_end = standby.position.lsn.max(standby.replay);
+            driver_state.track_standby(now, standby.upstream.is_some(), streaming, wal_end);
         }
-        _ => {
-            driver_state.streaming_since = None;
-            driver_state.last_wal_end = None;
-            driver_state.without_stream_since = None;
-            driver_state.memory.not_streaming_since = None;
-        }
+        _ => driver_state.reset_standby(),
     }
 }
 
@@ -520,7 +468,7 @@ async fn issue_receipts(node: Arc<Node>) {
         let FenceOutcome { epoch, clean_end, .. } = *fenced.borrow_and_update();
         node.lease.record_fenced(epoch);
         node.set_write_gate(None);
-        let was_primary = node.lock_state().promoted.take();
+        let was_primary = node.lock_state().primary.promoted.take();
         if was_primary.is_some() {
             let node = node.clone();
             // Run the hooks in the background, so that they do not delay the receipt.

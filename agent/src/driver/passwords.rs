@@ -19,11 +19,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) fn are_pending(node: &Node, view: &NodeView<'_>) -> bool {
     let wanted = credentials(&view.state);
     matches!(view.pg.server, Server::Primary(_) | Server::Standby(_))
-        && node
-            .lock_state()
-            .credentials
-            .as_ref()
-            .is_some_and(|it| *it != wanted)
+        && node.lock_state().applied.has_other_credentials_than(&wanted)
 }
 
 /// Runs until shutdown. `current` is what the server was last given; the replicated state may already be newer.
@@ -32,7 +28,7 @@ pub async fn apply_changes(node: Arc<Node>, mut current: Credentials, mut stop: 
     let mut states = node.consensus.watch();
     let mut pending = false;
     let mut failures = Failures::default();
-    node.lock_state().credentials = Some(current.clone());
+    node.lock_state().applied.record_credentials(current.clone());
     loop {
         let wanted = credentials(&states.borrow_and_update());
         if wanted != current {
@@ -49,7 +45,7 @@ pub async fn apply_changes(node: Arc<Node>, mut current: Credentials, mut stop: 
                     pending = false;
                     failures = Failures::default();
                     node.report_effect(Effect::Passwords, None);
-                    node.lock_state().credentials = Some(current.clone());
+                    node.lock_state().applied.record_credentials(current.clone());
                     node.wake_loop.notify_one();
                     tracing::info!("applied new passwords for connections between the cluster's servers");
                 }

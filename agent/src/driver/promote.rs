@@ -4,8 +4,9 @@
 //! reserves its timeline. The kernel lease is the packet filter that passes client traffic only while the lease lasts.
 
 use super::actions::{PerformError, propose_until_committed, record_event, server_of, spawn_background};
-use super::node::{BackgroundTask, ManagedServer, Node, server_conf};
+use super::node::{ManagedServer, Node, server_conf};
 use super::restore;
+use super::state::BackgroundTask;
 use crate::integrations::HookEvent;
 use agent_core::cluster::{Cause, ClusterState, Command};
 use agent_core::decide::node::{Conf, Grant};
@@ -138,7 +139,7 @@ async fn reconcile_slots(node: &Arc<Node>, server: &ManagedServer, state: &Clust
 /// Once per epoch and agent start: completes the timeline history in the operator's WAL archive.
 pub(super) fn archive_history(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState) {
     let (epoch, current) = (state.epoch, state.timeline);
-    if !node.gate_open(epoch) || node.lock_state().history_archived == Some(epoch) {
+    if !node.gate_open(epoch) || node.lock_state().primary.history_archived == Some(epoch) {
         return;
     }
     let first = state.history.iter().find_map(|record| record.position);
@@ -147,7 +148,7 @@ pub(super) fn archive_history(node: &Arc<Node>, server: &ManagedServer, state: &
     spawn_background(node, BackgroundTask::ArchiveHistory, async move {
         let archived = instance.archive_history_files(first, current).await;
         archived.map_err(|error| error.to_string())?;
-        task_node.lock_state().history_archived = Some(epoch);
+        task_node.lock_state().primary.history_archived = Some(epoch);
         Ok(())
     });
 }
@@ -195,7 +196,7 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), Strin
         ));
     }
     node.set_write_gate(Some(epoch));
-    node.lock_state().promoted = Some(epoch);
+    node.lock_state().primary.promoted = Some(epoch);
     node.run_hooks(HookEvent::Promotion).await;
     node.wake_loop.notify_one();
     node.report_now.notify_one();

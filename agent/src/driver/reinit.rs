@@ -4,10 +4,10 @@
 
 use super::actions::{PerformError, record_event, stop};
 use super::node::{ManagedServer, Node};
+use super::state::ReinitRequest;
 use agent_core::cluster::{Command, ProcedureCommand};
 use agent_core::decide::node::REINIT_REQUESTED;
 use agent_core::ids::Epoch;
-use agent_core::time::MonoTime;
 use agent_core::view::Upstream;
 use agent_ports::wall_time::stamp;
 use agent_ports::{ProposeError, failpoint};
@@ -15,29 +15,8 @@ use agent_postgres::{Instance, PgError};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a failed volume check is reused by automatic retries, because the check measures every file.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
-
 /// The proposal timeout is short, because the standby follows no new primary meanwhile.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Local reinitialization state, in addition to the replicated request.
-#[derive(Debug, Default)]
-pub(super) struct Reinit {
-    /// A request that is kept only in memory, because the cluster's feature level was too low to replicate it as a
-    /// procedure.
-    pub request: Option<Request>,
-    /// The time and error message of the last failed volume check.
-    blocked: Option<(MonoTime, String)>,
-}
-
-/// An operator's request.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Request {
-    /// The epoch of the request. `delete_old_data` applies only while it is the current one.
-    pub epoch: Epoch,
-    pub delete_old_data: bool,
-}
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReinitError {
@@ -96,23 +75,15 @@ pub(super) async fn set_data_aside(
         // The request was paused or canceled after the decision.
         return Ok(());
     }
+    if recorded.is_none()
+        && let Some(message) = node.lock_state().reinit.recent_blocker(node.clock.now())
     {
-        let driver_state = node.lock_state();
-        if let (None, None, Some((at, message))) = (
-            recorded,
-            driver_state.reinit.request,
-            &driver_state.reinit.blocked,
-        ) && node.clock.now().since(*at) < RECHECK_INTERVAL
-        {
-            return Err(ReinitError::StillBlocked(message.clone()).into());
-        }
+        return Err(ReinitError::StillBlocked(message.to_owned()).into());
     }
     if let Err(error) = server.instance.check_source(source).await {
         if source.outside {
             // The next attempt goes to the next server of the source cluster.
-            let mut driver_state = node.lock_state();
-            driver_state.memory.job_failed_at = Some(node.clock.now());
-            driver_state.memory.jobs_failed = driver_state.memory.jobs_failed.saturating_add(1);
+            node.lock_state().record_job_failure(node.clock.now());
         }
         return Err(error.into());
     }
@@ -125,7 +96,7 @@ pub(super) async fn set_data_aside(
             };
             propose(node, begin).await.map_err(ReinitError::NotRecorded)?;
             failpoint::reach("reinit-recorded");
-            Some(Request {
+            Some(ReinitRequest {
                 epoch: reinit.epoch,
                 delete_old_data: reinit.delete_old_data,
             })
@@ -145,7 +116,9 @@ pub(super) async fn set_data_aside(
             error,
             PerformError::Postgres(PgError::NoSpaceForCopy { .. } | PgError::Unusable { .. })
         ) {
-            node.lock_state().reinit.blocked = Some((node.clock.now(), error.to_string()));
+            node.lock_state()
+                .reinit
+                .record_blocker(node.clock.now(), error.to_string());
         }
         // A pending request would keep the standby from starting and from following a new primary.
         if let Some(reinit) = recorded {
@@ -188,7 +161,7 @@ async fn replace(
     why: &str,
     source: &Upstream,
     epoch: Epoch,
-    request: Option<Request>,
+    request: Option<ReinitRequest>,
 ) -> Result<(), PerformError> {
     let delete = request.is_some_and(|request| request.delete_old_data && request.epoch == epoch);
     check_volumes(&server.instance, delete).await?;
@@ -217,7 +190,7 @@ async fn replace(
         driver_state.memory.copy_ordered = false;
         // The failed rewinds are no reason to delay the copy.
         driver_state.memory.job_failed_at = None;
-        if let Some(copy_source) = driver_state.last_copy_source.take() {
+        if let Some(copy_source) = driver_state.copy.take_unproven_source() {
             // The copy from this source could not follow the primary.
             driver_state.memory.failed_rungs.insert(copy_source);
         }

@@ -1,8 +1,9 @@
 //! Terminates the queries that block WAL replay on a standby that a change of primary is waiting for.
 
 use super::actions::{record_event, server_of, spawn_background};
-use super::node::{BackgroundTask, Node};
+use super::node::Node;
 use super::node_loop::MAX_REPORT_AGE;
+use super::state::BackgroundTask;
 use agent_core::cluster::ClusterState;
 use agent_core::decide::node::{ReplayUrgency, replay_urgency};
 use agent_core::view::PgObservation;

@@ -6,7 +6,7 @@ use super::peers::{Peers, call_with_timeout, envelope};
 use agent_core::cluster::FEATURE_LEVEL;
 use agent_core::ids::NodeId;
 use agent_core::view::{
-    FenceLayer, FenceLayerState, FencingReport, HolderReport, NodeReport, Progress, RestartReport, Server,
+    FenceLayer, FenceLayerState, FencingReport, HolderReport, NodeReport, Progress, RestartReport,
 };
 use proto::supervision::{AgedReport, ReportRequest};
 use std::sync::Arc;
@@ -28,10 +28,9 @@ pub fn report(node: &Node) -> NodeReport {
     let pg = node.observed.borrow().as_ref().map(|(_, pg)| pg.as_ref().clone());
     let driver_state = node.lock_state();
     // Report the restart only once the new server responds. The last observation may still be of the old one.
-    let new_server_is_up = pg.as_ref().is_some_and(|pg| {
-        let is_up = matches!(pg.server, Server::Standby(_) | Server::Primary(_));
-        is_up && pg.postmaster_pid.is_some() && pg.postmaster_pid == driver_state.started
-    });
+    let new_server_is_up = pg
+        .as_ref()
+        .is_some_and(|pg| driver_state.restart.is_new_server_up(pg));
     let restarted_for = driver_state
         .memory
         .restarted_for
@@ -46,7 +45,8 @@ pub fn report(node: &Node) -> NodeReport {
         },
         gate_open: driver_state.memory.gate == Some(state.epoch),
         fenced: driver_state
-            .receipt
+            .primary
+            .receipt()
             .filter(|receipt| receipt.epoch == state.epoch),
     });
     NodeReport {
@@ -58,16 +58,16 @@ pub fn report(node: &Node) -> NodeReport {
         pledge: lease.pledge,
         applied: node.consensus.applied_index(),
         prepared_for: driver_state.memory.checkpoint_for.clone(),
-        preparation: driver_state.preparation.clone(),
+        preparation: driver_state.primary.preparation.clone(),
         restarted: restarted_for.map(|request| RestartReport {
-            killed: driver_state.killed_for.as_ref() == Some(&request),
+            killed: driver_state.restart.killed_for.as_ref() == Some(&request),
             order: request,
             held: node
                 .server
                 .as_ref()
                 .and_then(|server| server.instance.withheld_settings()),
         }),
-        explain: driver_state.explain.clone(),
+        explain: driver_state.explanation.reasons().to_vec(),
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
         watchdog: node.watchdog.as_ref().map(|watchdog| watchdog.report()),
         fencing: node.server.as_ref().map(|_| fencing_report(node)),
@@ -89,7 +89,7 @@ fn incarnations(node: &Node) -> Vec<(NodeId, u64)> {
 }
 
 fn progress(node: &Node) -> Progress {
-    let mut local = node.lock_state().progress;
+    let mut local = node.lock_state().applied.progress;
     if node.server.is_none() {
         local.effective = node.consensus.applied_index();
     }

@@ -7,136 +7,34 @@
 use super::actions::{PerformError, record_event, server_of};
 use super::data_state::DataState;
 use super::node::{Node, run_blocking};
+use super::restore_marker::{AsideCondition, RestoreMarker};
 use agent_core::cluster::{Command, RestoreCommand, RestoreTarget};
 use agent_core::decide::node::RestoredData;
 use agent_core::ids::RequestId;
-use agent_ports::checksummed::{self, Checksummed};
-use agent_ports::durable;
 use agent_ports::{ActiveRecoveryPlan, Restores};
 use agent_postgres::{PgError, Recovery, StopMode};
-use serde::{Deserialize, Serialize};
-use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// How long the server may take to stop before the restore replaces its data.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The contents of the marker file.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct RestoreMarker {
-    data: RestoredData,
-    /// The location of the old data directory, or `None` if there was none.
-    aside: Option<PathBuf>,
-    #[serde(default, skip_serializing_if = "AsideCondition::is_intact")]
-    aside_condition: AsideCondition,
-    /// The serialized recovery plan, which defines the WAL that the server may fetch once the data is ready.
-    order: String,
-    /// The settings that pause the server at its recovery target.
-    settings: Vec<(String, String)>,
-}
-
-/// The state of the data directory that was set aside. It is reinstated if that directory is moved back.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct AsideCondition {
-    /// A rewind or copy of that directory was interrupted.
-    broken: bool,
-    /// That directory was rewound or restored, and needs more WAL to become consistent.
-    needs_wal: bool,
-}
-
-impl AsideCondition {
-    fn is_intact(&self) -> bool {
-        *self == AsideCondition::default()
-    }
-}
-
-/// The location of the marker file.
-#[derive(Debug, Clone)]
-pub(super) struct RestoreMarkerFile {
-    path: PathBuf,
-}
-
-impl RestoreMarkerFile {
-    pub(super) fn new(state_dir: &Path) -> RestoreMarkerFile {
-        RestoreMarkerFile {
-            path: state_dir.join("restored-in-place.json"),
-        }
-    }
-
-    /// Reads the marker, if there is one. After an error, it is unknown whether the data directory holds restored data.
-    pub(super) fn load(&self) -> Result<Option<RestoreMarker>, String> {
-        let bytes = match fs::read(&self.path) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => {
-                return Err(format!(
-                    "could not read file \"{}\": {error}",
-                    self.path.display()
-                ));
-            }
-        };
-        let Checksummed::Valid(text) = checksummed::decode(&bytes) else {
-            return Err(format!("file \"{}\" is corrupt", self.path.display()));
-        };
-        serde_json::from_str(text)
-            .map(Some)
-            .map_err(|error| error.to_string())
-    }
-
-    fn store(&self, marker: &RestoreMarker) -> io::Result<()> {
-        durable::replace(
-            &self.path,
-            checksummed::encode(&serde_json::to_string(marker)?).as_bytes(),
-        )
-    }
-
-    fn remove(&self) -> io::Result<()> {
-        match fs::remove_file(&self.path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let dir = self.path.parent().unwrap_or(Path::new("/"));
-        fs::File::open(dir)?.sync_all()
-    }
-}
-
-impl RestoreMarker {
-    pub(super) fn data(&self) -> &RestoredData {
-        &self.data
-    }
-
-    fn recovery_request(&self) -> ActiveRecoveryPlan {
-        ActiveRecoveryPlan {
-            recovery_plan: self.order.clone(),
-            aside_wal: self.aside.as_ref().map(|aside| aside.join("pg_wal")),
-            round: self.data.round,
-        }
-    }
-}
-
 async fn set_marker(node: &Node, marker: Option<RestoreMarker>) -> io::Result<()> {
-    let (file, written) = (node.lock_state().restored_file.clone(), marker.clone());
+    let (file, written) = (node.marker_file.clone(), marker.clone());
     run_blocking(move || match &written {
         Some(marker) => file.store(marker),
         None => file.remove(),
     })
     .await?;
-    let mut driver_state = node.lock_state();
-    driver_state.memory.restored = marker.as_ref().map(|marker| marker.data.clone());
-    driver_state.restored = marker;
+    node.lock_state().set_restore_marker(marker);
     Ok(())
 }
 
 /// Returns the recovery target that the server must start with, if its data is restored and not yet promoted.
 pub(super) fn recovery(node: &Node) -> Option<Recovery> {
     let driver_state = node.lock_state();
-    let marker = driver_state
-        .restored
-        .as_ref()
-        .filter(|marker| marker.data.ready)?;
+    let marker = driver_state.restore_marker().filter(|marker| marker.data.ready)?;
     Some(Recovery {
         settings: marker.settings.clone(),
     })
@@ -159,8 +57,7 @@ pub(crate) fn resume_wal_supply(node: &Node, restores: &dyn Restores) {
     let order = {
         let driver_state = node.lock_state();
         driver_state
-            .restored
-            .as_ref()
+            .restore_marker()
             .filter(|marker| marker.data.ready)
             .map(RestoreMarker::recovery_request)
     };
@@ -231,8 +128,8 @@ async fn try_restore(
     server.instance.wait_exit(STOP_TIMEOUT).await?;
     let previous = node
         .lock_state()
-        .restored
-        .clone()
+        .restore_marker()
+        .cloned()
         .filter(|marker| marker.data.id == *id);
     if let (true, Some(marker)) = (resumes, &previous) {
         // Keep the same backup. A plan from a newer one would omit WAL that this server still needs.
@@ -301,8 +198,8 @@ pub(super) async fn revert_restore(node: Arc<Node>, id: RequestId) -> Result<(),
     applied.conf = None;
     let Some(marker) = node
         .lock_state()
-        .restored
-        .clone()
+        .restore_marker()
+        .cloned()
         .filter(|marker| marker.data.id == id)
     else {
         return Ok(());
@@ -333,7 +230,7 @@ pub(super) async fn revert_restore(node: Arc<Node>, id: RequestId) -> Result<(),
 
 /// Makes the restored data the cluster's data by removing the marker.
 pub(super) async fn keep_restored_data(node: &Arc<Node>) -> Result<(), PerformError> {
-    let Some(marker) = node.lock_state().restored.clone() else {
+    let Some(marker) = node.lock_state().restore_marker().cloned() else {
         return Ok(());
     };
     set_wal_supply(node, None)?;
@@ -349,41 +246,4 @@ pub(super) async fn keep_restored_data(node: &Arc<Node>) -> Result<(), PerformEr
         );
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn marker_round_trips_and_damage_is_an_error() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let file = RestoreMarkerFile::new(dir.path());
-        assert_eq!(file.load(), Ok(None));
-        let marker = RestoreMarker {
-            data: RestoredData {
-                id: RequestId("r".to_owned()),
-                round: 2,
-                ready: true,
-                backup: "b".to_owned(),
-            },
-            aside: Some(PathBuf::from("/data.before")),
-            aside_condition: AsideCondition {
-                broken: false,
-                needs_wal: true,
-            },
-            order: "{}".to_owned(),
-            settings: vec![("recovery_target_lsn".to_owned(), "0/10".to_owned())],
-        };
-        file.store(&marker).expect("written");
-        assert_eq!(file.load(), Ok(Some(marker)));
-        let mut bytes = fs::read(&file.path).expect("the marker file exists");
-        let middle = bytes.len() / 2;
-        bytes[middle] ^= 1;
-        fs::write(&file.path, bytes).expect("damaged");
-        assert!(file.load().is_err());
-        file.remove().expect("removed");
-        file.remove().expect("removing a missing marker succeeds");
-        assert_eq!(file.load(), Ok(None));
-    }
 }

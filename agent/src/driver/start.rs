@@ -46,9 +46,9 @@ pub(super) async fn start(node: &Arc<Node>, server: &ManagedServer, conf: Conf) 
     let started = server.instance.start(&start_conf).await;
     node.lock_state().memory.job_failed_at = started.is_err().then(|| node.clock.now());
     started?;
-    node.lock_state().started = *server.instance.postmaster().borrow();
+    let pid = *server.instance.postmaster().borrow();
+    let restarted = node.lock_state().restart.record_start(pid);
     applied.conf = Some(conf).filter(|_| start_conf.other_upstreams.is_empty());
-    let restarted = std::mem::take(&mut node.lock_state().restarting);
     if restarted {
         node.run_hooks(HookEvent::Restart).await;
     }

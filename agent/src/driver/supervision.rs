@@ -269,7 +269,8 @@ async fn disconnect_standby(node: &Arc<Node>, server: &ManagedServer, epoch: Epo
     let restored = node.lock_state().memory.restored.is_some();
     let stopped = node
         .lock_state()
-        .receipt
+        .primary
+        .receipt()
         .filter(|receipt| receipt.epoch.next() == epoch && receipt.clean_end.is_some())
         // After a restore, the record of the clean shutdown (the fence receipt) describes the data directory that was
         // set aside.
@@ -293,7 +294,7 @@ async fn disconnect_standby(node: &Arc<Node>, server: &ManagedServer, epoch: Epo
     };
     let data_is_unusable = {
         let driver_state = node.lock_state();
-        driver_state.memory.broken || driver_state.job.is_some()
+        driver_state.memory.broken || driver_state.work.has_job()
     };
     if data_is_unusable || !matches!(observation.server, Server::Standby(_)) {
         return Release::default();

@@ -93,7 +93,7 @@ pub(super) async fn prepare(node: Arc<Node>, request: RequestId) -> Result<(), S
             .await
         }
     };
-    node.lock_state().preparation = None;
+    node.lock_state().primary.preparation = None;
     result
 }
 
@@ -104,7 +104,7 @@ impl Preparer<'_> {
             checkpointing,
             obstacle: obstacle.to_owned(),
         };
-        let before = self.node.lock_state().preparation.replace(preparation);
+        let before = self.node.lock_state().primary.preparation.replace(preparation);
         if before.is_none_or(|before| before.checkpointing != checkpointing) {
             self.node.report_now.notify_one();
         }

@@ -106,8 +106,8 @@ fn is_managed(node: &Node) -> bool {
     let driver_state = node.lock_state();
     usable
         && !suspended
-        && driver_state.job.is_none()
-        && driver_state.restored.is_none()
+        && !driver_state.work.has_job()
+        && driver_state.restore_marker().is_none()
         && !driver_state.memory.broken
 }
 

@@ -1,0 +1,38 @@
+//! The reasons that `pgctl explain` shows for this node.
+
+use agent_core::decide::node::NodeAction;
+use agent_core::reason::Reason;
+
+/// The reasons for the last decision.
+#[derive(Default)]
+pub struct Explanation {
+    reasons: Vec<Reason>,
+    /// The reasons for choosing the source of the copy in progress.
+    copy_reasons: Vec<Reason>,
+}
+
+impl Explanation {
+    pub fn reasons(&self) -> &[Reason] {
+        &self.reasons
+    }
+
+    /// Records a decision that was made while other actions were in progress.
+    pub fn record_while_busy(&mut self, reasons: &[Reason]) {
+        reasons.clone_into(&mut self.reasons);
+    }
+
+    /// Records a decision. During a copy, the reasons for choosing its source are appended.
+    pub fn record(&mut self, reasons: &[Reason], actions: &[NodeAction], has_job: bool) {
+        let is_copy =
+            |action: &NodeAction| matches!(action, NodeAction::Copy { .. } | NodeAction::Restore { .. });
+        if actions.iter().any(is_copy) {
+            reasons.clone_into(&mut self.copy_reasons);
+        }
+        reasons.clone_into(&mut self.reasons);
+        if has_job {
+            self.reasons.extend_from_slice(&self.copy_reasons);
+        } else if actions.is_empty() {
+            self.copy_reasons.clear();
+        }
+    }
+}

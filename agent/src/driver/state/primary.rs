@@ -1,0 +1,35 @@
+//! The milestones of this node's time as the primary, from its promotion until its server is fenced.
+
+use agent_core::ids::Epoch;
+use agent_core::view::{FenceReceipt, Preparation};
+
+/// What this node has done as the primary since the agent started.
+#[derive(Default)]
+pub struct PrimaryState {
+    /// The epoch for which the promotion hooks ran. Taken when the demotion hooks run.
+    pub promoted: Option<Epoch>,
+    /// The epoch in which the timeline history in the operator's WAL archive was completed.
+    pub history_archived: Option<Epoch>,
+    /// How far this primary has prepared a switchover.
+    pub preparation: Option<Preparation>,
+    receipt: Option<FenceReceipt>,
+}
+
+impl PrimaryState {
+    /// Returns the latest confirmation that this node's server has stopped.
+    pub fn receipt(&self) -> Option<FenceReceipt> {
+        self.receipt
+    }
+
+    /// Stores `receipt`, unless the stored one is newer or more informative.
+    pub fn record_receipt(&mut self, receipt: FenceReceipt) {
+        let keep_old = self.receipt.is_some_and(|old| {
+            let is_newer = (old.epoch, old.incarnation) > (receipt.epoch, receipt.incarnation);
+            // The receipt of a clean shutdown has the end of WAL, which a later receipt for the same epoch may lack.
+            is_newer || (old.epoch == receipt.epoch && old.clean_end.is_some())
+        });
+        if !keep_old {
+            self.receipt = Some(receipt);
+        }
+    }
+}

@@ -1,0 +1,23 @@
+//! The latest scan for the end of WAL during bootstrap.
+
+use agent_core::pg::{Lsn, SystemId, WalScan};
+
+/// The system identifier, last checkpoint and postmaster PID at the time of a scan. The scan describes the data
+/// directory only while they stay the same.
+pub type ScanKey = (SystemId, Lsn, Option<i32>);
+
+/// The result of the latest scan, and the state of the data directory that it describes.
+#[derive(Default)]
+pub struct LatestWalScan(Option<(ScanKey, WalScan)>);
+
+impl LatestWalScan {
+    pub fn record(&mut self, key: ScanKey, scan: WalScan) {
+        self.0 = Some((key, scan));
+    }
+
+    /// Returns the scan if it was made under `key`.
+    pub fn get(&self, key: ScanKey) -> Option<WalScan> {
+        let (scanned, scan) = self.0.as_ref()?;
+        (*scanned == key).then(|| scan.clone())
+    }
+}
