@@ -1,8 +1,9 @@
 //! Runs the actions of one decision in order, in a task outside the node loop.
 
-use super::actions::{PerformError, perform, server_of, spawn_background};
-use super::node::Node;
-use super::reinit::ReinitError;
+use super::actions::background::spawn_background;
+use super::actions::perform;
+use super::error::{PerformError, ReinitError};
+use super::node::{Node, server_of};
 use super::state::BackgroundTask;
 use agent_core::decide::node::NodeAction;
 use agent_core::time::MonoTime;

@@ -4,59 +4,29 @@
 //! disconnects its standby. The *lineage* of a data directory is the epoch whose primary's timeline history it is known
 //! to follow.
 
+pub(super) mod background;
+pub(super) mod proposals;
+pub(super) mod stop;
+
 use super::copy;
-use super::node::{ManagedServer, Node, server_conf};
+use super::error::PerformError;
+use super::node::{ManagedServer, Node, server_conf, server_of};
 use super::promote::{open_gate, promote};
-use super::reinit::{ReinitError, set_data_aside};
+use super::reinit::set_data_aside;
 use super::restore;
-use super::retry_log::{Failures, warn_if};
+use super::retry_log::warn_if;
 use super::start::start;
 use super::state::BackgroundTask;
 use crate::integrations::HookEvent;
-use crate::lease::PacketFilterError;
 use agent_core::cluster::{Command, SyncRule};
 use agent_core::decide::node::{Conf, NodeAction};
 use agent_core::ids::Epoch;
 use agent_core::view::Upstream;
-use agent_fencing::CleanShutdown;
-use agent_ports::ProposeError;
 use agent_ports::wall_time::stamp as wall;
-use agent_postgres::{PgError, StopMode};
-use std::future::Future;
+use background::{spawn_background, spawn_job};
+use proposals::{PROPOSAL_TIMEOUT, propose, record_event};
 use std::sync::Arc;
-use std::time::Duration;
-
-/// How long a shutdown may make no progress before the server is killed.
-const STOP_STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the archiver and WAL senders may make no progress after the shutdown checkpoint.
-const EXIT_STALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// The total time that the archiver and WAL senders may take while no node accepts writes.
-const URGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout of one Raft proposal.
-pub(super) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an action waits for a fence to complete.
-const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// An error from executing an action.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum PerformError {
-    #[error(transparent)]
-    Postgres(#[from] PgError),
-    #[error(
-        "could not record the state of the data directory: {0}; free disk space in the agent's state_dir"
-    )]
-    DataState(#[from] std::io::Error),
-    #[error("could not confirm that this node was chosen to run initdb: {0}")]
-    NotChosen(ProposeError),
-    #[error("the lease of epoch {0} expired before the promotion")]
-    LeaseExpired(Epoch),
-    #[error(transparent)]
-    KernelLease(#[from] PacketFilterError),
-    #[error("{0}")]
-    Restore(String),
-    #[error(transparent)]
-    Reinit(#[from] ReinitError),
-}
+use stop::{FENCE_TIMEOUT, report_kill, stop, stop_primary};
 
 /// Executes one action. Long actions are only started, and continue in the background.
 pub(super) async fn perform(
@@ -175,70 +145,6 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
     }
 }
 
-/// Starts a long job on the data directory, unless one is running. The server counts as busy until it finishes.
-fn spawn_job<F>(node: &Arc<Node>, name: &'static str, work: F)
-where
-    F: Future<Output = Result<(), PerformError>> + Send + 'static,
-{
-    if !node.lock_state().work.begin_job(name) {
-        return;
-    }
-    let node = node.clone();
-    tokio::spawn(async move {
-        tracing::info!(job = name, "job started");
-        let outcome = work.await;
-        let mut driver_state = node.lock_state();
-        driver_state.work.end_job();
-        match outcome {
-            Ok(()) => {
-                tracing::info!(job = name, "job completed");
-                driver_state.work.last_error = None;
-                driver_state.memory.job_failed_at = None;
-                driver_state.memory.jobs_failed = 0;
-            }
-            Err(error) => {
-                tracing::error!(job = name, %error, "job failed");
-                driver_state.work.last_error = Some(format!("{name}: {error}"));
-                driver_state.record_job_failure(node.clock.now());
-            }
-        }
-        drop(driver_state);
-        node.wake_loop.notify_one();
-    });
-}
-
-/// Starts a background task, unless one of the same kind is running.
-pub(super) fn spawn_background<F>(node: &Arc<Node>, kind: BackgroundTask, work: F)
-where
-    F: Future<Output = Result<(), String>> + Send + 'static,
-{
-    if !node.lock_state().work.begin_task(kind) {
-        return;
-    }
-    let node = node.clone();
-    tokio::spawn(async move {
-        let started = node.clock.now();
-        if let Err(error) = work.await {
-            let now = node.clock.now();
-            let persistent = node.lock_state().work.record_task_failure(kind, started, now);
-            let urgent = persistent || kind == BackgroundTask::Fence;
-            warn_if!(urgent, error, "could not {}; retrying", kind.action());
-            // Back off, so that a failing task is not retried in every iteration of the loop.
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        } else {
-            node.lock_state().work.record_task_success(kind);
-        }
-        node.lock_state().work.end_task(kind);
-        node.wake_loop.notify_one();
-    });
-}
-
-pub(super) fn server_of(node: &Node) -> Result<&ManagedServer, PgError> {
-    node.server.as_ref().ok_or(PgError::NotRunning {
-        action: "use the server of a witness",
-    })
-}
-
 async fn create_database(node: Arc<Node>) -> Result<(), PerformError> {
     // This agent's state may be too old to show that the database exists. A successful proposal confirms the choice
     // against the latest state.
@@ -339,145 +245,6 @@ async fn stop_diverged(
     }
     node.set_data_state(None, false).await?;
     stop(server).await
-}
-
-/// Stops a server that may not run here. If its shutdown stalls, it is killed and the stall is returned as the error.
-pub(super) async fn stop(server: &ManagedServer) -> Result<(), PerformError> {
-    let mut applied = server.operation_lock.lock().await;
-    applied.conf = None;
-    if let Err(error) = server.instance.stop(StopMode::Fast, STOP_STALL_TIMEOUT).await {
-        tracing::warn!(%error, "could not stop the server; killing its processes");
-        server.instance.abort_shutdown().await?;
-        return Err(error.into());
-    }
-    finish_shutdown(server, std::future::pending()).await
-}
-
-/// Records a stalled shutdown as an event, and as the outcome of this node's turn in a rolling restart.
-fn report_kill(node: &Arc<Node>, error: &impl std::fmt::Display) {
-    let state = node.consensus.state();
-    let restart = state
-        .restart
-        .as_ref()
-        .filter(|restart| restart.turn == Some(node.id()));
-    node.lock_state().restart.killed_for = restart.map(|restart| restart.request.clone());
-    record_event(
-        node,
-        "shutdown-stalled",
-        format!("killed the server during its shutdown: {error}"),
-    );
-}
-
-/// Waits for the processes that outlive the shutdown checkpoint. Terminates them if they stall, or once `urgent` resolves.
-async fn finish_shutdown(
-    server: &ManagedServer,
-    urgent: impl Future<Output = ()>,
-) -> Result<(), PerformError> {
-    let why = tokio::select! {
-        exited = server.instance.wait_exit(EXIT_STALL_TIMEOUT) => match exited {
-            Ok(()) => return Ok(()),
-            Err(error) => error.to_string(),
-        },
-        () = urgent => "no node accepts writes yet".to_owned(),
-    };
-    tracing::warn!(
-        why,
-        "terminating the archiver and WAL senders of the stopped server"
-    );
-    Ok(server.instance.abort_shutdown().await?)
-}
-
-pub(super) async fn stop_primary(
-    node: &Arc<Node>,
-    server: &ManagedServer,
-    epoch: Epoch,
-) -> Result<(), PerformError> {
-    node.run_hooks(HookEvent::BeforeDemotion).await;
-    node.set_write_gate(None);
-    let deadline = Duration::from_millis(node.consensus.state().settings.switchover_deadline_ms);
-    let applied = server.operation_lock.lock().await;
-    let data = server.instance.data_id().await;
-    let switchover = node.consensus.state().switchover.is_some();
-    let changes_primary = node
-        .consensus
-        .state()
-        .switchover
-        .as_ref()
-        .is_some_and(|running| running.to != running.from);
-    let stopped = if changes_primary {
-        server.instance.stop_for_switchover(deadline).await
-    } else {
-        server.instance.stop(StopMode::Fast, deadline).await
-    };
-    match stopped {
-        Ok(stopped) => {
-            let end = stopped.clean_end.map(|end| end.to_string());
-            tracing::info!(%epoch, end = end.as_deref(), "shut down the primary");
-            let clean_end = stopped.clean_end.map(|at| CleanShutdown { at, data });
-            let _ = tokio::time::timeout(FENCE_TIMEOUT, server.fencer.on_shutdown(epoch, clean_end)).await;
-            // The next primary's first commit may need this node as its standby.
-            let urgent = async {
-                loop {
-                    tokio::time::sleep(URGENT_EXIT_TIMEOUT).await;
-                    let state = node.consensus.state();
-                    if switchover && (state.epoch == epoch || state.promotion.is_none()) {
-                        break;
-                    }
-                }
-            };
-            finish_shutdown(server, urgent).await
-        }
-        Err(error) => {
-            drop(applied);
-            tracing::error!(%error, "the shutdown did not end in time; killing the server");
-            report_kill(node, &error);
-            node.lease.stop_renewing(epoch);
-            server.fencer.kill_server(epoch).await;
-            Err(error.into())
-        }
-    }
-}
-
-/// Proposes `command` repeatedly until it is committed or rejected, or Raft stops.
-pub(super) async fn propose_until_committed(node: &Arc<Node>, command: Command) -> Result<(), String> {
-    let mut failures = Failures::default();
-    loop {
-        let started = node.clock.now();
-        match node.consensus.propose(command.clone(), PROPOSAL_TIMEOUT).await {
-            Ok(_) => return Ok(()),
-            Err(ProposeError::Rejected(rejected)) => return Err(rejected.to_string()),
-            Err(error @ ProposeError::Stopped { .. }) => return Err(error.to_string()),
-            Err(error) => {
-                let persistent = failures.record(started, node.clock.now());
-                warn_if!(persistent, %error, "could not update the cluster state; retrying");
-            }
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
-
-async fn propose(node: Arc<Node>, command: Command) -> Result<(), String> {
-    node.consensus
-        .propose(command, PROPOSAL_TIMEOUT)
-        .await
-        .map(drop)
-        .map_err(|error| error.to_string())
-}
-
-/// Records a cluster event for operators, in the background.
-pub fn record_event(node: &Arc<Node>, kind: &str, text: String) {
-    let text = format!("{}: {text}", node.consensus.state().name_of(node.id()));
-    let command = Command::Note {
-        kind: kind.to_owned(),
-        text,
-        at: wall(),
-    };
-    let node = node.clone();
-    tokio::spawn(async move {
-        if let Err(error) = propose_until_committed(&node, command).await {
-            tracing::warn!(error, "could not record an event");
-        }
-    });
 }
 
 /// Restores the agent's lines in a configuration file that something else has replaced.

@@ -1,7 +1,7 @@
 //! During bootstrap, reports where this node's WAL ends, so that the coordinator can compare existing data directories
 //! to choose the first primary.
 
-use super::actions::spawn_background;
+use super::actions::background::spawn_background;
 use super::node::{ManagedServer, Node};
 use super::node_loop::MAX_REPORT_AGE;
 use super::state::BackgroundTask;

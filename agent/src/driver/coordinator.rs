@@ -10,7 +10,7 @@
 use super::node::Node;
 use super::peers::{Peers, call_with_timeout, envelope};
 use super::retry_log::warn_if;
-use super::supervision::{ReleaseOutcome, release};
+use super::supervision::release::{ReleaseOutcome, release};
 use agent_core::cluster::{Cause, ClusterState, Release, SwitchoverPhase};
 use agent_core::decide::cluster::{
     ClusterAction, CoordinatorMemory, CoordinatorView, PRIMARY_HEALTHY_RULE, REPORT_MAX_AGE, ReleaseRound,

@@ -2,8 +2,10 @@
 //!
 //! A source that fails is added to `failed_rungs`, the set of copy sources to skip.
 
-use super::actions::{PerformError, record_event, server_of, spawn_background};
-use super::node::Node;
+use super::actions::background::spawn_background;
+use super::actions::proposals::record_event;
+use super::error::PerformError;
+use super::node::{Node, server_of};
 use super::state::BackgroundTask;
 use agent_core::cluster::{ClusterState, ProcedureKind, WorkUnit};
 use agent_core::decide::node::{CopySource, RestorableBackup};
@@ -81,7 +83,7 @@ pub(super) async fn copy(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Resul
                 "{} has damaged pages; the next copy does not verify checksums: {error}",
                 from.host
             );
-            super::actions::record_event(&node, "data-damaged", text);
+            record_event(&node, "data-damaged", text);
         }
         node.lock_state().memory.failed_rungs.extend(copy_source);
         return Err(error.into());

@@ -3,7 +3,8 @@
 //! Otherwise systemd would kill the server. The cluster would have to wait for the lease to expire, and the server
 //! would need crash recovery.
 
-use super::actions::{PROPOSAL_TIMEOUT, stop_primary};
+use super::actions::proposals::PROPOSAL_TIMEOUT;
+use super::actions::stop::stop_primary;
 use super::node::{ManagedServer, Node};
 use agent_core::cluster::{ClusterState, Command, Switchover, SwitchoverPhase, choose_target};
 use agent_core::ids::{NodeId, RequestId};

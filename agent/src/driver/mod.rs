@@ -15,6 +15,7 @@ pub mod certificate;
 pub mod coordinator;
 mod copy;
 mod data_state;
+mod error;
 pub mod health_monitor;
 mod host_shutdown;
 mod local_server;
@@ -45,7 +46,7 @@ pub use announce::announce;
 pub use host_shutdown::{prepare_host_shutdown, stop_instance};
 pub use state_follower::follow_state;
 
-pub use actions::record_event;
+pub use actions::proposals::record_event;
 pub use local_server::DriverServer;
 pub use overview::{DriverOverview, Reports};
 pub(crate) use restore::resume_wal_supply;

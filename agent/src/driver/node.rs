@@ -27,7 +27,7 @@ use agent_fencing::stonith::Stonith;
 use agent_fencing::watchdog::Watchdog;
 use agent_ports::connections::Connector;
 use agent_ports::{Consensus, Restores};
-use agent_postgres::{Instance, Recovery, ServerConf};
+use agent_postgres::{Instance, PgError, Recovery, ServerConf};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -324,6 +324,13 @@ impl Node {
         }
         Ok(())
     }
+}
+
+/// Returns the local server, or fails on a witness.
+pub(super) fn server_of(node: &Node) -> Result<&ManagedServer, PgError> {
+    node.server.as_ref().ok_or(PgError::NotRunning {
+        action: "use the server of a witness",
+    })
 }
 
 /// Runs disk I/O on a blocking thread, so that only the caller waits for it.

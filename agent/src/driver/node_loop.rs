@@ -3,7 +3,8 @@
 //! It also issues fence receipts, which confirm to the other agents that the server has stopped.
 
 use super::action_task::{self, ActionTask};
-use super::actions::{restore_agent_lines, spawn_background};
+use super::actions::background::spawn_background;
+use super::actions::restore_agent_lines;
 use super::copy;
 use super::node::{ManagedServer, Node};
 use super::retry_log::warn_if;

@@ -3,8 +3,10 @@
 //! A promotion requires a valid lease and a grant: the Raft log entry that starts the epoch, names its primary and
 //! reserves its timeline. The kernel lease is the packet filter that passes client traffic only while the lease lasts.
 
-use super::actions::{PerformError, propose_until_committed, record_event, server_of, spawn_background};
-use super::node::{ManagedServer, Node, server_conf};
+use super::actions::background::spawn_background;
+use super::actions::proposals::{propose_until_committed, record_event};
+use super::error::PerformError;
+use super::node::{ManagedServer, Node, server_conf, server_of};
 use super::restore;
 use super::state::BackgroundTask;
 use crate::integrations::HookEvent;

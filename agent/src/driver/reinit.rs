@@ -2,7 +2,9 @@
 //!
 //! Every check runs before the server stops: a standby that cannot be replaced keeps serving.
 
-use super::actions::{PerformError, record_event, stop};
+use super::actions::proposals::record_event;
+use super::actions::stop::stop;
+use super::error::{PerformError, ReinitError};
 use super::node::{ManagedServer, Node};
 use super::state::ReinitRequest;
 use agent_core::cluster::{Command, ProcedureCommand};
@@ -17,27 +19,6 @@ use std::time::Duration;
 
 /// The proposal timeout is short, because the standby follows no new primary meanwhile.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
-
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ReinitError {
-    /// Repeats a recent failure, which is already in the log.
-    #[error("{0}")]
-    StillBlocked(String),
-    #[error("could not record the start of the reinitialization: {0}")]
-    NotRecorded(ProposeError),
-    #[error("cannot reinitialize the node while the primary is changing")]
-    PrimaryChanging,
-    #[error(
-        "cannot delete the data directory: it may contain commits that the primary lacks; free disk space \
-         instead, or move the directory to another volume"
-    )]
-    Diverged,
-    #[error(
-        "cannot delete the data directory: no other standby has confirmed all WAL of a writable primary; \
-         wait for one to catch up, or free disk space instead"
-    )]
-    NotReplicated,
-}
 
 async fn run_blocking_check(
     instance: &Instance,

@@ -1,7 +1,8 @@
 //! Terminates the queries that block WAL replay on a standby that a change of primary is waiting for.
 
-use super::actions::{record_event, server_of, spawn_background};
-use super::node::Node;
+use super::actions::background::spawn_background;
+use super::actions::proposals::record_event;
+use super::node::{Node, server_of};
 use super::node_loop::MAX_REPORT_AGE;
 use super::state::BackgroundTask;
 use agent_core::cluster::ClusterState;

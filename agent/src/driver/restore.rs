@@ -4,9 +4,10 @@
 //! moved back or the restored server is promoted. While the marker exists, the server starts only with its recovery
 //! target.
 
-use super::actions::{PerformError, record_event, server_of};
+use super::actions::proposals::record_event;
 use super::data_state::DataState;
-use super::node::{Node, run_blocking};
+use super::error::PerformError;
+use super::node::{Node, run_blocking, server_of};
 use super::restore_marker::{AsideCondition, RestoreMarker};
 use agent_core::cluster::{Command, RestoreCommand, RestoreTarget};
 use agent_core::decide::node::RestoredData;

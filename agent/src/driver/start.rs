@@ -1,6 +1,6 @@
 //! Starts the local server, and completes a pending restart.
 
-use super::actions::PerformError;
+use super::error::PerformError;
 use super::node::{ManagedServer, Node, startup_conf};
 use super::restore;
 use crate::integrations::HookEvent;

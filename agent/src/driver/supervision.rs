@@ -4,32 +4,25 @@
 //! to *release* the old epoch. The node then *pledges*: it records on disk that it will never support that epoch again,
 //! disconnects its standby, and reports its end of WAL. See sections 2 and 3 of `docs/safety.md`.
 
+pub(super) mod release;
+
 use super::coordinator::Coordinator;
 use super::local_server::try_settings;
-use super::node::{ManagedServer, Node, server_conf};
-use super::restore::may_report_position;
+use super::node::Node;
 use super::stonith::run_device_request;
-use crate::lease::ReleaseAnswer;
-use agent_core::cluster::Release;
-use agent_core::decide::node::Conf;
 use agent_core::ids::{Epoch, NodeId};
-use agent_core::pg::{Lsn, Position};
-use agent_core::sabotage::Rule;
-use agent_core::view::{FenceReceipt, NodeReport, Server};
+use agent_core::pg::Lsn;
+use agent_core::view::{FenceReceipt, NodeReport};
 use proto::supervision::supervision_server::Supervision;
 use proto::supervision::{
     AgedReport, BoundReply, BoundRequest, Envelope, ExplainReply, ExplainRequest, FenceReply, FenceRequest,
     Pledged, ProbeSiteReply, ProbeSiteRequest, ReleaseReply, ReleaseRequest, ReportReply, ReportRequest,
     TrySettingsReply, TrySettingsRequest, release_reply,
 };
+use release::{ReleaseOutcome, release};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tonic::{Request, Response, Status};
-
-/// How long a standby waits for WAL that the coordinator knows was sent.
-const WAL_WAIT_TIMEOUT: Duration = Duration::from_millis(1_000);
-/// How long a release waits for the server's operation lock.
-const LOCK_TIMEOUT: Duration = Duration::from_millis(2_000);
 
 /// Handles requests from other agents.
 pub struct SupervisionService {
@@ -185,133 +178,5 @@ impl Supervision for SupervisionService {
         let server = server.ok_or_else(|| Status::failed_precondition("a witness has no server"))?;
         let reply = try_settings(&server.instance, &request.settings).await;
         Ok(Response::new(reply))
-    }
-}
-
-/// A node's reply to a release request.
-pub(super) enum ReleaseOutcome {
-    /// The node has pledged. The value has its WAL position, if that is known.
-    Pledged(Release),
-    /// The node has not pledged, because its promise lasts this much longer.
-    Bound(Duration),
-}
-
-/// Pledges to `epoch` and disconnects the standby from its upstream, unless this node is still bound by a promise.
-pub(super) async fn release(
-    node: &Arc<Node>,
-    epoch: Epoch,
-    receipt: Option<FenceReceipt>,
-    wait_for: Option<Lsn>,
-) -> Result<ReleaseOutcome, String> {
-    let bound = node.lease.bound_for(epoch, receipt.as_ref());
-    if !bound.is_zero() {
-        return Ok(ReleaseOutcome::Bound(bound));
-    }
-    if let (Some(lsn), Some(server)) = (wait_for, &node.server) {
-        wait_for_wal(server, lsn).await;
-    }
-    let lease = node.lease.clone();
-    let answer = tokio::task::spawn_blocking(move || lease.release(epoch, receipt.as_ref()))
-        .await
-        .map_err(|error| error.to_string())?
-        .map_err(|error| error.to_string())?;
-    match answer {
-        ReleaseAnswer::Bound(bound) => Ok(ReleaseOutcome::Bound(bound)),
-        ReleaseAnswer::Pledged => Ok(ReleaseOutcome::Pledged(shared_position(node, epoch).await)),
-    }
-}
-
-/// Returns the result of `pledged_position`, sharing one run among concurrent requests.
-///
-/// The coordinator repeats its request more often than a busy standby can answer it. If each request disconnected the
-/// standby itself, they would queue up and time out in turn, and none would report a position.
-async fn shared_position(node: &Arc<Node>, epoch: Epoch) -> Release {
-    let Some(server) = &node.server else {
-        return Release::default();
-    };
-    let node = Arc::clone(node);
-    let work = Box::pin(async move { pledged_position(&node, epoch).await });
-    server.pledging.run(epoch, work).await.unwrap_or_default()
-}
-
-/// Returns the position, data directory ID and newest timeline that accompany a pledge.
-async fn pledged_position(node: &Arc<Node>, epoch: Epoch) -> Release {
-    let Some(server) = &node.server else {
-        return Release::default();
-    };
-    let disconnect_standby = disconnect_standby(node, server, epoch).await;
-    Release {
-        newest_timeline: server.instance.newest_timeline().await,
-        ..disconnect_standby
-    }
-}
-
-/// Waits up to [`WAL_WAIT_TIMEOUT`] for the standby to receive WAL up to `lsn`.
-async fn wait_for_wal(server: &ManagedServer, lsn: Lsn) {
-    let started = Instant::now();
-    while started.elapsed() < WAL_WAIT_TIMEOUT {
-        match server.instance.observe().await.server {
-            Server::Standby(standby) if standby.position.lsn < lsn => {}
-            _ => return,
-        }
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
-}
-
-/// The replication part of a pledge: disconnects the standby and reads its end of WAL.
-///
-/// The result has no position if the server is not running or cannot be disconnected. The node then does not count in
-/// the checks that precede a promotion.
-async fn disconnect_standby(node: &Arc<Node>, server: &ManagedServer, epoch: Epoch) -> Release {
-    if !may_report_position(node) {
-        return Release::default();
-    }
-    let restored = node.lock_state().memory.restored.is_some();
-    let stopped = node
-        .lock_state()
-        .primary
-        .receipt()
-        .filter(|receipt| receipt.epoch.next() == epoch && receipt.clean_end.is_some())
-        // After a restore, the record of the clean shutdown (the fence receipt) describes the data directory that was
-        // set aside.
-        .filter(|receipt| !restored && receipt.data.is_some());
-    if let Some(receipt) = stopped
-        && server.instance.data_id().await == receipt.data
-    {
-        return Release {
-            data: receipt.data,
-            ..Release::at(receipt.clean_end)
-        };
-    }
-    let Ok(mut applied) = tokio::time::timeout(LOCK_TIMEOUT, server.operation_lock.lock()).await else {
-        tracing::warn!("could not disconnect the standby from its upstream: another action is in progress");
-        return Release::default();
-    };
-    let observation = server.instance.observe_with_long_timeout().await;
-    let release_at = |position: Option<Position>| Release {
-        data: observation.data,
-        ..Release::at(position.filter(|_| observation.strayed.is_none()))
-    };
-    let data_is_unusable = {
-        let driver_state = node.lock_state();
-        driver_state.memory.broken || driver_state.work.has_job()
-    };
-    if data_is_unusable || !matches!(observation.server, Server::Standby(_)) {
-        return Release::default();
-    }
-    if Rule::PledgedStandbyDisconnects.is_off() {
-        return release_at(observation.position());
-    }
-    let conf = Conf::without_upstream(&node.consensus.state(), node.id());
-    applied.conf = None;
-    match server.instance.disconnect_upstream(&server_conf(&conf)).await {
-        Ok(position) => {
-            applied.conf = Some(conf);
-            release_at(Some(position))
-        }
-        Err(error) => {
-            tracing::warn!(%error, "could not disconnect the standby from its upstream");
-            Release::default()
-        }
     }
 }

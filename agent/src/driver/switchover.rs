@@ -3,8 +3,8 @@
 //! Writes stop for as long as the shutdown checkpoint and the target's replay take. The primary rehearses both while it
 //! still serves clients, and proceeds only after a rehearsal that was short enough.
 
-use super::actions::{propose_until_committed, server_of};
-use super::node::{ManagedServer, Node};
+use super::actions::proposals::propose_until_committed;
+use super::node::{ManagedServer, Node, server_of};
 use crate::integrations::PauseError;
 use agent_core::cluster::{Command, Switchover};
 use agent_core::decide::cluster::switchover_checks;

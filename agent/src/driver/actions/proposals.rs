@@ -1,0 +1,54 @@
+//! Proposes changes of the cluster state, and events for operators, on behalf of the local node.
+
+use crate::driver::node::Node;
+use crate::driver::retry_log::{Failures, warn_if};
+use agent_core::cluster::Command;
+use agent_ports::ProposeError;
+use agent_ports::wall_time::stamp as wall;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The timeout of one Raft proposal.
+pub const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Proposes `command` repeatedly until it is committed or rejected, or Raft stops.
+pub async fn propose_until_committed(node: &Arc<Node>, command: Command) -> Result<(), String> {
+    let mut failures = Failures::default();
+    loop {
+        let started = node.clock.now();
+        match node.consensus.propose(command.clone(), PROPOSAL_TIMEOUT).await {
+            Ok(_) => return Ok(()),
+            Err(ProposeError::Rejected(rejected)) => return Err(rejected.to_string()),
+            Err(error @ ProposeError::Stopped { .. }) => return Err(error.to_string()),
+            Err(error) => {
+                let persistent = failures.record(started, node.clock.now());
+                warn_if!(persistent, %error, "could not update the cluster state; retrying");
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+pub(super) async fn propose(node: Arc<Node>, command: Command) -> Result<(), String> {
+    node.consensus
+        .propose(command, PROPOSAL_TIMEOUT)
+        .await
+        .map(drop)
+        .map_err(|error| error.to_string())
+}
+
+/// Records a cluster event for operators, in the background.
+pub fn record_event(node: &Arc<Node>, kind: &str, text: String) {
+    let text = format!("{}: {text}", node.consensus.state().name_of(node.id()));
+    let command = Command::Note {
+        kind: kind.to_owned(),
+        text,
+        at: wall(),
+    };
+    let node = node.clone();
+    tokio::spawn(async move {
+        if let Err(error) = propose_until_committed(&node, command).await {
+            tracing::warn!(error, "could not record an event");
+        }
+    });
+}

@@ -1,0 +1,118 @@
+//! Stops the local server, and kills it if its shutdown stalls.
+
+use super::proposals::record_event;
+use crate::driver::error::PerformError;
+use crate::driver::node::{ManagedServer, Node};
+use crate::integrations::HookEvent;
+use agent_core::ids::Epoch;
+use agent_fencing::CleanShutdown;
+use agent_postgres::StopMode;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a shutdown may make no progress before the server is killed.
+const STOP_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the archiver and WAL senders may make no progress after the shutdown checkpoint.
+const EXIT_STALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// The total time that the archiver and WAL senders may take while no node accepts writes.
+const URGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an action waits for a fence to complete.
+pub(super) const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Stops a server that may not run here. If its shutdown stalls, it is killed and the stall is returned as the error.
+pub async fn stop(server: &ManagedServer) -> Result<(), PerformError> {
+    let mut applied = server.operation_lock.lock().await;
+    applied.conf = None;
+    if let Err(error) = server.instance.stop(StopMode::Fast, STOP_STALL_TIMEOUT).await {
+        tracing::warn!(%error, "could not stop the server; killing its processes");
+        server.instance.abort_shutdown().await?;
+        return Err(error.into());
+    }
+    finish_shutdown(server, std::future::pending()).await
+}
+
+/// Records a stalled shutdown as an event, and as the outcome of this node's turn in a rolling restart.
+pub(super) fn report_kill(node: &Arc<Node>, error: &impl std::fmt::Display) {
+    let state = node.consensus.state();
+    let restart = state
+        .restart
+        .as_ref()
+        .filter(|restart| restart.turn == Some(node.id()));
+    node.lock_state().restart.killed_for = restart.map(|restart| restart.request.clone());
+    record_event(
+        node,
+        "shutdown-stalled",
+        format!("killed the server during its shutdown: {error}"),
+    );
+}
+
+/// Waits for the processes that outlive the shutdown checkpoint. Terminates them if they stall, or once `urgent` resolves.
+async fn finish_shutdown(
+    server: &ManagedServer,
+    urgent: impl Future<Output = ()>,
+) -> Result<(), PerformError> {
+    let why = tokio::select! {
+        exited = server.instance.wait_exit(EXIT_STALL_TIMEOUT) => match exited {
+            Ok(()) => return Ok(()),
+            Err(error) => error.to_string(),
+        },
+        () = urgent => "no node accepts writes yet".to_owned(),
+    };
+    tracing::warn!(
+        why,
+        "terminating the archiver and WAL senders of the stopped server"
+    );
+    Ok(server.instance.abort_shutdown().await?)
+}
+
+/// Shuts down the primary of `epoch`, and has the fencer confirm that it has stopped.
+pub async fn stop_primary(
+    node: &Arc<Node>,
+    server: &ManagedServer,
+    epoch: Epoch,
+) -> Result<(), PerformError> {
+    node.run_hooks(HookEvent::BeforeDemotion).await;
+    node.set_write_gate(None);
+    let deadline = Duration::from_millis(node.consensus.state().settings.switchover_deadline_ms);
+    let applied = server.operation_lock.lock().await;
+    let data = server.instance.data_id().await;
+    let switchover = node.consensus.state().switchover.is_some();
+    let changes_primary = node
+        .consensus
+        .state()
+        .switchover
+        .as_ref()
+        .is_some_and(|running| running.to != running.from);
+    let stopped = if changes_primary {
+        server.instance.stop_for_switchover(deadline).await
+    } else {
+        server.instance.stop(StopMode::Fast, deadline).await
+    };
+    match stopped {
+        Ok(stopped) => {
+            let end = stopped.clean_end.map(|end| end.to_string());
+            tracing::info!(%epoch, end = end.as_deref(), "shut down the primary");
+            let clean_end = stopped.clean_end.map(|at| CleanShutdown { at, data });
+            let _ = tokio::time::timeout(FENCE_TIMEOUT, server.fencer.on_shutdown(epoch, clean_end)).await;
+            // The next primary's first commit may need this node as its standby.
+            let urgent = async {
+                loop {
+                    tokio::time::sleep(URGENT_EXIT_TIMEOUT).await;
+                    let state = node.consensus.state();
+                    if switchover && (state.epoch == epoch || state.promotion.is_none()) {
+                        break;
+                    }
+                }
+            };
+            finish_shutdown(server, urgent).await
+        }
+        Err(error) => {
+            drop(applied);
+            tracing::error!(%error, "the shutdown did not end in time; killing the server");
+            report_kill(node, &error);
+            node.lease.stop_renewing(epoch);
+            server.fencer.kill_server(epoch).await;
+            Err(error.into())
+        }
+    }
+}

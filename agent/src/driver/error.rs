@@ -1,0 +1,52 @@
+//! The errors of the driver's actions and background tasks.
+//!
+//! None of them is retried in place. The node loop observes the server again, and the next decision determines whether
+//! the work is repeated.
+
+use crate::lease::PacketFilterError;
+use agent_core::ids::Epoch;
+use agent_ports::ProposeError;
+use agent_postgres::PgError;
+
+/// An error from executing an action.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PerformError {
+    #[error(transparent)]
+    Postgres(#[from] PgError),
+    #[error(
+        "could not record the state of the data directory: {0}; free disk space in the agent's state_dir"
+    )]
+    DataState(#[from] std::io::Error),
+    #[error("could not confirm that this node was chosen to run initdb: {0}")]
+    NotChosen(ProposeError),
+    #[error("the lease of epoch {0} expired before the promotion")]
+    LeaseExpired(Epoch),
+    #[error(transparent)]
+    KernelLease(#[from] PacketFilterError),
+    #[error("{0}")]
+    Restore(String),
+    #[error(transparent)]
+    Reinit(#[from] ReinitError),
+}
+
+/// The reason why a standby was not reinitialized.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReinitError {
+    /// Repeats a recent failure, which is already in the log.
+    #[error("{0}")]
+    StillBlocked(String),
+    #[error("could not record the start of the reinitialization: {0}")]
+    NotRecorded(ProposeError),
+    #[error("cannot reinitialize the node while the primary is changing")]
+    PrimaryChanging,
+    #[error(
+        "cannot delete the data directory: it may contain commits that the primary lacks; free disk space \
+         instead, or move the directory to another volume"
+    )]
+    Diverged,
+    #[error(
+        "cannot delete the data directory: no other standby has confirmed all WAL of a writable primary; \
+         wait for one to catch up, or free disk space instead"
+    )]
+    NotReplicated,
+}
