@@ -113,10 +113,9 @@ async fn run_actions(node: Arc<Node>, rule: String, actions: Vec<NodeAction>) ->
 pub(super) fn fence_now(node: &Arc<Node>, actions: Vec<NodeAction>) {
     let task_node = node.clone();
     spawn_background(node, BackgroundTask::Fence, async move {
-        let server = server_of(&task_node).map_err(|error| error.to_string())?;
+        let server = server_of(&task_node)?;
         for action in actions {
-            let result = perform(&task_node, server, action).await;
-            result.map_err(|error| error.to_string())?;
+            perform(&task_node, server, action).await?;
         }
         Ok(())
     });

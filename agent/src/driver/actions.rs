@@ -9,7 +9,7 @@ pub(super) mod proposals;
 pub(super) mod stop;
 
 use super::copy;
-use super::error::PerformError;
+use super::error::{PerformError, TaskError};
 use super::node::{ManagedServer, Node, server_conf, server_of};
 use super::promote::{open_gate, promote};
 use super::reinit::set_data_aside;
@@ -248,8 +248,8 @@ async fn stop_diverged(
 }
 
 /// Restores the agent's lines in a configuration file that something else has replaced.
-pub(super) async fn restore_agent_lines(node: Arc<Node>) -> Result<(), String> {
-    let server = server_of(&node).map_err(|error| error.to_string())?;
+pub(super) async fn restore_agent_lines(node: Arc<Node>) -> Result<(), TaskError> {
+    let server = server_of(&node)?;
     let Some(file) = server.instance.overwritten_file().await else {
         return Ok(());
     };
@@ -258,11 +258,7 @@ pub(super) async fn restore_agent_lines(node: Arc<Node>) -> Result<(), String> {
     };
     applied.conf = None;
     let conf = server_conf(&Conf::without_upstream(&node.consensus.state(), node.id()));
-    server
-        .instance
-        .restore_agent_lines(conf)
-        .await
-        .map_err(|error| error.to_string())?;
+    server.instance.restore_agent_lines(conf).await?;
     tracing::warn!(
         file,
         "restored the agent's lines in a configuration file that was replaced"
@@ -277,22 +273,14 @@ pub(super) async fn restore_agent_lines(node: Arc<Node>) -> Result<(), String> {
 
 /// Records the current WAL flush position as the marker of a synchronous set change. The change completes when the new
 /// standbys have confirmed it. `from_zero` means that the previous rule required no standby.
-async fn mark_sync(node: Arc<Node>, rule: SyncRule, from_zero: bool) -> Result<(), String> {
-    let server = server_of(&node).map_err(|error| error.to_string())?;
+async fn mark_sync(node: Arc<Node>, rule: SyncRule, from_zero: bool) -> Result<(), TaskError> {
+    let server = server_of(&node)?;
     if from_zero {
         // The checkpointer is what tells backends to wait for standbys, and it reloads its configuration before each
         // checkpoint. A checkpoint requested now therefore proves that it has the new rule.
-        server
-            .instance
-            .checkpoint()
-            .await
-            .map_err(|error| error.to_string())?;
+        server.instance.checkpoint().await?;
     }
-    let lsn = server
-        .instance
-        .current_wal_flush()
-        .await
-        .map_err(|error| error.to_string())?;
+    let lsn = server.instance.current_wal_flush().await?;
     node.lock_state().memory.sync_mark = Some((rule, lsn));
     Ok(())
 }

@@ -8,9 +8,9 @@
 //!   it will never support that epoch again.
 
 use super::node::Node;
-use super::peers::{Peers, call_with_timeout, envelope};
+use super::peers::{PeerError, Peers, call_with_timeout, envelope};
 use super::retry_log::warn_if;
-use super::supervision::release::{ReleaseOutcome, release};
+use super::supervision::release::{ReleaseError, ReleaseOutcome, release};
 use agent_core::cluster::{Cause, ClusterState, Release, SwitchoverPhase};
 use agent_core::decide::cluster::{
     ClusterAction, CoordinatorMemory, CoordinatorView, PRIMARY_HEALTHY_RULE, REPORT_MAX_AGE, ReleaseRound,
@@ -304,7 +304,7 @@ impl Coordinator {
         };
         let reply = call_with_timeout(BOUND_TIMEOUT, client.bound(request)).await;
         let reply = reply.inspect_err(|error| {
-            tracing::debug!(%node, error, "could not query the remaining time of the voter's promise");
+            tracing::debug!(%node, error = error.to_string(), "could not query the remaining time of the voter's promise");
         });
         let bound = Duration::from_nanos(reply.ok()?.bound_ns);
         self.record_promise(node, next, bound);
@@ -368,12 +368,11 @@ impl Coordinator {
         epoch: Epoch,
         receipt: Option<FenceReceipt>,
         wait_for: Option<Lsn>,
-    ) -> Result<ReleaseOutcome, String> {
+    ) -> Result<ReleaseOutcome, ReleaseError> {
         if node == self.node.id() {
             return release(&self.node, epoch, receipt, wait_for).await;
         }
-        let client = self.peers.client(state, node);
-        let mut client = client.ok_or_else(|| format!("the address of node {node} is unknown"))?;
+        let mut client = self.peers.client(state, node).ok_or(PeerError::UnknownAddress)?;
         let request = ReleaseRequest {
             envelope: Some(envelope(state, self.node.id(), node)),
             epoch: epoch.0,
@@ -396,12 +395,12 @@ impl Coordinator {
             Some(release_reply::Answer::BoundNs(bound)) => {
                 Ok(ReleaseOutcome::Bound(Duration::from_nanos(bound)))
             }
-            Some(release_reply::Answer::Failed(error)) => Err(error),
-            None => Err("empty response".to_owned()),
+            Some(release_reply::Answer::Failed(message)) => Err(PeerError::Reported(message).into()),
+            None => Err(PeerError::EmptyReply.into()),
         }
     }
 
-    fn record_release(&self, node: NodeId, epoch: Epoch, answer: Result<ReleaseOutcome, String>) {
+    fn record_release(&self, node: NodeId, epoch: Epoch, answer: Result<ReleaseOutcome, ReleaseError>) {
         let mut inner = self.lock_inner();
         let Some(round) = inner.memory.round.as_mut().filter(|round| round.epoch == epoch) else {
             return;
@@ -414,7 +413,9 @@ impl Coordinator {
             Ok(ReleaseOutcome::Bound(bound)) => {
                 tracing::debug!(%node, ?bound, "voter is still bound by its promise")
             }
-            Err(error) => tracing::debug!(%node, error, "could not obtain a pledge from the voter"),
+            Err(error) => {
+                tracing::debug!(%node, error = error.to_string(), "could not obtain a pledge from the voter")
+            }
         }
         drop(inner);
         self.node.reports.notify_watchers();

@@ -25,6 +25,12 @@ pub(super) enum PerformError {
     KernelLease(#[from] PacketFilterError),
     #[error("{0}")]
     Restore(String),
+    #[error("a repository is missing")]
+    NoRepository,
+    #[error("the cluster's system identifier is missing")]
+    NoSystemId,
+    #[error(transparent)]
+    Interrupted(#[from] tokio::task::JoinError),
     #[error(transparent)]
     Reinit(#[from] ReinitError),
 }
@@ -49,4 +55,21 @@ pub(super) enum ReinitError {
          wait for one to catch up, or free disk space instead"
     )]
     NotReplicated,
+}
+
+/// The reason why a background task failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TaskError {
+    #[error(transparent)]
+    Postgres(#[from] PgError),
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+    #[error(transparent)]
+    KernelLease(#[from] PacketFilterError),
+    #[error(transparent)]
+    Action(#[from] PerformError),
+    #[error(transparent)]
+    DataState(std::io::Error),
+    #[error("the lease of epoch {0} expired before its first commit was acknowledged")]
+    LeaseExpired(Epoch),
 }

@@ -6,9 +6,10 @@
 use super::actions::proposals::PROPOSAL_TIMEOUT;
 use super::actions::stop::stop_primary;
 use super::node::{ManagedServer, Node};
-use agent_core::cluster::{ClusterState, Command, Switchover, SwitchoverPhase, choose_target};
+use agent_core::cluster::{ClusterState, Command, Switchover, SwitchoverPhase, TargetError, choose_target};
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::view::Server;
+use agent_ports::ProposeError;
 use agent_ports::wall_time::stamp as wall;
 use agent_postgres::{Instance, StopMode};
 use std::sync::Arc;
@@ -22,6 +23,26 @@ const GRANT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the switchover is checked between state changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The reason why the primary shuts down without a completed switchover.
+#[derive(Debug, thiserror::Error)]
+enum NoSwitchover {
+    #[error("automation is paused")]
+    Paused,
+    #[error("{}", .0.detail)]
+    NoTarget(TargetError),
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+    /// The switchover ended without a change of primary. `outcome` is the message in the cluster state.
+    #[error("{outcome}")]
+    Ended { outcome: String },
+    #[error("standby \"{name}\" is no longer streaming")]
+    TargetLost { name: String },
+    #[error("the server has stopped, but no new primary has been chosen yet")]
+    NoNewPrimary,
+    #[error("Raft has stopped on this node")]
+    RaftStopped,
+}
+
 /// Returns once the local server has stopped. It is not started again.
 pub async fn prepare_host_shutdown(node: &Arc<Node>) {
     let Some(server) = &node.server else { return };
@@ -29,7 +50,10 @@ pub async fn prepare_host_shutdown(node: &Arc<Node>) {
     if is_holder(&node.consensus.state(), me) {
         match switch_over(node, server).await {
             Ok(to) => tracing::info!(%to, "switchover completed"),
-            Err(why) => tracing::info!(why, "shutting down the primary without a switchover"),
+            Err(why) => tracing::info!(
+                why = why.to_string(),
+                "shutting down the primary without a switchover"
+            ),
         }
     }
     let state = node.consensus.state();
@@ -68,11 +92,11 @@ fn is_holder(state: &ClusterState, me: NodeId) -> bool {
 }
 
 /// Switches over to another node, if one is eligible now. Returns that node.
-async fn switch_over(node: &Arc<Node>, server: &ManagedServer) -> Result<NodeId, String> {
+async fn switch_over(node: &Arc<Node>, server: &ManagedServer) -> Result<NodeId, NoSwitchover> {
     let me = node.id();
     let state = node.consensus.state();
     if state.pause.is_some() {
-        return Err("automation is paused".to_owned());
+        return Err(NoSwitchover::Paused);
     }
     let (request, to) = match &state.switchover {
         Some(running) => (running.request.clone(), running.to),
@@ -94,7 +118,9 @@ async fn switch_over(node: &Arc<Node>, server: &ManagedServer) -> Result<NodeId,
             .as_ref()
             .filter(|last| last.request == request)
         {
-            return Err(last.message.clone());
+            return Err(NoSwitchover::Ended {
+                outcome: last.message.clone(),
+            });
         }
         let preparing = state
             .switchover
@@ -102,27 +128,26 @@ async fn switch_over(node: &Arc<Node>, server: &ManagedServer) -> Result<NodeId,
             .is_some_and(|running| running.phase == SwitchoverPhase::Preparing);
         if preparing && has_lost_standby(node, &state, to) {
             // The target's host may be shutting down too, for example if the whole cluster is.
-            return Err(format!(
-                "standby \"{}\" is no longer streaming",
-                state.name_of(to)
-            ));
+            return Err(NoSwitchover::TargetLost {
+                name: state.name_of(to),
+            });
         }
         if server.instance.postmaster().borrow().is_none()
             && stopped_at.get_or_insert_with(Instant::now).elapsed() > GRANT_TIMEOUT
         {
-            return Err("the server has stopped, but no new primary has been chosen yet".to_owned());
+            return Err(NoSwitchover::NoNewPrimary);
         }
         tokio::select! {
-            changed = states.changed() => changed.map_err(|_| "Raft has stopped on this node".to_owned())?,
+            changed = states.changed() => changed.map_err(|_| NoSwitchover::RaftStopped)?,
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
 }
 
 /// Proposes a switchover. Returns its request ID and target.
-async fn request_switchover(node: &Node, state: &ClusterState) -> Result<(RequestId, NodeId), String> {
+async fn request_switchover(node: &Node, state: &ClusterState) -> Result<(RequestId, NodeId), NoSwitchover> {
     let age = |member| node.reports.age(member);
-    let to = choose_target(state, &node.reports.view(), age).map_err(|blocker| blocker.detail)?;
+    let to = choose_target(state, &node.reports.view(), age).map_err(NoSwitchover::NoTarget)?;
     let request = RequestId(format!(
         "{}-{}-e{}-{}",
         Switchover::MACHINE_STOPS,
@@ -135,8 +160,7 @@ async fn request_switchover(node: &Node, state: &ClusterState) -> Result<(Reques
         to,
         at: wall(),
     };
-    let proposed = node.consensus.propose(command, PROPOSAL_TIMEOUT).await;
-    proposed.map_err(|error| error.to_string())?;
+    node.consensus.propose(command, PROPOSAL_TIMEOUT).await?;
     Ok((request, to))
 }
 

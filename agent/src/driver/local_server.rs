@@ -2,7 +2,7 @@
 //! probes. The node loop performs the resulting copies and starts.
 
 use super::node::Node;
-use super::peers::{Peers, call_with_timeout, envelope};
+use super::peers::{PeerError, Peers, call_with_timeout, envelope};
 use super::reinit::check_volumes;
 use super::state::ReinitRequest;
 use agent_core::cluster::{ProcedureKind, ServerSettings, SourceSite};
@@ -55,20 +55,21 @@ impl DriverServer {
         }
     }
 
-    async fn validate_on_peer(&self, node: NodeId, settings: &ServerSettings) -> Result<Vec<String>, String> {
+    async fn validate_on_peer(
+        &self,
+        node: NodeId,
+        settings: &ServerSettings,
+    ) -> Result<Vec<String>, PeerError> {
         let state = self.node.consensus.state();
-        let mut client = self
-            .peers
-            .client(&state, node)
-            .ok_or("the node's address is unknown")?;
+        let mut client = self.peers.client(&state, node).ok_or(PeerError::UnknownAddress)?;
         let request = TrySettingsRequest {
             envelope: Some(envelope(&state, self.node.id(), node)),
-            settings: serde_json::to_vec(settings).map_err(|error| error.to_string())?,
+            settings: serde_json::to_vec(settings)?,
         };
         let reply = call_with_timeout(VALIDATION_TIMEOUT, client.try_settings(request)).await?;
         match reply.error.is_empty() {
             true => Ok(reply.refused),
-            false => Err(reply.error),
+            false => Err(PeerError::Reported(reply.error)),
         }
     }
 }

@@ -6,6 +6,7 @@ use super::action_task::{self, ActionTask};
 use super::actions::background::spawn_background;
 use super::actions::restore_agent_lines;
 use super::copy;
+use super::error::TaskError;
 use super::node::{ManagedServer, Node};
 use super::retry_log::warn_if;
 use super::state::BackgroundTask;
@@ -224,11 +225,13 @@ fn decide_and_start(
     let outdated = matches!(pg.server, Server::Standby(_)) && server.instance.limits_have_changed();
     let applied = server.operation_lock.try_lock();
     let applied = applied.map(|applied| applied.conf.clone().filter(|_| !outdated));
+    // Outside actions and jobs, the lock's only user is a pledge, which disconnects the standby from the old primary
+    // before a failover.
+    let is_pledging = doing.is_none() && applied.is_err() && !busy;
     let (doing, conf) = match (doing, applied) {
         (Some(doing), _) => (Some(doing), None),
         (None, Ok(conf)) => (None, conf),
         (None, Err(_)) if busy => (None, None),
-        // The lock's only other user is a pledge, which disconnects the standby from the old primary before a failover.
         (None, Err(_)) => (Some("a pledge"), None),
     };
     let decision = {
@@ -254,11 +257,7 @@ fn decide_and_start(
             );
             action_task::fence_now(node, decision.actions);
         }
-        return if doing == "a pledge" {
-            BUSY_INTERVAL
-        } else {
-            IDLE_INTERVAL
-        };
+        return if is_pledging { BUSY_INTERVAL } else { IDLE_INTERVAL };
     }
     let now = node.clock.now();
     let mut sleep = match &decision.wake_at {
@@ -369,10 +368,7 @@ fn update_memory(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
         // A failure is retried. Until it succeeds, a restart would merely wait for a primary.
         let task_node = node.clone();
         spawn_background(node, BackgroundTask::MarkConsistent, async move {
-            task_node
-                .mark_consistent()
-                .await
-                .map_err(|error| error.to_string())
+            task_node.mark_consistent().await.map_err(TaskError::DataState)
         });
         driver_state = node.lock_state();
     }
@@ -431,10 +427,7 @@ fn maintain_slots(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState
     let holder = holder.and_then(|holder| reports.fresh(holder, node.clock.now(), MAX_REPORT_AGE));
     let external_slots = holder.and_then(|report| report.pg.as_ref()?.outside_slots.clone());
     spawn_background(node, BackgroundTask::Slots, async move {
-        instance
-            .maintain_slots(&wanted, external_slots.as_ref())
-            .await
-            .map_err(|error| error.to_string())
+        Ok(instance.maintain_slots(&wanted, external_slots.as_ref()).await?)
     });
     let primary = state.holder.filter(|holder| *holder != node.id());
     let primary = primary.and_then(|holder| Some((holder, state.replication_address(holder)?)));
@@ -451,8 +444,7 @@ fn maintain_slots(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState
         };
         let instance = server.instance.clone();
         spawn_background(node, BackgroundTask::LogicalSlots, async move {
-            let result = instance.synchronize_logical_slots(&primary).await;
-            result.map_err(|error| error.to_string())
+            Ok(instance.synchronize_logical_slots(&primary).await?)
         });
     }
 }

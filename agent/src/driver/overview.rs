@@ -134,7 +134,7 @@ impl DriverOverview {
         };
         let reply = call_with_timeout(EXPLAIN_TIMEOUT, client.explain(request))
             .await
-            .map_err(no_leader)?;
+            .map_err(|error| no_leader(error.to_string()))?;
         if !reply.leads {
             return Err(no_leader(format!(
                 "node \"{}\" is no longer the Raft leader",

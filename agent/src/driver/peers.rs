@@ -11,6 +11,25 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 
+/// The reason why a request to another agent had no result.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PeerError {
+    #[error("the node's address is unknown")]
+    UnknownAddress,
+    #[error("{}", .0.message())]
+    Status(tonic::Status),
+    #[error("no response within {}", HumanDuration(*.0))]
+    TimedOut(Duration),
+    /// A JSON field of the request or the reply is invalid.
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("empty response")]
+    EmptyReply,
+    /// The other agent replied with this error message.
+    #[error("{0}")]
+    Reported(String),
+}
+
 /// A cache of one connection to each agent.
 pub(super) struct Peers {
     connector: Connector,
@@ -68,10 +87,10 @@ pub(super) fn envelope(state: &ClusterState, from: NodeId, to: NodeId) -> Envelo
 pub(super) async fn call_with_timeout<T>(
     deadline: Duration,
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-) -> Result<T, String> {
+) -> Result<T, PeerError> {
     match tokio::time::timeout(deadline, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err(format!("no response within {}", HumanDuration(deadline))),
+        Ok(Err(status)) => Err(PeerError::Status(status)),
+        Err(_) => Err(PeerError::TimedOut(deadline)),
     }
 }

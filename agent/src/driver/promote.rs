@@ -5,7 +5,7 @@
 
 use super::actions::background::spawn_background;
 use super::actions::proposals::{propose_until_committed, record_event};
-use super::error::PerformError;
+use super::error::{PerformError, TaskError};
 use super::node::{ManagedServer, Node, server_conf, server_of};
 use super::restore;
 use super::state::BackgroundTask;
@@ -148,8 +148,7 @@ pub(super) fn archive_history(node: &Arc<Node>, server: &ManagedServer, state: &
     let first = first.map_or(current, |position| position.timeline);
     let (instance, task_node) = (server.instance.clone(), node.clone());
     spawn_background(node, BackgroundTask::ArchiveHistory, async move {
-        let archived = instance.archive_history_files(first, current).await;
-        archived.map_err(|error| error.to_string())?;
+        instance.archive_history_files(first, current).await?;
         task_node.lock_state().primary.history_archived = Some(epoch);
         Ok(())
     });
@@ -166,8 +165,8 @@ async fn set_passwords_if_slow(server: &ManagedServer) -> Infallible {
 }
 
 /// Makes the first commit of `epoch` and, once it is acknowledged, starts accepting writes ("opens the write gate").
-pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), String> {
-    let server = server_of(&node).map_err(|error| error.to_string())?;
+pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), TaskError> {
+    let server = server_of(&node)?;
     let state = node.consensus.state();
     let is_bootstrap = state
         .history
@@ -175,27 +174,20 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), Strin
         .is_some_and(|record| matches!(record.cause, Cause::Creation | Cause::Adoption));
     if is_bootstrap {
         // An adopted server skips the promotion, which is what normally opens the kernel lease.
-        let admitted = node.lease.open_kernel_lease().await;
-        admitted.map_err(|error| error.to_string())?;
+        node.lease.open_kernel_lease().await?;
     }
     // After an agent restart the roles exist, and a catalog lock could block this login.
     let needs_roles = is_bootstrap && state.promotion.is_none();
     if needs_roles {
-        server
-            .instance
-            .ensure_roles()
-            .await
-            .map_err(|error| error.to_string())?;
+        server.instance.ensure_roles().await?;
     }
     let lsn = tokio::select! {
-        written = server.instance.write_epoch_row(epoch, FIRST_COMMIT_TIMEOUT) => written.map_err(|error| error.to_string())?,
+        written = server.instance.write_epoch_row(epoch, FIRST_COMMIT_TIMEOUT) => written?,
         never = set_passwords_if_slow(server) => match never {},
     };
     let lease = node.lease.status();
     if !(lease.epoch == epoch && lease.valid()) {
-        return Err(format!(
-            "the lease of epoch {epoch} expired before its first commit was acknowledged"
-        ));
+        return Err(TaskError::LeaseExpired(epoch));
     }
     node.set_write_gate(Some(epoch));
     node.lock_state().primary.promoted = Some(epoch);
@@ -218,9 +210,5 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), Strin
         }
     }
     // `pg_rewind` compares control files, and this one records the new timeline only after a checkpoint.
-    server
-        .instance
-        .checkpoint()
-        .await
-        .map_err(|error| error.to_string())
+    Ok(server.instance.checkpoint().await?)
 }

@@ -2,6 +2,7 @@
 
 use super::actions::background::spawn_background;
 use super::actions::proposals::record_event;
+use super::error::TaskError;
 use super::node::{Node, server_of};
 use super::node_loop::MAX_REPORT_AGE;
 use super::state::BackgroundTask;
@@ -33,8 +34,8 @@ pub(super) fn resolve(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation
     }
 }
 
-async fn unblock(node: Arc<Node>) -> Result<(), String> {
-    let server = server_of(&node).map_err(|error| error.to_string())?;
+async fn unblock(node: Arc<Node>) -> Result<(), TaskError> {
+    let server = server_of(&node)?;
     let current = || {
         let pg = node.observed.borrow().as_ref()?.1.clone();
         urgency(&node, &node.consensus.state(), &pg)

@@ -2,7 +2,7 @@
 //! reply contains the other nodes' reports.
 
 use super::node::Node;
-use super::peers::{Peers, call_with_timeout, envelope};
+use super::peers::{PeerError, Peers, call_with_timeout, envelope};
 use agent_core::cluster::FEATURE_LEVEL;
 use agent_core::ids::NodeId;
 use agent_core::view::{
@@ -120,7 +120,10 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     loop {
         let next = tokio::time::Instant::now() + MIN_REPORT_INTERVAL;
         if let Err(error) = send(&node, &peers).await {
-            tracing::debug!(error, "could not send the node report to the coordinator");
+            tracing::debug!(
+                error = error.to_string(),
+                "could not send the node report to the coordinator"
+            );
         }
         tokio::select! {
             () = tokio::time::sleep(REPORT_INTERVAL) => {}
@@ -132,7 +135,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-async fn send(node: &Arc<Node>, peers: &Peers) -> Result<(), String> {
+async fn send(node: &Arc<Node>, peers: &Peers) -> Result<(), PeerError> {
     let own_report = report(node);
     node.reports.record(own_report.clone(), Duration::ZERO);
     let state = node.consensus.state();
@@ -140,15 +143,14 @@ async fn send(node: &Arc<Node>, peers: &Peers) -> Result<(), String> {
     let Some(leader) = node.consensus.raft_leader().filter(|leader| *leader != node.id()) else {
         return Ok(());
     };
-    let client = peers.client(&state, leader);
-    let mut client = client.ok_or_else(|| format!("the address of node {leader} is unknown"))?;
+    let mut client = peers.client(&state, leader).ok_or(PeerError::UnknownAddress)?;
     let request = ReportRequest {
         envelope: Some(envelope(&state, node.id(), leader)),
-        report: serde_json::to_vec(&own_report).map_err(|error| error.to_string())?,
+        report: serde_json::to_vec(&own_report)?,
     };
     let reply = call_with_timeout(REPORT_TIMEOUT, client.report(request)).await?;
     for AgedReport { age_ms, report } in reply.reports {
-        let report: NodeReport = serde_json::from_slice(&report).map_err(|error| error.to_string())?;
+        let report: NodeReport = serde_json::from_slice(&report)?;
         if report.node != node.id() && report.node != NodeId(0) {
             node.reports.record(report, Duration::from_millis(age_ms));
         }

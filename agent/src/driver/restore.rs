@@ -114,13 +114,8 @@ async fn try_restore(
     resumes: bool,
 ) -> Result<(), PerformError> {
     let server = server_of(node)?;
-    let missing = |what: &str| PerformError::Restore(format!("{what} is missing"));
-    let restores = node.restores.get().ok_or_else(|| missing("a repository"))?;
-    let system_id = node
-        .consensus
-        .state()
-        .system_id
-        .ok_or_else(|| missing("the cluster's system identifier"))?;
+    let restores = node.restores.get().ok_or(PerformError::NoRepository)?;
+    let system_id = node.consensus.state().system_id.ok_or(PerformError::NoSystemId)?;
     let major = server.instance.version_num() / 10_000;
     server.instance.check_movable()?;
     let mut applied = server.operation_lock.lock().await;
@@ -187,9 +182,7 @@ async fn try_restore(
 }
 
 async fn blocking(work: impl FnOnce() -> Result<(), PgError> + Send + 'static) -> Result<(), PerformError> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| PerformError::Restore(error.to_string()))??;
-    Ok(())
+    Ok(tokio::task::spawn_blocking(work).await??)
 }
 
 /// Replaces the restored data directory with the old one.

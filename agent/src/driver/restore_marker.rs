@@ -39,6 +39,17 @@ impl AsideCondition {
     }
 }
 
+/// The reason why the marker file could not be read.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum MarkerError {
+    #[error("could not read file \"{}\": {source}", path.display())]
+    Io { path: PathBuf, source: io::Error },
+    #[error("file \"{}\" is corrupt", .0.display())]
+    Corrupt(PathBuf),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
+
 /// The location of the marker file.
 #[derive(Debug, Clone)]
 pub(super) struct RestoreMarkerFile {
@@ -53,23 +64,21 @@ impl RestoreMarkerFile {
     }
 
     /// Reads the marker, if there is one. After an error, it is unknown whether the data directory holds restored data.
-    pub(super) fn load(&self) -> Result<Option<RestoreMarker>, String> {
+    pub(super) fn load(&self) -> Result<Option<RestoreMarker>, MarkerError> {
         let bytes = match fs::read(&self.path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => {
-                return Err(format!(
-                    "could not read file \"{}\": {error}",
-                    self.path.display()
-                ));
+            Err(source) => {
+                return Err(MarkerError::Io {
+                    path: self.path.clone(),
+                    source,
+                });
             }
         };
         let Checksummed::Valid(text) = checksummed::decode(&bytes) else {
-            return Err(format!("file \"{}\" is corrupt", self.path.display()));
+            return Err(MarkerError::Corrupt(self.path.clone()));
         };
-        serde_json::from_str(text)
-            .map(Some)
-            .map_err(|error| error.to_string())
+        Ok(Some(serde_json::from_str(text)?))
     }
 
     pub(super) fn store(&self, marker: &RestoreMarker) -> io::Result<()> {
@@ -108,7 +117,7 @@ mod tests {
     fn marker_round_trips_and_damage_is_an_error() {
         let dir = tempfile::tempdir().expect("a directory");
         let file = RestoreMarkerFile::new(dir.path());
-        assert_eq!(file.load(), Ok(None));
+        assert_eq!(file.load().expect("readable"), None);
         let marker = RestoreMarker {
             data: RestoredData {
                 id: RequestId("r".to_owned()),
@@ -125,14 +134,14 @@ mod tests {
             settings: vec![("recovery_target_lsn".to_owned(), "0/10".to_owned())],
         };
         file.store(&marker).expect("written");
-        assert_eq!(file.load(), Ok(Some(marker)));
+        assert_eq!(file.load().expect("readable"), Some(marker));
         let mut bytes = fs::read(&file.path).expect("the marker file exists");
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
         fs::write(&file.path, bytes).expect("damaged");
-        assert!(file.load().is_err());
+        assert!(matches!(file.load(), Err(MarkerError::Corrupt(_))));
         file.remove().expect("removed");
         file.remove().expect("removing a missing marker succeeds");
-        assert_eq!(file.load(), Ok(None));
+        assert_eq!(file.load().expect("readable"), None);
     }
 }

@@ -3,7 +3,7 @@
 
 use super::coordinator::Coordinator;
 use super::node::Node;
-use super::peers::{Peers, call_with_timeout, envelope};
+use super::peers::{PeerError, Peers, call_with_timeout, envelope};
 use agent_core::cluster::{ClusterState, Command, StonithMode, StonithProof};
 use agent_core::decide::cluster::StonithProgress;
 use agent_core::ids::{Epoch, NodeId};
@@ -94,6 +94,7 @@ impl Coordinator {
                 commit_proof(&self.node, stonith_proof(&self.node, target, epoch, started, off))
                     .await
                     .err()
+                    .map(|error| error.to_string())
             }
             Err(error) => {
                 tracing::error!(%epoch, name, %error, "could not power off the old primary's machine");
@@ -152,7 +153,7 @@ fn stonith_proof(
 }
 
 /// Proposes the proof repeatedly until it is committed or rejected, or Raft stops.
-async fn commit_proof(node: &Node, stonith_proof: StonithProof) -> Result<(), String> {
+async fn commit_proof(node: &Node, stonith_proof: StonithProof) -> Result<(), ProposeError> {
     let command = Command::RecordStonith {
         request: None,
         proof: Box::new(stonith_proof),
@@ -160,10 +161,10 @@ async fn commit_proof(node: &Node, stonith_proof: StonithProof) -> Result<(), St
     loop {
         match node.consensus.propose(command.clone(), PROPOSAL_TIMEOUT).await {
             Ok(_) => return Ok(()),
-            Err(error @ (ProposeError::Rejected(_) | ProposeError::Stopped { .. })) => {
-                return Err(error.to_string());
+            Err(error @ (ProposeError::Rejected(_) | ProposeError::Stopped { .. })) => return Err(error),
+            Err(error @ (ProposeError::NoLeader { .. } | ProposeError::Unknown { .. })) => {
+                tracing::warn!(%error, "could not commit the power-off confirmation yet");
             }
-            Err(error) => tracing::warn!(%error, "could not commit the power-off confirmation yet"),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -189,7 +190,9 @@ pub(super) async fn run_device_request(node: &Node, target: NodeId, off: bool) -
             if off && state.holder == Some(target) {
                 let stonith_proof =
                     stonith_proof(node, target, state.epoch, started.1, device_result.clone());
-                error = commit_proof(node, stonith_proof).await.err().unwrap_or_default();
+                if let Err(failure) = commit_proof(node, stonith_proof).await {
+                    error = failure.to_string();
+                }
             }
             FenceReply {
                 power: power_name(power).to_owned(),
@@ -239,7 +242,7 @@ impl DriverDevices {
                 false => STATUS_TIMEOUT,
             };
             match self.peers.client(&state, by) {
-                None => Err("the node's address is unknown".to_owned()),
+                None => Err(PeerError::UnknownAddress),
                 Some(mut client) => {
                     let request = FenceRequest {
                         envelope: Some(envelope(&state, self.node.id(), by)),

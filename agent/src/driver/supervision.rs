@@ -129,7 +129,7 @@ impl Supervision for SupervisionService {
             Ok(ReleaseOutcome::Bound(bound)) => {
                 release_reply::Answer::BoundNs(u64::try_from(bound.as_nanos()).unwrap_or(u64::MAX))
             }
-            Err(error) => release_reply::Answer::Failed(error),
+            Err(error) => release_reply::Answer::Failed(error.to_string()),
         };
         Ok(Response::new(ReleaseReply { answer: Some(answer) }))
     }

@@ -4,6 +4,7 @@
 //! still serves clients, and proceeds only after a rehearsal that was short enough.
 
 use super::actions::proposals::propose_until_committed;
+use super::error::TaskError;
 use super::node::{ManagedServer, Node, server_of};
 use crate::integrations::PauseError;
 use agent_core::cluster::{Command, Switchover};
@@ -50,8 +51,8 @@ struct Preparer<'a> {
 }
 
 /// Prepares the switchover `request`, or ends it and names the obstacle.
-pub(super) async fn prepare(node: Arc<Node>, request: RequestId) -> Result<(), String> {
-    let server = server_of(&node).map_err(|error| error.to_string())?;
+pub(super) async fn prepare(node: Arc<Node>, request: RequestId) -> Result<(), TaskError> {
+    let server = server_of(&node)?;
     let mut states = node.consensus.watch();
     let state = node.consensus.state();
     let Some(switchover) = state
@@ -94,7 +95,7 @@ pub(super) async fn prepare(node: Arc<Node>, request: RequestId) -> Result<(), S
         }
     };
     node.lock_state().primary.preparation = None;
-    result
+    Ok(result?)
 }
 
 impl Preparer<'_> {

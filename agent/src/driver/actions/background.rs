@@ -1,6 +1,6 @@
 //! Starts work that runs outside the node loop: long jobs on the data directory, and background tasks.
 
-use crate::driver::error::PerformError;
+use crate::driver::error::{PerformError, TaskError};
 use crate::driver::node::Node;
 use crate::driver::retry_log::warn_if;
 use crate::driver::state::BackgroundTask;
@@ -42,7 +42,7 @@ where
 /// Starts a background task, unless one of the same kind is running.
 pub fn spawn_background<F>(node: &Arc<Node>, kind: BackgroundTask, work: F)
 where
-    F: Future<Output = Result<(), String>> + Send + 'static,
+    F: Future<Output = Result<(), TaskError>> + Send + 'static,
 {
     if !node.lock_state().work.begin_task(kind) {
         return;
@@ -54,7 +54,12 @@ where
             let now = node.clock.now();
             let persistent = node.lock_state().work.record_task_failure(kind, started, now);
             let urgent = persistent || kind == BackgroundTask::Fence;
-            warn_if!(urgent, error, "could not {}; retrying", kind.action());
+            warn_if!(
+                urgent,
+                error = error.to_string(),
+                "could not {}; retrying",
+                kind.action()
+            );
             // Back off, so that a failing task is not retried in every iteration of the loop.
             tokio::time::sleep(Duration::from_millis(200)).await;
         } else {

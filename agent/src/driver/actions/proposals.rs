@@ -1,5 +1,6 @@
 //! Proposes changes of the cluster state, and events for operators, on behalf of the local node.
 
+use crate::driver::error::TaskError;
 use crate::driver::node::Node;
 use crate::driver::retry_log::{Failures, warn_if};
 use agent_core::cluster::Command;
@@ -12,15 +13,14 @@ use std::time::Duration;
 pub const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Proposes `command` repeatedly until it is committed or rejected, or Raft stops.
-pub async fn propose_until_committed(node: &Arc<Node>, command: Command) -> Result<(), String> {
+pub async fn propose_until_committed(node: &Arc<Node>, command: Command) -> Result<(), ProposeError> {
     let mut failures = Failures::default();
     loop {
         let started = node.clock.now();
         match node.consensus.propose(command.clone(), PROPOSAL_TIMEOUT).await {
             Ok(_) => return Ok(()),
-            Err(ProposeError::Rejected(rejected)) => return Err(rejected.to_string()),
-            Err(error @ ProposeError::Stopped { .. }) => return Err(error.to_string()),
-            Err(error) => {
+            Err(error @ (ProposeError::Rejected(_) | ProposeError::Stopped { .. })) => return Err(error),
+            Err(error @ (ProposeError::NoLeader { .. } | ProposeError::Unknown { .. })) => {
                 let persistent = failures.record(started, node.clock.now());
                 warn_if!(persistent, %error, "could not update the cluster state; retrying");
             }
@@ -29,12 +29,9 @@ pub async fn propose_until_committed(node: &Arc<Node>, command: Command) -> Resu
     }
 }
 
-pub(super) async fn propose(node: Arc<Node>, command: Command) -> Result<(), String> {
-    node.consensus
-        .propose(command, PROPOSAL_TIMEOUT)
-        .await
-        .map(drop)
-        .map_err(|error| error.to_string())
+pub(super) async fn propose(node: Arc<Node>, command: Command) -> Result<(), TaskError> {
+    node.consensus.propose(command, PROPOSAL_TIMEOUT).await?;
+    Ok(())
 }
 
 /// Records a cluster event for operators, in the background.
@@ -48,7 +45,7 @@ pub fn record_event(node: &Arc<Node>, kind: &str, text: String) {
     let node = node.clone();
     tokio::spawn(async move {
         if let Err(error) = propose_until_committed(&node, command).await {
-            tracing::warn!(error, "could not record an event");
+            tracing::warn!(error = error.to_string(), "could not record an event");
         }
     });
 }

@@ -3,8 +3,9 @@
 //! Invariant: a position is reported only after the pledge is on disk. The terms are defined in the parent module.
 
 use crate::driver::node::{ManagedServer, Node, server_conf};
+use crate::driver::peers::PeerError;
 use crate::driver::restore::may_report_position;
-use crate::lease::ReleaseAnswer;
+use crate::lease::{PledgeError, ReleaseAnswer};
 use agent_core::cluster::Release;
 use agent_core::decide::node::Conf;
 use agent_core::ids::Epoch;
@@ -27,13 +28,24 @@ pub enum ReleaseOutcome {
     Bound(Duration),
 }
 
+/// The reason why a node did not answer a release request. The coordinator repeats the request while it needs the pledge.
+#[derive(Debug, thiserror::Error)]
+pub enum ReleaseError {
+    #[error(transparent)]
+    Pledge(#[from] PledgeError),
+    #[error(transparent)]
+    Interrupted(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    Peer(#[from] PeerError),
+}
+
 /// Pledges to `epoch` and disconnects the standby from its upstream, unless this node is still bound by a promise.
 pub async fn release(
     node: &Arc<Node>,
     epoch: Epoch,
     receipt: Option<FenceReceipt>,
     wait_for: Option<Lsn>,
-) -> Result<ReleaseOutcome, String> {
+) -> Result<ReleaseOutcome, ReleaseError> {
     let bound = node.lease.bound_for(epoch, receipt.as_ref());
     if !bound.is_zero() {
         return Ok(ReleaseOutcome::Bound(bound));
@@ -42,10 +54,7 @@ pub async fn release(
         wait_for_wal(server, lsn).await;
     }
     let lease = node.lease.clone();
-    let answer = tokio::task::spawn_blocking(move || lease.release(epoch, receipt.as_ref()))
-        .await
-        .map_err(|error| error.to_string())?
-        .map_err(|error| error.to_string())?;
+    let answer = tokio::task::spawn_blocking(move || lease.release(epoch, receipt.as_ref())).await??;
     match answer {
         ReleaseAnswer::Bound(bound) => Ok(ReleaseOutcome::Bound(bound)),
         ReleaseAnswer::Pledged => Ok(ReleaseOutcome::Pledged(shared_position(node, epoch).await)),
