@@ -67,7 +67,7 @@ impl GuardArguments {
             level: self.log_level.clone(),
             format: self.log_format,
         };
-        telemetry::start(&log).map_err(anyhow::Error::msg)?;
+        telemetry::start(&log)?;
         let killer = TreeKiller::for_server(&self.cluster, &self.node, &self.data_dir, &self.state_dir);
         let lookup_killer = killer.clone();
         guard::run(&GuardHooks {
@@ -88,8 +88,8 @@ impl Freezer for CgroupFreezer {
         !Rule::Guard.is_off() && self.0.can_freeze()
     }
 
-    fn freeze(&self) -> Result<(), String> {
-        self.0.freeze().map_err(|error| error.to_string())
+    fn freeze(&self) -> std::io::Result<()> {
+        self.0.freeze()
     }
 
     fn thaw(&self) {
@@ -108,7 +108,7 @@ pub fn kill_callback(killer: TreeKiller, rule: Rule) -> Kill {
                 processes: report.killed.len(),
                 harmless_after: report.signaled_after,
             }),
-            Err(failed) => Err(failed.to_string()),
+            Err(failed) => Err(failed.into()),
         },
     })
 }

@@ -52,19 +52,30 @@ fn with_current_targets(directives: &str) -> String {
     directives.split(',').map(translate).collect::<Vec<_>>().join(",")
 }
 
+/// The reason why logging could not start.
+#[derive(Debug, thiserror::Error)]
+pub enum LoggingError {
+    /// `log.level` is neither a level nor valid tracing directives.
+    #[error("log.level: {0}")]
+    InvalidLevel(tracing_subscriber::filter::ParseError),
+    /// The process already has a logger.
+    #[error("could not initialize logging: {0}")]
+    Install(Box<dyn std::error::Error + Send + Sync>),
+}
+
 /// Starts logging to standard error.
 ///
 /// # Errors
 ///
 /// Fails if `log.level` is neither a level nor valid tracing directives.
-pub fn start(log: &Log) -> Result<(), String> {
+pub fn start(log: &Log) -> Result<(), LoggingError> {
     // openraft logs a warning for each unanswered message to a dead peer, many times a second. tokio-postgres logs
     // statements, including their passwords, at debug level.
     let directives = format!(
         "openraft=error,h2=warn,hyper=warn,tonic=warn,tower=warn,tokio_postgres=info,{}",
         with_current_targets(&log.level)
     );
-    let filter = EnvFilter::try_new(directives).map_err(|error| format!("log.level: {error}"))?;
+    let filter = EnvFilter::try_new(directives).map_err(LoggingError::InvalidLevel)?;
     let output = Output {
         journal: stderr_is_journal(),
     };
@@ -77,7 +88,7 @@ pub fn start(log: &Log) -> Result<(), String> {
         LogFormat::Json => builder.json().with_writer(output).try_init(),
         LogFormat::Text => builder.with_ansi(false).with_writer(output).try_init(),
     }
-    .map_err(|error| format!("could not initialize logging: {error}"))
+    .map_err(LoggingError::Install)
 }
 
 /// Prints an error to standard error, bypassing the logger.

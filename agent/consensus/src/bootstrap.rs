@@ -5,6 +5,7 @@
 //! group only when every node has one. After a crash, the stored identity lets it resume. A second cluster cannot
 //! result, because a node never accepts a second identity.
 
+use super::channels::CallError;
 use super::config::InitialMember;
 use super::identity::{FORMAT, Identity};
 use super::startup::RpcContext;
@@ -19,6 +20,21 @@ use std::time::Duration;
 
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(300);
+
+/// The reason why a member has not accepted its identity. Every kind is retried, because an operator can correct the
+/// member's configuration meanwhile.
+#[derive(Debug, thiserror::Error)]
+enum AdoptError {
+    #[error("node \"{name}\" at {peer} refused to join the new cluster {cluster_id}: {refusal}")]
+    Refused {
+        name: String,
+        peer: String,
+        cluster_id: String,
+        refusal: String,
+    },
+    #[error("could not add node \"{name}\" to the new cluster: {source}")]
+    Call { name: String, source: CallError },
+}
 
 /// Creates the founder's identity for a new cluster of these members. The founder is the first of them.
 pub(super) fn new_identity(members: Vec<Member>) -> Identity {
@@ -52,6 +68,7 @@ pub(super) async fn adopt_others(context: &RpcContext, identity: &Identity) {
             .await
             .into_iter()
             .filter_map(Result::err)
+            .map(|error| error.to_string())
             .collect();
         if missing.is_empty() {
             return;
@@ -66,7 +83,7 @@ async fn adopt(
     identity: &Identity,
     node_id: NodeId,
     member: &Member,
-) -> Result<(), String> {
+) -> Result<(), AdoptError> {
     let request = AdoptRequest {
         cluster_name: context.config.cluster_name.clone(),
         cluster_id: identity.cluster_id.clone(),
@@ -83,14 +100,16 @@ async fn adopt(
         .await;
     match call {
         Ok(reply) if reply.accepted => Ok(()),
-        Ok(reply) => Err(format!(
-            "node \"{}\" at {} refused to join the new cluster {}: {}",
-            member.name, member.peer, identity.cluster_id, reply.refusal
-        )),
-        Err(error) => Err(format!(
-            "could not add node \"{}\" to the new cluster: {error}",
-            member.name
-        )),
+        Ok(reply) => Err(AdoptError::Refused {
+            name: member.name.clone(),
+            peer: member.peer.clone(),
+            cluster_id: identity.cluster_id.clone(),
+            refusal: reply.refusal,
+        }),
+        Err(source) => Err(AdoptError::Call {
+            name: member.name.clone(),
+            source,
+        }),
     }
 }
 

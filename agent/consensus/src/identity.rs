@@ -74,7 +74,7 @@ impl IdentityStore {
                 let identity = parse_identity(&bytes).map_err(|why| OpenError::Damaged {
                     path: path(),
                     offset: 0,
-                    why,
+                    why: why.to_string(),
                 })?;
                 if identity.format > FORMAT {
                     return Err(OpenError::Newer {
@@ -139,16 +139,27 @@ impl IdentityStore {
     }
 }
 
+/// The way in which an identity file is damaged.
+#[derive(Debug, thiserror::Error)]
+enum Damage {
+    #[error("checksum mismatch")]
+    ChecksumMismatch,
+    #[error("checksum is missing")]
+    ChecksumMissing,
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
+
 /// Parses an identity file and verifies its checksum.
-fn parse_identity(bytes: &[u8]) -> Result<Identity, String> {
+fn parse_identity(bytes: &[u8]) -> Result<Identity, Damage> {
     let (text, has_checksum) = match checksummed::decode(bytes) {
         Checksummed::Valid(text) => (text.as_bytes(), true),
         Checksummed::Plain(bytes) => (bytes, false),
-        Checksummed::Damaged => return Err("checksum mismatch".to_owned()),
+        Checksummed::Damaged => return Err(Damage::ChecksumMismatch),
     };
-    let identity: Identity = serde_json::from_slice(text).map_err(|error| error.to_string())?;
+    let identity: Identity = serde_json::from_slice(text)?;
     if identity.format > FORMAT_WITHOUT_CHECKSUM && !has_checksum {
-        return Err("checksum is missing".to_owned());
+        return Err(Damage::ChecksumMissing);
     }
     Ok(identity)
 }
@@ -245,7 +256,7 @@ mod tests {
             format: 1,
             ..identity("a", 3)
         };
-        assert_eq!(parse_identity(&crate::wire::to_json(&old)), Ok(old));
+        assert_eq!(parse_identity(&crate::wire::to_json(&old)).expect("valid"), old);
     }
 
     #[test]

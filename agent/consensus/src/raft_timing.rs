@@ -80,7 +80,7 @@ impl Launcher {
             machine,
         )
         .await
-        .map_err(|fatal| StartError::Raft(fatal.to_string()))?;
+        .map_err(|fatal| StartError::Raft(fatal.into()))?;
         let instance = RaftInstance {
             raft,
             lease: staggered.election_max,
@@ -128,9 +128,9 @@ impl TimingUpdater {
         let machine = self
             .machine
             .await
-            .map_err(|_| StartError::Raft("the state machine was lost".to_owned()))?;
+            .map_err(|_| StartError::Raft("the state machine was lost".into()))?;
         let flushed = self.launcher.store.flush().await;
-        flushed.map_err(|error| StartError::Raft(error.to_string()))?;
+        flushed.map_err(|error| StartError::Raft(error.into()))?;
         let (instance, updater) = self.launcher.start(timing, machine).await?;
         let old = std::mem::replace(&mut *node.instance(), instance);
         drop(old);

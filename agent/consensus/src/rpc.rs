@@ -32,6 +32,26 @@ pub struct RaftRpc {
     context: Arc<RpcContext>,
 }
 
+/// The reason why this node does not accept the identity that a founder assigns.
+#[derive(Debug, thiserror::Error)]
+enum AdoptRefusal {
+    #[error("node belongs to cluster \"{own}\", not \"{requested}\"")]
+    OtherCluster { own: String, requested: String },
+    #[error("node is named \"{own}\", not \"{requested}\"")]
+    OtherName { own: String, requested: String },
+    #[error("node has a different member list")]
+    OtherMembers,
+    #[error("bootstrap request has no cluster ID or node ID")]
+    Incomplete,
+    #[error(
+        "{0}; if the bootstrap of that cluster never completed because its first node lost its state, stop all \
+         agents, move their state directories aside and restart them"
+    )]
+    AlreadyAssigned(IdentityError),
+    #[error(transparent)]
+    NotStored(IdentityError),
+}
+
 impl From<WireError> for Status {
     fn from(error: WireError) -> Status {
         match error {
@@ -101,7 +121,7 @@ impl RaftRpc {
             wire::from_json(&request.founding_members, "list of bootstrap members")?;
         let refusal = match self.adopt(request, founding_members).await {
             Ok(()) => String::new(),
-            Err(why) => why,
+            Err(refusal) => refusal.to_string(),
         };
         Ok(peer::AdoptReply {
             accepted: refusal.is_empty(),
@@ -113,25 +133,25 @@ impl RaftRpc {
         &self,
         request: peer::AdoptRequest,
         founding_members: BTreeMap<NodeId, Member>,
-    ) -> Result<(), String> {
+    ) -> Result<(), AdoptRefusal> {
         let (context, config) = (&self.context, &self.context.config);
         if request.cluster_name != config.cluster_name {
-            return Err(format!(
-                "node belongs to cluster \"{}\", not \"{}\"",
-                config.cluster_name, request.cluster_name
-            ));
+            return Err(AdoptRefusal::OtherCluster {
+                own: config.cluster_name.clone(),
+                requested: request.cluster_name,
+            });
         }
         if request.name != config.member.name {
-            return Err(format!(
-                "node is named \"{}\", not \"{}\"",
-                config.member.name, request.name
-            ));
+            return Err(AdoptRefusal::OtherName {
+                own: config.member.name.clone(),
+                requested: request.name,
+            });
         }
         if request.members_hash != context.members_hash {
-            return Err("node has a different member list".to_owned());
+            return Err(AdoptRefusal::OtherMembers);
         }
         if request.cluster_id.is_empty() || request.node_id == 0 {
-            return Err("bootstrap request has no cluster ID or node ID".to_owned());
+            return Err(AdoptRefusal::Incomplete);
         }
         let identity = Identity {
             format: FORMAT,
@@ -146,11 +166,8 @@ impl RaftRpc {
             .assign(identity)
             .await
             .map_err(|error| match error {
-                IdentityError::AlreadyAssigned(_) => format!(
-                    "{error}; if the bootstrap of that cluster never completed because its first node lost \
-                 its state, stop all agents, move their state directories aside and restart them"
-                ),
-                IdentityError::Io { .. } => error.to_string(),
+                IdentityError::AlreadyAssigned(_) => AdoptRefusal::AlreadyAssigned(error),
+                IdentityError::Io { .. } => AdoptRefusal::NotStored(error),
             })
     }
 

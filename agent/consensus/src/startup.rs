@@ -56,7 +56,7 @@ pub enum StartError {
     #[error("invalid Raft timing: {0}; choose another timing profile")]
     Timing(#[from] openraft::ConfigError),
     #[error("could not start Raft: {0}; restart the agent, and if the error persists, {RECOVERY}", RECOVERY = super::store::RECOVERY)]
-    Raft(String),
+    Raft(Box<dyn std::error::Error + Send + Sync>),
 }
 
 /// How often unchanged reasons for waiting are logged again.
@@ -248,20 +248,19 @@ async fn initialize(node: &Node, identity: &Identity) -> Result<(), StartError> 
             )
         })
         .collect();
-    let failed = |error: String| StartError::Raft(error);
     // Another initial member may have started an election meanwhile, which has initialized this node.
     if node
         .raft()
         .is_initialized()
         .await
-        .map_err(|fatal| failed(fatal.to_string()))?
+        .map_err(|fatal| StartError::Raft(fatal.into()))?
     {
         return Ok(());
     }
     node.raft()
         .initialize(initial_members)
         .await
-        .map_err(|error| failed(error.to_string()))
+        .map_err(|error| StartError::Raft(error.into()))
 }
 
 impl RpcContext {

@@ -20,7 +20,10 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Kills every process of the node's server within the given time, or returns why some may remain. It must not use an
 /// async runtime or the disk.
-pub type Kill = Box<dyn Fn(Duration) -> Result<KillOutcome, String> + Send>;
+pub type Kill = Box<dyn Fn(Duration) -> Result<KillOutcome, KillError> + Send>;
+
+/// The error of a [`Kill`] callback, whose type this crate cannot name. Every failed kill is retried.
+pub type KillError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The result of killing the server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -204,7 +207,7 @@ impl Shared {
                 }
                 Err(why) => {
                     if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
-                        tracing::error!(%epoch, why, "could not verify that the server has stopped; no fence receipt is issued");
+                        tracing::error!(%epoch, why = why.to_string(), "could not verify that the server has stopped; no fence receipt is issued");
                         logged_at = Some(Instant::now());
                     }
                     std::thread::sleep(pause);
@@ -245,7 +248,9 @@ mod tests {
         let counter = attempts.clone();
         let control = ServerControl {
             kill: Box::new(move |_| match counter.fetch_add(1, Ordering::SeqCst) {
-                attempt if attempt < failures => Err("42 does not die".to_owned()),
+                attempt if attempt < failures => {
+                    Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into())
+                }
                 _ => Ok(KillOutcome::default()),
             }),
             is_only_finishing: Box::new(move || is_only_finishing),

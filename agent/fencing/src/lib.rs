@@ -19,5 +19,5 @@ mod settings;
 pub mod stonith;
 pub mod watchdog;
 
-pub use fencer::{CleanShutdown, FenceOutcome, Fencer, Kill, KillOutcome, ServerControl};
+pub use fencer::{CleanShutdown, FenceOutcome, Fencer, Kill, KillError, KillOutcome, ServerControl};
 pub use settings::{FenceDevice, FenceMethod, FencePolicy, HttpCall, is_secret, load_ca_file};

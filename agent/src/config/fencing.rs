@@ -1,7 +1,7 @@
 //! Parses the `[fencing]` section: the packet filter (kernel lease), the watchdog, freezing the server instead of
 //! killing it (suspension), and the devices that power off other nodes (STONITH).
 
-use super::closest_match;
+use super::entry::{EntryError, Table, absolute, reject_unknown_fields, seconds, text};
 use super::reader::{Reader, scalar};
 use super::{FenceDevice, FenceMethod, FencePolicy, Fencing, HttpCall, is_secret};
 use ::config::{Value, ValueKind};
@@ -24,8 +24,6 @@ const HTTP_FIELDS: [&str; 8] = [
 ];
 /// The maximum `delay_s`, in seconds.
 const DELAY_MAX: u64 = 60;
-
-type Table = BTreeMap<String, Value>;
 
 pub(super) fn fencing(reader: &mut Reader) -> Fencing {
     let kernel_lease = policy(reader, "fencing.kernel_lease").unwrap_or(FencePolicy::Automatic);
@@ -81,19 +79,18 @@ fn policy(reader: &mut Reader, key: &'static str) -> Option<FencePolicy> {
     policy
 }
 
-fn device(entry: &Value) -> Result<FenceDevice, String> {
+fn device(entry: &Value) -> Result<FenceDevice, EntryError> {
     let ValueKind::Table(fields) = &entry.kind else {
-        return Err(
-            "must be a table such as { node = \"n1\", agent = \"/usr/sbin/fence_ipmilan\" }".to_owned(),
-        );
+        return Err(EntryError::NotATable {
+            example: "{ node = \"n1\", agent = \"/usr/sbin/fence_ipmilan\" }",
+        });
     };
     let fields: Table = fields
         .iter()
         .map(|(key, value)| (key.clone(), value.clone()))
         .collect();
     reject_unknown_fields(&fields, &FIELDS)?;
-    let node =
-        text(&fields, "node")?.ok_or("node is missing; specify the node that this device powers off")?;
+    let node = text(&fields, "node")?.ok_or(EntryError::MissingNode)?;
     let delay = seconds(&fields, "delay_s", 0, DELAY_MAX)?.unwrap_or(0);
     let options = string_table(&fields, "options")?;
     let method = match (text(&fields, "agent")?, fields.get("command"), fields.get("http")) {
@@ -103,30 +100,34 @@ fn device(entry: &Value) -> Result<FenceDevice, String> {
         },
         (None, Some(command), None) => {
             if !options.is_empty() {
-                return Err("options apply only to a fence agent; a command takes arguments".to_owned());
+                return Err(EntryError::MisplacedOptions {
+                    instead: "a command takes arguments",
+                });
             }
             let ValueKind::Array(words) = &command.kind else {
-                return Err("command must be a list: a program and its arguments".to_owned());
+                return Err(EntryError::invalid(
+                    "command",
+                    "a list: a program and its arguments",
+                ));
             };
             let mut words = words.iter().map(scalar);
-            let program = words
-                .next()
-                .flatten()
-                .ok_or("command must begin with a program")?;
+            let program = words.next().flatten().ok_or(EntryError::MissingProgram)?;
             FenceMethod::Command {
                 program: absolute("command", &program)?,
                 arguments: words
                     .collect::<Option<_>>()
-                    .ok_or("command must be a list of strings")?,
+                    .ok_or_else(|| EntryError::invalid("command", "a list of strings"))?,
             }
         }
         (None, None, Some(http)) => {
             if !options.is_empty() {
-                return Err("options apply only to a fence agent; an HTTP call takes headers".to_owned());
+                return Err(EntryError::MisplacedOptions {
+                    instead: "an HTTP call takes headers",
+                });
             }
             FenceMethod::Http(Box::new(http_call(http)?))
         }
-        _ => return Err("specify exactly one of agent, command and http".to_owned()),
+        _ => return Err(EntryError::AmbiguousMethod),
     };
     Ok(FenceDevice {
         node,
@@ -135,12 +136,12 @@ fn device(entry: &Value) -> Result<FenceDevice, String> {
     })
 }
 
-fn http_call(value: &Value) -> Result<HttpCall, String> {
+fn http_call(value: &Value) -> Result<HttpCall, EntryError> {
     let ValueKind::Table(fields) = &value.kind else {
-        return Err(
-            "http must be a table such as { url = \"http://pdu/3/off\", status_url = \"http://pdu/3\" }"
-                .to_owned(),
-        );
+        return Err(EntryError::invalid(
+            "http",
+            "a table such as { url = \"http://pdu/3/off\", status_url = \"http://pdu/3\" }",
+        ));
     };
     let fields: Table = fields
         .iter()
@@ -149,20 +150,26 @@ fn http_call(value: &Value) -> Result<HttpCall, String> {
     reject_unknown_fields(&fields, &HTTP_FIELDS)?;
     let method = text(&fields, "method")?.unwrap_or_else(|| "POST".to_owned());
     if !["GET", "POST", "PUT", "PATCH", "DELETE"].contains(&method.as_str()) {
-        return Err("http.method must be GET, POST, PUT, PATCH or DELETE".to_owned());
+        return Err(EntryError::invalid(
+            "http.method",
+            "GET, POST, PUT, PATCH or DELETE",
+        ));
     }
     let code = |key: &str| match fields.get(key).map(|value| &value.kind) {
         None => Ok(200),
         Some(ValueKind::I64(code)) if (100..=599).contains(code) => Ok(u16::try_from(*code).unwrap_or(200)),
-        Some(_) => Err(format!("http.{key} must be a status from 100 to 599")),
+        Some(_) => Err(EntryError::invalid(
+            format!("http.{key}"),
+            "a status from 100 to 599",
+        )),
     };
     let (url, status_url) = (url(&fields, "url")?, url(&fields, "status_url")?);
     let ca_file = text(&fields, "ca_file")?.map(PathBuf::from);
     if ca_file.as_ref().is_some_and(|file| file.is_relative()) {
-        return Err("http.ca_file must be an absolute path".to_owned());
+        return Err(EntryError::invalid("http.ca_file", "an absolute path"));
     }
     if ca_file.is_some() && (url.starts_with("http://") || status_url.starts_with("http://")) {
-        return Err("http.ca_file requires https:// in url and status_url".to_owned());
+        return Err(EntryError::CaFileWithoutTls);
     }
     Ok(HttpCall {
         method,
@@ -176,8 +183,8 @@ fn http_call(value: &Value) -> Result<HttpCall, String> {
     })
 }
 
-fn url(fields: &Table, key: &str) -> Result<String, String> {
-    let url = text(fields, key)?.ok_or(format!("http.{key} is missing"))?;
+fn url(fields: &Table, key: &'static str) -> Result<String, EntryError> {
+    let url = text(fields, key)?.ok_or(EntryError::MissingUrl(key))?;
     let host = url
         .strip_prefix("http://")
         .or_else(|| url.strip_prefix("https://"))
@@ -185,51 +192,18 @@ fn url(fields: &Table, key: &str) -> Result<String, String> {
     let plain = url.bytes().all(|byte| byte.is_ascii_graphic());
     match host {
         Some(host) if plain && !host.is_empty() && !host.contains('@') => Ok(url),
-        _ => Err(format!(
-            "http.{key} must be http://host[:port]/path or https://host[:port]/path; put credentials in headers"
+        _ => Err(EntryError::invalid(
+            format!("http.{key}"),
+            "http://host[:port]/path or https://host[:port]/path; put credentials in headers",
         )),
     }
 }
 
-pub(super) fn reject_unknown_fields(fields: &Table, allowed: &[&'static str]) -> Result<(), String> {
-    match fields.keys().find(|field| !allowed.contains(&field.as_str())) {
-        None => Ok(()),
-        Some(field) => {
-            let hint = closest_match(field, allowed.iter().copied())
-                .map(|near| format!("; did you mean {near}?"))
-                .unwrap_or_default();
-            Err(format!("unrecognized field {field:?}{hint}"))
-        }
-    }
-}
-
-pub(super) fn text(fields: &Table, key: &str) -> Result<Option<String>, String> {
-    match fields.get(key).map(|value| &value.kind) {
-        None => Ok(None),
-        Some(ValueKind::String(text)) if !text.is_empty() && !text.contains(['\n', '\0']) => {
-            Ok(Some(text.clone()))
-        }
-        Some(_) => Err(format!("{key} must be a nonempty single-line string")),
-    }
-}
-
-/// A duration in seconds, given as a number or as a string with a unit.
-pub(super) fn seconds(fields: &Table, key: &str, min: u64, max: u64) -> Result<Option<u64>, String> {
-    let Some(value) = fields.get(key) else {
-        return Ok(None);
-    };
-    match Unit::Seconds.parse(&scalar(value).unwrap_or_default()) {
-        Ok(count) if (min..=max).contains(&count) => Ok(Some(count)),
-        Ok(_) => Err(format!("{key} must be {min} to {max} seconds")),
-        Err(error) => Err(format!("{key}: {error}")),
-    }
-}
-
-fn string_table(fields: &Table, key: &str) -> Result<BTreeMap<String, String>, String> {
+fn string_table(fields: &Table, key: &str) -> Result<BTreeMap<String, String>, EntryError> {
     let table = match fields.get(key).map(|value| &value.kind) {
         None => return Ok(BTreeMap::new()),
         Some(ValueKind::Table(table)) => table,
-        Some(_) => return Err(format!("{key} must be a table of strings")),
+        Some(_) => return Err(EntryError::invalid(key, "a table of strings")),
     };
     let mut found = BTreeMap::new();
     for (name, value) in table {
@@ -239,22 +213,14 @@ fn string_table(fields: &Table, key: &str) -> Result<BTreeMap<String, String>, S
                 found.insert(name.clone(), text);
             }
             _ => {
-                return Err(format!(
-                    "{key}.{name} must be a single-line string with a valid name; action is reserved"
+                return Err(EntryError::invalid(
+                    format!("{key}.{name}"),
+                    "a single-line string with a valid name; action is reserved",
                 ));
             }
         }
     }
     Ok(found)
-}
-
-pub(super) fn absolute(key: &str, program: &str) -> Result<PathBuf, String> {
-    let path = PathBuf::from(program);
-    if path.is_absolute() {
-        Ok(path)
-    } else {
-        Err(format!("{key}: {program:?} must be an absolute path"))
-    }
 }
 
 /// Formats the devices for `--dump-config`, with possible secrets redacted.

@@ -1,7 +1,7 @@
 //! Parses the sections for integrations: `[[hooks.run]]`, `[address]` and `[poolers]`.
 
 use super::closest_match;
-use super::fencing::{absolute, reject_unknown_fields, seconds, text};
+use super::entry::{EntryError, absolute, reject_unknown_fields, seconds, text};
 use super::reader::{Reader, scalar};
 use crate::integrations::{Addresses, HookEvent, IpNet};
 use ::config::{Value, ValueKind};
@@ -39,12 +39,11 @@ pub(super) fn hooks(reader: &mut Reader) -> Vec<Hook> {
     hooks
 }
 
-fn hook(entry: &Value) -> Result<Hook, String> {
+fn hook(entry: &Value) -> Result<Hook, EntryError> {
     let ValueKind::Table(fields) = &entry.kind else {
-        return Err(
-            "must be a table such as { on = [\"promotion\"], command = [\"/usr/local/sbin/notify\"] }"
-                .to_owned(),
-        );
+        return Err(EntryError::NotATable {
+            example: "{ on = [\"promotion\"], command = [\"/usr/local/sbin/notify\"] }",
+        });
     };
     let fields: BTreeMap<String, Value> = fields
         .iter()
@@ -57,30 +56,27 @@ fn hook(entry: &Value) -> Result<Hook, String> {
     };
     let on = strings("on")
         .filter(|on| !on.is_empty())
-        .ok_or("on must be a list of events")?;
+        .ok_or_else(|| EntryError::invalid("on", "a list of events"))?;
     let parse_event = |name: &String| {
-        let found = HookEvent::ALL
-            .into_iter()
-            .find(|parse_event| parse_event.name() == name);
-        found.ok_or_else(|| {
-            let names = HookEvent::ALL.map(HookEvent::name);
-            let near = closest_match(name, names).map(|near| format!("; did you mean {near}?"));
-            format!("unrecognized event \"{name}\"{}", near.unwrap_or_default())
+        let found = HookEvent::ALL.into_iter().find(|event| event.name() == name);
+        found.ok_or_else(|| EntryError::UnknownEvent {
+            name: name.clone(),
+            closest: closest_match(name, HookEvent::ALL.map(HookEvent::name)),
         })
     };
     let mut command = strings("command").unwrap_or_default().into_iter();
     let program = command
         .next()
-        .ok_or("command must be a list: a program and its arguments")?;
-    let number = |key: &str, default: i64, max: i64| match fields.get(key).map(|value| &value.kind) {
+        .ok_or_else(|| EntryError::invalid("command", "a list: a program and its arguments"))?;
+    let number = |key: &'static str, default: i64, max: i64| match fields.get(key).map(|value| &value.kind) {
         None => Ok(default),
         Some(ValueKind::I64(number)) if (1..=max).contains(number) => Ok(*number),
-        Some(_) => Err(format!("{key} must be a number, 1 to {max}")),
+        Some(_) => Err(EntryError::NumberOutOfRange { field: key, max }),
     };
     let wait = match fields.get("wait").map(|value| &value.kind) {
         None => false,
         Some(ValueKind::Boolean(wait)) => *wait,
-        Some(_) => return Err("wait must be true or false".to_owned()),
+        Some(_) => return Err(EntryError::invalid("wait", "true or false")),
     };
     Ok(Hook {
         on: on.iter().map(parse_event).collect::<Result<_, _>>()?,

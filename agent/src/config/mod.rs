@@ -9,6 +9,7 @@ mod ca_file;
 mod cross_checks;
 mod derived;
 mod dump;
+mod entry;
 mod fencing;
 mod integrations;
 mod keys;

@@ -5,7 +5,7 @@
 
 use crate::lease::PacketFilterError;
 use agent_core::ids::Epoch;
-use agent_ports::ProposeError;
+use agent_ports::{PortError, ProposeError};
 use agent_postgres::PgError;
 
 /// An error from executing an action.
@@ -23,8 +23,8 @@ pub(super) enum PerformError {
     LeaseExpired(Epoch),
     #[error(transparent)]
     KernelLease(#[from] PacketFilterError),
-    #[error("{0}")]
-    Restore(String),
+    #[error(transparent)]
+    Restore(PortError),
     #[error("a repository is missing")]
     NoRepository,
     #[error("the cluster's system identifier is missing")]

@@ -5,11 +5,11 @@ use super::node::Node;
 use super::peers::{PeerError, Peers, call_with_timeout, envelope};
 use super::reinit::check_volumes;
 use super::state::ReinitRequest;
-use agent_core::cluster::{ProcedureKind, ServerSettings, SourceSite};
+use agent_core::cluster::{ProcedureKind, Rejected, ServerSettings, SourceSite};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::site_handover::RemoteServer;
 use agent_ports::{LocalServerControl, PortError};
-use agent_postgres::Instance;
+use agent_postgres::{Instance, PgError};
 use futures::future::{BoxFuture, join_all};
 use proto::supervision::{ProbeSiteRequest, TrySettingsReply, TrySettingsRequest};
 use std::sync::Arc;
@@ -21,6 +21,45 @@ const VALIDATION_TIMEOUT: Duration = Duration::from_secs(20);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long a reinitialization request waits for the space check. The node loop repeats it without a time limit.
 const SPACE_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The reason why an operator's request for the local server failed.
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error("a witness has no server")]
+    Witness,
+    #[error("the node is the primary; run \"pgctl switchover\" first")]
+    IsPrimary,
+    #[error("there is no primary to copy from yet")]
+    NoPrimary,
+    #[error(transparent)]
+    Blocked(#[from] Rejected),
+    #[error("{0} is in progress; wait until \"pgctl list\" shows that it has finished")]
+    JobInProgress(&'static str),
+    #[error(transparent)]
+    Postgres(#[from] PgError),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Interrupted(#[from] tokio::task::JoinError),
+    /// No data node could validate the settings. Contains each node's name and error.
+    #[error("{}", .0.iter().map(|(name, error)| format!("{name}: {error}")).collect::<Vec<_>>().join("; "))]
+    NoValidator(Vec<(String, PeerError)>),
+}
+
+impl From<RequestError> for PortError {
+    fn from(error: RequestError) -> PortError {
+        match error {
+            RequestError::Witness | RequestError::Json(_) => PortError::needs_operator(error),
+            RequestError::IsPrimary
+            | RequestError::NoPrimary
+            | RequestError::Blocked(_)
+            | RequestError::JobInProgress(_)
+            | RequestError::Postgres(_)
+            | RequestError::Interrupted(_)
+            | RequestError::NoValidator(_) => PortError::retry(error),
+        }
+    }
+}
 
 /// The driver's implementation of [`LocalServerControl`], for the API.
 pub struct DriverServer {
@@ -38,19 +77,15 @@ impl DriverServer {
     }
 
     /// Fails if this node is the primary, or if a procedure or job blocks its reinitialization.
-    fn check_reinit_allowed(&self) -> Result<(), String> {
+    fn check_reinit_allowed(&self) -> Result<(), RequestError> {
         let node = &self.node;
         let state = node.consensus.state();
         if state.holder == Some(node.id()) {
-            return Err("the node is the primary; run \"pgctl switchover\" first".to_owned());
+            return Err(RequestError::IsPrimary);
         }
-        state
-            .may_start(ProcedureKind::Reinit)
-            .map_err(|refusal| refusal.to_string())?;
+        state.may_start(ProcedureKind::Reinit)?;
         match node.lock_state().work.job() {
-            Some(job) => Err(format!(
-                "{job} is in progress; wait until \"pgctl list\" shows that it has finished"
-            )),
+            Some(job) => Err(RequestError::JobInProgress(job)),
             None => Ok(()),
         }
     }
@@ -78,7 +113,7 @@ impl DriverServer {
 pub(super) async fn try_settings(instance: &Instance, settings: &[u8]) -> TrySettingsReply {
     let result = match serde_json::from_slice::<ServerSettings>(settings) {
         Ok(settings) => validate_locally(instance, settings).await,
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(error.into()),
     };
     match result {
         Ok(refused) => TrySettingsReply {
@@ -87,12 +122,15 @@ pub(super) async fn try_settings(instance: &Instance, settings: &[u8]) -> TrySet
         },
         Err(error) => TrySettingsReply {
             refused: Vec::new(),
-            error,
+            error: error.to_string(),
         },
     }
 }
 
-async fn validate_locally(instance: &Instance, settings: ServerSettings) -> Result<Vec<String>, String> {
+async fn validate_locally(
+    instance: &Instance,
+    settings: ServerSettings,
+) -> Result<Vec<String>, RequestError> {
     let instance = instance.clone();
     // Each validation can run initdb. The thread keeps the lock even if the client disconnects.
     static RUNNING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
@@ -101,8 +139,7 @@ async fn validate_locally(instance: &Instance, settings: ServerSettings) -> Resu
         let _permit = permit;
         instance.validate_settings(&settings)
     });
-    let result = task.await.map_err(|error| error.to_string())?;
-    result.map_err(|error| error.to_string())
+    Ok(task.await??)
 }
 
 impl LocalServerControl for DriverServer {
@@ -129,34 +166,26 @@ impl LocalServerControl for DriverServer {
 
     fn reload(&self) -> BoxFuture<'_, Result<(), PortError>> {
         Box::pin(async move {
-            let server = self
-                .node
-                .server
-                .as_ref()
-                .ok_or_else(|| PortError::needs_operator("a witness has no server"))?;
+            let server = self.node.server.as_ref().ok_or(RequestError::Witness)?;
             let _operation_guard = server.operation_lock.lock().await;
             let result = server.instance.reload_configuration().await;
-            result.map_err(PortError::retry)
+            Ok(result.map_err(RequestError::Postgres)?)
         })
     }
 
     fn check_reinit(&self, delete_old_data: bool) -> BoxFuture<'_, Result<(), PortError>> {
         Box::pin(async move {
-            let server = self
-                .node
-                .server
-                .as_ref()
-                .ok_or_else(|| PortError::needs_operator("a witness has no server"))?;
-            self.check_reinit_allowed().map_err(PortError::retry)?;
+            let server = self.node.server.as_ref().ok_or(RequestError::Witness)?;
+            self.check_reinit_allowed()?;
             let state = self.node.consensus.state();
             if state.holder.is_none() && !state.is_standby_cluster() {
-                return Err(PortError::retry("there is no primary to copy from yet"));
+                return Err(RequestError::NoPrimary.into());
             }
             let check = check_volumes(&server.instance, delete_old_data);
             if let Ok(Err(error)) = tokio::time::timeout(SPACE_CHECK_TIMEOUT, check).await {
-                return Err(PortError::retry(error));
+                return Err(RequestError::Postgres(error).into());
             }
-            self.check_reinit_allowed().map_err(PortError::retry)
+            Ok(self.check_reinit_allowed()?)
         })
     }
 
@@ -174,19 +203,17 @@ impl LocalServerControl for DriverServer {
     fn rejected_settings(&self, settings: ServerSettings) -> BoxFuture<'_, Result<Vec<String>, PortError>> {
         Box::pin(async move {
             if let Some(server) = &self.node.server {
-                return validate_locally(&server.instance, settings)
-                    .await
-                    .map_err(PortError::retry);
+                return Ok(validate_locally(&server.instance, settings).await?);
             }
             let state = self.node.consensus.state();
             let mut failures = Vec::new();
             for (node, member) in state.data_members() {
                 match self.validate_on_peer(node, &settings).await {
                     Ok(refused) => return Ok(refused),
-                    Err(why) => failures.push(format!("{}: {why}", member.name)),
+                    Err(error) => failures.push((member.name.clone(), error)),
                 }
             }
-            Err(PortError::retry(failures.join("; ")))
+            Err(RequestError::NoValidator(failures).into())
         })
     }
 }

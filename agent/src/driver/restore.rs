@@ -65,16 +65,16 @@ pub(crate) fn resume_wal_supply(node: &Node, restores: &dyn Restores) {
     if order.is_some()
         && let Err(error) = restores.set_recovery_plan(order)
     {
-        tracing::error!(%error, "cannot supply WAL to the restored server; run \"pgctl restore\" with --abort or --step"
+        tracing::error!(
+            %error,
+            "cannot supply WAL to the restored server; run \"pgctl restore\" with --abort or --step"
         );
     }
 }
 
 fn set_wal_supply(node: &Node, order: Option<ActiveRecoveryPlan>) -> Result<(), PerformError> {
     match node.restores.get() {
-        Some(restores) => restores
-            .set_recovery_plan(order)
-            .map_err(|error| PerformError::Restore(error.to_string())),
+        Some(restores) => restores.set_recovery_plan(order).map_err(PerformError::Restore),
         None => Ok(()),
     }
 }
@@ -134,7 +134,7 @@ async fn try_restore(
     let planned = restores
         .plan(system_id, major, target)
         .await
-        .map_err(|error| PerformError::Restore(error.to_string()))?;
+        .map_err(PerformError::Restore)?;
     let aside = match &previous {
         Some(marker) => marker.aside.clone(),
         None => server

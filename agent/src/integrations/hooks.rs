@@ -10,12 +10,13 @@ use crate::config::Hook;
 use agent_core::cluster::Command;
 use agent_core::ids::Epoch;
 use agent_core::redact;
+use agent_core::units::HumanDuration;
 use agent_ports::Consensus;
 use agent_ports::wall_time::stamp;
 use serde_json::json;
 use std::fs::File;
 use std::path::PathBuf;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -212,7 +213,7 @@ async fn run_all(
                     hook.program.display(),
                     moment.name()
                 ));
-                why
+                why.to_string()
             });
             tracing::info!(program = %hook.program.display(), event = event.moment.name(), epoch = %event.epoch, outcome, "hook");
             let state = consensus.state();
@@ -254,33 +255,57 @@ fn is_superseded(moment: HookEvent, epoch: Epoch, latest_event_epoch: Epoch, clu
     latest_event_epoch > epoch || (is_promotion && cluster_epoch > epoch)
 }
 
+/// The reason why one run of a hook failed.
+#[derive(Debug, thiserror::Error)]
+enum RunError {
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error("timed out after {} and was killed", HumanDuration(*.0))]
+    TimedOut(Duration),
+    /// `last_line` is from the hook's standard error, with secrets redacted.
+    #[error("{status}: {last_line}")]
+    Exited { status: ExitStatus, last_line: String },
+}
+
+/// The failure of a hook's last attempt.
+#[derive(Debug, thiserror::Error)]
+#[error("failed after {:.1} s, attempt {attempts} of {attempts}: {source}", took.as_secs_f32())]
+struct HookFailed {
+    took: Duration,
+    attempts: u32,
+    source: RunError,
+}
+
 /// Runs a hook until it succeeds or has no tries left. Returns a description of the outcome.
 async fn run_with_retries(
     hook: &Hook,
     event: &QueuedEvent,
     consensus: &dyn Consensus,
     superseded: impl Fn() -> bool,
-) -> Result<String, String> {
-    let mut outcome = String::new();
-    for attempt in 1..=hook.tries {
-        if superseded() {
-            return Ok("superseded by a newer epoch".to_owned());
-        }
+) -> Result<String, HookFailed> {
+    let mut attempts = 0;
+    while !superseded() {
+        attempts += 1;
         let began = Instant::now();
         let finished = run(hook, event, consensus).await;
-        let took = format!("after {:.1} s", began.elapsed().as_secs_f32());
+        let took = began.elapsed();
         match finished {
-            Ok(()) => return Ok(format!("done {took}")),
-            Err(why) => outcome = format!("failed {took}, attempt {attempt} of {}: {why}", hook.tries),
-        }
-        if attempt < hook.tries {
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            Ok(()) => return Ok(format!("done after {:.1} s", took.as_secs_f32())),
+            Err(source) if attempts >= hook.tries => {
+                return Err(HookFailed {
+                    took,
+                    attempts,
+                    source,
+                });
+            }
+            // Only the operator knows what a hook's failure means, so every kind is retried.
+            Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
         }
     }
-    Err(outcome)
+    Ok("superseded by a newer epoch".to_owned())
 }
 
-async fn run(hook: &Hook, event: &QueuedEvent, consensus: &dyn Consensus) -> Result<(), String> {
+async fn run(hook: &Hook, event: &QueuedEvent, consensus: &dyn Consensus) -> Result<(), RunError> {
     let state = consensus.state();
     let me = consensus.node_id();
     let address = |node| state.members.get(&node).map(|member| member.postgres.clone());
@@ -305,19 +330,16 @@ async fn run(hook: &Hook, event: &QueuedEvent, consensus: &dyn Consensus) -> Res
         .stderr(Stdio::piped())
         .kill_on_drop(true);
     let work = async {
-        let mut child = command.spawn().map_err(|error| error.to_string())?;
+        let mut child = command.spawn()?;
         if let Some(mut stdin) = child.stdin.take() {
             // A hook need not read its input. Only its exit status counts.
             let _ = stdin.write_all(text.as_bytes()).await;
         }
-        child.wait_with_output().await.map_err(|error| error.to_string())
+        child.wait_with_output().await
     };
-    let output = tokio::time::timeout(hook.timeout, work).await.map_err(|_| {
-        format!(
-            "timed out after {} and was killed",
-            agent_core::units::HumanDuration(hook.timeout)
-        )
-    })??;
+    let output = tokio::time::timeout(hook.timeout, work)
+        .await
+        .map_err(|_| RunError::TimedOut(hook.timeout))??;
     if output.status.success() {
         return Ok(());
     }
@@ -330,8 +352,10 @@ async fn run(hook: &Hook, event: &QueuedEvent, consensus: &dyn Consensus) -> Res
         .lines()
         .rfind(|line| !line.trim().is_empty())
         .unwrap_or_default();
-    let last: String = last.chars().take(200).collect();
-    Err(format!("{}: {last}", output.status))
+    Err(RunError::Exited {
+        status: output.status,
+        last_line: last.chars().take(200).collect(),
+    })
 }
 
 #[cfg(test)]

@@ -22,6 +22,13 @@ pub struct LogContent {
     pub entries: BTreeMap<u64, Entry>,
 }
 
+/// The error for an entry that neither follows the last one nor replaces an existing one.
+#[derive(Debug, thiserror::Error)]
+#[error("entry {index} is out of sequence")]
+pub(super) struct OutOfSequence {
+    index: u64,
+}
+
 /// The reason why a record with a valid checksum cannot be applied.
 enum RecordError {
     Damaged(String),
@@ -135,20 +142,20 @@ impl LogContent {
             }
             record::Record::Entry(entry) => self
                 .put(wire::decode_entry(entry)?)
-                .map_err(RecordError::Damaged)?,
+                .map_err(|error| RecordError::Damaged(error.to_string()))?,
         }
         Ok(())
     }
 
     /// Appends an entry after the last one, or replaces an existing one.
-    pub(super) fn put(&mut self, entry: Entry) -> Result<(), String> {
+    pub(super) fn put(&mut self, entry: Entry) -> Result<(), OutOfSequence> {
         let index = entry.log_id.index;
         let is_in_sequence = match self.last() {
             None => true,
             Some(last) => last.index.checked_add(1) == Some(index) || self.entries.contains_key(&index),
         };
         if !is_in_sequence {
-            return Err(format!("entry {index} is out of sequence"));
+            return Err(OutOfSequence { index });
         }
         self.entries.insert(index, entry);
         Ok(())

@@ -47,10 +47,10 @@ fn open_at(path: &Path) -> Result<(LogStore, Option<Snapshot>), OpenError> {
 }
 
 /// Appends `entries`. This helper and the following ones only fill in the type parameter of `RaftLogStorage`.
-async fn append(store: &mut LogStore, entries: Vec<Entry>) -> Result<(), String> {
+async fn append(store: &mut LogStore, entries: Vec<Entry>) -> io::Result<()> {
     RaftLogStorageExt::<RaftTypes>::blocking_append(store, entries)
         .await
-        .map_err(|error| error.to_string())
+        .map_err(io::Error::other)
 }
 async fn save_vote(store: &mut LogStore, vote: Vote) -> io::Result<()> {
     RaftLogStorage::<RaftTypes>::save_vote(store, &vote).await
@@ -433,7 +433,7 @@ async fn appends_after_torn_tail_are_readable() {
     );
 }
 
-async fn append_next(store: &mut LogStore) -> Result<(), String> {
+async fn append_next(store: &mut LogStore) -> io::Result<()> {
     let next = store.content().last().map_or(0, |last| last.index + 1);
     append(store, vec![note(1, next)]).await
 }

@@ -53,7 +53,7 @@ pub trait Freezer {
     ///
     /// # Errors
     /// Fails if that cannot be guaranteed.
-    fn freeze(&self) -> Result<(), String>;
+    fn freeze(&self) -> std::io::Result<()>;
     fn thaw(&self);
 }
 

@@ -15,10 +15,11 @@ pub(super) const WHOLE_POOLER: &str = "";
 pub enum ConsoleError {
     #[error("could not reach PgBouncer at {address}: {cause}")]
     Unreachable { address: String, cause: String },
-    #[error("could not run {command} on PgBouncer at {address}: {cause}{}", hint(cause))]
+    #[error("could not run {command} on PgBouncer at {address}: {cause}{}", kind.hint())]
     Refused {
         address: String,
         command: String,
+        kind: Refusal,
         cause: String,
     },
     #[error("PgBouncer at {address} did not complete {command} within {}", HumanDuration(*timeout))]
@@ -29,10 +30,35 @@ pub enum ConsoleError {
     },
 }
 
-fn hint(cause: &str) -> &'static str {
-    match cause {
-        "not allowed" | "admin access needed" => "; add the user to admin_users in pgbouncer.ini",
-        _ => "",
+/// The meaning of an error from PgBouncer. Its errors share one SQLSTATE, so only their text distinguishes them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Refusal {
+    NotAdmin,
+    /// The database is not paused, or does not exist.
+    NothingToResume,
+    /// The whole pooler is paused already.
+    AlreadyPaused,
+    Unrecognized,
+}
+
+impl Refusal {
+    fn classify(message: &str) -> Refusal {
+        if matches!(message, "not allowed" | "admin access needed") {
+            Refusal::NotAdmin
+        } else if message.contains("not paused") || message.contains("no such database") {
+            Refusal::NothingToResume
+        } else if message.contains("already") {
+            Refusal::AlreadyPaused
+        } else {
+            Refusal::Unrecognized
+        }
+    }
+
+    fn hint(self) -> &'static str {
+        match self {
+            Refusal::NotAdmin => "; add the user to admin_users in pgbouncer.ini",
+            Refusal::NothingToResume | Refusal::AlreadyPaused | Refusal::Unrecognized => "",
+        }
     }
 }
 
@@ -73,21 +99,21 @@ impl Console {
     /// Returns when the database's transactions have ended. After a timeout, it is paused all the same.
     pub async fn pause(&self, database: &str, timeout: Duration) -> Result<(), ConsoleError> {
         match self.run(&command("PAUSE", database), timeout).await {
-            // The whole pooler is paused already.
-            Err(ConsoleError::Refused { cause, .. }) if cause.contains("already") => Ok(()),
+            Err(ConsoleError::Refused {
+                kind: Refusal::AlreadyPaused,
+                ..
+            }) => Ok(()),
             result => result.map(drop),
         }
     }
 
     pub async fn resume(&self, database: &str) -> Result<(), ConsoleError> {
         tracing::info!(pooler = self.address, database, "resuming a PgBouncer database");
-        let nothing_to_do = ["not paused", "no such database"];
         match self.run(&command("RESUME", database), RESPONSE_TIMEOUT).await {
-            Err(ConsoleError::Refused { cause, .. })
-                if nothing_to_do.iter().any(|text| cause.contains(text)) =>
-            {
-                Ok(())
-            }
+            Err(ConsoleError::Refused {
+                kind: Refusal::NothingToResume,
+                ..
+            }) => Ok(()),
             result => result.map(drop),
         }
     }
@@ -100,14 +126,18 @@ impl Console {
         };
         let failed = |error: Error| match error {
             Error::Unreachable(error) | Error::Io(error) => unreachable(error.to_string()),
-            other => ConsoleError::Refused {
-                address: address(),
-                command: command.to_owned(),
-                cause: match other {
+            other => {
+                let cause = match other {
                     Error::Server(error) => error.message,
                     other => other.to_string(),
-                },
-            },
+                };
+                ConsoleError::Refused {
+                    address: address(),
+                    command: command.to_owned(),
+                    kind: Refusal::classify(&cause),
+                    cause,
+                }
+            }
         };
         let connected = tokio::time::timeout(RESPONSE_TIMEOUT, Box::pin(self.target.connect())).await;
         let mut connection = connected

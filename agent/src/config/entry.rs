@@ -1,0 +1,117 @@
+//! Reads the fields of one entry in a list of tables, such as a fence device or a hook.
+//!
+//! Invariant: an error never contains a value that could be a secret.
+
+use super::closest_match;
+use super::reader::scalar;
+use ::config::{Value, ValueKind};
+use agent_core::units::{Unit, ValueError};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+/// The fields of an entry, by name.
+pub(super) type Table = BTreeMap<String, Value>;
+
+/// The reason why an entry is invalid.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum EntryError {
+    #[error("must be a table such as {example}")]
+    NotATable { example: &'static str },
+    #[error("unrecognized field {name:?}{}", suggestion(*closest))]
+    UnknownField {
+        name: String,
+        closest: Option<&'static str>,
+    },
+    #[error("unrecognized event \"{name}\"{}", suggestion(*closest))]
+    UnknownEvent {
+        name: String,
+        closest: Option<&'static str>,
+    },
+    #[error("node is missing; specify the node that this device powers off")]
+    MissingNode,
+    #[error("http.{0} is missing")]
+    MissingUrl(&'static str),
+    #[error("{field} must be {expected}")]
+    Invalid { field: String, expected: &'static str },
+    #[error("{field} must be {min} to {max} seconds")]
+    SecondsOutOfRange { field: &'static str, min: u64, max: u64 },
+    #[error("{field} must be a number, 1 to {max}")]
+    NumberOutOfRange { field: &'static str, max: i64 },
+    #[error("{field}: {source}")]
+    InvalidDuration { field: &'static str, source: ValueError },
+    #[error("{field}: {program:?} must be an absolute path")]
+    RelativeProgram { field: &'static str, program: String },
+    #[error("command must begin with a program")]
+    MissingProgram,
+    #[error("specify exactly one of agent, command and http")]
+    AmbiguousMethod,
+    #[error("options apply only to a fence agent; {instead}")]
+    MisplacedOptions { instead: &'static str },
+    #[error("http.ca_file requires https:// in url and status_url")]
+    CaFileWithoutTls,
+}
+
+impl EntryError {
+    /// Returns the error for a `field` whose value is not what `expected` describes.
+    pub(super) fn invalid(field: impl Into<String>, expected: &'static str) -> EntryError {
+        EntryError::Invalid {
+            field: field.into(),
+            expected,
+        }
+    }
+}
+
+fn suggestion(closest: Option<&str>) -> String {
+    closest
+        .map(|name| format!("; did you mean {name}?"))
+        .unwrap_or_default()
+}
+
+pub(super) fn reject_unknown_fields(fields: &Table, allowed: &[&'static str]) -> Result<(), EntryError> {
+    match fields.keys().find(|field| !allowed.contains(&field.as_str())) {
+        None => Ok(()),
+        Some(field) => Err(EntryError::UnknownField {
+            name: field.clone(),
+            closest: closest_match(field, allowed.iter().copied()),
+        }),
+    }
+}
+
+pub(super) fn text(fields: &Table, key: &str) -> Result<Option<String>, EntryError> {
+    match fields.get(key).map(|value| &value.kind) {
+        None => Ok(None),
+        Some(ValueKind::String(text)) if !text.is_empty() && !text.contains(['\n', '\0']) => {
+            Ok(Some(text.clone()))
+        }
+        Some(_) => Err(EntryError::invalid(key, "a nonempty single-line string")),
+    }
+}
+
+/// A duration in seconds, given as a number or as a string with a unit.
+pub(super) fn seconds(
+    fields: &Table,
+    key: &'static str,
+    min: u64,
+    max: u64,
+) -> Result<Option<u64>, EntryError> {
+    let Some(value) = fields.get(key) else {
+        return Ok(None);
+    };
+    match Unit::Seconds.parse(&scalar(value).unwrap_or_default()) {
+        Ok(count) if (min..=max).contains(&count) => Ok(Some(count)),
+        Ok(_) => Err(EntryError::SecondsOutOfRange { field: key, min, max }),
+        Err(source) => Err(EntryError::InvalidDuration { field: key, source }),
+    }
+}
+
+pub(super) fn absolute(key: &'static str, program: &str) -> Result<PathBuf, EntryError> {
+    let path = PathBuf::from(program);
+    if path.is_absolute() {
+        Ok(path)
+    } else {
+        Err(EntryError::RelativeProgram {
+            field: key,
+            program: program.to_owned(),
+        })
+    }
+}
