@@ -6,16 +6,13 @@
 //! result, because a node never accepts a second identity.
 
 use super::channels::CallError;
-use super::config::InitialMember;
+use super::context::RpcContext;
 use super::identity::{FORMAT, Identity};
-use super::startup::RpcContext;
 use super::wire;
 use agent_core::cluster::Member;
 use agent_core::ids::NodeId;
 use proto::peer::AdoptRequest;
-use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::time::Duration;
 
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -110,51 +107,5 @@ async fn adopt(
             name: member.name.clone(),
             source,
         }),
-    }
-}
-
-/// Returns the hexadecimal SHA-256 of a member list sorted by name. Nodes bootstrap a cluster together only if their
-/// hashes match.
-pub(super) fn members_hash(sorted: &[InitialMember]) -> String {
-    hex(&Sha256::digest(wire::to_json(&sorted)))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes
-        .iter()
-        .fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-            // Writing into a `String` cannot fail.
-            let _ = write!(text, "{byte:02x}");
-            text
-        })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn member(name: &str, peer: &str) -> InitialMember {
-        InitialMember {
-            name: name.into(),
-            peer: peer.into(),
-            witness: false,
-        }
-    }
-
-    #[test]
-    fn hash_distinguishes_different_member_lists() {
-        let list = [member("n1", "a:1"), member("n2", "b:1")];
-        let mut witness = list.clone();
-        witness[1].witness = true;
-        let others = [
-            vec![member("n1", "a:1")],
-            vec![member("n1", "a:1"), member("n2", "b:2")],
-            vec![member("n1", "a:1n2"), member("", "b:1")],
-            witness.to_vec(),
-        ];
-        for other in others {
-            assert_ne!(members_hash(&list), members_hash(&other), "{other:?}");
-        }
-        assert_eq!(members_hash(&list), members_hash(&list.clone()));
     }
 }

@@ -1,10 +1,12 @@
 //! Implements the [`Consensus`] trait. Proposals are forwarded to the current Raft leader.
 
+use super::change::Change;
 use super::channels::CallError;
-use super::clone_check::{self, CloneError, SightingSource};
+use super::clone_check::{self, CloneError};
+use super::context::RpcContext;
+use super::node::SightingSource;
 use super::node::{Node, ProposalFailure};
-use super::rpc::{Change, address_of, apply_as_leader};
-use super::startup::RpcContext;
+use super::rpc::{address_of, apply_as_leader};
 use super::store::DiskJobs;
 use super::supervisor::RaftHealth;
 use super::version_check::TooOld;

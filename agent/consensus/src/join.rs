@@ -8,8 +8,8 @@
 
 use super::bootstrap;
 use super::config::{InitialMember, StartConfig};
+use super::context::RpcContext;
 use super::identity::{FORMAT, Identity, IdentityError};
-use super::startup::RpcContext;
 use super::wire;
 use agent_core::cluster::{FEATURE_LEVEL, Member};
 use agent_core::ids::NodeId;

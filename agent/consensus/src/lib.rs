@@ -22,9 +22,11 @@
 
 mod admission;
 mod bootstrap;
+mod change;
 mod channels;
 mod clone_check;
 mod config;
+mod context;
 mod handle;
 mod identity;
 mod join;
@@ -35,6 +37,7 @@ mod raft_timing;
 mod removal;
 mod rpc;
 mod server;
+mod start_error;
 mod startup;
 mod state_machine;
 pub mod store;
@@ -44,13 +47,15 @@ mod version_check;
 mod wire;
 
 pub use channels::{CallError, MAX_MESSAGE_BYTES, PeerChannels};
-pub use clone_check::{CloneError, SightingSource};
+pub use clone_check::CloneError;
 pub use config::{InitialMember, RaftTiming, StartConfig};
 pub use handle::ConsensusHandle;
 pub use identity::{IDENTITY_FILE, Identity, IdentityError};
+pub use node::SightingSource;
 pub use rpc::RaftRpc;
 pub use server::peer_server;
-pub use startup::{ConsensusStartup, StartError};
+pub use start_error::StartError;
+pub use startup::ConsensusStartup;
 pub use state_machine::{SnapshotBuilder, StateMachine, StateView};
 pub use supervisor::RaftHealth;
 pub use version_check::TooOld;

@@ -1,7 +1,6 @@
 //! The running Raft node. It submits proposals locally and checks whether this node is the Raft leader.
 
 use super::channels::PeerChannels;
-use super::clone_check::SightingSource;
 use super::identity::Identity;
 use super::state_machine::StateView;
 use super::store::DiskHealth;
@@ -13,10 +12,14 @@ use agent_core::units::HumanDuration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, RaftError};
 use openraft::{Instant, RaftMetrics, ServerState};
+use proto::peer;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Mutex, watch};
+
+/// Returns this agent's observations of a member. The `peer` and `node_id` fields are filled in by the caller.
+pub type SightingSource = Box<dyn Fn(NodeId) -> peer::Sighting + Send + Sync>;
 
 /// The Raft instance of this node, with its shared state.
 pub(super) struct Node {

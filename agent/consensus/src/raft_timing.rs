@@ -9,7 +9,7 @@ use super::config::RaftTiming;
 use super::membership::best_successor;
 use super::network::Network;
 use super::node::{Node, RaftInstance};
-use super::startup::StartError;
+use super::start_error::StartError;
 use super::state_machine::{StateMachine, StateView};
 use super::store::{LogContent, LogStore};
 use super::types::{Payload, Raft};

@@ -1,11 +1,11 @@
 //! Starts the consensus layer: opens the store, serves peers, obtains an identity, and starts Raft.
 
 use super::bootstrap;
-use super::channels::PeerChannels;
 use super::clone_check::{self, CloneError};
-use super::config::{InitialMember, RaftTiming, StartConfig};
+use super::config::{RaftTiming, StartConfig};
+use super::context::RpcContext;
 use super::handle::ConsensusHandle;
-use super::identity::{self, Identity, IdentityError, IdentityStore};
+use super::identity::{self, Identity, IdentityStore};
 use super::join;
 use super::membership;
 use super::network::Network;
@@ -13,6 +13,7 @@ use super::node::Node;
 use super::raft_timing::{self, Launcher};
 use super::removal;
 use super::rpc::RaftRpc;
+use super::start_error::StartError;
 use super::state_machine::{StateMachine, StateView};
 use super::store::{Directory, LogStore, OpenError, SNAPSHOT_FILE, StateDir};
 use super::supervisor::{self, RaftHealth};
@@ -33,30 +34,6 @@ pub struct ConsensusStartup {
     store: LogStore,
     machine: StateMachine,
     view: StateView,
-}
-
-/// The state that the handlers of peer requests share.
-pub(super) struct RpcContext {
-    pub config: StartConfig,
-    /// The configured members, sorted by name.
-    pub members: Vec<InitialMember>,
-    pub members_hash: String,
-    pub identity_store: IdentityStore,
-    pub channels: PeerChannels,
-    node: OnceLock<Arc<Node>>,
-    /// The reasons why startup is waiting, as messages for the operator.
-    waiting_for: watch::Sender<Vec<String>>,
-}
-
-/// The reason why consensus did not start.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    #[error(transparent)]
-    Identity(#[from] IdentityError),
-    #[error("invalid Raft timing: {0}; choose another timing profile")]
-    Timing(#[from] openraft::ConfigError),
-    #[error("could not start Raft: {0}; restart the agent, and if the error persists, {RECOVERY}", RECOVERY = super::store::RECOVERY)]
-    Raft(Box<dyn std::error::Error + Send + Sync>),
 }
 
 /// How often unchanged reasons for waiting are logged again.
@@ -119,19 +96,8 @@ impl ConsensusStartup {
             path: config.state_dir.display().to_string(),
             source,
         })?;
-        let mut members = config.members.clone();
-        members.sort();
-        let context = RpcContext {
-            members_hash: bootstrap::members_hash(&members),
-            members,
-            identity_store,
-            channels: PeerChannels::new(config.connector.clone()),
-            node: OnceLock::new(),
-            waiting_for: watch::channel(Vec::new()).0,
-            config,
-        };
         Ok(ConsensusStartup {
-            context: Arc::new(context),
+            context: Arc::new(RpcContext::new(config, identity_store)),
             store,
             machine,
             view,
@@ -147,7 +113,7 @@ impl ConsensusStartup {
     /// Returns the reasons why this node does not belong to a cluster yet. The list is empty if it is not waiting.
     #[must_use]
     pub fn waiting_for(&self) -> watch::Receiver<Vec<String>> {
-        self.context.waiting_for.subscribe()
+        self.context.watch_wait_reasons()
     }
 
     /// Waits until no other agent can be using this node's identity. Call it while `ConsensusStartup::rpc` is served,
@@ -157,7 +123,7 @@ impl ConsensusStartup {
     /// # Errors
     /// Fails if the state directory is a copy, or if its location record cannot be read or written.
     pub async fn reject_if_clone(&self, incarnation: u64) -> Result<(), CloneError> {
-        let reporter = tokio::spawn(log_wait_reasons(self.context.waiting_for.subscribe()));
+        let reporter = tokio::spawn(log_wait_reasons(self.context.watch_wait_reasons()));
         let _reporter = AbortOnDrop(reporter.abort_handle());
         let log = self.store.content();
         let state = raft_timing::stored_state(&self.view, &log).unwrap_or_default();
@@ -171,7 +137,7 @@ impl ConsensusStartup {
     /// # Errors
     /// Fails if the identity cannot be written or Raft does not start.
     pub async fn join_or_bootstrap(self) -> Result<ConsensusHandle, StartError> {
-        let reporter = tokio::spawn(log_wait_reasons(self.context.waiting_for.subscribe()));
+        let reporter = tokio::spawn(log_wait_reasons(self.context.watch_wait_reasons()));
         let _reporter = AbortOnDrop(reporter.abort_handle());
 
         let identity = join::obtain_identity(&self.context).await?;
@@ -221,7 +187,7 @@ impl ConsensusStartup {
             last_append: watch::Sender::new(None),
             sightings: OnceLock::new(),
         });
-        let node = Arc::clone(self.context.node.get_or_init(|| node));
+        let node = self.context.set_node(node);
         if must_bootstrap {
             initialize(&node, &identity).await?;
         }
@@ -261,22 +227,6 @@ async fn initialize(node: &Node, identity: &Identity) -> Result<(), StartError> 
         .initialize(initial_members)
         .await
         .map_err(|error| StartError::Raft(error.into()))
-}
-
-impl RpcContext {
-    /// Returns the Raft node, once it is running.
-    pub fn node(&self) -> Option<Arc<Node>> {
-        self.node.get().cloned()
-    }
-
-    /// Publishes the reasons why this node is waiting.
-    pub fn set_wait_reasons(&self, waiting_for: Vec<String>) {
-        self.waiting_for.send_if_modified(|current| {
-            let changed = *current != waiting_for;
-            *current = waiting_for;
-            changed
-        });
-    }
 }
 
 /// Logs the reasons for waiting when they change, and periodically.

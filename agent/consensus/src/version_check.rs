@@ -3,7 +3,6 @@
 //! Such an agent cannot follow the log, and would base its decisions on outdated state. It therefore exits with a
 //! message that names the version to install.
 
-use super::store;
 use agent_core::cluster::FEATURE_LEVEL;
 use agent_ports::durable;
 use std::io;
@@ -68,7 +67,7 @@ pub(super) fn record_version(state_dir: &Path) -> io::Result<()> {
 
 /// Returns the recorded version, or an empty string if there is none.
 pub(super) fn last_version(state_dir: &Path) -> String {
-    let recorded = store::read_file(state_dir, VERSION_FILE).ok().flatten();
+    let recorded = std::fs::read(state_dir.join(VERSION_FILE)).ok();
     recorded
         .and_then(|bytes| String::from_utf8(bytes).ok())
         .filter(|version| version.len() <= 40 && version.chars().all(|c| c.is_ascii_graphic()))

@@ -15,10 +15,12 @@ mod guard_link;
 mod pledge;
 mod shared;
 mod state;
+mod status;
 mod suspension;
 mod thread;
 mod wire;
 
 pub use pledge::{Pledge, PledgeError, PledgeFile};
-pub use shared::{Fences, Lease, LeaseStatus, PacketFilterError, ReleaseAnswer};
+pub use shared::{Fences, Lease, PacketFilterError, ReleaseAnswer};
+pub use status::LeaseStatus;
 pub use thread::{StartError, start};

@@ -12,13 +12,11 @@ use super::clock;
 use super::guard_link::GuardLink;
 use super::pledge::{Pledge, PledgeError, PledgeFile};
 use super::state::LeaseState;
-use super::suspension::keep_until;
+use super::status::{LeaseStatus, keep_until};
 use super::wire::Key;
 use agent_core::cluster::{ClusterState, LeaseVoters, StonithMode};
-use agent_core::decide::node::LeaseView;
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::lease::{Holder, Support, Voter};
-use agent_core::time::ClockReading;
 use agent_core::timing::Timing;
 use agent_core::units::HumanDuration;
 use agent_core::view::{FenceReceipt, VoterReport};
@@ -31,72 +29,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
-
-/// A snapshot of the lease, for the rest of the agent.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct LeaseStatus {
-    /// The epoch that this node renews, or renewed last.
-    pub epoch: Epoch,
-    /// When the lease expires. `None` until a majority has confirmed it, and after it has ended.
-    pub deadline: Option<ClockReading>,
-    /// The latest epoch whose server this agent has fenced.
-    pub fenced: Epoch,
-    /// The epoch that this node's voter has pledged to.
-    pub pledge: Epoch,
-    /// The clock reading before the latest renewal that a majority acknowledged. `None` without a valid lease.
-    pub renewed: Option<ClockReading>,
-    /// The timing parameters for the next renewal.
-    pub timing: Timing,
-    /// The version of the voter set that gave every deadline still in use; see [`agent_core::lease::Support`].
-    pub voters: u64,
-    /// The lease has expired and the server is frozen, but the lease can resume.
-    pub suspended: bool,
-    /// The lease is suspended, or was until recently.
-    pub just_resumed: bool,
-    /// The guard enforces a deadline of this epoch that an earlier agent gave it.
-    pub inherited: bool,
-    /// Until when the guard has agreed to freeze the server instead of killing it.
-    pub kill_at: Option<ClockReading>,
-}
-
-impl LeaseStatus {
-    /// Whether the lease of [`LeaseStatus::epoch`] is valid at this moment.
-    #[must_use]
-    pub fn valid(&self) -> bool {
-        self.deadline
-            .is_some_and(|deadline| !clock::read().any_reached(deadline))
-    }
-
-    /// Converts the status to the input of a decision.
-    #[must_use]
-    pub fn view(&self, unguarded: Option<String>) -> LeaseView {
-        LeaseView {
-            epoch: self.epoch,
-            valid: self.valid(),
-            fenced: self.fenced,
-            unguarded,
-            suspended: self.suspended,
-            just_resumed: self.just_resumed,
-            inherited: self.inherited,
-        }
-    }
-
-    fn differs_only_by_renewal(&self, next: &LeaseStatus) -> bool {
-        let renewed = LeaseStatus {
-            deadline: self.deadline.and(next.deadline),
-            renewed: next.renewed,
-            ..*self
-        };
-        renewed == *next
-    }
-
-    /// Returns the remaining time of the lease.
-    #[must_use]
-    pub fn left(&self) -> Duration {
-        self.deadline
-            .map_or(Duration::ZERO, |deadline| clock::read().until_any(deadline))
-    }
-}
 
 /// Why the kernel lease could not be opened to clients.
 #[derive(Debug, thiserror::Error)]

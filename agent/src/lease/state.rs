@@ -7,7 +7,7 @@
 use super::addresses::Addresses;
 use super::clock;
 use super::guard_link::GuardLink;
-use super::shared::LeaseStatus;
+use super::status::LeaseStatus;
 use super::wire::{Datagram, Key, Kind};
 use agent_core::cluster::LeaseVoters;
 use agent_core::ids::{Epoch, NodeId};

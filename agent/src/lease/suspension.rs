@@ -5,23 +5,13 @@
 
 use super::clock;
 use super::shared::Lease;
-use agent_core::time::ClockReading;
+use super::status::keep_until;
 use std::time::Duration;
 
 /// How long the voters wait for a restarting agent, unless their promises are longer.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(6);
 const PREPARE_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(2);
-
-/// Returns until when the packet filter should hold back packets for a server that is killed at `kill_at`. It must be
-/// resetting connections again by the time of the kill: see `KernelLease::reset_connections`.
-pub(super) fn keep_until(kill_at: ClockReading) -> ClockReading {
-    const MARGIN_NS: u64 = 100_000_000;
-    ClockReading {
-        boot_ns: kill_at.boot_ns.saturating_sub(MARGIN_NS),
-        raw_ns: kill_at.raw_ns.saturating_sub(MARGIN_NS),
-    }
-}
 
 impl Lease {
     /// Lets an expired lease freeze the server for up to `limit`. This needs the kernel lease, which blocks replies if the

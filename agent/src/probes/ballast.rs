@@ -1,7 +1,7 @@
 //! The ballast file: reserved space that is freed when a volume is full. Without space for WAL, the server can neither
 //! start nor clean up.
 
-use super::volume::DiskSpace;
+use super::DiskSpace;
 use nix::fcntl::posix_fallocate;
 use std::fs::File;
 use std::io::Error;

@@ -1,6 +1,7 @@
 //! Disk probes: a synchronous write of one page, like that of a commit.
 
-use super::volume::{DiskSpace, Volume};
+use super::DiskSpace;
+use super::volume::Volume;
 use super::{DiskProbeState, Shared, lock};
 use agent_core::probe_results::Disk;
 use agent_postgres::Instance;

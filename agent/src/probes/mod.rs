@@ -30,6 +30,13 @@ use stopwatch::Stopwatch;
 /// An upper bound on the WAL that the commit probe alone writes between two samples.
 const PROBE_WAL_BYTES: u64 = 1_024;
 
+/// The free and total space of a volume, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct DiskSpace {
+    free: u64,
+    total: u64,
+}
+
 /// The probes of one server. When the last clone is dropped, each thread exits after its current probe.
 #[derive(Clone)]
 pub struct Probes {

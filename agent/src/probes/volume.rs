@@ -1,6 +1,6 @@
 //! The volumes that hold the server's data and WAL, and their free space.
 
-use super::ballast;
+use super::{DiskSpace, ballast};
 use agent_core::units::Size;
 use std::io::{Error, ErrorKind};
 use std::os::unix::fs::MetadataExt;
@@ -14,13 +14,6 @@ pub(super) struct Volume {
     pub device: u64,
     /// The path prefix of the agent's files. They are next to the directory or, if it is a mount point, inside it.
     stem: PathBuf,
-}
-
-/// The free and total space of a volume, in bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct DiskSpace {
-    pub free: u64,
-    pub total: u64,
 }
 
 impl Volume {

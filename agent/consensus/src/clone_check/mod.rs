@@ -11,10 +11,10 @@
 mod assess;
 mod location;
 
+use crate::change::Change;
+use crate::context::RpcContext;
 use crate::identity::Identity;
 use crate::node::{Node, wall_time};
-use crate::rpc::Change;
-use crate::startup::RpcContext;
 use crate::store::{self, OpenError};
 use agent_core::cluster::{ClusterState, Command};
 use agent_core::ids::NodeId;
@@ -33,9 +33,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 const EVENT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a running agent without a Raft leader repeats the check.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Returns this agent's observations of a member. The `peer` and `node_id` fields are filled in by the caller.
-pub type SightingSource = Box<dyn Fn(NodeId) -> peer::Sighting + Send + Sync>;
 
 /// The reason why the agent must not use its state directory.
 #[derive(Debug, thiserror::Error)]

@@ -1,6 +1,6 @@
 //! Encodes and parses netlink messages. The encoder reuses its buffer, so a renewal does not allocate.
 
-use super::netfilter::{FAMILY, SUBSYSTEM};
+use super::netfilter::{FAMILY, SUBSYSTEM, UDATA_COMMENT};
 
 /// The buffer size, which exceeds the largest batch: the creation of the table.
 const BUFFER_BYTES: usize = 8 * 1024;
@@ -222,6 +222,14 @@ pub(super) fn attribute(attributes: &[u8], kind: u16) -> Option<&[u8]> {
 /// Returns a string attribute's value without its terminating NUL.
 pub(super) fn text(value: &[u8]) -> Option<&str> {
     std::str::from_utf8(value.strip_suffix(&[0]).unwrap_or(value)).ok()
+}
+
+/// Appends `text` as a comment in user data: type, length and NUL-terminated text.
+pub(super) fn write_comment(bytes: &mut Vec<u8>, text: &str) {
+    // Our comments are far below the 128 bytes that `nft` allows.
+    bytes.extend([UDATA_COMMENT, (text.len() + 1) as u8]);
+    bytes.extend(text.as_bytes());
+    bytes.push(0);
 }
 
 #[cfg(test)]

@@ -331,12 +331,5 @@ pub(super) fn comment_text(user_data: &[u8]) -> Option<&str> {
 
 /// Appends a comment in the layout of the `nft` program: type, length and NUL-terminated text.
 fn comment(m: &mut Messages, kind: u16, text: &str) {
-    m.bytes_with(kind, |bytes| write_comment(bytes, text));
-}
-
-pub(super) fn write_comment(bytes: &mut Vec<u8>, text: &str) {
-    // Our comments are far below the 128 bytes that `nft` allows.
-    bytes.extend([nf::UDATA_COMMENT, (text.len() + 1) as u8]);
-    bytes.extend(text.as_bytes());
-    bytes.push(0);
+    m.bytes_with(kind, |bytes| super::message::write_comment(bytes, text));
 }

@@ -11,7 +11,6 @@
 use super::expression::Expressions;
 use super::message::{self, FAMILY_HEADER, Messages, attribute};
 use super::netfilter as nf;
-use super::ruleset::write_comment;
 use super::socket::Netlink;
 use nix::errno::Errno;
 use std::time::Duration;
@@ -35,7 +34,7 @@ pub(super) fn reset_rules(m: &mut Messages, table: &str) {
         m.text(nf::NFTA_RULE_CHAIN, CHAIN);
         m.nest(nf::NFTA_RULE_EXPRESSIONS, |m| Expressions(m).accept());
         m.bytes_with(nf::NFTA_RULE_USERDATA, |bytes| {
-            write_comment(bytes, "leave this table out of saved rules");
+            message::write_comment(bytes, "leave this table out of saved rules");
             bytes.extend(UNLISTED_ENTRY);
         });
     });
