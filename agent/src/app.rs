@@ -4,6 +4,7 @@ mod fences;
 mod health;
 mod integrations;
 mod major_upgrade;
+mod services;
 mod sightings;
 mod state_dir;
 
@@ -11,45 +12,41 @@ use crate::config::{NodeConfig, Postgres};
 use crate::credentials::{reload_periodically, trust};
 use crate::driver::coordinator::Coordinator;
 use crate::driver::node::{FencingLayers, Node, NodeStartup};
-use crate::driver::supervision::SupervisionService;
 use crate::driver::{
-    Clock, DriverDevices, DriverOverview, DriverServer, announce, certificate, follow_state, health_monitor,
-    node_loop, passwords, publisher, reporter, resume_wal_supply,
+    Clock, announce, certificate, follow_state, health_monitor, node_loop, passwords, publisher, reporter,
+    resume_wal_supply,
 };
 use crate::guard_command::kill_callback;
-use crate::lease::{self, Fences, Lease};
+use crate::lease::Lease;
 use crate::server_config::{credentials, member, server_config, server_names};
 use crate::shutdown::{
     self, StopTargets, StopTrigger, consensus_failed, release_lease, unexpected_exit_error,
 };
-use crate::upgrade::{NodeFile, Replaced, UpgradeService, Upgrades};
+use crate::upgrade::{NodeFile, Replaced, Upgrades};
 use crate::{endpoints, incarnation, notify, telemetry};
-use agent_api::control::ControlService;
 use agent_api::http::HttpServer;
-use agent_api::{Authorized, DeferredService, RequestState, listen, take_over};
-use agent_archive::{self as archive, Archive, ArchiveConfig, ArchiveService, ArchiveView};
-use agent_consensus::{CloneError, ConsensusStartup, InitialMember, StartConfig, peer_server};
+use agent_api::{RequestState, listen, take_over};
+use agent_archive::{self as archive, Archive, ArchiveConfig, ArchiveView};
+use agent_consensus::{CloneError, ConsensusHandle, ConsensusStartup, InitialMember, StartConfig};
 use agent_core::cluster::ClusterState;
 use agent_core::health::HealthSnapshot;
 use agent_core::ids::Epoch;
 use agent_core::sabotage::Rule;
 use agent_fencing::kernel_lease::KernelLease;
-use agent_fencing::stonith::Stonith;
 use agent_fencing::{Fencer, ServerControl};
 use agent_ports::connections::{Connector, accept_authenticated};
-use agent_ports::{Consensus, Overview, SchemaServer, WalCommands, hardening};
+use agent_ports::{Consensus, SchemaServer, WalCommands, hardening};
 use agent_postgres::Instance;
-use agent_rollout::{RolloutService, Rollouts};
+use agent_rollout::Rollouts;
 use anyhow::Context;
-use proto::archive::archive_server::ArchiveServer;
-use proto::control::control_server::ControlServer;
-use proto::supervision::supervision_server::SupervisionServer;
+use fences::LeasedServer;
+use services::Services;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tonic::transport::Server;
+use tonic::transport::server::Router;
 use trust::OptionalTlsAcceptor;
 
 /// Runs the agent until shutdown.
@@ -111,55 +108,18 @@ impl Agent<'_> {
         let stop_targets = StopTargets::default();
         let mut stop = shutdown::on_signal(stop_targets.clone(), self.stop_trigger, self.file)?;
         let raft_startup = ConsensusStartup::open(self.consensus_config())?;
-        let kernel_lease = self.start_kernel_lease()?;
-        let server = self
-            .config
-            .postgres
-            .as_ref()
-            .map(|postgres| self.open_server(postgres, kernel_lease.handle().cloned()))
-            .transpose()?;
-        if let Some((instance, _)) = &server {
-            // This is the only initialization, so `set` cannot fail.
-            let _ = stop_targets.server.set(instance.clone());
-        }
-        let fences = Fences {
-            fencer: server.as_ref().map(|(_, fencer)| fencer.clone()),
-            guard: self.start_guard()?,
-            kernel: kernel_lease.handle().cloned(),
-        };
-        let promise = self.config.bootstrap.timing.promise();
-        let lease = lease::start(
-            self.config.peer.listen,
-            &self.config.node.state_dir,
-            promise,
-            self.incarnation,
-            fences,
-        )?;
-        // An expired lease may freeze the server only without a watchdog, which must reset the machine when the lease
-        // expires.
-        if self.config.fencing.watchdog == agent_fencing::FencePolicy::Off {
-            lease.allow_suspension(self.config.fencing.suspend);
-        }
-        let guards = FencingLayers {
-            kernel_lease,
-            watchdog: self.open_watchdog(&lease)?,
-            stonith: Stonith::new(self.config.fencing.devices.clone()),
-        };
+        let LeasedServer {
+            server,
+            lease,
+            guards,
+        } = self.start_lease(&stop_targets)?;
         let tls_acceptor = self.config.http_tls.as_ref();
         let tls_acceptor = tls_acceptor
             .map(|[certificate, key]| OptionalTlsAcceptor::open(certificate, key).map(Arc::new))
             .transpose()
             .context("http.certificate")?;
         let (health, _http) = health::serve(self.config, http, clock, tls_acceptor.clone())?;
-        let supervision = DeferredService::new(raft_startup.waiting_for());
-        let control = DeferredService::new(raft_startup.waiting_for());
-        let archive_service = DeferredService::new(raft_startup.waiting_for());
-        let rollout_service = DeferredService::new(raft_startup.waiting_for());
-        let upgrade_service = DeferredService::new(raft_startup.waiting_for());
-        let admission_service = DeferredService::new(raft_startup.waiting_for());
-        let procedures = DeferredService::new(raft_startup.waiting_for());
-        let (reflection, legacy_reflection) =
-            agent_api::reflection::services().context("could not set up gRPC reflection")?;
+        let services = Services::new(&raft_startup);
         let request_state = Arc::new(
             RequestState::new(
                 &self.config.node.state_dir,
@@ -168,43 +128,8 @@ impl Agent<'_> {
             .with_credentials(self.connector.trust.credentials.clone()),
         );
         let mut tasks = JoinSet::new();
-        let services = Server::builder()
-            .http2_keepalive_interval(Some(Duration::from_secs(2)))
-            .http2_keepalive_timeout(Some(Duration::from_secs(2)))
-            .add_service(Authorized::new(peer_server(raft_startup.rpc()), &request_state))
-            .add_service(Authorized::new(supervision.clone(), &request_state))
-            .add_service(Authorized::new(control.clone(), &request_state))
-            .add_service(Authorized::new(archive_service.clone(), &request_state))
-            .add_service(Authorized::new(rollout_service.clone(), &request_state))
-            .add_service(Authorized::new(upgrade_service.clone(), &request_state))
-            .add_service(Authorized::new(procedures.clone(), &request_state))
-            .add_service(Authorized::new(reflection, &request_state))
-            .add_service(Authorized::new(legacy_reflection, &request_state))
-            .add_service(Authorized::new(admission_service.clone(), &request_state));
-        let trust = self.connector.trust.clone();
-        let incoming = accept_authenticated(tokio::net::TcpListener::from_std(peer)?, trust.clone());
-        if let Some(tls_credentials) = trust.credentials {
-            run_task(
-                &mut tasks,
-                reload_periodically(Arc::new(move || tls_credentials.refresh()), stop.clone()),
-            );
-        }
-        if let Some(tls_acceptor) = tls_acceptor {
-            run_task(
-                &mut tasks,
-                reload_periodically(Arc::new(move || tls_acceptor.refresh()), stop.clone()),
-            );
-        }
-        let mut grpc_stop = stop.clone();
-        tasks.spawn(async move {
-            let closed = async move {
-                let _ = grpc_stop.wait_for(|stop| *stop).await;
-            };
-            services
-                .serve_with_incoming_shutdown(incoming, closed)
-                .await
-                .context("gRPC server failed")
-        });
+        let router = services.router(&raft_startup, &request_state)?;
+        self.serve_peers(router, peer, tls_acceptor, &stop, &mut tasks)?;
         endpoints::publish(self.config);
         notify::ready("waiting for the cluster");
         let join = async {
@@ -220,18 +145,14 @@ impl Agent<'_> {
         tracing::info!(node = %consensus.node_id(), incarnation = self.incarnation, "node is a member of the cluster");
         let archive =
             self.start_archive(server.as_ref().map(|(instance, _)| instance), &consensus, &lease)?;
-        let restores = archive.clone();
-        archive_service.install(ArchiveServer::new(ArchiveService::new(
-            archive,
-            Arc::clone(&consensus),
-        )));
+        services.install_archive(archive.clone(), &consensus);
         let node = self.start_driver(
             clock,
             consensus,
             lease,
             server,
             guards,
-            restores.clone(),
+            archive.clone(),
             health,
             &stop,
             &mut tasks,
@@ -239,97 +160,125 @@ impl Agent<'_> {
         // This is the only initialization, so `set` cannot fail.
         let _ = stop_targets.node.set(node.clone());
         handle.share_sightings(sightings::source(&node));
-        let job_reports = restores
+        let job_reports = archive
             .as_ref()
             .map(|archive| archive.start_background_tasks(&node.consensus, self.incarnation, &node.meters));
-        let rollouts = rollouts(&node);
-        rollout_service.install(RolloutService::server(rollouts.clone()));
-        run_task(&mut tasks, rollouts.run(stop.clone()));
-        let upgrades = self.upgrades(&node);
-        let (upgrade, clients) = UpgradeService::servers(upgrades.clone());
-        upgrade_service.install(upgrade);
-        admission_service.install(clients);
-        run_task(&mut tasks, upgrades.clone().run(stop.clone()));
-        run_task(&mut tasks, upgrades.clone().forward_state(stop.clone()));
-        let (to_new_agent, requests) = tokio::sync::mpsc::unbounded_channel();
-        let _ = stop_targets.new_agent.set(to_new_agent);
-        let new_agent_task = upgrades.supervise_new_agent(requests, stop.clone());
-        tasks.spawn(async move { Ok(new_agent_task.await?) });
+        self.start_executors(&node, &services, &stop_targets, &stop, &mut tasks);
         self.start_integrations(&node, &stop, &mut tasks);
         if let Some(job_reports) = job_reports {
             // This is the only initialization, so `set` cannot fail.
             let _ = node.archive.set(job_reports);
         }
-        health_monitor::start(&node, stop.clone())
-            .context("could not start the health probe threads (check the thread limit)")?;
-        if let Some((server, postgres)) = node.server.as_ref().zip(self.config.postgres.as_ref()) {
-            tokio::spawn(server.instance.clone().limit_logs(postgres.log_max_bytes));
-        }
-        tokio::spawn(crate::driver::wal_backlog::run(node.clone(), stop.clone()));
+        self.start_monitors(&node, &stop)?;
         let coordinator = Coordinator::new(node.clone());
-        let overview: Arc<dyn Overview> = Arc::new(DriverOverview::new(node.clone(), coordinator.clone()));
-        supervision.install(SupervisionServer::new(SupervisionService::new(
-            node.clone(),
-            coordinator.clone(),
-        )));
-        procedures.install(agent_api::ProcedureService::server(
-            node.consensus.clone(),
-            overview.clone(),
-        ));
-        control.install(ControlServer::new(ControlService::new(
-            node.consensus.clone(),
-            overview,
-            Arc::new(DriverDevices::new(node.clone())),
-            Arc::new(DriverServer::new(node.clone())),
-            request_state.clone(),
-        )));
+        services.install_driver(&node, &coordinator, &request_state);
         run_task(
             &mut tasks,
             request_state.track_revocations(node.consensus.clone(), stop.clone()),
         );
         run_task(&mut tasks, coordinator.run(stop.clone()));
+        let result = self.wait_for_exit(&node, &handle, stop, &mut tasks).await;
+        shut_down(&node, &handle, &result, &mut tasks).await;
+        result
+    }
+
+    /// Serves gRPC on the peer port, and keeps the TLS certificates of both ports current.
+    fn serve_peers(
+        &self,
+        router: Router,
+        peer: TcpListener,
+        tls_acceptor: Option<Arc<OptionalTlsAcceptor>>,
+        stop: &watch::Receiver<bool>,
+        tasks: &mut JoinSet<anyhow::Result<()>>,
+    ) -> anyhow::Result<()> {
+        let incoming = accept_authenticated(
+            tokio::net::TcpListener::from_std(peer)?,
+            self.connector.trust.clone(),
+        );
+        if let Some(tls_credentials) = self.connector.trust.credentials.clone() {
+            run_task(
+                tasks,
+                reload_periodically(Arc::new(move || tls_credentials.refresh()), stop.clone()),
+            );
+        }
+        if let Some(tls_acceptor) = tls_acceptor {
+            run_task(
+                tasks,
+                reload_periodically(Arc::new(move || tls_acceptor.refresh()), stop.clone()),
+            );
+        }
+        let mut grpc_stop = stop.clone();
+        tasks.spawn(async move {
+            let closed = async move {
+                let _ = grpc_stop.wait_for(|stop| *stop).await;
+            };
+            router
+                .serve_with_incoming_shutdown(incoming, closed)
+                .await
+                .context("gRPC server failed")
+        });
+        Ok(())
+    }
+
+    /// Starts the executors of schema changes and major upgrades.
+    fn start_executors(
+        &self,
+        node: &Arc<Node>,
+        services: &Services,
+        stop_targets: &StopTargets,
+        stop: &watch::Receiver<bool>,
+        tasks: &mut JoinSet<anyhow::Result<()>>,
+    ) {
+        let rollouts = rollouts(node);
+        services.install_rollouts(rollouts.clone());
+        run_task(tasks, rollouts.run(stop.clone()));
+        let upgrades = self.upgrades(node);
+        services.install_upgrades(upgrades.clone());
+        run_task(tasks, upgrades.clone().run(stop.clone()));
+        run_task(tasks, upgrades.clone().forward_state(stop.clone()));
+        let (to_new_agent, requests) = tokio::sync::mpsc::unbounded_channel();
+        let _ = stop_targets.new_agent.set(to_new_agent);
+        let new_agent_task = upgrades.supervise_new_agent(requests, stop.clone());
+        tasks.spawn(async move { Ok(new_agent_task.await?) });
+    }
+
+    /// Starts the health probes, and the tasks that limit the server's logs and its WAL backlog.
+    fn start_monitors(&self, node: &Arc<Node>, stop: &watch::Receiver<bool>) -> anyhow::Result<()> {
+        health_monitor::start(node, stop.clone())
+            .context("could not start the health probe threads (check the thread limit)")?;
+        if let Some((server, postgres)) = node.server.as_ref().zip(self.config.postgres.as_ref()) {
+            tokio::spawn(server.instance.clone().limit_logs(postgres.log_max_bytes));
+        }
+        tokio::spawn(crate::driver::wal_backlog::run(node.clone(), stop.clone()));
+        Ok(())
+    }
+
+    /// Waits for a stop request, or for a failure that ends the agent.
+    async fn wait_for_exit(
+        &self,
+        node: &Arc<Node>,
+        handle: &ConsensusHandle,
+        mut stop: watch::Receiver<bool>,
+        tasks: &mut JoinSet<anyhow::Result<()>>,
+    ) -> anyhow::Result<()> {
         let stopping = stop.clone();
         let result = tokio::select! {
             _ = stop.wait_for(|stop| *stop) => Ok(()),
-            failed = consensus_failed(&node) => Err(failed),
+            failed = consensus_failed(node) => Err(failed),
             displaced = handle.displaced(self.incarnation) => Err(displaced.into()),
             Some(result) = tasks.join_next() => match result {
                 Ok(Ok(())) if *stopping.borrow() => Ok(()),
-                Ok(Ok(())) => Err(unexpected_exit_error(&node).await),
+                Ok(Ok(())) => Err(unexpected_exit_error(node).await),
                 Ok(Err(error)) => Err(error),
                 Err(error) => Err(error.into()),
             },
         };
-        let result = match handle.too_old() {
+        match handle.too_old() {
             Some(too_old) => {
                 Err(anyhow::Error::new(too_old).context("this agent is too old for its cluster"))
             }
             None => result,
-        };
-        // To systemd, an agent that executes itself again keeps running.
-        let is_replaced = result.as_ref().is_err_and(anyhow::Error::is::<Replaced>);
-        if !is_replaced {
-            notify::stopping();
         }
-        if let Err(error) = &result {
-            // An agent that cannot take part in decisions must not keep a lease, nor a writable server.
-            if !is_replaced {
-                tracing::error!("{error:#}; releasing the lease of this node");
-            }
-            release_lease(&node).await;
-            if error.is::<CloneError>() {
-                // Otherwise the node loop would start the server again.
-                tasks.shutdown().await;
-                kill_displaced_server(&node);
-            }
-        } else if let Some(watchdog) = &node.watchdog {
-            watchdog.stop();
-        }
-        handle.transfer_leadership().await;
-        telemetry::expect_raft_shutdown();
-        handle.shutdown().await;
-        fences::leave_kernel_lease(&node.kernel_lease).await;
-        result
     }
 
     /// Builds this node's executor for major upgrades.
@@ -456,7 +405,7 @@ impl Agent<'_> {
 
     #[expect(
         clippy::too_many_arguments,
-        reason = "each is a room, and this is where they meet"
+        reason = "the driver connects all of the agent's components"
     )]
     fn start_driver(
         &self,
@@ -530,6 +479,38 @@ impl Agent<'_> {
         }
         node
     }
+}
+
+/// Leaves the cluster. After a failure, it first releases the lease.
+async fn shut_down(
+    node: &Arc<Node>,
+    handle: &ConsensusHandle,
+    result: &anyhow::Result<()>,
+    tasks: &mut JoinSet<anyhow::Result<()>>,
+) {
+    // To systemd, an agent that executes itself again keeps running.
+    let is_replaced = result.as_ref().is_err_and(anyhow::Error::is::<Replaced>);
+    if !is_replaced {
+        notify::stopping();
+    }
+    if let Err(error) = result {
+        // An agent that cannot take part in decisions must not keep a lease, nor a writable server.
+        if !is_replaced {
+            tracing::error!("{error:#}; releasing the lease of this node");
+        }
+        release_lease(node).await;
+        if error.is::<CloneError>() {
+            // Otherwise the node loop would start the server again.
+            tasks.shutdown().await;
+            kill_displaced_server(node);
+        }
+    } else if let Some(watchdog) = &node.watchdog {
+        watchdog.stop();
+    }
+    handle.transfer_leadership().await;
+    telemetry::expect_raft_shutdown();
+    handle.shutdown().await;
+    fences::leave_kernel_lease(&node.kernel_lease).await;
 }
 
 /// Builds this node's executor for schema changes.

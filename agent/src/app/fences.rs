@@ -1,18 +1,74 @@
-//! Starts the fencing layers that work even if the agent hangs: the guard, the kernel lease and the watchdog.
+//! Starts the lease, and the fencing layers that work even if the agent hangs: the guard, the kernel lease and the
+//! watchdog.
 
 use super::Agent;
 use crate::config::FencePolicy;
+use crate::driver::node::FencingLayers;
 use crate::guard_command::GuardArguments;
-use crate::lease::{self, Lease};
+use crate::lease::{self, Fences, Lease};
+use crate::shutdown::StopTargets;
 use agent_core::view::FenceLayerState;
+use agent_fencing::Fencer;
 use agent_fencing::guard::{Guard, GuardProgram};
 use agent_fencing::kernel_lease::{KernelLeaseSetup, TableId};
+use agent_fencing::stonith::Stonith;
 use agent_fencing::watchdog::{Device, KernelWatchdog, Watchdog, WatchdogLeaseView};
+use agent_postgres::Instance;
 use anyhow::Context;
 
+/// The local server, unless this node is a witness, and the lease and fencing layers that guard it.
+pub(super) struct LeasedServer {
+    pub server: Option<(Instance, Fencer)>,
+    pub lease: Lease,
+    pub guards: FencingLayers,
+}
+
 impl Agent<'_> {
+    /// Opens the server, and starts the lease thread with every mechanism that fences the server.
+    pub(super) fn start_lease(&self, stop_targets: &StopTargets) -> anyhow::Result<LeasedServer> {
+        let kernel_lease = self.start_kernel_lease()?;
+        let server = self
+            .config
+            .postgres
+            .as_ref()
+            .map(|postgres| self.open_server(postgres, kernel_lease.handle().cloned()))
+            .transpose()?;
+        if let Some((instance, _)) = &server {
+            // This is the only initialization, so `set` cannot fail.
+            let _ = stop_targets.server.set(instance.clone());
+        }
+        let fences = Fences {
+            fencer: server.as_ref().map(|(_, fencer)| fencer.clone()),
+            guard: self.start_guard()?,
+            kernel: kernel_lease.handle().cloned(),
+        };
+        let promise = self.config.bootstrap.timing.promise();
+        let lease = lease::start(
+            self.config.peer.listen,
+            &self.config.node.state_dir,
+            promise,
+            self.incarnation,
+            fences,
+        )?;
+        // An expired lease may freeze the server only without a watchdog, which must reset the machine when the lease
+        // expires.
+        if self.config.fencing.watchdog == agent_fencing::FencePolicy::Off {
+            lease.allow_suspension(self.config.fencing.suspend);
+        }
+        let guards = FencingLayers {
+            kernel_lease,
+            watchdog: self.open_watchdog(&lease)?,
+            stonith: Stonith::new(self.config.fencing.devices.clone()),
+        };
+        Ok(LeasedServer {
+            server,
+            lease,
+            guards,
+        })
+    }
+
     /// Starts the guard process. Returns `None` on a witness.
-    pub(super) fn start_guard(&self) -> anyhow::Result<Option<Guard>> {
+    fn start_guard(&self) -> anyhow::Result<Option<Guard>> {
         let Some(postgres) = &self.config.postgres else {
             return Ok(None);
         };
@@ -34,7 +90,7 @@ impl Agent<'_> {
     }
 
     /// Starts the packet filter that blocks clients when the lease expires. It is off on a witness.
-    pub(super) fn start_kernel_lease(&self) -> anyhow::Result<KernelLeaseSetup> {
+    fn start_kernel_lease(&self) -> anyhow::Result<KernelLeaseSetup> {
         // A witness needs this too, because a major upgrade redirects its HTTP port with nftables.
         agent_fencing::kernel_lease::remove_saved_copies()
             .context("could not start the thread that checks nftables (check the thread limit)")?;
@@ -55,7 +111,7 @@ impl Agent<'_> {
     }
 
     /// Opens the watchdog if one is configured. Fails if it is `required` but unavailable.
-    pub(super) fn open_watchdog(&self, lease: &Lease) -> anyhow::Result<Option<Watchdog>> {
+    fn open_watchdog(&self, lease: &Lease) -> anyhow::Result<Option<Watchdog>> {
         let fencing = &self.config.fencing;
         let required = fencing.watchdog == FencePolicy::Required;
         if fencing.watchdog == FencePolicy::Off || self.config.is_witness() {
