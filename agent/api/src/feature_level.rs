@@ -9,6 +9,17 @@ use agent_ports::Consensus;
 use proto::control::{FeatureLevel, HeldBack};
 use std::time::Duration;
 
+/// The reason why a member prevents an increase of the feature level.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Blocker {
+    #[error("unknown while the older agent of {0} is the Raft leader")]
+    OutdatedLeader(String),
+    #[error("agent supports only level {0}: upgrade it")]
+    OutdatedAgent(u64),
+    #[error("no report received: start the agent, or remove the member")]
+    NoReport,
+}
+
 /// Computes the status from this node's reports. `age` returns the age of a node's report.
 pub(super) fn feature_level(
     state: &ClusterState,
@@ -29,17 +40,19 @@ pub(super) fn feature_level(
     let outdated_leader = leader.filter(|leader| *leader != me && reported_level(*leader) == Some(0));
     let blocker = |node: NodeId| match (reported_level(node), outdated_leader) {
         (Some(level), _) if level >= newest => None,
-        (Some(0), Some(leader)) if node != leader && node != me => Some(format!(
-            "unknown while the older agent of {} is the Raft leader",
-            state.name_of(leader)
-        )),
-        (Some(level), _) => Some(format!("agent supports only level {level}: upgrade it")),
-        (None, _) => Some("no report received: start the agent, or remove the member".to_owned()),
+        (Some(0), Some(leader)) if node != leader && node != me => {
+            Some(Blocker::OutdatedLeader(state.name_of(leader)))
+        }
+        (Some(level), _) => Some(Blocker::OutdatedAgent(level)),
+        (None, _) => Some(Blocker::NoReport),
     };
     let held_back_by = state.members.iter().filter_map(|(node, member)| {
         let blocker = blocker(*node).filter(|_| state.level < newest)?;
         let node = member.name.clone();
-        Some(HeldBack { node, why: blocker })
+        Some(HeldBack {
+            node,
+            why: blocker.to_string(),
+        })
     });
     FeatureLevel {
         level: state.level,

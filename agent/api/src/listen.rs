@@ -84,12 +84,10 @@ mod tests {
     fn bind_error_names_key_and_address() {
         let first = listen("http.listen", "127.0.0.1:0".parse().expect("an address")).expect("a free port");
         let taken = first.local_addr().expect("bound");
-        let error = listen("http.listen", taken)
-            .expect_err("the port is in use")
-            .to_string();
-        assert!(
-            error.contains("http.listen") && error.contains(&taken.to_string()),
-            "{error}"
+        let error = listen("http.listen", taken).expect_err("the port is in use");
+        assert_eq!(
+            (error.key, error.address, error.source.kind()),
+            ("http.listen", taken, ErrorKind::AddrInUse)
         );
     }
 }

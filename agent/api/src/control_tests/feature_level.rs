@@ -1,6 +1,7 @@
 //! Tests reporting of the feature level and of the members that hold it back.
 
 use super::fixture::*;
+use crate::feature_level::Blocker;
 use agent_core::cluster::FEATURE_LEVEL;
 use agent_core::ids::NodeId;
 use proto::control as wire;
@@ -30,6 +31,11 @@ async fn feature_level_status(rig: &ControlFixture) -> (u64, u64, Vec<(String, S
     (level.level, level.newest, held_back.collect())
 }
 
+/// Returns the entry that the status has for a member with this blocker.
+fn blocked(node: &str, blocker: Blocker) -> (String, String) {
+    (node.to_owned(), blocker.to_string())
+}
+
 /// n3 serves the request, and n2 is the Raft leader.
 #[tokio::test]
 async fn reports_members_holding_back_feature_level() {
@@ -37,15 +43,17 @@ async fn reports_members_holding_back_feature_level() {
     set_reported_levels(&rig, &[(N1, 0), (N2, FEATURE_LEVEL), (N3, FEATURE_LEVEL)]);
     let (level, newest, held_back) = feature_level_status(&rig).await;
     assert_eq!((level, newest), (0, FEATURE_LEVEL));
-    let [(n1, upgrade), (w4, silent)] = held_back.as_slice() else {
-        panic!("{held_back:?}");
-    };
-    assert!(n1 == "n1" && upgrade.contains("upgrade it"), "{upgrade}");
-    assert!(w4 == "w4" && silent.contains("no report"), "{silent}");
+    assert_eq!(
+        held_back,
+        [
+            blocked("n1", Blocker::OutdatedAgent(0)),
+            blocked("w4", Blocker::NoReport)
+        ]
+    );
 
     rig.make_report_stale(N1);
     let (_, _, held_back) = feature_level_status(&rig).await;
-    assert!(held_back[0].1.contains("no report"), "{held_back:?}");
+    assert_eq!(held_back[0], blocked("n1", Blocker::NoReport));
 
     rig.consensus.change(|state| state.level = FEATURE_LEVEL);
     assert_eq!(
@@ -59,7 +67,11 @@ async fn ignores_levels_relayed_by_older_leader() {
     let rig = control_fixture();
     set_reported_levels(&rig, &[(N1, 0), (N2, 0), (N3, FEATURE_LEVEL)]);
     let (_, _, held_back) = feature_level_status(&rig).await;
-    let why: Vec<&str> = held_back.iter().map(|(_, why)| why.as_str()).collect();
-    assert!(why[0].contains("unknown while the older agent of n2"), "{why:?}");
-    assert!(why[1].contains("upgrade it"), "{why:?}");
+    assert_eq!(
+        held_back[..2],
+        [
+            blocked("n1", Blocker::OutdatedLeader("n2".to_owned())),
+            blocked("n2", Blocker::OutdatedAgent(0))
+        ]
+    );
 }

@@ -159,10 +159,9 @@ mod tests {
         let dir = tempfile::tempdir().expect("temp dir");
         let first = StateDir::open(dir.path()).expect("the first agent gets the lock");
         let error = StateDir::open(dir.path()).expect_err("locked");
+        let pid = std::process::id().to_string();
         assert!(
-            error
-                .to_string()
-                .contains(&format!("process {}", std::process::id())),
+            matches!(&error, OpenError::InUse { holder, .. } if holder.contains(&pid)),
             "{error}"
         );
         drop(first);
