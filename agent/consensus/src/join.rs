@@ -7,6 +7,7 @@
 //! * Otherwise this node waits, and reports the reasons.
 
 use super::bootstrap;
+use super::channels::CallError;
 use super::config::{InitialMember, StartConfig};
 use super::context::RpcContext;
 use super::identity::{FORMAT, Identity, IdentityError};
@@ -63,7 +64,7 @@ async fn store_identity(context: &RpcContext, identity: Identity) -> Result<(), 
 }
 
 /// The reply of each configured member, by name.
-type Answers = BTreeMap<String, Result<HelloReply, String>>;
+type Answers = BTreeMap<String, Result<HelloReply, CallError>>;
 
 async fn hello_members(context: &RpcContext) -> Answers {
     let requests = context.members.iter().map(|member| async move {
@@ -72,7 +73,7 @@ async fn hello_members(context: &RpcContext) -> Answers {
             from: context.config.member.name.clone(),
         };
         let answer = context.channels.hello(&member.peer, hello, HELLO_TIMEOUT).await;
-        (member.name.clone(), answer.map_err(|error| error.to_string()))
+        (member.name.clone(), answer)
     });
     futures::future::join_all(requests).await.into_iter().collect()
 }
@@ -314,6 +315,13 @@ mod tests {
         next_step(&config(me), &members(), HASH, &answers)
     }
 
+    fn unreachable() -> CallError {
+        CallError::Unreachable {
+            address: "peer:7432".into(),
+            detail: "connection refused".into(),
+        }
+    }
+
     fn reply<'a>(answers: &'a mut Answers, name: &str) -> &'a mut HelloReply {
         answers
             .get_mut(name)
@@ -342,12 +350,9 @@ mod tests {
     fn no_bootstrap_if_a_member_is_silent_or_disagrees() {
         for silent in ["n2", "n3"] {
             let next = next_of("n1", |answers| {
-                drop(answers.insert(silent.into(), Err("connection refused".into())))
+                drop(answers.insert(silent.into(), Err(unreachable())))
             });
-            assert_waits_because(
-                next,
-                &format!("\"{silent}\" does not respond: connection refused"),
-            );
+            assert_waits_because(next, &format!("\"{silent}\" does not respond: {}", unreachable()));
         }
         assert_waits_because(
             next_of("n1", |answers| drop(answers.remove("n3"))),
@@ -381,7 +386,7 @@ mod tests {
     fn a_member_of_a_cluster_is_joined_even_while_others_are_silent() {
         let next = next_of("n1", |answers| {
             reply(answers, "n3").cluster_id = "id".into();
-            answers.insert("n2".into(), Err("no route".into()));
+            answers.insert("n2".into(), Err(unreachable()));
         });
         assert_eq!(next, NextStep::Join(vec!["n3:7432".into()]));
     }

@@ -25,17 +25,17 @@ pub async fn renew_on_change(
         }
         let current_cas = credentials.server_ca_pem();
         if current_cas != installed_cas {
-            let issued = credentials
-                .server_certificate(&names)
-                .map_err(|error| error.to_string());
-            let set = issued.and_then(|certificate| {
-                let set = server.instance.set_certificate(certificate);
-                set.map_err(|error| error.to_string())
-            });
-            match set {
+            let renew = || {
+                anyhow::Ok(
+                    server
+                        .instance
+                        .set_certificate(credentials.server_certificate(&names)?)?,
+                )
+            };
+            match renew() {
                 Ok(()) => (installed_cas, pending) = (current_cas, true),
                 Err(error) => tracing::error!(
-                    error,
+                    error = error.to_string(),
                     "could not renew the server certificate; the current certificate remains in use"
                 ),
             }

@@ -99,16 +99,15 @@ impl ProbeTarget {
         let space = self.volume.space();
         let allocated = space
             .as_ref()
-            .map_err(|error| error.to_string())
-            .and_then(|space| {
-                let allocated = self.volume.maintain_ballast(ballast, *space);
-                allocated.map_err(|error| error.to_string())
-            });
+            .map(|space| self.volume.maintain_ballast(ballast, *space));
         let dir = self.volume.dir.display();
-        let ballast_bytes = allocated.unwrap_or_else(|error| {
-            tracing::debug!(folder = %dir, error, "could not maintain the ballast file");
-            0
-        });
+        let ballast_bytes = match &allocated {
+            Ok(Ok(bytes)) => *bytes,
+            Ok(Err(error)) | &Err(error) => {
+                tracing::debug!(folder = %dir, error = error.to_string(), "could not maintain the ballast file");
+                0
+            }
+        };
         Disk {
             wal: self.wal,
             data: self.data,

@@ -62,15 +62,17 @@ impl Location {
             source,
         })?;
         let Some(bytes) = bytes else { return Ok(None) };
-        let location = match checksummed::decode(&bytes) {
-            Checksummed::Valid(text) => serde_json::from_str(text).map_err(|error| error.to_string()),
-            Checksummed::Plain(_) | Checksummed::Damaged => Err("checksum mismatch".to_owned()),
-        };
-        location.map(Some).map_err(|why| OpenError::Damaged {
+        let damaged = |why: String| OpenError::Damaged {
             path: path(),
             offset: 0,
             why,
-        })
+        };
+        let Checksummed::Valid(text) = checksummed::decode(&bytes) else {
+            return Err(damaged("checksum mismatch".to_owned()));
+        };
+        serde_json::from_str(text)
+            .map(Some)
+            .map_err(|error| damaged(error.to_string()))
     }
 
     pub fn store(&self, state_dir: &Path) -> io::Result<()> {

@@ -41,10 +41,11 @@ pub(super) fn read(bytes: &[u8], path: &str) -> Result<Snapshot, OpenError> {
         },
     })?;
     match frame::read_frame(bytes, HEADER_LEN) {
-        FrameRead::Frame { contents, next } if next == bytes.len() => peer::Snapshot::decode(contents)
-            .map_err(|error| error.to_string())
-            .and_then(|message| wire::decode_snapshot(message).map_err(|error| error.to_string()))
-            .map_err(|why| damaged(HEADER_LEN, why)),
+        FrameRead::Frame { contents, next } if next == bytes.len() => {
+            let message =
+                peer::Snapshot::decode(contents).map_err(|error| damaged(HEADER_LEN, error.to_string()))?;
+            wire::decode_snapshot(message).map_err(|error| damaged(HEADER_LEN, error.to_string()))
+        }
         FrameRead::Frame { next, .. } => Err(damaged(
             next,
             format!("unexpected data after the snapshot in {SNAPSHOT_FILE}"),
