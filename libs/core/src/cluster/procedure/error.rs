@@ -64,16 +64,6 @@ impl StepError {
     }
 }
 
-/// An unclassified error is retried until the step's deadline.
-impl From<String> for StepError {
-    fn from(message: String) -> StepError {
-        StepError {
-            class: ErrorClass::Retry,
-            message,
-        }
-    }
-}
-
 /// The retry decision after a failed attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retry {
