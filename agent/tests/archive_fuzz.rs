@@ -14,7 +14,8 @@ use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use test_support::wait_until;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -118,11 +119,7 @@ fn garbage_is_not_archived_and_causes_no_outage() {
     };
     let _archive =
         Archive::start(config, Arc::new(EmptySource), move || view.clone()).expect("start the archive");
-    let begun = Instant::now();
-    while !socket.exists() {
-        assert!(begun.elapsed() < TIMEOUT, "the archive socket was not created");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    wait_until("the archive socket exists", || socket.exists());
     // Idle connections must not block other clients.
     let silent: Vec<UnixStream> = (0..20)
         .map(|_| UnixStream::connect(&socket).expect("connect to the archive socket"))

@@ -16,8 +16,6 @@
 mod disk;
 #[path = "consensus_sim/network.rs"]
 mod network;
-#[path = "consensus_sim/random.rs"]
-mod random;
 #[path = "consensus_sim/runtime.rs"]
 mod runtime;
 #[path = "consensus_sim/watch.rs"]

@@ -3,6 +3,7 @@
 use super::*;
 use crate::connections::Connector;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use test_support::wait_until;
 use tonic::codegen::{Service, http::Uri};
 
 /// The result of a lookup.
@@ -55,14 +56,6 @@ fn names() -> (AddressCache, Arc<ScriptedResolver>) {
     (AddressCache::new(scripted.clone()), scripted)
 }
 
-fn wait(what: &str, condition: impl Fn() -> bool) {
-    let begun = Instant::now();
-    while !condition() {
-        assert!(begun.elapsed() < Duration::from_secs(30), "{what}");
-        std::thread::sleep(Duration::from_millis(1));
-    }
-}
-
 /// A maximum age that forces a new lookup.
 const REFRESH: Duration = Duration::ZERO;
 /// A maximum age that accepts any cached result.
@@ -81,11 +74,11 @@ fn hung_lookup_does_not_delay_other_names() {
     let (names, scripted) = names();
     assert_eq!(names.cached("dead:7", REFRESH), []);
     assert_eq!(names.cached("well:7", REFRESH), []);
-    wait("both are looked up", || {
+    wait_until("both are looked up", || {
         scripted.lookup_count("dead:7") + scripted.lookup_count("well:7") == 2
     });
     scripted.answer("well:7", 0, Ok(vec![at("10.0.0.1:7")]));
-    wait("the other is known", || {
+    wait_until("the other is known", || {
         names.cached("well:7", NO_REFRESH) == [at("10.0.0.1:7")]
     });
     assert_eq!(names.cached("dead:7", REFRESH), []);
@@ -102,9 +95,9 @@ fn follows_address_changes_and_survives_failures() {
     let next = |nth: usize, answer: Answer| {
         let before = *names.watch().borrow();
         let _ = names.cached("n:7", REFRESH);
-        wait("it is looked up", || scripted.lookup_count("n:7") == nth + 1);
+        wait_until("it is looked up", || scripted.lookup_count("n:7") == nth + 1);
         scripted.answer("n:7", nth, answer);
-        wait("it has ended", || *names.watch().borrow() > before);
+        wait_until("it has ended", || *names.watch().borrow() > before);
         names.cached("n:7", NO_REFRESH)
     };
     assert_eq!(next(0, Ok(vec![at("10.0.0.1:7")])), [at("10.0.0.1:7")]);
@@ -117,15 +110,15 @@ fn follows_address_changes_and_survives_failures() {
 fn late_result_does_not_replace_newer_one() {
     let (names, scripted) = names();
     let _ = names.cached("n:7", REFRESH);
-    wait("another begins when patience is over", || {
+    wait_until("another begins when patience is over", || {
         let _ = names.cached("n:7", REFRESH);
         scripted.lookup_count("n:7") == 2
     });
     scripted.answer("n:7", 1, Ok(vec![at("10.0.0.2:7")]));
-    wait("it is known", || !names.cached("n:7", NO_REFRESH).is_empty());
+    wait_until("it is known", || !names.cached("n:7", NO_REFRESH).is_empty());
     let before = *names.watch().borrow();
     scripted.answer("n:7", 0, Ok(vec![at("10.0.0.1:7")]));
-    wait("the first has ended", || *names.watch().borrow() > before);
+    wait_until("the first has ended", || *names.watch().borrow() > before);
     assert_eq!(names.cached("n:7", NO_REFRESH), [at("10.0.0.2:7")]);
 }
 
@@ -144,10 +137,10 @@ async fn connects_to_cached_address_while_resolver_hangs() {
         .expect("a port");
     let address = listener.local_addr().expect("bound");
     let _ = names.cached("n:7", REFRESH);
-    wait("it is looked up", || scripted.lookup_count("n:7") == 1);
+    wait_until("it is looked up", || scripted.lookup_count("n:7") == 1);
     // Nothing listens on the first address.
     scripted.answer("n:7", 0, Ok(vec![at("127.0.0.1:1"), address]));
-    wait("it is known", || !names.cached("n:7", NO_REFRESH).is_empty());
+    wait_until("it is known", || !names.cached("n:7", NO_REFRESH).is_empty());
     {
         let mut entries = names.0.lock();
         let entry = entries.get_mut("n:7").expect("known");

@@ -6,7 +6,7 @@ use agent_core::ids::{Epoch, NodeId};
 use agent_ports::NameResolver;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
-use std::time::Instant;
+use test_support::wait_until;
 
 /// A fake resolver. Looking up a name that it does not have blocks.
 #[derive(Default)]
@@ -91,14 +91,6 @@ fn state(peers: &[&str]) -> ClusterState {
     state
 }
 
-fn wait(what: &str, condition: impl Fn() -> bool) {
-    let begun = Instant::now();
-    while !condition() {
-        assert!(begun.elapsed() < Duration::from_secs(30), "{what}");
-        std::thread::sleep(Duration::from_millis(2));
-    }
-}
-
 #[test]
 fn hung_name_lookup_does_not_block_an_epoch() {
     let records = Arc::new(FakeResolver::default());
@@ -106,7 +98,7 @@ fn hung_name_lookup_does_not_block_an_epoch() {
     let state = state(&[&holder.address.to_string(), &voter.address.to_string(), "dead:7"]);
     voter.lease.apply_cluster_state(NodeId(2), &state);
     holder.lease.apply_cluster_state(NodeId(1), &state);
-    wait("a majority has confirmed the epoch", || {
+    wait_until("a majority has confirmed the epoch", || {
         holder.lease.status().valid()
     });
     assert_eq!(
@@ -138,12 +130,12 @@ fn finds_moved_voter_and_learns_holder_address() {
     before
         .set_read_timeout(Some(Duration::from_millis(20)))
         .expect("set");
-    wait("the holder asks where the voter was", || {
+    wait_until("the holder asks where the voter was", || {
         refresh();
         before.recv_from(&mut [0; LENGTH]).is_ok()
     });
     set_record(voter.address);
-    wait("the voter answers where it is now", || {
+    wait_until("the voter answers where it is now", || {
         refresh();
         holder.lease.status().valid()
     });
@@ -152,7 +144,7 @@ fn finds_moved_voter_and_learns_holder_address() {
     next_state.holder = Some(NodeId(2));
     holder.lease.apply_cluster_state(NodeId(1), &next_state);
     voter.lease.apply_cluster_state(NodeId(2), &next_state);
-    wait("the next holder knows where its voter is", || {
+    wait_until("the next holder knows where its voter is", || {
         voter.lease.status().valid()
     });
 }

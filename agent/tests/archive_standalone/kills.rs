@@ -14,6 +14,7 @@ use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use test_support::Rng;
 
 /// Passes the node's directory to the child process that acts as the agent.
 const DIR_ENV: &str = "PGCTL_KILLED_IN";
@@ -23,19 +24,6 @@ const WAITING: u64 = 6;
 fn env_number(variable: &str, default: u64) -> u64 {
     let given = std::env::var(variable).ok();
     given.and_then(|text| text.parse().ok()).unwrap_or(default)
-}
-
-/// A seeded SplitMix64 generator.
-struct SplitMix(u64);
-
-impl SplitMix {
-    fn next_below(&mut self, below: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (z ^ (z >> 31)) % below
-    }
 }
 
 #[test]
@@ -131,7 +119,7 @@ fn acknowledged_segments_survive_random_kills() {
         dir: dir.path().to_owned(),
     };
     node.create_dirs();
-    let mut rng = SplitMix(seed);
+    let mut rng = Rng::new(seed);
     let (mut written, mut done, mut failed_pushes) = (0, 0, 0);
     let begun = Instant::now();
     for round in 1..=rounds {
@@ -144,7 +132,7 @@ fn acknowledged_segments_survive_random_kills() {
         }
         node.wait_for_socket();
         // Like the server, push the segments in order and retry each until it succeeds.
-        for _ in 0..rng.next_below(WAITING) {
+        for _ in 0..rng.below(WAITING) {
             let first_attempt = Instant::now();
             while !archive_next(&node, &mut done) {
                 assert!(
@@ -156,15 +144,15 @@ fn acknowledged_segments_survive_random_kills() {
             }
         }
         // Keep pushing while the agent is killed, so that a request is probably in flight.
-        let lifetime = Duration::from_micros(rng.next_below(20_000));
+        let lifetime = Duration::from_micros(rng.below(20_000));
         let killing = std::thread::spawn(move || {
             std::thread::sleep(lifetime);
             agent.kill().expect("kill the agent");
             agent.wait().expect("wait for the agent");
         });
         while !killing.is_finished() && done < written {
-            if rng.next_below(4) == 0 {
-                push_and_disconnect(&node, done + 1, Duration::from_micros(rng.next_below(5_000)));
+            if rng.below(4) == 0 {
+                push_and_disconnect(&node, done + 1, Duration::from_micros(rng.below(5_000)));
             } else if !archive_next(&node, &mut done) {
                 failed_pushes += 1;
                 std::thread::sleep(Duration::from_millis(1));

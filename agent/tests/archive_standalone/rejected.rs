@@ -1,12 +1,13 @@
 //! Tests WAL files whose content does not match their name: which of them block the archiver, and that no WAL is lost.
 
-use crate::requests::{block_on, is_archived, node, primary_view, put, wait_for};
+use crate::requests::{block_on, is_archived, node, primary_view, put};
 use crate::server::{MIB, SYSTEM, TestNode, content, name};
 use agent_archive::ArchiveView;
 use agent_core::pg::{Lsn, TimelineId};
 use repository::{IncarnationKey, Repository};
 use std::fs;
 use std::sync::Arc;
+use test_support::wait_until;
 
 /// Writes a history file according to which timeline 2 begins in segment 5.
 fn fork(place: &TestNode) {
@@ -40,7 +41,7 @@ fn a_recycled_segment_past_the_fork_is_skipped() {
         let archive = place.start(place.repositories(), Arc::default(), view);
         place.wait_for_socket();
         fork(&place);
-        wait_for("the history is archived", || {
+        wait_until("the history is archived", || {
             place.request("push pg_wal/00000002.history") == b"ok\n"
         });
         if is_granted {
@@ -58,7 +59,7 @@ fn a_recycled_segment_past_the_fork_is_skipped() {
         assert_eq!(place.push(8), "ok\n");
         assert_eq!(quarantined(&place), [1, 1]);
         assert!(!is_archived(&place, 8));
-        wait_for("the damage is reported", || archive.damage_found() == 1);
+        wait_until("the damage is reported", || archive.damage_found() == 1);
     }
 }
 
@@ -69,7 +70,7 @@ fn a_needed_segment_blocks_with_an_alert_until_another_node_archives_it() {
     place.wait_for_socket();
     fork(&place);
     place.write(1, &content(1, 0));
-    wait_for("the repositories are initialized", || place.push(1) == "ok\n");
+    wait_until("the repositories are initialized", || place.push(1) == "ok\n");
     let truncated = content(4, 0)[..9000].to_vec();
     for (done, (number, invalid)) in (0..).zip([(2, content(1, 0)), (3, headless(3)), (4, truncated)]) {
         place.write(number, &invalid);
@@ -77,7 +78,7 @@ fn a_needed_segment_blocks_with_an_alert_until_another_node_archives_it() {
             let answer = place.push(number);
             assert!(answer.contains("Rejected WAL files"), "{answer}");
         }
-        wait_for("the file is reported once", || {
+        wait_until("the file is reported once", || {
             archive.damage_found() == 2 * done + 1
         });
         put(&place, number);
@@ -101,7 +102,7 @@ fn an_invalid_partial_segment_blocks_nothing_and_an_invalid_history_file_does() 
     place.wait_for_socket();
     let partial = format!("{}.partial", name(3));
     fs::write(place.wal().join(&partial), headless(3)).expect("written");
-    wait_for("the file is acknowledged", || {
+    wait_until("the file is acknowledged", || {
         place.request(&format!("push pg_wal/{partial}")) == b"ok\n"
     });
     assert_eq!(quarantined(&place), [1, 1]);

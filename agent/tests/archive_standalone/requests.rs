@@ -1,14 +1,14 @@
 //! Tests which results the archive may cache between requests, and which files it serves.
 
-use crate::server::{MIB, SYSTEM, TIMEOUT, TestNode, WalOnlySource, content, fast_tempdir, name};
+use crate::server::{MIB, SYSTEM, TestNode, WalOnlySource, content, fast_tempdir, name};
 use agent_archive::ArchiveView;
 use agent_core::pg::{Lsn, TimelineHistory, TimelineId};
 use repository::{IncarnationKey, Repository, RepositoryConfig, S3, WalFileContent, WalSource};
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
 use tempfile::TempDir;
+use test_support::wait_until;
 
 pub fn node() -> (TempDir, TestNode) {
     let dir = fast_tempdir();
@@ -64,14 +64,6 @@ pub fn is_archived(node: &TestNode, number: u64) -> bool {
     })
 }
 
-pub fn wait_for(what: &str, condition: impl Fn() -> bool) {
-    let begun = Instant::now();
-    while !condition() {
-        assert!(begun.elapsed() < TIMEOUT, "{what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
-
 #[test]
 fn archive_ahead_result_is_invalid_after_file_changes() {
     let (_dir, node) = node();
@@ -82,7 +74,7 @@ fn archive_ahead_result_is_invalid_after_file_changes() {
     let _archive = node.start(node.repositories(), Arc::default(), primary_view);
     node.wait_for_socket();
     assert_eq!(node.push(1), "ok\n");
-    wait_for("the next one is archived ahead", || is_archived(&node, 2));
+    wait_until("the next one is archived ahead", || is_archived(&node, 2));
     // The file has different content by the time the server pushes it.
     node.write(2, &content(2, 9));
     let reply = node.push(2);
@@ -113,7 +105,7 @@ fn misses_are_not_cached() {
     let _archive = node.start(node.repositories(), Arc::default(), view);
     node.wait_for_socket();
     // The first push initializes the repositories.
-    wait_for("it archives", || node.push(1) == "ok\n");
+    wait_until("it archives", || node.push(1) == "ok\n");
     let get = |number| node.request(&format!("get {}", name(number)));
     for number in 5..8 {
         assert_eq!(get(number), b"absent\n", "neither repository has the segment");
@@ -179,7 +171,7 @@ fn serves_placeholders_for_unused_timelines() {
     let text = "1\t0/500000\tbefore\n5\t0/600000\tbefore\n";
     std::fs::write(&newest, text).expect("written");
     std::fs::write(node.wal().join("archive_status/0000000D.history.ready"), "").expect("written");
-    wait_for("it archives", || {
+    wait_until("it archives", || {
         node.request("push pg_wal/0000000D.history") == b"ok\n"
     });
     std::fs::remove_file(&newest).expect("removed");
@@ -189,7 +181,7 @@ fn serves_placeholders_for_unused_timelines() {
             TimelineHistory::PLACEHOLDER.len(),
             TimelineHistory::PLACEHOLDER
         );
-        wait_for("there is more after that number", || {
+        wait_until("there is more after that number", || {
             follow(number) == placeholder
         });
     }
@@ -215,14 +207,14 @@ fn wal_beyond_fork_is_neither_archived_nor_served() {
     for number in [4, 6] {
         node.write(number, &content(number, 0));
     }
-    wait_for("the old part of the line is archived", || node.push(4) == "ok\n");
+    wait_until("the old part of the line is archived", || node.push(4) == "ok\n");
     let early = node.push(6);
     assert!(early.contains("later timeline is reserved"), "{early}");
     std::fs::write(node.wal().join("00000002.history"), text).expect("written");
     std::fs::write(node.wal().join("archive_status/00000002.history.ready"), "").expect("written");
     let history = node.request("push pg_wal/00000002.history");
     assert_eq!(history, b"ok\n");
-    wait_for("it is put apart", || node.push(6) == "ok\n");
+    wait_until("it is put apart", || node.push(6) == "ok\n");
     assert!(!is_archived(&node, 6), "a segment after the fork was archived");
     // The segment is not served even if an older version has archived it.
     put(&node, 6);
@@ -259,7 +251,7 @@ fn a_standby_does_not_wait_for_an_unresponsive_store() {
     let _archive = node.start(vec![far], Arc::default(), view);
     node.wait_for_socket();
     for file in [name(5).to_string(), "00000002.history".to_owned()] {
-        wait_for("no fetch was started", || {
+        wait_until("no fetch was started", || {
             let answer = node.request(&format!("follow {file}"));
             let answer = String::from_utf8_lossy(&answer);
             // A request that waited for the store would report a timeout instead.

@@ -12,8 +12,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tempfile::TempDir;
+use test_support::wait_until;
 
 pub const SYSTEM: SystemId = SystemId(77);
 pub const MIB: u64 = 1 << 20;
@@ -106,11 +107,7 @@ impl TestNode {
     }
 
     pub fn wait_for_socket(&self) {
-        let begun = Instant::now();
-        while !self.socket().exists() {
-            assert!(begun.elapsed() < TIMEOUT, "the archive socket was not created");
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        wait_until("the archive socket exists", || self.socket().exists());
     }
 
     pub fn wal(&self) -> PathBuf {

@@ -10,6 +10,7 @@ use agent_core::timing::TimingProfile;
 use agent_ports::{Consensus, ProposeError};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use test_support::eventually;
 
 fn test_nodes<const N: usize>() -> [TestNode; N] {
     std::array::from_fn(|number| TestNode::new(&format!("n{}", number + 1)))

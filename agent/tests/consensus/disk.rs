@@ -4,6 +4,7 @@ use crate::support::*;
 use agent_consensus::{ConsensusHandle, InitialMember, RaftHealth};
 use agent_ports::Consensus;
 use std::time::Duration;
+use test_support::eventually;
 
 struct Cluster {
     disks: Vec<FaultyDisk>,

@@ -7,6 +7,7 @@ use agent_core::ids::{NodeId, RequestId};
 use agent_ports::{Consensus, ProposeError};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use test_support::eventually;
 
 struct Cluster {
     nodes: Vec<TestNode>,

@@ -1,10 +1,10 @@
 //! A simulated node's disk. It survives crashes, but may tear the last write.
 
-use super::random::Random;
 use agent_consensus::store::{AppendFile, Directory, LOG_FILE};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
+use test_support::Rng;
 
 #[derive(Clone, Default)]
 pub struct SimDisk(Arc<Mutex<Contents>>);
@@ -18,7 +18,7 @@ struct Contents {
 
 impl SimDisk {
     /// Simulates a crash. Half of the time, it leaves the beginning of an unacknowledged write behind.
-    pub fn crash(&self, random: &mut Random) {
+    pub fn crash(&self, random: &mut Rng) {
         let mut contents = self.0.lock().expect("no panic");
         let from = contents.last_record;
         let Some(log) = contents.files.get_mut(LOG_FILE) else {

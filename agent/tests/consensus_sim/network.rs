@@ -1,6 +1,5 @@
 //! A simulated network with delays, message loss, and links that are cut in one or both directions.
 
-use super::random::Random;
 use super::runtime::{SimRaft, SimTypes};
 use agent_consensus::types::{RaftNode, Snapshot, Vote};
 use futures::future::{Either, select};
@@ -15,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use test_support::Rng;
 use tokio::time::Instant;
 
 /// All nodes and the links between them.
@@ -27,7 +27,7 @@ pub struct Links {
     pub cut: BTreeSet<(u64, u64)>,
     /// The percentage of messages that are lost.
     pub lost_percent: u64,
-    random: Random,
+    random: Rng,
     start: Instant,
     /// A hash of every delivered message and its time.
     pub trace: u64,
@@ -36,7 +36,7 @@ pub struct Links {
 }
 
 impl SimNetwork {
-    pub fn new(random: Random) -> SimNetwork {
+    pub fn new(random: Rng) -> SimNetwork {
         SimNetwork(Arc::new(Mutex::new(Links {
             nodes: BTreeMap::new(),
             cut: BTreeSet::new(),

@@ -2,7 +2,6 @@
 
 use super::disk::SimDisk;
 use super::network::{SimLink, SimNetwork};
-use super::random::Random;
 use super::runtime::{SimRaft, SimRuntime, SimTypes, Tasks, seeded};
 use agent_consensus::store::LogStore;
 use agent_consensus::types::{LeaderId, Proposal, RaftNode};
@@ -16,6 +15,7 @@ use openraft::{ServerState, SnapshotPolicy};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use test_support::Rng;
 use tokio::time::{Instant, sleep};
 
 /// The parameters of a run.
@@ -74,7 +74,7 @@ pub fn run(seed: u64, plan: Plan) -> Outcome {
 
 struct World {
     plan: Plan,
-    random: Random,
+    random: Rng,
     network: SimNetwork,
     disks: BTreeMap<u64, SimDisk>,
     max_disk_delay_ms: BTreeMap<u64, Arc<Mutex<u64>>>,
@@ -99,8 +99,8 @@ struct Running {
 
 impl World {
     fn new(seed: u64, plan: Plan) -> World {
-        let mut random = Random::new(seed);
-        let network = SimNetwork::new(Random::new(random.next()));
+        let mut random = Rng::new(seed);
+        let network = SimNetwork::new(random.fork());
         let nodes = 1..=plan.nodes;
         World {
             plan,
@@ -162,7 +162,7 @@ impl World {
             target: node,
         };
         let max_disk_delay_ms = Arc::clone(&self.max_disk_delay_ms[&node]);
-        let mut random = Random::new(self.random.next());
+        let mut random = self.random.fork();
         let started = tasks
             .scope(async {
                 SimRuntime::spawn(async move {

@@ -10,29 +10,30 @@ use agent_core::cluster::{Command, SwitchoverPhase};
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::time::WallTime;
 use agent_core::view::Server;
-use nodes::{Nodes, wait};
+use nodes::Nodes;
+use test_support::wait_until_async;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_bootstraps_fails_over_and_switches_back() {
     let Some(mut nodes) = Nodes::start(3).await else {
         return;
     };
-    wait("a primary with both standbys in sync", || nodes.settled(2)).await;
+    wait_until_async("a primary with both standbys in sync", || nodes.settled(2)).await;
     let first = nodes.log.state().holder.expect("a holder");
 
     // Kill the server but not its agent. Another node takes over, and the old primary rejoins as a standby.
     let epoch = nodes.log.state().epoch;
     nodes.kill_postmaster(first);
-    wait("another primary", || {
+    wait_until_async("another primary", || {
         nodes.log.state().epoch > epoch && nodes.log.state().promotion.is_some()
     })
     .await;
     let second = nodes.log.state().holder.expect("a holder");
     assert_ne!(first, second, "a synchronous standby should have taken over");
-    wait("all in sync again", || nodes.settled(2)).await;
+    wait_until_async("all in sync again", || nodes.settled(2)).await;
 
     fuzz::assert_fuzzing_is_harmless(&nodes).await;
-    wait("all still in sync", || nodes.settled(2)).await;
+    wait_until_async("all still in sync", || nodes.settled(2)).await;
 
     // Switch back to the first node.
     let request = RequestId("switch".to_owned());
@@ -49,10 +50,10 @@ async fn cluster_bootstraps_fails_over_and_switches_back() {
         nodes.log.state().switchover.as_ref().map(|s| s.phase),
         Some(SwitchoverPhase::Preparing)
     );
-    wait("the switchover to end", || nodes.log.state().switchover.is_none()).await;
+    wait_until_async("the switchover to end", || nodes.log.state().switchover.is_none()).await;
     let outcome = nodes.log.state().last_switchover.clone().expect("an outcome");
     assert!(outcome.succeeded, "{}", outcome.message);
-    wait("all in sync once more", || nodes.settled(2)).await;
+    wait_until_async("all in sync once more", || nodes.settled(2)).await;
     assert_eq!(nodes.log.state().holder, Some(first));
 
     // Exactly one server is writable.

@@ -1,9 +1,7 @@
 //! Tests the kernel lease's packet filter when the agent freezes or dies: no reply may leave the server after the last
 //! lease deadline.
 
-use crate::network::{
-    Client, attach_test_filter, echo, from_now, in_network_namespace, table_id, wait_until,
-};
+use crate::network::{Client, attach_test_filter, echo, from_now, in_network_namespace, table_id};
 use crate::renewer::Renewer;
 use crate::{assert_closed, assert_open, error_kind};
 use agent::lease::clock;
@@ -12,6 +10,7 @@ use agent_fencing::kernel_lease::{KernelLeaseError, PacketFilter, PacketFilterSt
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
+use test_support::wait_until;
 
 #[test]
 fn frozen_agent_blocks_replies_before_deadline() {

@@ -114,12 +114,3 @@ impl Client {
         self.read_line()
     }
 }
-
-/// Waits until `condition` returns true.
-pub fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let started = std::time::Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < TIMEOUT, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(1));
-    }
-}

@@ -88,7 +88,7 @@ impl Renewer {
             }
         });
         let renewer = Renewer { process, status };
-        crate::network::wait_until("the first renewal", || renewer.status().until.is_some());
+        test_support::wait_until("the first renewal", || renewer.status().until.is_some());
         renewer
     }
 

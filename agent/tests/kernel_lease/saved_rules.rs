@@ -1,9 +1,7 @@
 //! Tests what happens to pgctl's nftables tables when an administrator saves the firewall with `nft list ruleset`, and
 //! loads the file at boot or while the agent runs.
 
-use crate::network::{
-    Client, attach_test_filter, echo, from_now, in_network_namespace, table_id, wait_until,
-};
+use crate::network::{Client, attach_test_filter, echo, from_now, in_network_namespace, table_id};
 use crate::{assert_closed, assert_open};
 use agent::lease::clock;
 use agent_fencing::kernel_lease::{
@@ -13,6 +11,7 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
+use test_support::wait_until;
 
 /// The administrator's own firewall rules, which pgctl must leave intact.
 const OWN_RULES: &str =

@@ -11,7 +11,6 @@ pub mod checker;
 pub mod environment;
 pub mod nemesis;
 pub mod operator;
-pub mod rng;
 pub mod run;
 pub mod workload;
 

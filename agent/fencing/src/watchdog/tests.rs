@@ -13,7 +13,7 @@ use agent_core::view::WatchdogState;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The state of the fake device.
 #[derive(Debug, Default)]
@@ -333,14 +333,9 @@ fn clean_agent_stop_disarms_device() {
         ..Fixture::new(&fake).lease
     };
     let watchdog = Watchdog::start(Box::new(fake.clone()), 1, false, move || view).expect("a thread");
-    let began = Instant::now();
-    while watchdog.report().state != WatchdogState::Armed {
-        assert!(
-            began.elapsed() < Duration::from_secs(60),
-            "the watchdog was not armed in time"
-        );
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    test_support::wait_until("the watchdog is armed", || {
+        watchdog.report().state == WatchdogState::Armed
+    });
     watchdog.stop();
     fake.with(|kernel| assert_eq!((kernel.closed_with_magic, kernel.armed), (1, None)));
 }

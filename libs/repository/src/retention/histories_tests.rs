@@ -10,33 +10,12 @@ use crate::wal::inventory::tests::MIB;
 use crate::wal::inventory::{Inventory, SegmentRange};
 use agent_core::pg::{Lsn, TimelineHistory, TimelineId, TimelineSwitch};
 use std::collections::{BTreeMap, BTreeSet};
+use test_support::Rng;
 
 const HOUR: i64 = 3_600_000;
 
-/// A deterministic random number generator (SplitMix64).
-pub(crate) struct SeededRng(u64);
-
-impl SeededRng {
-    pub(crate) fn new(seed: u64) -> SeededRng {
-        SeededRng(seed)
-    }
-
-    /// Returns a number from 0 to `bound` - 1.
-    pub(crate) fn roll(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (z ^ (z >> 31)) % bound.max(1)
-    }
-
-    pub(crate) fn one_in(&mut self, count: u64) -> bool {
-        self.roll(count) == 0
-    }
-}
-
 struct SimulatedCluster {
-    rng: SeededRng,
+    rng: Rng,
     now_ms: i64,
     timeline: TimelineId,
     /// The number of the segment being written.
@@ -53,7 +32,7 @@ struct SimulatedCluster {
 impl SimulatedCluster {
     fn new(seed: u64) -> SimulatedCluster {
         SimulatedCluster {
-            rng: SeededRng::new(seed),
+            rng: Rng::new(seed),
             now_ms: 1_000 * HOUR,
             timeline: TimelineId(1),
             number: 1,
@@ -70,9 +49,9 @@ impl SimulatedCluster {
     }
 
     fn run_random_history(&mut self) {
-        for _ in 0..40 + self.rng.roll(120) {
-            self.now_ms += i64::try_from(self.rng.roll(10)).expect("the number should fit") * HOUR;
-            match self.rng.roll(20) {
+        for _ in 0..40 + self.rng.below(120) {
+            self.now_ms += i64::try_from(self.rng.below(10)).expect("the number should fit") * HOUR;
+            match self.rng.below(20) {
                 0..=3 => self.back_up(),
                 4 => self.fail_over(),
                 5 if self.rng.one_in(3) => self.recover_to_a_point(),
@@ -89,7 +68,11 @@ impl SimulatedCluster {
         let at = (self.timeline, self.number);
         self.completed_ms.insert(at, self.now_ms);
         if !self.rng.one_in(40) {
-            let delay_hours = if self.rng.one_in(20) { self.rng.roll(30) } else { 0 };
+            let delay_hours = if self.rng.one_in(20) {
+                self.rng.below(30)
+            } else {
+                0
+            };
             let stored = self.now_ms + i64::try_from(delay_hours).expect("the number should fit") * HOUR;
             self.inventory.segments.entry(at.0).or_default().insert(at.1);
             self.inventory.written_ms.insert(at, stored);
@@ -101,7 +84,7 @@ impl SimulatedCluster {
     fn back_up(&mut self) {
         let begun_ms = self.now_ms;
         let start = self.number * MIB + 40;
-        for _ in 0..self.rng.roll(3) {
+        for _ in 0..self.rng.below(3) {
             self.fill_a_segment();
         }
         self.now_ms += HOUR / 4;
@@ -129,7 +112,7 @@ impl SimulatedCluster {
     fn recover_to_a_point(&mut self) {
         let known: Vec<(TimelineId, u64)> = self.completed_ms.keys().copied().collect();
         if !known.is_empty() {
-            let (timeline, number) = known[self.rng.roll(known.len() as u64) as usize];
+            let (timeline, number) = known[self.rng.below(known.len() as u64) as usize];
             // The recovery may have targeted a timeline that begins after its end.
             let later = self.inventory.histories.values();
             let later = later.filter(|later| {
@@ -139,7 +122,8 @@ impl SimulatedCluster {
             });
             let recovery_timeline: Vec<TimelineId> =
                 later.map(|later| later.timeline).chain([timeline]).collect();
-            let recovery_timeline = recovery_timeline[self.rng.roll(recovery_timeline.len() as u64) as usize];
+            let recovery_timeline =
+                recovery_timeline[self.rng.below(recovery_timeline.len() as u64) as usize];
             self.begin_timeline(recovery_timeline, number);
         }
     }
@@ -167,7 +151,7 @@ impl SimulatedCluster {
         if self.backups.is_empty() {
             return;
         }
-        let backup = self.backups[self.rng.roll(self.backups.len() as u64) as usize]
+        let backup = self.backups[self.rng.below(self.backups.len() as u64) as usize]
             .id
             .clone();
         if self.rng.one_in(2) {
@@ -190,7 +174,7 @@ impl SimulatedCluster {
 
     fn policy(&mut self) -> RetentionPolicy {
         let mut maybe = |most: u64| {
-            let count = u32::try_from(self.rng.roll(most)).expect("the number should fit");
+            let count = u32::try_from(self.rng.below(most)).expect("the number should fit");
             if self.rng.one_in(2) { count } else { 0 }
         };
         let (daily, weekly, monthly, yearly) = (maybe(5), maybe(4), maybe(3), maybe(2));
@@ -198,9 +182,9 @@ impl SimulatedCluster {
             last: self
                 .rng
                 .one_in(2)
-                .then(|| 1 + u32::try_from(self.rng.roll(4)).expect("small")),
+                .then(|| 1 + u32::try_from(self.rng.below(4)).expect("small")),
             within: self.rng.one_in(2).then(|| RetentionPeriod {
-                ms: i64::try_from(self.rng.roll(400)).expect("small") * HOUR,
+                ms: i64::try_from(self.rng.below(400)).expect("small") * HOUR,
             }),
             daily,
             weekly,

@@ -213,11 +213,11 @@ async fn retention_frees_space_on_completely_full_disk() {
 #[cfg(feature = "s3")]
 mod bucket {
     use super::*;
-    use crate::test_data::SeededRng;
     use repository::S3;
     use scripted_store::{Behavior, Operation, ScriptedStore};
     use std::net::Ipv4Addr;
     use std::time::Duration;
+    use test_support::Rng;
 
     fn config(store: &ScriptedStore) -> RepositoryConfig {
         let mut config = RepositoryConfig::directory("far", "/");
@@ -258,10 +258,10 @@ mod bucket {
             .expect("opens");
         let both = [near, far];
         store.script(move |call| {
-            let mut rng = SeededRng(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ call.number);
+            let mut rng = Rng::new(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ call.number);
             // Truncate only parts. Truncated metadata would be damage at rest, which is tested elsewhere.
             let content = call.key.contains("/parts/");
-            match (rng.next_below(64), call.operation) {
+            match (rng.below(64), call.operation) {
                 (0..=2, _) => Behavior::Refuse(503),
                 (3, _) => Behavior::Refuse(500),
                 (4..=5, _) => Behavior::LoseResponse,

@@ -17,7 +17,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
-use test_data::{SeededRng, Workspace};
+use test_data::Workspace;
+use test_support::Rng;
 use workload::{run_worker, secret};
 
 /// This environment variable and the next pass the workspace directory and the seed to a worker.
@@ -63,11 +64,11 @@ fn process_that_is_killed() {
 }
 
 /// Starts a worker and kills it. Returns the first word of its last journal entry.
-fn kill_one(workspace: &Workspace, rng: &mut SeededRng) -> String {
+fn kill_one(workspace: &Workspace, rng: &mut Rng) -> String {
     let mut process = Command::new(std::env::current_exe().expect("locate the test executable"))
         .args(["--exact", "process_that_is_killed", "--ignored", "--nocapture"])
         .env(DIR_VARIABLE, &workspace.0)
-        .env(SEED_VARIABLE, rng.next_below(u64::MAX).to_string())
+        .env(SEED_VARIABLE, rng.below(u64::MAX).to_string())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
@@ -76,14 +77,13 @@ fn kill_one(workspace: &Workspace, rng: &mut SeededRng) -> String {
     // on the machine.
     let journal = workspace.read_journal().len()
         + 1
-        + usize::try_from(rng.next_below(MAX_ENTRIES_BEFORE_KILL))
-            .expect("the number should fit into a usize");
+        + usize::try_from(rng.below(MAX_ENTRIES_BEFORE_KILL)).expect("the number should fit into a usize");
     let begun = Instant::now();
     while workspace.read_journal().len() < journal && process.try_wait().expect("poll the worker").is_none() {
         assert!(begun.elapsed() < TIMEOUT, "the worker makes no progress");
         std::thread::sleep(Duration::from_micros(200));
     }
-    std::thread::sleep(Duration::from_micros(rng.next_below(MAX_KILL_DELAY_US)));
+    std::thread::sleep(Duration::from_micros(rng.below(MAX_KILL_DELAY_US)));
     let ended = process.try_wait().expect("poll the worker");
     process.kill().expect("kill the worker");
     process.wait().expect("reap the worker");
@@ -165,7 +165,7 @@ fn acknowledged_writes_survive_random_kills() {
         .enable_all()
         .build()
         .expect("build the runtime");
-    let mut rng = SeededRng(seed);
+    let mut rng = Rng::new(seed);
     let mut kills_by_activity: BTreeMap<String, u64> = BTreeMap::new();
     let begun = Instant::now();
     let mut workspace = new_workspace();

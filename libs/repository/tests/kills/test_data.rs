@@ -12,19 +12,6 @@ pub const SYSTEM: SystemId = SystemId(77);
 pub const MIB: u64 = 1 << 20;
 const TAR_BLOCK: usize = 512;
 
-/// A deterministic random number generator (SplitMix64).
-pub struct SeededRng(pub u64);
-
-impl SeededRng {
-    pub fn next_below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (z ^ (z >> 31)) % bound
-    }
-}
-
 /// The directory shared by a series of workers.
 #[derive(Clone)]
 pub struct Workspace(pub PathBuf);

@@ -1,9 +1,7 @@
 //! The workload of a worker process: it finishes what its predecessor left, then runs random operations until it is
 //! killed.
 
-use crate::test_data::{
-    MIB, SYSTEM, SeededRng, Workspace, archive, entries_for, incarnation, segment, source,
-};
+use crate::test_data::{MIB, SYSTEM, Workspace, archive, entries_for, incarnation, segment, source};
 use repository::{
     BackupIdentity, BackupWriter, Dump, DumpWriter, Error, Pin, Repository, RetentionPeriod, RetentionPolicy,
     Secret, backups, expire, expire_dumps, finish_backup, pin, pins, rekey, restore_delta, restore_into,
@@ -11,6 +9,7 @@ use repository::{
 };
 use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
+use test_support::Rng;
 
 pub const BACKUPS_KEPT: usize = 2;
 pub const DUMPS_KEPT: usize = 2;
@@ -44,7 +43,7 @@ pub fn secret(key: u64) -> String {
 
 struct Worker {
     workspace: Workspace,
-    rng: SeededRng,
+    rng: Rng,
     /// The unencrypted repository.
     near: Repository,
     /// The encrypted repository.
@@ -70,7 +69,7 @@ pub async fn replace_backups(workspace: Workspace) -> Result<(), Error> {
 
 async fn start_worker(workspace: Workspace, seed: u64) -> Result<Worker, Error> {
     workspace.record("alive");
-    let mut rng = SeededRng(seed);
+    let mut rng = Rng::new(seed);
     let (mut near, mut far) = open(&workspace).await?;
     near = near.with_wal_data_key(&incarnation()).await?;
     far = far.with_wal_data_key(&incarnation()).await?;
@@ -78,7 +77,7 @@ async fn start_worker(workspace: Workspace, seed: u64) -> Result<Worker, Error> 
     let mut worker = Worker {
         workspace,
         id_counter,
-        rng: SeededRng(rng.next_below(u64::MAX)),
+        rng: Rng::new(rng.below(u64::MAX)),
         near,
         far,
     };
@@ -91,7 +90,7 @@ pub async fn run_worker(workspace: Workspace, seed: u64) -> Result<(), Error> {
     let mut worker = start_worker(workspace, seed).await?;
     loop {
         // The kill can interrupt any of these.
-        match worker.rng.next_below(12) {
+        match worker.rng.below(12) {
             0 => worker.push().await?,
             1 | 2 => worker.back_up().await?,
             3 | 4 => worker.expire().await?,
@@ -136,7 +135,7 @@ impl Worker {
 
     fn new_name(&mut self, prefix: &str) -> String {
         self.id_counter += 1;
-        format!("{prefix}-{:06}-{}", self.id_counter, self.rng.next_below(1000))
+        format!("{prefix}-{:06}-{}", self.id_counter, self.rng.below(1000))
     }
 
     async fn resume_unfinished(&mut self) -> Result<(), Error> {
@@ -222,7 +221,7 @@ impl Worker {
             ..RetentionPolicy::default()
         };
         // No backup is running, so time may advance until unfinished ones count as abandoned.
-        let days = 3 * i64::try_from(self.rng.next_below(2)).expect("the number should fit");
+        let days = 3 * i64::try_from(self.rng.below(2)).expect("the number should fit");
         for repository in self.both() {
             expire(
                 &repository,
@@ -276,8 +275,8 @@ impl Worker {
         if all.is_empty() {
             return Ok(());
         }
-        let index = usize::try_from(self.rng.next_below(all.len() as u64))
-            .expect("the index should fit into a usize");
+        let index =
+            usize::try_from(self.rng.below(all.len() as u64)).expect("the index should fit into a usize");
         let id = all[index].id.clone();
         let pinned = pins(&self.near, &incarnation()).await?;
         self.workspace.record(&format!("pinning {id}"));
@@ -310,7 +309,7 @@ impl Worker {
     }
 
     async fn restore(&mut self) -> Result<(), Error> {
-        let source = if self.rng.next_below(2) == 0 {
+        let source = if self.rng.below(2) == 0 {
             &self.near
         } else {
             &self.far
@@ -319,11 +318,11 @@ impl Worker {
         if all.is_empty() {
             return Ok(());
         }
-        let entry = &all[usize::try_from(self.rng.next_below(all.len() as u64))
-            .expect("the index should fit into a usize")];
-        let number = self.rng.next_below(2);
+        let entry = &all
+            [usize::try_from(self.rng.below(all.len() as u64)).expect("the index should fit into a usize")];
+        let number = self.rng.below(2);
         let into = self.workspace.restored(number);
-        let is_delta = into.join("global/pg_control").exists() && self.rng.next_below(4) > 0;
+        let is_delta = into.join("global/pg_control").exists() && self.rng.below(4) > 0;
         self.workspace.record(&format!("restoring {}", entry.id));
         if !is_delta {
             // Start from an empty directory. Remove the control file first, so that a kill leaves nothing startable.

@@ -244,7 +244,7 @@ fn relevant_ops<'a>(ops: &[&'a Op]) -> Vec<&'a Op> {
 mod tests {
     use super::*;
     use crate::checker::Outcome;
-    use crate::rng::Rng;
+    use test_support::Rng;
 
     fn op(call: Call, reply: Reply, invoked: Nanos, returned: Nanos) -> Op {
         Op {

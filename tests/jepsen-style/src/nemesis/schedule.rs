@@ -1,9 +1,9 @@
 //! Generates the fault schedule. It depends only on the seed and the options, so it is reproducible.
 
 use super::fault::Fault;
-use crate::rng::Rng;
 use agent_core::timing::Timing;
 use std::time::Duration;
+use test_support::Rng;
 
 /// How long a primary stays frozen after its lease has expired, in milliseconds: the default of `fencing.suspend_s`.
 const SUSPENSION_MS: u64 = 10_000;
@@ -109,7 +109,7 @@ fn plan_fault(fault: Fault, rng: &mut Rng) -> PlannedFault {
     PlannedFault {
         fault,
         target_role,
-        pick: rng.next(),
+        pick: rng.next_u64(),
     }
 }
 

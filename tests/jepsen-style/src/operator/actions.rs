@@ -7,10 +7,10 @@ use super::session::Session;
 use crate::checker::operator::Purpose;
 use crate::environment::{MAX_LOCKS, ROLLOUT_TABLE};
 use crate::nemesis::remove_set_aside;
-use crate::rng::Rng;
 use anyhow::{bail, ensure};
 use lab::{binaries, http, sql};
 use std::time::Duration;
+use test_support::Rng;
 use tokio::time::{sleep, timeout};
 
 /// Performs one action, including the commands that undo it.
@@ -336,7 +336,7 @@ async fn upgrade(session: &Session, rng: &mut Rng) {
 /// Pauses or cancels another action's procedure (a long operation). If none is in progress, starts a rolling restart to
 /// get one.
 async fn procedure(session: &Session, hold: Duration, rng: &mut Rng) {
-    let (pick, cancel) = (rng.next(), rng.chance(35));
+    let (pick, cancel) = (rng.next_u64(), rng.chance(35));
     let any = || async {
         let list = procedures(session).await.ok()?;
         let index = (pick % list.len().max(1) as u64) as usize;

@@ -1,7 +1,7 @@
 //! The kinds of action that the simulated operator performs, and their seeded schedule.
 
-use crate::rng::Rng;
 use std::time::Duration;
+use test_support::Rng;
 
 macro_rules! actions {
     ($($action:ident $name:literal $what:literal)*) => {
@@ -105,7 +105,7 @@ pub fn schedule(mut rng: Rng, actions: Vec<Action>) -> impl Iterator<Item = Plan
             action: (index < remaining.len()).then(|| remaining.swap_remove(index))?,
             delay: Duration::from_millis(rng.between(200, 3_000)),
             overlaps: rng.chance(70),
-            seed: rng.next(),
+            seed: rng.next_u64(),
         })
     })
 }

@@ -11,12 +11,12 @@ pub use kind::{Action, choose};
 pub use session::{Pgctl, Setup};
 
 use crate::checker::operator::Log;
-use crate::rng::Rng;
 use anyhow::{Context, Result};
 use session::{Session, Shared};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use test_support::Rng;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 

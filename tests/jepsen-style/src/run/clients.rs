@@ -5,7 +5,6 @@ use crate::checker::append::{self, Txn};
 use crate::checker::bank::Read;
 use crate::checker::one_writer::Ack;
 use crate::checker::{register, set, stale};
-use crate::rng::Rng;
 use crate::workload::{
     Append, Bank, Client, ClientLog, ClientProgress, Kind, Procedure, ReadAfterWrite, Register, Route, Set,
     Timing, Workload,
@@ -15,6 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
+use test_support::Rng;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 

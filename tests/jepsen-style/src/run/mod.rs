@@ -20,13 +20,13 @@ use crate::nemesis::{
     panics, schedule,
 };
 use crate::operator::Operator;
-use crate::rng::Rng;
 use crate::workload::{ClientProgress, FinalData, Kind, Route, prepare, read_tables};
 use agent_core::timing::TimingProfile;
 use anyhow::{Context, Result, bail, ensure};
 use lab::{Backend, Cluster, DEADLINE, Haproxy, Lab, Mono, wait_until};
 use std::path::Path;
 use std::time::Duration;
+use test_support::Rng;
 use tokio::time::{Instant, sleep};
 
 /// High enough for the sessions that timed-out clients leave waiting for standbys.

@@ -5,9 +5,9 @@ use super::connection::{
     CONFIRM, ClientConnection, Rows, StatementError, TIMELINE, first_row_field, parse_timeline,
 };
 use crate::checker::append::{Step, Txn, TxnOutcome};
-use crate::rng::Rng;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use test_support::Rng;
 
 /// The approximate number of transactions per list, after which the clients move to new lists.
 const TXNS_PER_LIST: u64 = 40;

@@ -6,8 +6,8 @@ use super::connection::{
     CONFIRM, ClientConnection, StatementError, TIMELINE, first_row_field, parse_timeline,
 };
 use crate::checker::bank::Read;
-use crate::rng::Rng;
 use std::collections::BTreeMap;
+use test_support::Rng;
 
 pub const ACCOUNTS: u32 = 8;
 

@@ -3,10 +3,10 @@
 use super::connection::{ClientConnection, Route};
 use crate::checker::Nanos;
 use crate::checker::one_writer::Ack;
-use crate::rng::Rng;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use test_support::Rng;
 use tokio::sync::watch;
 use tokio::time::sleep;
 

@@ -7,9 +7,9 @@
 use super::client::{Attempt, Timing, Workload, Write, now};
 use super::connection::{ClientConnection, Notices, parse_timeline};
 use crate::checker::set::{Element, History};
-use crate::rng::Rng;
 use lab::Mono;
 use std::time::Duration;
+use test_support::Rng;
 use tokio::time::sleep;
 
 /// The number of rows per call, which takes about four seconds.

@@ -3,9 +3,9 @@
 use super::client::{Attempt, Timing, Workload, now};
 use super::connection::{ClientConnection, Route, TIMELINE, first_row_field, parse_timeline};
 use crate::checker::stale::{StandbyPosition, StandbyRead, parse_lsn};
-use crate::rng::Rng;
 use std::net::SocketAddr;
 use std::time::Duration;
+use test_support::Rng;
 use tokio::time::{Instant, sleep};
 
 /// How long to wait for a standby to replay the insert before reading anyway.

@@ -3,9 +3,9 @@
 use super::client::{Attempt, Timing, Workload, now};
 use super::connection::{CONFIRM, ClientConnection, Rows, TIMELINE, first_row_field, parse_timeline};
 use crate::checker::register::{Call, Op, Reply};
-use crate::rng::Rng;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use test_support::Rng;
 
 /// The approximate number of calls per register, after which the clients move to new ones. The linearizability search
 /// is slow on long histories.

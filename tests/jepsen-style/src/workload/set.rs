@@ -3,7 +3,7 @@
 use super::client::{Attempt, Timing, Workload, now};
 use super::connection::{ClientConnection, SERVER, TIMELINE, first_row_field, parse_timeline};
 use crate::checker::set::History;
-use crate::rng::Rng;
+use test_support::Rng;
 
 /// One client's inserts.
 #[derive(Debug)]

@@ -13,6 +13,7 @@ use scripted_store::{Behavior, ScriptedStore};
 use serde_json::Value;
 use std::process::Output;
 use std::time::Duration;
+use test_support::Rng;
 
 /// Copies the writers' rows into a table that serves as a snapshot and is restored with everything else.
 const TAKE_SNAPSHOT: &str = "BEGIN; DROP TABLE IF EXISTS kept; CREATE TABLE kept AS SELECT w::text AS line FROM public.lab_writes w; COMMIT";
@@ -24,23 +25,6 @@ const LOST_ROWS: &str =
 fn env_number(variable: &str, default: u64) -> u64 {
     let value = std::env::var(variable).ok();
     value.and_then(|text| text.parse().ok()).unwrap_or(default)
-}
-
-/// A seeded SplitMix64 generator.
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (z ^ (z >> 31)) % bound
-    }
-
-    fn pause(&mut self, max_ms: u64) -> Duration {
-        Duration::from_millis(self.below(max_ms))
-    }
 }
 
 fn config_path(cluster: &Cluster) -> String {
@@ -163,7 +147,7 @@ impl Round<'_> {
             0 => primary.clone(),
             _ => names[usize::try_from(self.rng.below(names.len() as u64))?].clone(),
         };
-        let pause = self.rng.pause(1_500);
+        let pause = Duration::from_millis(self.rng.below(1_500));
         let config = config_path(&self.fixture.cluster);
         let command: Vec<&str> = match job {
             Job::Push => vec!["wal", "status"],
@@ -216,7 +200,9 @@ impl Round<'_> {
         let digest = snapshot_and_archive(&self.fixture.cluster, &["main", "far"]).await?;
         verify_repositories(&self.fixture.cluster).await?;
         if let Job::Restore = job {
-            let could_start = self.restore_host.restore_killed_after(self.rng.pause(800))?;
+            let could_start = self
+                .restore_host
+                .restore_killed_after(Duration::from_millis(self.rng.below(800)))?;
             ensure!(
                 !could_start,
                 "a killed restore left a data directory that could start without recovery"
@@ -283,7 +269,7 @@ async fn archive_stays_intact_under_random_kills() -> Result<()> {
     fixture.cluster.pgctl_ok(&["backup", "create"]).await?;
     let restore_host = RestoreHost::new(&lab, &fixture.cluster, "bare").await?;
     let seed = env_number("PGCTL_TEST_SEED", 1);
-    let mut rng = Rng(seed);
+    let mut rng = Rng::new(seed);
     for round in 0..env_number("PGCTL_TEST_ROUNDS", 2) {
         let jobs = [Job::Push, Job::Backup, Job::Expire, Job::Restore];
         let victims = [
@@ -323,14 +309,14 @@ async fn restore_is_complete_after_each_failover() -> Result<()> {
     fixture.cluster.pgctl_ok(&["backup", "create"]).await?;
     let restore_host = RestoreHost::new(&lab, &fixture.cluster, "bare").await?;
     let seed = env_number("PGCTL_TEST_SEED", 1);
-    let mut rng = Rng(seed);
+    let mut rng = Rng::new(seed);
     for round in 1..=env_number("PGCTL_TEST_FAILOVERS", 1) {
         let result = async {
             let primary = fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
             let address = fixture.cluster.node(&primary).pg_address()?;
             // Leave one segment that is being archived and one that is still open.
             sql::query(address, "SELECT pg_switch_wal()").await?;
-            tokio::time::sleep(rng.pause(400)).await;
+            tokio::time::sleep(Duration::from_millis(rng.below(400))).await;
             let off = fixture.cluster.node_mut(&primary).power_off()?;
             let second = fixture.writable_after(off).await?;
             ensure!(second != primary, "a node without power cannot be the primary");

@@ -8,7 +8,8 @@ use ddl::expand::{Keep, State};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use test_support::wait_until_async;
 use tokio::sync::{Mutex, mpsc};
 use tokio_postgres::Client;
 
@@ -152,14 +153,6 @@ impl Application {
     }
 }
 
-async fn until(what: &str, done: impl Fn() -> bool) {
-    let started = Instant::now();
-    while !done() {
-        assert!(started.elapsed() < Duration::from_secs(120), "{what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
 #[test]
 fn concurrent_old_and_new_applications_lose_no_writes() {
     on_each_version(async |server| {
@@ -189,7 +182,7 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
             (tokio::spawn(application.work()), stop, transactions)
         };
         let (old, stop_old, by_old) = begin(false);
-        until("the old program works", || by_old.load(Ordering::Relaxed) > 20).await;
+        wait_until_async("the old program works", || by_old.load(Ordering::Relaxed) > 20).await;
         let plan = fixture.plan(CHANGE).await;
         for step in &plan {
             fixture
@@ -197,14 +190,14 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
                 .await
                 .unwrap_or_else(|error| panic!("{:?}: {}", step.sql, error_message(&error)));
             let before = by_old.load(Ordering::Relaxed);
-            until("the old program goes on", || {
+            wait_until_async("the old program goes on", || {
                 by_old.load(Ordering::Relaxed) > before + 8
             })
             .await;
         }
         let (new, stop_new, by_new) = begin(true);
         let before = by_old.load(Ordering::Relaxed);
-        until("both work", || {
+        wait_until_async("both work", || {
             by_new.load(Ordering::Relaxed) > 200 && by_old.load(Ordering::Relaxed) > before + 200
         })
         .await;
@@ -256,7 +249,7 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
                 .unwrap_or_else(|error| panic!("{:?}: {}", step.sql, error_message(&error)));
         }
         let before = by_new.load(Ordering::Relaxed);
-        until("the new program goes on", || {
+        wait_until_async("the new program goes on", || {
             by_new.load(Ordering::Relaxed) > before + 100
         })
         .await;

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::checker::Outcome;
-use crate::rng::Rng;
+use test_support::Rng;
 
 fn append(list: u32, element: u64) -> Step {
     Step::Append { list, element }
