@@ -44,6 +44,14 @@ pub async fn expect_failure(cluster: &Cluster, args: &[&str], code: i32, expecte
     Ok(())
 }
 
+/// Runs a command that must be rejected with the error ID `id`, which `pgctl` prints only with `-o json`. `details` are
+/// the names and hints that the error must include.
+pub async fn expect_rejection(cluster: &Cluster, args: &[&str], id: &str, details: &[&str]) -> Result<()> {
+    let id_line = format!("\n  id: {id}\n");
+    let expected = [&[id_line.as_str()], details].concat();
+    expect_failure(cluster, &[args, &["-o", "json"]].concat(), 1, &expected).await
+}
+
 /// Runs a command with `-o json` and parses its output.
 pub async fn json(cluster: &Cluster, args: &[&str]) -> Result<Value> {
     let stdout = cluster.pgctl_ok(&[args, &["-o", "json"]].concat()).await?;

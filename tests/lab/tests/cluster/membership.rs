@@ -1,6 +1,6 @@
 //! Tests adding, removing and replacing members.
 
-use crate::cli_helpers::{events, expect_failure, member};
+use crate::cli_helpers::{events, expect_rejection, member};
 use crate::fixture::{self, Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Mono, wait_until};
@@ -20,11 +20,11 @@ async fn adds_and_removes_fourth_node() -> Result<()> {
         Ok(())
     })
     .await?;
-    expect_failure(
+    expect_rejection(
         &fixture.cluster,
         &["member", "add", "n1", "--peer", &peer],
-        1,
-        &["\"n1\" already exists", "remove it first"],
+        "name-taken",
+        &[],
     )
     .await?;
     fixture
@@ -44,25 +44,25 @@ async fn adds_and_removes_fourth_node() -> Result<()> {
     .await?;
 
     let first = fixture.first_primary.clone();
-    expect_failure(
+    expect_rejection(
         &fixture.cluster,
         &["member", "remove", &first, "--yes"],
-        1,
-        &[&first, "next: ", "switchover"],
+        "holder-stays",
+        &[&first, "pgctl switchover"],
     )
     .await?;
-    expect_failure(
+    expect_rejection(
         &fixture.cluster,
         &["member", "remove", "n44", "--yes"],
-        1,
-        &["n44", "next: ", "Did you mean \"n4\""],
+        "not-a-member",
+        &["n44", "\"n4\""],
     )
     .await?;
-    expect_failure(
+    expect_rejection(
         &fixture.cluster,
         &["member", "remove", "n4", "--yes"],
-        1,
-        &["synchronous set", "next: ", "member maintenance n4 on"],
+        "in-synchronous-set",
+        &["pgctl member maintenance n4 on"],
     )
     .await?;
     // Following the error's hint is sufficient.

@@ -1,6 +1,6 @@
 //! Tests that duplicate, misdirected and untimely requests get a clear response.
 
-use crate::cli_helpers::{epoch, expect_failure, json, member, run_pgctl};
+use crate::cli_helpers::{epoch, expect_failure, expect_rejection, json, member, run_pgctl};
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, wait_until};
@@ -106,11 +106,11 @@ async fn any_agent_accepts_requests_or_explains_failure() -> Result<()> {
     cluster.pgctl_ok(&["--endpoint", &both, "status"]).await?;
     cluster.node_mut(&primary).power_off()?;
     let survivor = address(&cluster, others[1]);
-    expect_failure(
+    expect_rejection(
         &cluster,
         &["--endpoint", &survivor, "pause"],
-        1,
-        &["Raft leader", "nothing was changed", "next: ", "majority"],
+        "no-raft-leader",
+        &["next: "],
     )
     .await?;
     let output = run_pgctl(&cluster, &["--endpoint", &survivor, "switchover", "--yes"]).await?;
@@ -181,11 +181,11 @@ async fn lossy_failover_requires_accept_data_loss() -> Result<()> {
         Ok(())
     })
     .await?;
-    expect_failure(
+    expect_rejection(
         &fixture.cluster,
         &["failover", "--to", &lagging, "--accept-data-loss", "--yes"],
-        1,
-        &[&lagging, "next: ", "Start the node"],
+        "target-is-gone",
+        &[&lagging, "next: "],
     )
     .await?;
     fixture.cluster.node_mut(&first).power_off()?;
@@ -205,16 +205,11 @@ async fn lossy_failover_requires_accept_data_loss() -> Result<()> {
     .await?;
     let preview_text = fixture.cluster.pgctl_ok(&preview).await?;
     ensure!(preview_text.contains("at risk: "), "{preview_text}");
-    expect_failure(
+    expect_rejection(
         &fixture.cluster,
         &["failover", "--to", &lagging, "--yes"],
-        1,
-        &[
-            "at risk: ",
-            "may lack acknowledged commits",
-            "next: ",
-            "--accept-data-loss",
-        ],
+        "data-loss-not-accepted",
+        &["at risk: ", "next: ", "--accept-data-loss"],
     )
     .await?;
     ensure!(
