@@ -1,6 +1,6 @@
 //! Tests adding, removing and replacing members.
 
-use crate::cli_helpers::{events, expect_rejection, member};
+use crate::cli_helpers::{events, expect_rejection, json, member};
 use crate::fixture::{self, Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Mono, wait_until};
@@ -65,18 +65,26 @@ async fn adds_and_removes_fourth_node() -> Result<()> {
         &["pgctl member maintenance n4 on"],
     )
     .await?;
-    // Following the error's hint is sufficient.
     fixture
         .cluster
         .pgctl_ok(&["member", "maintenance", "n4", "on"])
         .await?;
-    wait_until("n4 can be removed", RECOVERY_TIMEOUT, || async {
-        fixture
-            .cluster
-            .pgctl_ok(&["member", "remove", "n4", "--yes"])
-            .await
+    // The node leaves the synchronous set in the background. While the set is changing, the previous one still counts.
+    wait_until("n4 has left the synchronous set", RECOVERY_TIMEOUT, || async {
+        let status = json(&fixture.cluster, &["status"]).await?;
+        let sync = &status["sync"];
+        let members = sync["members"].as_array().context("a list of members")?;
+        ensure!(
+            sync["changing"] == false && members.iter().all(|name| name != "n4"),
+            "{sync}"
+        );
+        Ok(())
     })
     .await?;
+    fixture
+        .cluster
+        .pgctl_ok(&["member", "remove", "n4", "--yes"])
+        .await?;
     ensure!(
         member(&fixture.cluster, "n4").await?.is_none(),
         "n4 is still a member"

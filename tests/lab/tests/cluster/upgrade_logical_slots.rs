@@ -1,5 +1,6 @@
 //! Tests a major upgrade with a logical replication consumer that only polls its slot occasionally.
 
+use crate::cli_helpers::expect_rejection;
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::upgrade_fixture::{
     new_servers, start_upgrade, switch_clusters, two_versions, upgrade_status, wait_for_phase,
@@ -50,17 +51,12 @@ async fn disconnected_consumer_misses_no_change() -> Result<()> {
     let create_slot = "SELECT pg_create_logical_replication_slot('polled', 'test_decoding')";
     sql::query(old, create_slot).await?;
     write(old, "first").await?;
-    wait_until(
-        "the lagging slot blocks the cutover",
-        RECOVERY_TIMEOUT,
-        || async {
-            let refused = fixture.cluster.pgctl(&["upgrade", "cutover", "--yes"]).await?;
-            let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
-            let has_hint = stderr.contains("could not start the cutover")
-                && stderr.contains("pg_drop_replication_slot('polled')");
-            ensure!(has_hint && !refused.status.success(), "{stderr}");
-            Ok(())
-        },
+    // Nothing reads the slot yet, so the cutover times out waiting for its consumer.
+    expect_rejection(
+        &fixture.cluster,
+        &["upgrade", "cutover", "--yes"],
+        "not-carried-out",
+        &["pg_drop_replication_slot('polled')"],
     )
     .await?;
 
