@@ -11,7 +11,7 @@ pub struct Copy {
     /// The checker name under which the result is reported.
     pub name: &'static str,
     /// Each row with its number of occurrences, or the reason why the copy could not be read.
-    pub rows: Result<BTreeMap<Element, u64>, String>,
+    pub rows: anyhow::Result<BTreeMap<Element, u64>>,
     /// A note on the likely cause of missing rows, such as the last lines of a log file.
     pub diagnosis: String,
 }
@@ -22,7 +22,7 @@ pub fn check(history: &History, copy: &Copy) -> Finding {
         Ok(rows) => set::check(history, rows),
         Err(error) => {
             let mut finding = Finding::new(copy.name, 0);
-            finding.violated(format!("could not read the rows: {error}"));
+            finding.violated(format!("could not read the rows: {error:#}"));
             finding
         }
     };
@@ -41,7 +41,7 @@ mod tests {
 
     /// Checks a copy that contains the given `(row number, occurrences)` pairs. Rows 1 and 2 were acknowledged, and the
     /// outcome of row 3 is unknown.
-    fn checked(rows: Result<&[(u64, u64)], &str>) -> Finding {
+    fn checked(rows: anyhow::Result<&[(u64, u64)]>) -> Finding {
         let history = History {
             acked: [(1, 1), (1, 2)].into(),
             unknown: [(1, 3)].into(),
@@ -49,7 +49,7 @@ mod tests {
         let rows = rows.map(|rows| rows.iter().map(|(seq, times)| ((1, *seq), *times)).collect());
         let copy = Copy {
             name: "subscriber",
-            rows: rows.map_err(str::to_owned),
+            rows,
             diagnosis: "the slot is missing".to_owned(),
         };
         check(&history, &copy)
@@ -78,6 +78,9 @@ mod tests {
     #[test]
     fn a_duplicate_row_or_an_unreadable_copy_is_a_violation() {
         assert_eq!(checked(Ok(&[(1, 1), (2, 2)])).outcome, Outcome::Violated);
-        assert_eq!(checked(Err("connection refused")).outcome, Outcome::Violated);
+        assert_eq!(
+            checked(Err(anyhow::anyhow!("connection refused"))).outcome,
+            Outcome::Violated
+        );
     }
 }

@@ -50,7 +50,7 @@ impl Environment {
             .map_err(|error| error.to_string());
         let copy = |name, rows: Result<_>, diagnosis| Copy {
             name,
-            rows: rows.map_err(|error| format!("{error:#}")),
+            rows,
             diagnosis,
         };
         let errors = [haproxy, pgbouncer, paused].into_iter().filter_map(Result::err);

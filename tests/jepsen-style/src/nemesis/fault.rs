@@ -1,6 +1,7 @@
 //! The list of faults and their requirements.
 
 use super::capabilities::Capabilities;
+use anyhow::{Result, bail};
 use std::time::Duration;
 
 /// A category of faults. Two simultaneous faults always belong to different families.
@@ -178,7 +179,7 @@ impl Fault {
 /// # Errors
 ///
 /// Fails on an unknown name, and lists the valid ones.
-pub fn choose(names: &[String]) -> Result<Vec<Fault>, String> {
+pub fn choose(names: &[String]) -> Result<Vec<Fault>> {
     let mut chosen = Vec::new();
     for name in names {
         let before = chosen.len();
@@ -191,10 +192,10 @@ pub fn choose(names: &[String]) -> Result<Vec<Fault>, String> {
         if chosen.len() == before {
             let families = Family::ALL.map(Family::name).join(", ");
             let faults: Vec<&str> = Fault::ALL.iter().map(|fault| fault.name()).collect();
-            return Err(format!(
-                "there is no nemesis {name}; there are all, {families}, and by itself {}",
+            bail!(
+                "unknown nemesis \"{name}\"; valid values: all, a family ({families}) or a fault ({})",
                 faults.join(", ")
-            ));
+            );
         }
     }
     chosen.sort_unstable();
@@ -230,7 +231,9 @@ mod tests {
 
     #[test]
     fn unknown_name_error_lists_valid_names() {
-        let message = choose(&names(&["meteor"])).expect_err("an unknown name should be rejected");
+        let message = choose(&names(&["meteor"]))
+            .expect_err("an unknown name should be rejected")
+            .to_string();
         assert!(
             message.contains("meteor") && message.contains("power-cut"),
             "{message}"

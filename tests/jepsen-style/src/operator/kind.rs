@@ -1,5 +1,6 @@
 //! The kinds of action that the simulated operator performs, and their seeded schedule.
 
+use anyhow::{Result, bail, ensure};
 use std::time::Duration;
 use test_support::Rng;
 
@@ -59,7 +60,7 @@ actions! {
 /// # Errors
 ///
 /// Fails if a name is unknown or no action remains.
-pub fn choose(names: &[String]) -> Result<Vec<Action>, String> {
+pub fn choose(names: &[String]) -> Result<Vec<Action>> {
     let mut chosen = Vec::new();
     for name in names {
         let excluded = name.strip_prefix("no-");
@@ -70,14 +71,12 @@ pub fn choose(names: &[String]) -> Result<Vec<Action>, String> {
             Some(action) if excluded.is_some() => chosen.retain(|it| it != action),
             Some(action) => chosen.push(*action),
             None if name == "all" => chosen.extend(Action::ALL),
-            None => return Err(format!("unknown action \"{name}\"; see --list")),
+            None => bail!("unknown action \"{name}\"; see --list"),
         }
     }
     chosen.sort_unstable();
     chosen.dedup();
-    if chosen.is_empty() {
-        return Err("no action is selected".to_owned());
-    }
+    ensure!(!chosen.is_empty(), "no action is selected");
     Ok(chosen)
 }
 
@@ -114,13 +113,13 @@ pub fn schedule(mut rng: Rng, actions: Vec<Action>) -> impl Iterator<Item = Plan
 mod tests {
     use super::*;
 
-    fn chosen(names: &str) -> Result<Vec<Action>, String> {
+    fn chosen(names: &str) -> Result<Vec<Action>> {
         choose(&names.split(',').map(str::to_owned).collect::<Vec<_>>())
     }
 
     #[test]
     fn kinds_can_be_listed_or_excluded() {
-        assert_eq!(chosen("tag,pause"), Ok(vec![Action::Pause, Action::Tag]));
+        assert_eq!(chosen("tag,pause").expect("valid"), [Action::Pause, Action::Tag]);
         let most = chosen("all,no-upgrade").expect("valid");
         assert_eq!(most.len(), Action::ALL.len() - 1);
         assert!(!most.contains(&Action::Upgrade));
