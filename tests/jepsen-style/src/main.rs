@@ -39,7 +39,7 @@ fn enter_private_mount_namespace() -> Result<()> {
         .args(std::env::args_os().skip(1))
         .env(jepsen::PRIVATE_MOUNTS_ENV, "1")
         .exec();
-    eprintln!("jepsen: no mount namespace of its own, so no full disks: {exec_error}");
+    eprintln!("jepsen: could not create a mount namespace, so disk faults are skipped: {exec_error}");
     Ok(())
 }
 
@@ -56,7 +56,7 @@ async fn run_and_report(options: &Options) -> Result<bool> {
 #[allow(clippy::print_stdout, reason = "the list is this program's output")]
 fn list() {
     println!("Workloads: {}", Kind::ALL.map(Kind::name).join(", "));
-    println!("Faults, with the family that stands for all of its kind:");
+    println!("Faults and their families (a family name selects all of its faults):");
     for fault in Fault::ALL {
         println!(
             "  {:14} {:10} {}",

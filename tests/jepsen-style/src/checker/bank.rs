@@ -26,7 +26,9 @@ pub fn check(reads: &[Read], accounts: usize, total: i64) -> Finding {
         } else if sum != total {
             finding.violated(format!("{label}: {sum} instead of {total}: {balances:?}"));
         } else if balances.values().any(|balance| *balance < 0) {
-            finding.violated(format!("{label}: an account is in debt: {balances:?}"));
+            finding.violated(format!(
+                "{label}: an account has a negative balance: {balances:?}"
+            ));
         }
     }
     finding

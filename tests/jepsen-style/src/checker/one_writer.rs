@@ -64,14 +64,14 @@ pub fn check(acks: &[Ack]) -> Finding {
     let periods = primary_periods(acks);
     for pair in periods.windows(2) {
         if pair[0].timeline == pair[1].timeline {
-            finding.violated(format!("two servers wrote one timeline: {:?}", pair));
+            finding.violated(format!("two servers wrote to the same timeline: {:?}", pair));
         }
     }
     if let Some(first) = acks.first()
         && let Some(other) = acks.iter().find(|ack| ack.database != first.database)
     {
         finding.violated(format!(
-            "there are two databases: {} of {} and {} of {}",
+            "found two different database systems: {} of {} and {} of {}",
             first.database, first.server, other.database, other.server
         ));
     }
@@ -106,7 +106,7 @@ pub fn check(acks: &[Ack]) -> Finding {
         } else if ack.acked > newer.first {
             in_flight += 1;
             finding.note(format!(
-                "no proof: {} on timeline {} answered {} {} us after {}'s first answer on timeline {}, to a write sent {} \
+                "inconclusive: {} on timeline {} acknowledged {} {} us after {}'s first acknowledgment on timeline {}, to a write sent {} \
                  us before it",
                 ack.server,
                 ack.timeline,

@@ -139,7 +139,7 @@ pub fn check(log: &Log) -> Finding {
     }
     if !others.is_empty() {
         let names: Vec<&str> = others.iter().map(|(kind, _)| **kind).collect();
-        finding.note(format!("kinds without a success: {}", names.join(", ")));
+        finding.note(format!("actions that never succeeded: {}", names.join(", ")));
     }
     finding.figures = BTreeMap::from([
         ("kinds", counts.len() as u64),

@@ -30,7 +30,7 @@ pub fn check(acks: &[(Nanos, Nanos)], quiet_periods: &[QuietPeriod], budget: Nan
         longest = longest.max(took);
         if took > budget || first.is_none() {
             finding.violated(format!(
-                "{:.1} s after {after} was over, no write had been acknowledged; the budget is {:.1} s",
+                "no write was acknowledged for {:.1} s after {after} ended; the budget is {:.1} s",
                 took as f64 / 1e9,
                 budget as f64 / 1e9
             ));

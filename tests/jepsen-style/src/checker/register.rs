@@ -60,7 +60,7 @@ pub fn check(ops: &[Op], budget: u64) -> Finding {
         match result {
             Some(true) => {}
             Some(false) => finding.violated(format!(
-                "key {key}: no order explains its {} calls; the longest that was found explains {}, and then none of \
+                "key {key}: its {} calls are not linearizable; the longest valid order has {} calls, and none of \
                  these can come next: {:?}",
                 ops.len(),
                 search.deepest.0,
@@ -69,7 +69,7 @@ pub fn check(ops: &[Op], budget: u64) -> Finding {
             None => {
                 undecided += 1;
                 finding.undecided(format!(
-                    "key {key}: given up after {budget} steps over {} calls",
+                    "key {key}: search abandoned after {budget} steps over {} calls",
                     ops.len()
                 ));
             }

@@ -38,13 +38,13 @@ pub fn check(history: &History, found: &BTreeMap<Element, u64>) -> Finding {
         ("unknown_and_there", recovered.count() as u64),
     ]);
     for element in lost {
-        finding.violated(format!("{element:?} was acknowledged and is not there"));
+        finding.violated(format!("{element:?} was acknowledged but is missing"));
     }
     for (element, times) in duplicated() {
-        finding.violated(format!("{element:?} is there {times} times"));
+        finding.violated(format!("{element:?} occurs {times} times"));
     }
     for element in fabricated() {
-        finding.violated(format!("{element:?} is there and was never sent"));
+        finding.violated(format!("{element:?} exists but was never sent"));
     }
     finding
 }

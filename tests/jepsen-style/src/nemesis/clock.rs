@@ -27,12 +27,12 @@ impl Clocks {
     pub fn prepare(cluster: &mut Cluster) -> Result<Clocks> {
         let dir = cluster.lab().dir().to_owned();
         let (source, library) = (dir.join("shifted_clock.c"), dir.join("shifted_clock.so"));
-        fs::write(&source, SOURCE).with_context(|| format!("cannot write {}", source.display()))?;
+        fs::write(&source, SOURCE).with_context(|| format!("could not write {}", source.display()))?;
         let output = Command::new("cc")
             .args(["-shared", "-fPIC", "-O2", "-o"])
             .args([&library, &source])
             .output()
-            .context("cannot run cc")?;
+            .context("could not run cc")?;
         if !output.status.success() {
             bail!(
                 "cc {}: {}",
@@ -77,8 +77,8 @@ impl Clocks {
         // Write and rename, so that a concurrent reader sees either the old or the new offset.
         let temp_file = clock.with_extension("new");
         fs::write(&temp_file, offset_s.to_string())
-            .with_context(|| format!("cannot write {}", temp_file.display()))?;
-        fs::rename(&temp_file, &clock).with_context(|| format!("cannot write {}", clock.display()))
+            .with_context(|| format!("could not write {}", temp_file.display()))?;
+        fs::rename(&temp_file, &clock).with_context(|| format!("could not write {}", clock.display()))
     }
 }
 

@@ -57,7 +57,7 @@ impl Disks {
     /// Fails without root privileges.
     pub fn mount(cluster: &mut Cluster) -> Result<Disks> {
         let images = cluster.lab().dir().join("disks");
-        fs::create_dir_all(&images).with_context(|| format!("cannot make {}", images.display()))?;
+        fs::create_dir_all(&images).with_context(|| format!("could not create {}", images.display()))?;
         run("mount", &["-t", "tmpfs", "-o", "size=90%", "tmpfs"], &images)?;
         let user = cluster.lab().servers_run_as().clone();
         let names: Vec<String> = cluster.names();
@@ -68,9 +68,9 @@ impl Disks {
         for name in names {
             let node = cluster.node_mut(&name);
             let disk = disk_path(node);
-            fs::create_dir_all(&disk).with_context(|| format!("cannot make {}", disk.display()))?;
+            fs::create_dir_all(&disk).with_context(|| format!("could not create {}", disk.display()))?;
             if let Err(why) = mount_image(&images.join(format!("{name}.img")), &disk) {
-                eprintln!("jepsen: {name} has a disk that cannot stand still: {why:#}");
+                eprintln!("jepsen: the disk of {name} cannot be stalled: {why:#}");
                 disks.stallable = false;
                 run(
                     "mount",
@@ -79,7 +79,7 @@ impl Disks {
                 )?;
             }
             nix::unistd::chown(&disk, Some(user.uid), Some(user.gid))
-                .with_context(|| format!("cannot give {} away", disk.display()))?;
+                .with_context(|| format!("could not change the owner of {}", disk.display()))?;
             disks.mounted.push(disk.clone());
             node.config.node.state_dir = disk.join("state");
             if let Some(postgres) = &mut node.config.postgres {
@@ -115,7 +115,7 @@ impl Disks {
                 return Ok(());
             }
         }
-        bail!("cannot fill the disk of {}", node.name())
+        bail!("could not fill the disk of {}", node.name())
     }
 
     /// Stalls a node's disk for `time`, after which it resumes automatically.
@@ -140,7 +140,7 @@ impl Disks {
             .args([&total_ms, freeze_s, pause_s])
             .stdin(Stdio::null())
             .spawn()
-            .context("cannot run setsid")?;
+            .context("could not run setsid")?;
         self.stalls.push(child);
         Ok(())
     }
@@ -156,7 +156,7 @@ impl Disks {
         for disk in &self.mounted {
             match fs::remove_file(disk.join(FILLER)) {
                 Err(why) if why.kind() != std::io::ErrorKind::NotFound => {
-                    return Err(why).context(format!("cannot make room on {}", disk.display()));
+                    return Err(why).context(format!("could not free disk space on {}", disk.display()));
                 }
                 _ => {}
             }
@@ -188,7 +188,7 @@ pub fn remove_set_aside(data: &Path) -> Result<()> {
             .starts_with(&format!("{name}.diverged"))
         {
             fs::remove_dir_all(entry.path())
-                .with_context(|| format!("cannot remove {}", entry.path().display()))?;
+                .with_context(|| format!("could not remove {}", entry.path().display()))?;
         }
     }
     Ok(())
@@ -210,7 +210,7 @@ fn mount_image(image: &Path, path: &Path) -> Result<()> {
 
 fn run(program: &str, args: &[&str], path: &Path) -> Result<()> {
     let output = Command::new(program).args(args).arg(path).output();
-    let output = output.with_context(|| format!("cannot run {program}"))?;
+    let output = output.with_context(|| format!("could not run {program}"))?;
     if !output.status.success() {
         bail!(
             "{program} {} {}: {}",

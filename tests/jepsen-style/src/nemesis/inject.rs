@@ -248,7 +248,7 @@ impl Nemesis {
             if let Err(why) = operator::undo(&mut self.cluster, &undo).await {
                 // A healed cluster should accept commands, so record the error. Retry after the next step.
                 self.errors
-                    .push(format!("with all faults undone, {undo} is not possible: {why:#}"));
+                    .push(format!("{undo} failed after all faults were reverted: {why:#}"));
                 self.undos.push(undo);
             }
         }

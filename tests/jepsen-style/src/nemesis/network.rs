@@ -24,7 +24,7 @@ pub fn inject(cluster: &Cluster, fault: Fault, node: &str, pick: u64) -> Result<
         Fault::Deafen => cluster.deafen(node)?,
         Fault::OneWay => {
             cluster.cut_one_way(other, node)?;
-            return Ok(format!("{node} does not hear {other}"));
+            return Ok(format!("{node} receives nothing from {other}"));
         }
         Fault::Pair => {
             cluster.cut(node, other)?;

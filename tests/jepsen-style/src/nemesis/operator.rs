@@ -173,7 +173,7 @@ async fn wipe(cluster: &mut Cluster, node: &str) -> Result<()> {
     );
     victim.power_off()?;
     for dir in [state, data] {
-        fs::remove_dir_all(&dir).with_context(|| format!("cannot remove {}", dir.display()))?;
+        fs::remove_dir_all(&dir).with_context(|| format!("could not remove {}", dir.display()))?;
     }
     Ok(())
 }

@@ -111,9 +111,9 @@ async fn save_cluster(cluster: &Cluster, dir: &Path) -> Result<()> {
 fn copy(from: &Path, to: &Path) -> Result<()> {
     // A node that never started has no log.
     let bytes = fs::read(from).unwrap_or_default();
-    fs::write(to, bytes).with_context(|| format!("cannot write {}", to.display()))
+    fs::write(to, bytes).with_context(|| format!("could not write {}", to.display()))
 }
 
 fn write(file: &Path, text: &str) -> Result<()> {
-    fs::write(file, text).with_context(|| format!("cannot write {}", file.display()))
+    fs::write(file, text).with_context(|| format!("could not write {}", file.display()))
 }

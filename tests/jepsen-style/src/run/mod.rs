@@ -154,9 +154,9 @@ pub async fn run(options: &Options) -> Result<Summary> {
     }
     let healed = Mono::now().nanos();
     if !nemesis.wait_for_write(&clients.progress, budget).await? {
-        nemesis
-            .errors
-            .push(format!("no write {budget:?} after the last fault"));
+        nemesis.errors.push(format!(
+            "no write was acknowledged within {budget:?} after the last fault"
+        ));
     }
     let recovered = nemesis.wait_in_sync(2 * budget).await;
     // Let the clients run briefly against the recovered cluster.
@@ -340,9 +340,9 @@ async fn inject_faults(
         report::log_faults(run_from, &step_faults);
         injected.extend(step_faults);
         if !nemesis.wait_for_write(progress, budget).await? {
-            nemesis
-                .errors
-                .push(format!("no write {budget:?} after step {number}"));
+            nemesis.errors.push(format!(
+                "no write was acknowledged within {budget:?} after step {number}"
+            ));
         }
         match step.rest {
             Rest::For(pause) => sleep(pause).await,
@@ -379,7 +379,7 @@ async fn read_final_data(nemesis: &mut Nemesis, primary: &str) -> Option<FinalDa
             Some(final_data)
         }
         Err(why) => {
-            let error = format!("what is there in the end cannot be read: {why:#}");
+            let error = format!("could not read the final data: {why:#}");
             nemesis.errors.push(error);
             None
         }
@@ -388,7 +388,7 @@ async fn read_final_data(nemesis: &mut Nemesis, primary: &str) -> Option<FinalDa
 
 fn disks(cluster: &mut Cluster, skipped: &mut Vec<(String, String)>) -> Disks {
     let why = if std::env::var_os(crate::PRIVATE_MOUNTS_ENV).is_none() {
-        "this program has no mount namespace of its own".to_owned()
+        "this program has no private mount namespace".to_owned()
     } else {
         match Disks::mount(cluster) {
             Ok(disks) => return disks,
@@ -438,7 +438,7 @@ async fn routes(
 }
 
 async fn wait_for_first_writes(clients: &Clients) -> Result<()> {
-    wait_until("every workload has writes acknowledged", DEADLINE, || async {
+    wait_until("every workload has acknowledged writes", DEADLINE, || async {
         for (kind, progress) in &clients.progress_by_workload {
             if progress.acked() < 10 {
                 bail!(
@@ -459,7 +459,7 @@ async fn check_standbys_match(cluster: &Cluster, primary: &str) -> Result<()> {
     let expected = cluster.node(primary).sql(sum).await?;
     for node in cluster.data_nodes() {
         wait_until(
-            &format!("{} has what {primary} has", node.name()),
+            &format!("{} has the same data as {primary}", node.name()),
             DEADLINE,
             || async {
                 let found = node.sql(sum).await?;
@@ -492,7 +492,7 @@ fn log_progress(text: &str) {
 
 /// Creates a directory and its parents.
 fn make_dir(dir: &std::path::Path) -> Result<()> {
-    std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))
+    std::fs::create_dir_all(dir).with_context(|| format!("could not create {}", dir.display()))
 }
 
 /// Disables the given safety rules in every agent. Also disables the kernel lease (a packet filter that blocks an

@@ -20,12 +20,12 @@ pub const DEFAULT_PACE_MS: u64 = 25;
     name = "jepsen",
     after_help = "\
 Examples:
-  jepsen --time 600                                  # ten minutes of everything
-  jepsen --time 120 --nodes 5 --nemeses partition    # only networks break
+  jepsen --time 600                                  # all faults for ten minutes
+  jepsen --time 120 --nodes 5 --nemeses partition    # network faults only
   jepsen --nemeses kill-agent,pause-agent --workloads set
   jepsen --operator --pace 200                       # commands and faults together, few writes
-  jepsen --seed 4711                                 # the same schedule again
-  jepsen --list                                      # what there is to choose from"
+  jepsen --seed 4711                                 # repeat a schedule
+  jepsen --list                                      # list the faults and actions"
 )]
 pub struct Options {
     /// Duration of fault injection in seconds, excluding setup, recovery and checking

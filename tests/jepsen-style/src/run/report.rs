@@ -9,7 +9,7 @@ pub fn log_faults(run_from: Nanos, injected: &[InjectedFault]) {
     for fault in injected {
         let since = |at: Nanos| at.saturating_sub(run_from) as f64 / 1e9;
         let note = fault.note.as_ref().map_or(String::new(), |note| {
-            format!("  NOT MADE: {}", note.lines().next().unwrap_or_default())
+            format!("  NOT INJECTED: {}", note.lines().next().unwrap_or_default())
         });
         eprintln!(
             "jepsen: {:7.1} s - {:7.1} s  {:>3}. {} {}{note}",
@@ -34,7 +34,7 @@ pub fn print(summary: &Summary) {
     }
     let injected = summary.faults.iter().filter(|fault| fault.note.is_none());
     println!(
-        "faults     {} made, {} could not be made",
+        "faults     {} injected, {} could not be injected",
         injected.clone().count(),
         summary.faults.len() - injected.count()
     );
@@ -43,16 +43,16 @@ pub fn print(summary: &Summary) {
     }
     println!("epochs     {:?}", summary.epochs);
     println!(
-        "calls      {} acknowledged {:?}, {} of unknown end, {} lost",
+        "calls      {} acknowledged {:?}, {} with unknown outcome, {} lost",
         summary.acked, summary.acked_of, summary.unknown, summary.lost
     );
     println!(
-        "gaps       longest without a write: {} ms, from {:.1} s on",
+        "gaps       longest write downtime: {} ms, starting at {:.1} s",
         summary.longest_gap_ms, summary.longest_gap_at_s
     );
     if summary.agents_ended_by_themselves > 0 {
         println!(
-            "agents     {} ended by themselves and were started again",
+            "agents     {} exited unexpectedly and were restarted",
             summary.agents_ended_by_themselves
         );
     }
@@ -63,7 +63,7 @@ pub fn print(summary: &Summary) {
             Outcome::Violated => "VIOLATED",
         };
         println!(
-            "{:10} {} ({} looked at) {:?}",
+            "{:10} {} ({} checked) {:?}",
             verdict, finding.checker, finding.looked_at, finding.figures
         );
         for detail in &finding.details {
@@ -76,6 +76,6 @@ pub fn print(summary: &Summary) {
     if summary.held {
         println!("HELD");
     } else {
-        println!("VIOLATED; the same schedule again: {}", summary.again);
+        println!("VIOLATED; to repeat the schedule: {}", summary.again);
     }
 }

@@ -183,6 +183,6 @@ impl Summary {
         make_dir(dir)?;
         let file = dir.join("summary.json");
         std::fs::write(&file, serde_json::to_string_pretty(self)? + "\n")
-            .with_context(|| format!("cannot write {}", file.display()))
+            .with_context(|| format!("could not write {}", file.display()))
     }
 }

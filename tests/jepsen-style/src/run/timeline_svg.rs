@@ -20,7 +20,7 @@ const TIMELINE_COLORS: [&str; 6] = ["#4c78a8", "#f58518", "#54a24b", "#b279a2", 
 pub fn write(dir: &Path, summary: &Summary, run: (Nanos, Nanos), acked: &[Nanos]) -> Result<()> {
     let file = dir.join("timeline.svg");
     std::fs::write(&file, draw(summary, run, acked))
-        .with_context(|| format!("cannot write {}", file.display()))
+        .with_context(|| format!("could not write {}", file.display()))
 }
 
 /// Returns the SVG text. `acked` holds the sorted times of all acknowledgments.

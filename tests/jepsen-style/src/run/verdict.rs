@@ -83,7 +83,7 @@ pub fn run_checkers(options: &Options, kinds: &[Kind], record: &RunRecord) -> Ve
             Kind::Bank => {
                 let mut reads = history.reads.clone();
                 reads.push(bank::Read {
-                    label: "the last look".to_owned(),
+                    label: "final read".to_owned(),
                     balances: final_data.balances.clone(),
                 });
                 findings.push(bank::check(&reads, ACCOUNTS as usize, TOTAL));
@@ -109,7 +109,7 @@ fn read_after_write(options: &Options, record: &RunRecord) -> Finding {
     let needed = traffic_seconds(options) / 2;
     if finding.looked_at < needed {
         finding.violated(format!(
-            "too few looks at standbys that had come so far to show anything: {}, {needed} are needed",
+            "too few reads on standbys that had replayed the write: {}, but {needed} are needed",
             finding.looked_at
         ));
     }
@@ -129,22 +129,22 @@ fn check_run(options: &Options, kinds: &[Kind], record: &RunRecord) -> Finding {
         let needed = 2 * traffic_seconds(options);
         if acked < needed {
             finding.violated(format!(
-                "too little traffic to show anything: {acked} calls of {} were acknowledged, {needed} are needed",
+                "too little traffic: {acked} calls of {} were acknowledged, but {needed} are needed",
                 kind.name()
             ));
         }
     }
     if !record.injected.iter().any(|injected| injected.note.is_none()) {
-        finding.violated("no fault could be made");
+        finding.violated("no fault could be injected");
     }
     if let Some(why) = &record.recovery_error {
-        finding.violated(format!("the cluster did not come back: {why}"));
+        finding.violated(format!("the cluster did not recover: {why}"));
     }
     for error in &record.errors {
         finding.violated(error.clone());
     }
     for ended in &record.unexpected_exits {
-        finding.note(format!("an agent ended by itself: {ended}"));
+        finding.note(format!("an agent exited unexpectedly: {ended}"));
     }
     finding
 }
@@ -195,7 +195,7 @@ fn quiet_periods(injected: &[InjectedFault], healed: Nanos, end: Nanos) -> Vec<Q
         });
     }
     quiet_periods.push(QuietPeriod {
-        after: "everything".to_owned(),
+        after: "the last fault".to_owned(),
         from: healed,
         to: end,
     });

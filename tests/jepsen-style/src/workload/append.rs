@@ -65,7 +65,7 @@ impl Append {
                 let rows = connection.run(&select, timing.statement).await?;
                 let Some(elements) = parse_elements(first_row_field(&rows, 0)) else {
                     return Err(StatementError::Broken(format!(
-                        "list {list} is not there: {rows:?}"
+                        "list {list} is missing: {rows:?}"
                     )));
                 };
                 txn.steps.push(Step::Read { list, elements });
@@ -74,7 +74,7 @@ impl Append {
         let confirm = format!("SELECT {TIMELINE}, {CONFIRM}");
         let rows: Rows = connection.run(&confirm, timing.statement).await?;
         parse_timeline(first_row_field(&rows, 0))
-            .ok_or_else(|| StatementError::Broken("an answer without a timeline".to_owned()))
+            .ok_or_else(|| StatementError::Broken("the result has no timeline".to_owned()))
     }
 }
 

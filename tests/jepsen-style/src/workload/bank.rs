@@ -46,7 +46,7 @@ impl Bank {
         });
         match parse_timeline(first_row_field(&rows, 0)) {
             Some(timeline) => Attempt::Acked { sent, timeline },
-            None => Attempt::Broken("an answer without a timeline".to_owned()),
+            None => Attempt::Broken("the result has no timeline".to_owned()),
         }
     }
 }
@@ -98,7 +98,7 @@ async fn transfer(
         .run(&format!("SELECT {TIMELINE}, {CONFIRM}"), timing.statement)
         .await?;
     parse_timeline(first_row_field(&rows, 0))
-        .ok_or_else(|| StatementError::Broken("an answer without a timeline".to_owned()))
+        .ok_or_else(|| StatementError::Broken("the result has no timeline".to_owned()))
 }
 
 /// Parses balances in the format `0 100,1 95`.

@@ -119,7 +119,7 @@ impl ClientConnection {
     pub async fn run(&self, statement: &str, time_limit: Duration) -> Result<Rows, StatementError> {
         let result = timeout(time_limit, self.client.query(statement)).await;
         let rows = match result {
-            Err(_) => return Err(StatementError::Broken("no answer in time".to_owned())),
+            Err(_) => return Err(StatementError::Broken("the statement timed out".to_owned())),
             Ok(Ok(rows)) => rows,
             Ok(Err(error)) => {
                 // These SQLSTATE classes close the connection or indicate that the server is shutting down.
@@ -136,7 +136,7 @@ impl ClientConnection {
             }
         };
         if self.client.warned() {
-            return Err(StatementError::Broken("answered, but with a warning".to_owned()));
+            return Err(StatementError::Broken("completed with a warning".to_owned()));
         }
         Ok(rows)
     }

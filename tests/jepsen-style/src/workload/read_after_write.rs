@@ -104,7 +104,7 @@ impl Workload for ReadAfterWrite {
             Err(why) => return Attempt::Broken(why.message().to_owned()),
         };
         let Some(written_on) = written_on else {
-            return Attempt::Broken("an insert without a timeline".to_owned());
+            return Attempt::Broken("the insert returned no timeline".to_owned());
         };
         // This LSN is at or after the end of the commit. If the query fails, the row still counts as acknowledged.
         let position = connection

@@ -83,7 +83,7 @@ impl Workload for Register {
             Err(_) => Some(Reply::Unknown),
         };
         let Some(reply) = reply else {
-            return Attempt::Broken(format!("an answer that makes no sense: {result:?}"));
+            return Attempt::Broken(format!("unexpected result: {result:?}"));
         };
         match (call, reply) {
             (_, Reply::Value(value)) => self.last_seen = (key, value),
@@ -105,7 +105,7 @@ impl Workload for Register {
                     sent: invoked,
                     timeline,
                 },
-                None => Attempt::Broken("an answer without a timeline".to_owned()),
+                None => Attempt::Broken("the result has no timeline".to_owned()),
             },
             Err(why) => Attempt::Broken(why.message().to_owned()),
         }

@@ -46,7 +46,7 @@ impl Workload for Set {
                 self.server = first_row_field(&rows, 1).map(str::to_owned);
                 match parse_timeline(first_row_field(&rows, 0)) {
                     Some(timeline) => Attempt::Acked { sent, timeline },
-                    None => Attempt::Broken("an insert without a timeline".to_owned()),
+                    None => Attempt::Broken("the insert returned no timeline".to_owned()),
                 }
             }
             // An error does not prove that the insert was rolled back.

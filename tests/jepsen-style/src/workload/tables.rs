@@ -96,7 +96,7 @@ pub async fn read_set(server: SocketAddr) -> Result<BTreeMap<Element, u64>> {
 
 async fn run(server: SocketAddr, statements: &str) -> Result<Rows> {
     let route = Route::Direct {
-        name: "the last look".to_owned(),
+        name: "final read".to_owned(),
         server,
     };
     let connection = route.connect(STATEMENT_TIMEOUT).await?;
@@ -107,5 +107,5 @@ async fn run(server: SocketAddr, statements: &str) -> Result<Rows> {
 fn numbers<const N: usize>(row: &[Option<String>]) -> Result<[u64; N]> {
     let numbers: Option<Vec<u64>> = (0..N).map(|i| row.get(i)?.as_deref()?.parse().ok()).collect();
     let numbers = numbers.and_then(|numbers| numbers.try_into().ok());
-    numbers.with_context(|| format!("{N} numbers in {row:?}"))
+    numbers.with_context(|| format!("expected {N} numbers in {row:?}"))
 }

@@ -83,7 +83,7 @@ pub fn check(txns: &[Txn], final_lists: &BTreeMap<u32, Vec<u64>>) -> Finding {
     for (index, txn) in txns.iter().enumerate() {
         for append in txn.appends() {
             if appended.insert(append, index).is_some() {
-                finding.violated(format!("{append:?} was appended twice: the history is not sound"));
+                finding.violated(format!("{append:?} was appended twice: the history is invalid"));
             }
         }
     }
@@ -115,7 +115,7 @@ fn check_own_appends(txns: &[Txn], finding: &mut Finding) {
                     let rest = &elements[..elements.len().saturating_sub(since.len())];
                     if !sees_own_appends || before.is_some_and(|before| before != rest) {
                         finding.violated(format!(
-                            "internal: {} read list {list} as {elements:?}, which does not follow from its own steps {:?}",
+                            "internal: {} read list {list} as {elements:?}, which contradicts its own steps {:?}",
                             txn.label, txn.steps
                         ));
                     }
@@ -137,7 +137,7 @@ fn element_orders(
     for (list, elements) in final_lists {
         let distinct: BTreeSet<&u64> = elements.iter().collect();
         if distinct.len() != elements.len() {
-            finding.violated(format!("list {list} holds an element twice: {elements:?}"));
+            finding.violated(format!("list {list} contains a duplicate element: {elements:?}"));
         }
     }
     let mut reported = BTreeSet::new();
@@ -151,7 +151,7 @@ fn element_orders(
                     .take_while(|(a, b)| a == b)
                     .count();
                 finding.violated(format!(
-                    "incompatible order: {} read list {list} as {:?} from element {common_prefix} on, in the end it was {:?}",
+                    "incompatible order: {} read list {list} as {:?} from element {common_prefix} onward, but the final list has {:?}",
                     txn.label,
                     &elements[common_prefix..],
                     &final_list[common_prefix..final_list.len().min(common_prefix + 8)]
@@ -187,7 +187,7 @@ fn check_values(
             .count();
         if present != 0 && present != txn.appends().count() {
             finding.violated(format!(
-                "torn: only a part of {} is there: {:?}",
+                "torn: {} was only partly applied: {:?}",
                 txn.label, txn.steps
             ));
         }
@@ -204,11 +204,11 @@ fn check_values(
         .iter()
         .map(|(list, elements)| (None, *list, elements.as_slice()));
     for (reader, list, elements) in reads.chain(final_reads) {
-        let label = reader.map_or("the last look", |reader| txns[reader].label.as_str());
+        let label = reader.map_or("final read", |reader| txns[reader].label.as_str());
         for element in elements {
             match appended.get(&(list, *element)).map(|writer| &txns[*writer]) {
                 None => finding.violated(format!(
-                    "made up: {label} saw {element} in list {list}, which nobody appended"
+                    "fabricated: {label} saw {element} in list {list}, but no transaction appended it"
                 )),
                 Some(writer) if writer.outcome == TxnOutcome::Aborted => finding.violated(format!(
                     "G1a: {label} saw {element} in list {list}, appended by {}, which never committed",

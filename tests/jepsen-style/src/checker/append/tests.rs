@@ -99,7 +99,7 @@ fn detects_torn_transaction() {
 #[test]
 fn detects_fabricated_element() {
     assert_violates(
-        "made up",
+        "fabricated",
         &[txn("a", &[append(1, 1)])],
         &final_lists(&[(1, &[1, 9])]),
     );
