@@ -1,6 +1,7 @@
 //! Measures transaction latency and archiving delay while WAL is generated at a steady rate.
 
 use crate::measure::Samples;
+use crate::scenarios;
 use crate::server::{NOTHING, Workspace};
 use crate::tools::{BackupTool, PEAK_MEMORY_UNDER_LOAD};
 use anyhow::{Context, Result, ensure};
@@ -60,7 +61,7 @@ impl Load {
         tool: &dyn BackupTool,
         samples: &mut Samples,
     ) -> Result<()> {
-        workspace.prepare_without_backlog(tool)?;
+        scenarios::prepare_without_backlog(workspace, tool)?;
         let data = workspace.path("data");
         let helper = tool.start_helper(workspace, &data)?;
         let result = self.run_and_record(workspace, &data, tool.name(), samples);

@@ -11,6 +11,7 @@ mod barman;
 mod load;
 mod measure;
 mod report;
+mod scenarios;
 mod server;
 mod tools;
 
@@ -131,12 +132,10 @@ fn compare(args: &Args) -> Result<()> {
             };
             let name = tool.name();
             eprintln!("   {name}: drain");
-            workspace
-                .drain(tool.as_ref(), &mut samples)
+            scenarios::drain(&workspace, tool.as_ref(), &mut samples)
                 .with_context(|| format!("{name}: drain"))?;
             eprintln!("   {name}: backup and restore");
-            workspace
-                .back_up_and_restore(tool.as_ref(), &mut samples)
+            scenarios::back_up_and_restore(&workspace, tool.as_ref(), &mut samples)
                 .with_context(|| format!("{name}: backup and restore"))?;
             if let Some(load) = load.as_ref().filter(|_| !encrypted) {
                 eprintln!("   {name}: load");
@@ -146,9 +145,8 @@ fn compare(args: &Args) -> Result<()> {
         }
         if let Some(barman) = Barman::new(&workspace)? {
             eprintln!("   Barman: backup and restore");
-            workspace.prepare_without_backlog(&barman).context("Barman")?;
-            workspace
-                .back_up_and_restore(&barman, &mut samples)
+            scenarios::prepare_without_backlog(&workspace, &barman).context("Barman")?;
+            scenarios::back_up_and_restore(&workspace, &barman, &mut samples)
                 .context("Barman: backup and restore")?;
         }
         workspace

@@ -2,7 +2,6 @@
 
 use crate::archiver::socket;
 use crate::measure::{self, Samples, drain_rate, ready_count, user_seconds};
-use crate::tools::{BackupTool, PEAK_MEMORY_BACKUP, PEAK_MEMORY_DRAIN};
 use anyhow::{Context, Result, bail, ensure};
 use lab::OsUser;
 use std::fs;
@@ -198,7 +197,7 @@ impl Workspace {
     }
 
     /// Returns a new copy of the template server with the given `archive_command`.
-    fn fresh_copy(&self, archive_command: &str) -> Result<PathBuf> {
+    pub fn fresh_copy(&self, archive_command: &str) -> Result<PathBuf> {
         let data = self.path("data");
         remove(&data)?;
         self.run(Command::new("cp").arg("-a").arg(self.path("base")).arg(&data))?;
@@ -256,30 +255,6 @@ impl Workspace {
         Ok(())
     }
 
-    /// Measures how fast `tool` archives the whole WAL backlog.
-    pub fn drain(&self, tool: &dyn BackupTool, samples: &mut Samples) -> Result<()> {
-        let data = self.fresh_copy(&tool.archive_command(self)?)?;
-        tool.prepare(self, &data)?;
-        nix::unistd::sync();
-        let before = user_seconds()?;
-        let helper = tool.start_helper(self, &data)?;
-        let (all, started) = (ready_count(&data), Instant::now());
-        self.start(&data)?;
-        let rate = drain_rate(&data, all, started);
-        self.stop(&data)?;
-        tool.stop_helper(self, helper, PEAK_MEMORY_DRAIN, samples)?;
-        samples.add("drain, segments a second", tool.name(), rate?);
-        let stored = dir_size(&self.path(tool.repository()))?;
-        samples.add("archived WAL, MB", tool.name(), stored as f64 / 1e6);
-        let user = user_seconds()? - before;
-        samples.add(
-            "user time a segment, ms",
-            tool.name(),
-            user * 1000.0 / self.segments as f64,
-        );
-        Ok(())
-    }
-
     /// Returns a copy of the server with no archive backlog.
     pub fn without_backlog(&self, archive_command: &str) -> Result<PathBuf> {
         let data = self.fresh_copy("true")?;
@@ -289,48 +264,6 @@ impl Workspace {
         drained?;
         self.configure(&data, &archive_command_setting(archive_command))?;
         Ok(data)
-    }
-
-    /// Prepares a server and a repository for a tool without measuring a drain first.
-    pub fn prepare_without_backlog(&self, tool: &dyn BackupTool) -> Result<()> {
-        let data = self.without_backlog(&tool.archive_command(self)?)?;
-        tool.prepare(self, &data)
-    }
-
-    /// Backs up and restores the server that this tool has just archived.
-    pub fn back_up_and_restore(&self, tool: &dyn BackupTool, samples: &mut Samples) -> Result<()> {
-        let data = self.path("data");
-        let mut helper = tool.start_helper(self, &data)?;
-        self.start(&data)?;
-        tool.after_server_start(self)?;
-        nix::unistd::sync();
-        let started = Instant::now();
-        let backed_up = tool.back_up(self, &mut helper);
-        let took = started.elapsed();
-        self.stop(&data)?;
-        tool.stop_helper(self, helper, PEAK_MEMORY_BACKUP, samples)?;
-        backed_up?;
-        self.record_throughput(samples, "backup, MB a second", tool.name(), took.as_secs_f64());
-        let into = self.path("restored");
-        remove(&into)?;
-        remove(&data)?;
-        nix::unistd::sync();
-        let started = Instant::now();
-        tool.restore(self, &into, samples)?;
-        // Include a sync in the time, so that a tool that does not flush gains no advantage.
-        nix::unistd::sync();
-        self.record_throughput(
-            samples,
-            "restore, MB a second",
-            tool.name(),
-            started.elapsed().as_secs_f64(),
-        );
-        let restored = dir_size(&into)?;
-        ensure!(
-            restored > self.data_bytes / 10 * 9,
-            "only {restored} bytes were restored"
-        );
-        remove(&into)
     }
 
     /// Measures `pg_basebackup` with client-side compression, for comparison.
@@ -366,7 +299,8 @@ impl Workspace {
         remove(&into)
     }
 
-    fn record_throughput(
+    /// Records the rate at which the data directory was processed in `seconds`.
+    pub fn record_throughput(
         &self,
         samples: &mut Samples,
         measure: &'static str,
@@ -396,7 +330,8 @@ pub fn remove(path: &Path) -> Result<()> {
     }
 }
 
-fn dir_size(dir: &Path) -> Result<u64> {
+/// Returns the total size of the files under `dir`.
+pub fn dir_size(dir: &Path) -> Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(dir).with_context(|| dir.display().to_string())? {
         let entry = entry?;
