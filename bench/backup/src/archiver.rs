@@ -155,9 +155,9 @@ impl Server {
             .output()
             .await
             .map_err(PortError::retry)?;
-        let said = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+        let stdout = String::from_utf8_lossy(&output.stdout).trim().to_owned();
         if output.status.success() {
-            Ok(said)
+            Ok(stdout)
         } else {
             Err(PortError::retry(
                 String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -178,7 +178,7 @@ impl BackupSource for Server {
                 segment_bytes: 16 << 20,
                 server_version: version
                     .parse()
-                    .map_err(|_| PortError::retry(format!("{version:?} is no version")))?,
+                    .map_err(|_| PortError::retry(format!("invalid server version {version:?}")))?,
                 standby: false,
                 checksums: true,
                 min_recovery: Lsn(0),
@@ -208,7 +208,7 @@ impl BackupSource for Server {
         Box::pin(async move {
             let lsn = self.query("SELECT pg_switch_wal()").await?;
             lsn.parse()
-                .map_err(|_| PortError::retry(format!("{lsn:?} is no position")))
+                .map_err(|_| PortError::retry(format!("invalid LSN {lsn:?}")))
         })
     }
 

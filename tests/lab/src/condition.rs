@@ -29,14 +29,14 @@ where
 {
     let started = Instant::now();
     let end = started + deadline;
-    let mut last_error = anyhow!("never looked");
+    let mut last_error = anyhow!("the condition was never checked");
     loop {
         match timeout_at(end, check()).await {
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(error)) => last_error = error,
             Err(_) => {
                 return Err(
-                    last_error.context(format!("waited {deadline:?} until {what}; the last look hung"))
+                    last_error.context(format!("waited {deadline:?} until {what}; the last check hung"))
                 );
             }
         }

@@ -132,7 +132,7 @@ impl Nemesis {
     async fn inject(&mut self, planned: &PlannedFault, target: &str, hold: Duration) -> Result<String> {
         let PlannedFault { fault, pick, .. } = *planned;
         let cluster = &mut self.cluster;
-        let all_nodes = || Ok("everybody".to_owned());
+        let all_nodes = || Ok("all nodes".to_owned());
         let names: Vec<String> = cluster.names();
         let node = cluster.node(target);
         match fault {

@@ -18,7 +18,7 @@ pub fn inject(cluster: &Cluster, fault: Fault, node: &str, pick: u64) -> Result<
             names
                 .iter()
                 .try_for_each(|name| cluster.isolate_from_peers(name))?;
-            return Ok("everybody".to_owned());
+            return Ok("all nodes".to_owned());
         }
         Fault::Mute => cluster.mute(node)?,
         Fault::Deafen => cluster.deafen(node)?,
@@ -52,7 +52,7 @@ pub fn inject(cluster: &Cluster, fault: Fault, node: &str, pick: u64) -> Result<
                     }
                 }
             }
-            return Ok("everybody".to_owned());
+            return Ok("all nodes".to_owned());
         }
         Fault::Loss => {
             let percent = 10 + (pick % 31) as u8;

@@ -76,7 +76,7 @@ pub async fn inject(
         }
         Fault::RestartAgents => {
             restart_agents(cluster).await?;
-            Ok(("everybody".to_owned(), None))
+            Ok(("all nodes".to_owned(), None))
         }
         Fault::WipeNode => {
             wipe(cluster, node).await?;
@@ -100,7 +100,7 @@ pub async fn inject(
         Fault::PauseCluster => {
             run_pgctl(cluster, &["pause", "--reason", "jepsen"]).await?;
             Ok((
-                "everybody".to_owned(),
+                "all nodes".to_owned(),
                 Some(Undo::Pgctl(vec!["resume".to_owned()])),
             ))
         }

@@ -47,7 +47,7 @@ pub fn print(summary: &Summary) {
         summary.acked, summary.acked_of, summary.unknown, summary.lost
     );
     println!(
-        "gaps       longest write downtime: {} ms, starting at {:.1} s",
+        "gaps       longest write downtime: {} ms, starting {:.1} s into the run",
         summary.longest_gap_ms, summary.longest_gap_at_s
     );
     if summary.agents_ended_by_themselves > 0 {
