@@ -46,10 +46,20 @@ pub async fn expect_failure(cluster: &Cluster, args: &[&str], code: i32, expecte
 
 /// Runs a command that must be rejected with the error ID `id`, which `pgctl` prints only with `-o json`. `details` are
 /// the names and hints that the error must include.
-pub async fn expect_rejection(cluster: &Cluster, args: &[&str], id: &str, details: &[&str]) -> Result<()> {
-    let id_line = format!("\n  id: {id}\n");
-    let expected = [&[id_line.as_str()], details].concat();
-    expect_failure(cluster, &[args, &["-o", "json"]].concat(), 1, &expected).await
+pub async fn expect_error_id(cluster: &Cluster, args: &[&str], id: &str, details: &[&str]) -> Result<()> {
+    let output = run_pgctl(cluster, &[args, &["-o", "json"]].concat()).await?;
+    let context = format!("pgctl {}: {output:?}", args.join(" "));
+    ensure!(
+        output.code == 1 && output.stderr.contains(&format!("id: {id}\n")),
+        "expected error {id}; {context}"
+    );
+    for text in details {
+        ensure!(
+            output.stderr.contains(text),
+            "standard error lacks {text:?}; {context}"
+        );
+    }
+    Ok(())
 }
 
 /// Runs a command with `-o json` and parses its output.

@@ -2,7 +2,7 @@
 //! before another node is promoted. The fence device is a script that implements the ClusterLabs fence agent protocol,
 //! and the test controls its power state.
 
-use crate::cli_helpers::{epoch, expect_rejection, json, member, wait_for_explanation};
+use crate::cli_helpers::{epoch, expect_error_id, json, member, wait_for_explanation};
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Mono, wait_until};
@@ -178,7 +178,7 @@ async fn check_fence_test_command(fixture: &Fixture, pdu: &Pdu) -> Result<()> {
         "a status query requested a power-off"
     );
     let first = ["fence", "test", fixture.first_primary.as_str(), "--off", "--yes"];
-    expect_rejection(&fixture.cluster, &first, "is-the-primary", &[]).await?;
+    expect_error_id(&fixture.cluster, &first, "is-the-primary", &[]).await?;
     fs::write(pdu.file("broken"), "")?;
     let output = crate::cli_helpers::run_pgctl(&fixture.cluster, &["fence", "test", target]).await?;
     ensure!(
@@ -238,7 +238,7 @@ async fn check_manual_fence(fixture: &Fixture) -> Result<()> {
         RECOVERY_TIMEOUT,
     )
     .await?;
-    expect_rejection(
+    expect_error_id(
         cluster,
         &["switchover", "--to", standby, "--yes"],
         "fenced-by-hand",
@@ -249,7 +249,7 @@ async fn check_manual_fence(fixture: &Fixture) -> Result<()> {
     cluster.pgctl_ok(&["unfence", standby]).await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
 
-    expect_rejection(cluster, &["fence", &primary, "--yes"], "is-the-primary", &[]).await?;
+    expect_error_id(cluster, &["fence", &primary, "--yes"], "is-the-primary", &[]).await?;
     cluster
         .pgctl_ok(&["fence", &primary, "--yes-fence-primary", "--yes"])
         .await?;

@@ -128,17 +128,6 @@ pub async fn check_history(cluster: &Cluster, primary: &str, history: &History) 
     Ok(())
 }
 
-/// Runs a command that must fail with the error `id`.
-pub async fn expect_error_id(cluster: &Cluster, args: &[&str], id: &str) -> Result<()> {
-    let result = cluster.pgctl(&[args, &["-o", "json"]].concat()).await?;
-    let output = String::from_utf8_lossy(&result.stdout) + String::from_utf8_lossy(&result.stderr);
-    ensure!(
-        result.status.code() == Some(1) && output.contains(&format!("id: {id}\n")),
-        "expected {id}: {result:?}"
-    );
-    Ok(())
-}
-
 /// Waits until `query` returns `expected`.
 pub async fn wait_for_value(server: SocketAddr, query: &str, expected: &str) -> Result<()> {
     lab::wait_until(query, RECOVERY_TIMEOUT, || async {

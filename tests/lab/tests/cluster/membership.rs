@@ -1,6 +1,6 @@
 //! Tests adding, removing and replacing members.
 
-use crate::cli_helpers::{events, expect_rejection, json, member};
+use crate::cli_helpers::{events, expect_error_id, json, member};
 use crate::fixture::{self, Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Mono, wait_until};
@@ -20,7 +20,7 @@ async fn adds_and_removes_fourth_node() -> Result<()> {
         Ok(())
     })
     .await?;
-    expect_rejection(
+    expect_error_id(
         &fixture.cluster,
         &["member", "add", "n1", "--peer", &peer],
         "name-taken",
@@ -44,21 +44,21 @@ async fn adds_and_removes_fourth_node() -> Result<()> {
     .await?;
 
     let first = fixture.first_primary.clone();
-    expect_rejection(
+    expect_error_id(
         &fixture.cluster,
         &["member", "remove", &first, "--yes"],
         "holder-stays",
         &[&first, "pgctl switchover"],
     )
     .await?;
-    expect_rejection(
+    expect_error_id(
         &fixture.cluster,
         &["member", "remove", "n44", "--yes"],
         "not-a-member",
         &["n44", "\"n4\""],
     )
     .await?;
-    expect_rejection(
+    expect_error_id(
         &fixture.cluster,
         &["member", "remove", "n4", "--yes"],
         "in-synchronous-set",
@@ -252,10 +252,11 @@ async fn four_nodes_shrink_to_one_with_a_node_down() -> Result<()> {
         .pgctl_ok(&["member", "maintenance", second, "on"])
         .await?;
     wait_until("the removal is refused", RECOVERY_TIMEOUT, || async {
-        fixture::expect_error_id(
+        expect_error_id(
             &fixture.cluster,
             &["member", "remove", second, "--yes"],
             "majority-needed",
+            &[],
         )
         .await
     })

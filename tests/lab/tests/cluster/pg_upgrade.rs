@@ -1,7 +1,7 @@
 //! Tests major upgrades that use `pg_upgrade`, including rollback and a second cutover (the switch of clients to the
 //! new version).
 
-use crate::cli_helpers::expect_rejection;
+use crate::cli_helpers::expect_error_id;
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::upgrade_fixture::{
     logs, new_servers, start_upgrade, start_writer, switch_clusters, switch_writer, two_versions,
@@ -80,7 +80,7 @@ async fn pg_upgrade_cuts_over_and_rolls_back() -> Result<()> {
         .with_context(|| logs(&fixture))?;
 
     let rollback = ["upgrade", "rollback", "--yes"];
-    expect_rejection(&fixture.cluster, &rollback, "loses-data", &["--accept-data-loss"]).await?;
+    expect_error_id(&fixture.cluster, &rollback, "loses-data", &["--accept-data-loss"]).await?;
     let back = ["upgrade", "rollback", "--yes", "--accept-data-loss"];
     fixture
         .cluster
@@ -398,7 +398,7 @@ async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
     .await?;
     wait_for_phase(&fixture, "ready").await?;
     fixture.cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
-    expect_rejection(&fixture.cluster, &back, "no-way-back", &["pgctl upgrade finish"]).await?;
+    expect_error_id(&fixture.cluster, &back, "no-way-back", &["pgctl upgrade finish"]).await?;
     fixture.cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await?;
     let last = writable_server(&all).await?;
     ensure!(new_addresses.contains(&last), "clients are at {last}");

@@ -2,7 +2,8 @@
 //! procedures that must survive an agent crash.
 
 use crate::archive::{create_repository_dir, wait_until_archived};
-use crate::fixture::{Fixture, RECOVERY_TIMEOUT, expect_error_id, start_with_goods, wait_for_value};
+use crate::cli_helpers::expect_error_id;
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
 use crate::rollouts::{OWNER, RolloutFixture};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql, wait_until};
@@ -78,11 +79,7 @@ async fn rollout_reports_rate_and_can_be_paused_resumed_canceled() -> Result<()>
         "pause",
         &id,
     ];
-    let denied = cluster.pgctl(&as_operator).await?;
-    ensure!(
-        String::from_utf8_lossy(&denied.stderr).contains("permission denied"),
-        "{denied:?}"
-    );
+    expect_error_id(cluster, &as_operator, "not-allowed", &[]).await?;
 
     ensure!(procedure(cluster, &["pause", &id]).await?["state"] == "paused");
     cluster.pgctl_ok(&["switchover", "--yes"]).await?;
@@ -150,7 +147,7 @@ async fn canceled_job_stops_and_restored_rollout_is_not_repeated() -> Result<()>
         record["progress"]["done"].as_u64() > Some(0)
     })
     .await?;
-    expect_error_id(&cluster, &["procedure", "pause", "backup"], "cannot-pause").await?;
+    expect_error_id(&cluster, &["procedure", "pause", "backup"], "cannot-pause", &[]).await?;
     ensure!(procedure(&cluster, &["cancel", "backup", "--yes"]).await?["state"] == "canceled");
     let source = cluster
         .node(job["node"].as_str().context("a node")?)

@@ -1,6 +1,6 @@
 //! Tests that duplicate, misdirected and untimely requests get a clear response.
 
-use crate::cli_helpers::{epoch, expect_failure, expect_rejection, json, member, run_pgctl};
+use crate::cli_helpers::{epoch, expect_error_id, expect_failure, json, member, run_pgctl};
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, wait_until};
@@ -106,7 +106,7 @@ async fn any_agent_accepts_requests_or_explains_failure() -> Result<()> {
     cluster.pgctl_ok(&["--endpoint", &both, "status"]).await?;
     cluster.node_mut(&primary).power_off()?;
     let survivor = address(&cluster, others[1]);
-    expect_rejection(
+    expect_error_id(
         &cluster,
         &["--endpoint", &survivor, "pause"],
         "no-raft-leader",
@@ -181,7 +181,7 @@ async fn lossy_failover_requires_accept_data_loss() -> Result<()> {
         Ok(())
     })
     .await?;
-    expect_rejection(
+    expect_error_id(
         &fixture.cluster,
         &["failover", "--to", &lagging, "--accept-data-loss", "--yes"],
         "target-is-gone",
@@ -205,7 +205,7 @@ async fn lossy_failover_requires_accept_data_loss() -> Result<()> {
     .await?;
     let preview_text = fixture.cluster.pgctl_ok(&preview).await?;
     ensure!(preview_text.contains("at risk: "), "{preview_text}");
-    expect_rejection(
+    expect_error_id(
         &fixture.cluster,
         &["failover", "--to", &lagging, "--yes"],
         "data-loss-not-accepted",

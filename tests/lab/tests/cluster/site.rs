@@ -1,6 +1,7 @@
 //! Tests standby clusters (`pgctl site`): replicating from a source cluster, taking over without a rewind or a copy,
 //! and reversing the roles.
 
+use crate::cli_helpers::expect_error_id;
 use crate::fixture::RECOVERY_TIMEOUT;
 use crate::plain::PlainServer;
 use anyhow::{Context, Result, bail, ensure};
@@ -117,12 +118,7 @@ async fn standby_cluster_follows_takes_over_and_hands_back() -> Result<()> {
     wait_until_all_follow(&west, "1000 500500").await?;
     let output = west.pgctl_ok(&["list"]).await?;
     ensure!(output.contains("read-only, follows"), "{output}");
-    let refused = west.pgctl(&["site", "promote", "--yes"]).await?;
-    let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
-    ensure!(
-        !refused.status.success() && stderr.contains("accepts writes"),
-        "{stderr}"
-    );
+    expect_error_id(&west, &["site", "promote", "--yes"], "other-site-serves", &[]).await?;
 
     // If the node that streams from the source dies, the other one takes over streaming.
     let lead = site_status(&west).await?["lead"]

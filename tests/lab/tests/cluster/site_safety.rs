@@ -1,7 +1,8 @@
 //! Tests that a source cluster and its standby cluster never both accept writes, and that promoting the standby cluster
 //! requires every commit.
 
-use crate::fixture::{RECOVERY_TIMEOUT, expect_error_id, start_with_goods, wait_for_value};
+use crate::cli_helpers::expect_error_id;
+use crate::fixture::{RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
 use crate::plain::PlainServer;
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, ClusterBuilder, Lab, sql, wait_until};
@@ -66,7 +67,7 @@ async fn writes_do_not_move_to_a_site_that_lacks_commits() -> Result<()> {
     let (mut east, mut west) = two_sites(&lab, |cluster| cluster).await?;
     let follow = ["site", "follow", &conninfo(&west), "--yes"];
     west.node_mut("n1").power_off()?;
-    expect_error_id(&east, &follow, "other-site-not-ready").await?;
+    expect_error_id(&east, &follow, "other-site-not-ready", &[]).await?;
     sql::query(server(&east), "INSERT INTO goods VALUES (1001)").await?;
 
     east.pgctl_ok(&[&follow[..], &["--force"]].concat()).await?;
@@ -78,7 +79,7 @@ async fn writes_do_not_move_to_a_site_that_lacks_commits() -> Result<()> {
         tokio::time::sleep(Duration::from_secs(1)).await;
         east.start().await
     };
-    tokio::try_join!(expect_error_id(&west, &PROMOTE, "site-lacks-wal"), restart)?;
+    tokio::try_join!(expect_error_id(&west, &PROMOTE, "site-lacks-wal", &[]), restart)?;
 
     // The hint's remedy works.
     east.pgctl_ok(&PROMOTE).await?;
@@ -98,14 +99,14 @@ async fn a_broken_stream_does_not_allow_a_promotion_while_the_primary_answers() 
     east.pgctl_ok(&["config", "set", "postgres.default_transaction_read_only=on"])
         .await?;
     sql::query(server(&east), disconnect).await?;
-    expect_error_id(&west, &PROMOTE, "other-site-serves").await?;
+    expect_error_id(&west, &PROMOTE, "other-site-serves", &[]).await?;
 
     sql::query(
         server(&east),
         "BEGIN READ WRITE; ALTER ROLE site PASSWORD 'second'; COMMIT",
     )
     .await?;
-    expect_error_id(&west, &PROMOTE, "other-site-serves").await?;
+    expect_error_id(&west, &PROMOTE, "other-site-serves", &[]).await?;
 
     east.node_mut("n1").power_off()?;
     west.pgctl_ok(&PROMOTE).await?;

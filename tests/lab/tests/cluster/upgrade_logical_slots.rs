@@ -1,6 +1,6 @@
 //! Tests a major upgrade with a logical replication consumer that only polls its slot occasionally.
 
-use crate::cli_helpers::expect_rejection;
+use crate::cli_helpers::expect_error_id;
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::upgrade_fixture::{
     new_servers, start_upgrade, switch_clusters, two_versions, upgrade_status, wait_for_phase,
@@ -52,7 +52,7 @@ async fn disconnected_consumer_misses_no_change() -> Result<()> {
     sql::query(old, create_slot).await?;
     write(old, "first").await?;
     // Nothing reads the slot yet, so the cutover times out waiting for its consumer.
-    expect_rejection(
+    expect_error_id(
         &fixture.cluster,
         &["upgrade", "cutover", "--yes"],
         "not-carried-out",

@@ -1,6 +1,7 @@
 //! Tests that clients switch only to a cluster that has every acknowledged row and the same database settings.
 
-use crate::fixture::{Fixture, RECOVERY_TIMEOUT, expect_error_id, wait_for_value};
+use crate::cli_helpers::expect_error_id;
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT, wait_for_value};
 use crate::upgrade_fixture::{
     new_servers, query_via_socket, start_upgrade, two_versions, upgradable_cluster, wait_for_phase,
     writable_server,
@@ -205,7 +206,7 @@ async fn migrates_database_settings_and_compares_all_columns() -> Result<()> {
     fixture.writer.stop().await;
     cluster.pgctl_ok(&["upgrade", "compare"]).await?;
     on_port(5433, "UPDATE goods SET amount = 1 WHERE id = 1")?;
-    expect_error_id(cluster, &["upgrade", "compare"], "sides-differ").await
+    expect_error_id(cluster, &["upgrade", "compare"], "sides-differ", &[]).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,7 +1,8 @@
 //! Tests that a command returns only when the next command can see its effect, at any agent. These tests must not wait
 //! or retry.
 
-use crate::fixture::{expect_error_id, start_in_sync};
+use crate::cli_helpers::expect_error_id;
+use crate::fixture::start_in_sync;
 use anyhow::{Context, Result};
 use lab::{Cluster, Lab, sql};
 use nix::sys::signal::Signal;
@@ -55,7 +56,7 @@ async fn a_script_needs_no_wait_between_commands() -> Result<()> {
     cluster
         .pgctl_ok(&["config", "set", "postgres.shared_buffers=48MB"])
         .await?;
-    expect_error_id(&cluster, &RESTART, "setting-overridden").await?;
+    expect_error_id(&cluster, &RESTART, "setting-overridden", &[]).await?;
 
     for target in ["n1", "n2", "n1"] {
         cluster.pgctl_ok(&["switchover", "--to", target, "--yes"]).await?;
@@ -95,6 +96,7 @@ async fn a_script_needs_no_wait_between_commands() -> Result<()> {
         &cluster,
         &[&RESTART[..], &["n3"]].concat(),
         "settings-not-applied",
+        &[],
     )
     .await
 }
