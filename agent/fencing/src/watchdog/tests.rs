@@ -13,7 +13,6 @@ use agent_core::view::WatchdogState;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 /// The state of the fake device.
 #[derive(Debug, Default)]
