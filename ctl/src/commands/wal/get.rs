@@ -59,9 +59,10 @@ pub async fn run(
                     .map_err(|error| stop(format!("could not write file \"{}\": {error}", path.display())));
             }
             Ok(None) => return Err(Failure::WalNotFound),
-            Err(FetchError::Permanent(error)) => return Err(stop(error)),
-            Err(FetchError::Transient(error)) if begun.elapsed() >= RETRY_TIMEOUT => return Err(stop(error)),
-            Err(FetchError::Transient(error)) => {
+            Err(error) if !error.is_retryable() || begun.elapsed() >= RETRY_TIMEOUT => {
+                return Err(stop(error.to_string()));
+            }
+            Err(error) => {
                 eprintln!(
                     "pgctl: {error}; retrying in {}",
                     agent_core::units::HumanDuration(pause)
@@ -73,10 +74,26 @@ pub async fn run(
     }
 }
 
+/// The reason why one attempt to fetch a file failed.
+#[derive(Debug, thiserror::Error)]
 enum FetchError {
-    /// A retry may succeed.
-    Transient(String),
-    Permanent(String),
+    #[error("{}", .0.message())]
+    Config(Failure),
+    #[error("could not fetch a file required by the restore plan: {0}")]
+    Unreadable(#[source] Error),
+    #[error(transparent)]
+    Refused(Error),
+    #[error(transparent)]
+    Unavailable(Error),
+}
+
+impl FetchError {
+    fn is_retryable(&self) -> bool {
+        match self {
+            FetchError::Config(_) | FetchError::Unreadable(_) | FetchError::Refused(_) => false,
+            FetchError::Unavailable(_) => true,
+        }
+    }
 }
 
 async fn fetch(
@@ -85,9 +102,7 @@ async fn fetch(
     name: WalName,
     data: &Path,
 ) -> Result<Option<FetchedWal>, FetchError> {
-    let (config, _) = repository_args
-        .read()
-        .map_err(|failure| FetchError::Permanent(failure.message()))?;
+    let (config, _) = repository_args.read().map_err(FetchError::Config)?;
     let attempt = async {
         let repository = Repository::open(&config).await?;
         let fetched = plan.fetch(&repository, name).await?;
@@ -98,11 +113,9 @@ async fn fetch(
         Ok(fetched)
     };
     attempt.await.map_err(|error: Error| match error {
-        Error::Missing { .. } | Error::Damaged { .. } | Error::Key { .. } => FetchError::Permanent(format!(
-            "could not fetch a file required by the restore plan: {error}"
-        )),
-        error @ Error::Refused { .. } => FetchError::Permanent(error.to_string()),
-        error => FetchError::Transient(error.to_string()),
+        Error::Missing { .. } | Error::Damaged { .. } | Error::Key { .. } => FetchError::Unreadable(error),
+        Error::Refused { .. } => FetchError::Refused(error),
+        _ => FetchError::Unavailable(error),
     })
 }
 
