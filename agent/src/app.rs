@@ -131,7 +131,7 @@ impl Agent<'_> {
         let router = services.router(&raft_startup, &request_state)?;
         self.serve_peers(router, peer, tls_acceptor, &stop, &mut tasks)?;
         endpoints::publish(self.config);
-        notify::ready("waiting for the cluster");
+        notify::ready(proto::STATUS_WAITING_FOR_CLUSTER);
         let join = async {
             raft_startup.reject_if_clone(self.incarnation).await?;
             anyhow::Ok(raft_startup.join_or_bootstrap().await?)

@@ -13,6 +13,10 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 /// For display only. Agents exchange and store the plain package version.
 pub const VERSION: &str = env!("BUILD_VERSION");
 
+/// The systemd status text of an agent that has not joined a cluster yet. `pgctl init` and `pgctl join` read it, also
+/// from agents of earlier releases, so it must not change.
+pub const STATUS_WAITING_FOR_CLUSTER: &str = "waiting for the cluster";
+
 /// Between agents: Raft, handover of the lease (the permission to be primary), status reports and joining.
 pub mod peer {
     tonic::include_proto!("pgctl.peer.v1");

@@ -114,6 +114,7 @@ async fn follow_events(ctx: &CommandContext, name: &str, next_event: u64) -> Res
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         if !set_aside {
+            // Events have no field for the node. Agents without procedure records put its name before the text.
             let prefix = format!("{name}: ");
             for event in events(ctx, next_event).await.unwrap_or_default() {
                 match (event.kind.as_str(), event.text.strip_prefix(&prefix)) {

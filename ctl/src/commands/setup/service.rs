@@ -134,5 +134,5 @@ fn has_cluster() -> bool {
     let status = Command::new("systemctl")
         .args(["show", "--property=StatusText", "pgctl-agent"])
         .output();
-    !status.is_ok_and(|it| String::from_utf8_lossy(&it.stdout).contains("waiting for the cluster"))
+    !status.is_ok_and(|it| String::from_utf8_lossy(&it.stdout).contains(proto::STATUS_WAITING_FOR_CLUSTER))
 }
