@@ -179,7 +179,12 @@ pub(super) fn check_removable(
     let must_leave = |rule: &SyncRule| rule.members.contains(&node) && (responds || !rule.has_data_ids());
     if state.sync.iter().any(must_leave) {
         let message = format!("cannot remove node \"{name}\": it is in the synchronous set");
-        let next = format!("Run \"pgctl member maintenance {name} on\" first.");
+        let next = if state.maintenance.contains(&node) {
+            "The node is in maintenance, but the primary has not changed the set yet. Run \"pgctl explain\"."
+                .to_owned()
+        } else {
+            format!("Run \"pgctl member maintenance {name} on\" first.")
+        };
         return Err(errors::conflict("in-synchronous-set", message, &next));
     }
     Ok(node)

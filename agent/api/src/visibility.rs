@@ -10,6 +10,7 @@ use std::time::Duration;
 /// The longest wait for visibility. Together with the time to commit, it stays below the default timeout of `pgctl`.
 const VISIBLE_TIMEOUT: Duration = Duration::from_secs(4);
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(10);
+const LEAVE_SYNC_SET_TIMEOUT: Duration = Duration::from_secs(8);
 const POLL: Duration = Duration::from_millis(10);
 
 /// Waits until every running node has acted on the entries that this node has applied, and has received the other
@@ -38,6 +39,16 @@ pub(super) async fn wait_until_settled(consensus: &dyn Consensus, overview: &dyn
     poll(VISIBLE_TIMEOUT, || {
         let state = consensus.state();
         !state.voters.has_old_sets() || !super::validate_request::lease_is_held(&state, overview)
+    })
+    .await;
+}
+
+/// Before a removal: waits until the primary has taken a standby in maintenance out of the synchronous set, which it
+/// does in the background.
+pub(super) async fn wait_until_left_sync_set(consensus: &dyn Consensus, node: NodeId) {
+    poll(LEAVE_SYNC_SET_TIMEOUT, || {
+        let state = consensus.state();
+        !state.maintenance.contains(&node) || state.sync.iter().all(|rule| !rule.members.contains(&node))
     })
     .await;
 }

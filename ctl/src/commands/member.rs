@@ -11,7 +11,7 @@ use proto::control::{AddMemberRequest, MaintenanceRequest, Member, RemoveMemberR
 use std::time::Duration;
 
 /// The timeout for a removal request. It is longer than an agent takes to complete or abandon the removal.
-const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Add, remove, list and tag members, or set maintenance mode
 #[derive(Debug, clap::Args)]

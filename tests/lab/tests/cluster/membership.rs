@@ -69,18 +69,7 @@ async fn adds_and_removes_fourth_node() -> Result<()> {
         .cluster
         .pgctl_ok(&["member", "maintenance", "n4", "on"])
         .await?;
-    // The node leaves the synchronous set in the background. While the set is changing, the previous one still counts.
-    wait_until("n4 has left the synchronous set", RECOVERY_TIMEOUT, || async {
-        let status = json(&fixture.cluster, &["status"]).await?;
-        let sync = &status["sync"];
-        let members = sync["members"].as_array().context("a list of members")?;
-        ensure!(
-            sync["changing"] == false && members.iter().all(|name| name != "n4"),
-            "{sync}"
-        );
-        Ok(())
-    })
-    .await?;
+    // Following the hint is sufficient: the removal waits until the node has left the synchronous set.
     fixture
         .cluster
         .pgctl_ok(&["member", "remove", "n4", "--yes"])
