@@ -25,6 +25,7 @@
 
 mod backup;
 mod cluster_view;
+mod disk_space;
 mod drill;
 mod dump;
 mod maintenance;

@@ -2,7 +2,7 @@
 
 use super::Archive;
 use agent_core::units::Size;
-use agent_ports::wall_time::stamp;
+use agent_ports::wall_time::now_ms;
 use repository::{
     Error, ExpiryReport, IncarnationKey, Repository, Sample, VerifyReport, expire, predecessors, repair,
     verify,
@@ -171,8 +171,4 @@ async fn usable_repositories(
     let (usable, last_error) = archive.repository_set.usable(&incarnation).await;
     let repositories = usable.into_iter().map(|opened| opened.plain).collect();
     Ok((incarnation, repositories, last_error))
-}
-
-fn now_ms() -> i64 {
-    i64::try_from(stamp().0).unwrap_or(i64::MAX)
 }

@@ -20,3 +20,9 @@ pub fn stamp() -> WallTime {
     let since = now().duration_since(UNIX_EPOCH).unwrap_or_default();
     WallTime(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
+
+/// Returns the current time in Unix milliseconds, as the repositories store it.
+#[must_use]
+pub fn now_ms() -> i64 {
+    i64::try_from(stamp().0).unwrap_or(i64::MAX)
+}

@@ -1,20 +1,15 @@
 //! Starts a base backup: decides which already stored blocks it can reuse, and asks the server to stream its data
 //! directory.
 
-use crate::backup::backups::{BackupJob, now_ms};
+use crate::backup::backups::{BackupJob, StartedBackup};
 use crate::backup::incremental::{self, BackupScope};
-use agent_ports::{ArchiveStream, SourceFacts};
+use agent_ports::SourceFacts;
+use agent_ports::wall_time::now_ms;
 use repository::{
     BackupIdentity, BackupMetadata, BackupWriter, BlockReuse, Error, IncarnationKey, InterruptedBackup,
     Repository,
 };
 use std::sync::PoisonError;
-
-/// A backup that is ready to copy: `stream` yields the server's data, and `writer` stores it.
-pub(crate) struct StartedBackup {
-    pub writer: BackupWriter,
-    pub stream: Box<dyn ArchiveStream>,
-}
 
 impl BackupJob {
     /// Starts the copy. `previous` holds the parts that an earlier attempt of this job has already stored.

@@ -1,18 +1,17 @@
 //! Runs base backups, one at a time, and reports their progress.
 
 use crate::Archive;
-use crate::backup::backup_start::StartedBackup;
 use crate::backup::backup_wal_wait::{self, BackupWalStatus};
 use crate::backup::damaged_pages;
 use crate::backup::incremental::{self, BackupScope};
 use agent_core::cluster::{JobKind, ProcedureKind, WorkUnit};
 use agent_core::units::Size;
-use agent_ports::SourceFacts;
-use agent_ports::wall_time::stamp;
+use agent_ports::wall_time::{now_ms, stamp};
+use agent_ports::{ArchiveStream, SourceFacts};
 use futures::future::BoxFuture;
 use proto::archive::archive_client::ArchiveClient;
 use proto::archive::{BackupOutcome, BackupProgress, SwitchWalRequest};
-use repository::{BackupMetadata, ControlCheck, IncarnationKey, Repository, finish_backup};
+use repository::{BackupMetadata, BackupWriter, ControlCheck, IncarnationKey, Repository, finish_backup};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -183,6 +182,12 @@ pub(crate) fn begin(
         job.report_outcome(outcome);
     });
     receiver
+}
+
+/// A backup that is ready to copy: `stream` yields the server's data, and `writer` stores it.
+pub(crate) struct StartedBackup {
+    pub writer: BackupWriter,
+    pub stream: Box<dyn ArchiveStream>,
 }
 
 /// One run of a base backup, from copying the data to waiting for its WAL.
@@ -514,8 +519,4 @@ impl BackupJob {
             }
         });
     }
-}
-
-pub(crate) fn now_ms() -> i64 {
-    i64::try_from(stamp().0).unwrap_or(i64::MAX)
 }

@@ -5,7 +5,7 @@ pub(super) mod drill_target;
 pub(super) mod temp_server;
 pub(super) mod temp_server_client;
 
-use super::restore::restore_in_place::free_bytes;
+use super::disk_space::free_bytes;
 use super::{Archive, wal::command};
 use agent_core::cluster::{ClusterState, DrilledBackup, JobKind};
 use agent_core::pg::Lsn;

@@ -1,10 +1,11 @@
 //! Parallel dumps. `pg_dump` writes its directory format into a temporary directory next to the data directory, which
 //! is then uploaded to the repositories.
 
-use crate::dump::dumps::{client_command, conninfo, now_ms};
-use crate::restore::restore_in_place::free_bytes;
+use crate::disk_space::free_bytes;
+use crate::dump::client::{client_command, conninfo};
 use crate::{Archive, ArchiveConfig, drill::temp_server};
 use agent_core::units::Size;
+use agent_ports::wall_time::now_ms;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use repository::{Dump, DumpFormat, DumpWriter, IncarnationKey, Repository, write_directory_dump};

@@ -1,12 +1,12 @@
 //! Takes logical dumps of this node's server: each database in turn, then the global objects.
 
+use crate::dump::client::{client_command, conninfo};
 use crate::{Archive, dump::directory_dump};
 use agent_core::units::Size;
-use agent_ports::wall_time::stamp;
+use agent_ports::wall_time::now_ms;
 use proto::archive::{DumpEntry, DumpProgress};
 use repository::{Dump, DumpWriter, IncarnationKey, Repository, expire_dumps};
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
@@ -244,42 +244,5 @@ async fn all_databases(archive: &Archive) -> Result<Vec<String>, String> {
              databases to dump"
                 .to_owned(),
         ),
-    }
-}
-
-/// Builds a command for a PostgreSQL client program that connects to the local server. The server's socket directory
-/// and port are taken from the directory and the extension of the archive's socket path.
-pub(crate) fn client_command(archive: &Archive, program: &str) -> Command {
-    let socket: &PathBuf = &archive.config.socket;
-    let mut command = archive.source.low_priority_command(program);
-    command
-        .arg("--no-password")
-        .arg(format!("--username={}", archive.source.superuser()));
-    if let Some(dir) = socket.parent() {
-        command.arg(format!("--host={}", dir.display()));
-    }
-    if let Some(port) = socket.extension().and_then(|port| port.to_str()) {
-        command.arg(format!("--port={port}"));
-    }
-    command
-}
-
-/// Returns a connection string for a database, whatever characters its name contains.
-pub(crate) fn conninfo(database: &str) -> String {
-    format!("dbname={}", pg_quote::conninfo_value(database))
-}
-
-pub(crate) fn now_ms() -> i64 {
-    i64::try_from(stamp().0).unwrap_or(i64::MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn quotes_database_name_in_conninfo() {
-        assert_eq!(conninfo("shop"), "dbname=shop");
-        assert_eq!(conninfo(r"it's host=x \"), r"dbname='it\'s host=x \\'");
     }
 }

@@ -1,4 +1,5 @@
 //! Takes logical dumps.
 
+mod client;
 pub(super) mod directory_dump;
 pub(super) mod dumps;

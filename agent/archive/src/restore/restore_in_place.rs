@@ -167,15 +167,6 @@ fn with_headroom(bytes: u64) -> u64 {
     bytes.saturating_add(bytes / 5)
 }
 
-/// Returns the free space on the volume of `path`.
-pub(crate) fn free_bytes(path: &Path) -> Result<u64, String> {
-    let failed = |error| format!("{}: {error}", path.display());
-    let volume = nix::sys::statvfs::statvfs(path).map_err(failed)?;
-    #[expect(clippy::useless_conversion, reason = "its width differs between systems")]
-    let free = u64::from(volume.blocks_available()).saturating_mul(u64::from(volume.fragment_size()));
-    Ok(free)
-}
-
 async fn plan_with(
     repository: &Repository,
     incarnation: &IncarnationKey,

@@ -9,7 +9,7 @@ use agent_core::time::WallTime;
 use agent_ports::Consensus;
 use agent_ports::checksummed::{self, Checksummed};
 use agent_ports::durable;
-use agent_ports::wall_time::stamp;
+use agent_ports::wall_time::{now_ms, stamp};
 use repository::{DiscardedWal, record_discarded_wal, still_missing};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -241,7 +241,7 @@ async fn record_in_repositories(
         let record = DiscardedWal {
             node: archive.config.node.clone(),
             segments,
-            at_ms: i64::try_from(stamp().0).unwrap_or(i64::MAX),
+            at_ms: now_ms(),
             why: "unarchived WAL exceeded wal_queue_max_bytes".to_owned(),
         };
         record_discarded_wal(repository, &incarnation, &record)
