@@ -28,7 +28,9 @@ mod cluster_view;
 mod disk_space;
 mod drill;
 mod dump;
+mod error;
 mod maintenance;
+mod program;
 mod report;
 mod repositories;
 mod repository_ids;
@@ -40,11 +42,12 @@ mod wal;
 
 pub use cluster_view::ArchiveView;
 pub use service::ArchiveService;
-pub use wal::command::{socket_path, wal_commands};
+pub use wal::command::{ProgramError, socket_path, wal_commands};
 
 use agent_core::view::ArchiveReport;
 use agent_ports::connections::Connector;
 use agent_ports::{BackupSource, Consensus};
+use error::OpenError;
 use repositories::RepositorySet;
 use repository::{IncarnationKey, Repository, RepositoryConfig};
 use restore::recovery_wal::RecoveryWalSource;
@@ -206,19 +209,17 @@ impl Archive {
 
     /// Returns the key under which the repositories store this cluster's backups and WAL: the cluster name and the data
     /// directory's system identifier.
-    fn incarnation_key(&self) -> Result<IncarnationKey, String> {
+    fn incarnation_key(&self) -> Result<IncarnationKey, OpenError> {
         let identity = self.source.identity();
-        let (system_id, _) = identity.ok_or("could not read the data directory")?;
+        let (system_id, _) = identity.ok_or(OpenError::NoIdentity)?;
         Ok(IncarnationKey::new(&self.config.cluster, system_id))
     }
 
     /// Returns the incarnation and all repositories. Fails if any repository is unavailable.
-    async fn all_repositories(&self) -> Result<(IncarnationKey, Vec<Repository>), String> {
+    async fn all_repositories(&self) -> Result<(IncarnationKey, Vec<Repository>), OpenError> {
         let incarnation = self.incarnation_key()?;
-        let repositories = self.repository_set.open_all(&incarnation).await;
-        repositories
-            .map(|repositories| (incarnation, repositories))
-            .map_err(|error| error.to_string())
+        let repositories = self.repository_set.open_all(&incarnation).await?;
+        Ok((incarnation, repositories))
     }
 
     /// The number of damage reports since the agent started.

@@ -1,6 +1,7 @@
 //! The scheduled jobs that involve only the repositories: retention and sampled verification.
 
 use super::Archive;
+use super::error::OpenError;
 use agent_core::units::Size;
 use agent_ports::wall_time::now_ms;
 use repository::{
@@ -18,8 +19,21 @@ pub(super) enum VerifyOutcome {
     Damaged(String),
 }
 
+/// Why retention or verification failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum MaintenanceError {
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// The job failed in at least one repository. `messages` summarizes the work that was done.
+    #[error("{}{source}", .messages.iter().flat_map(|message| [message.as_str(), "; "]).collect::<String>())]
+    Incomplete {
+        messages: Vec<String>,
+        source: Box<Error>,
+    },
+}
+
 /// Applies every repository's retention policy, and returns a summary.
-pub(super) async fn expire_all(archive: Arc<Archive>) -> Result<String, String> {
+pub(super) async fn expire_all(archive: Arc<Archive>) -> Result<String, MaintenanceError> {
     let (incarnation, repositories, mut last_error) = usable_repositories(&archive).await?;
     let running_backups = (archive.view)().running_jobs;
     let mut messages = Vec::new();
@@ -86,7 +100,10 @@ fn summarize(report: &ExpiryReport) -> String {
 
 /// Verifies today's sample of every repository, `percent` of its objects. Repairs a damaged object if another
 /// repository has an intact copy.
-pub(super) async fn verify_sample(archive: Arc<Archive>, percent: u32) -> Result<VerifyOutcome, String> {
+pub(super) async fn verify_sample(
+    archive: Arc<Archive>,
+    percent: u32,
+) -> Result<VerifyOutcome, MaintenanceError> {
     let (incarnation, repositories, mut last_error) = usable_repositories(&archive).await?;
     let sample = (percent < 100).then(|| Sample {
         fraction: f64::from(percent) / 100.0,
@@ -132,12 +149,15 @@ pub(super) async fn verify_sample(archive: Arc<Archive>, percent: u32) -> Result
     combine_messages(messages, last_error).map(VerifyOutcome::Intact)
 }
 
-/// Joins the messages and the error, if any. The result is `Err` if there was an error.
-fn combine_messages(mut messages: Vec<String>, last_error: Option<Error>) -> Result<String, String> {
-    let failed = last_error.is_some();
-    messages.extend(last_error.map(|error| error.to_string()));
-    let messages = messages.join("; ");
-    if failed { Err(messages) } else { Ok(messages) }
+/// Joins the messages, or returns them with the error if there was one.
+fn combine_messages(messages: Vec<String>, last_error: Option<Error>) -> Result<String, MaintenanceError> {
+    match last_error {
+        None => Ok(messages.join("; ")),
+        Some(error) => Err(MaintenanceError::Incomplete {
+            messages,
+            source: Box::new(error),
+        }),
+    }
 }
 
 async fn verify_and_repair(
@@ -166,7 +186,7 @@ async fn verify_and_repair(
 /// Returns the usable repositories, and the error of an unusable one, if any.
 async fn usable_repositories(
     archive: &Archive,
-) -> Result<(IncarnationKey, Vec<Repository>, Option<Error>), String> {
+) -> Result<(IncarnationKey, Vec<Repository>, Option<Error>), OpenError> {
     let incarnation = archive.incarnation_key()?;
     let (usable, last_error) = archive.repository_set.usable(&incarnation).await;
     let repositories = usable.into_iter().map(|opened| opened.plain).collect();

@@ -1,11 +1,13 @@
 //! Runs the scheduled jobs that are assigned to this node, and reports their results.
 
 use super::backup::backups::{self, ScheduledBackup};
-use super::maintenance::{self, VerifyOutcome};
+use super::backup::error::BackupError;
+use super::dump::error::DumpError;
+use super::maintenance::{self, MaintenanceError, VerifyOutcome};
 use super::{Archive, backup::incremental, drill, dump::dumps};
 use agent_core::cluster::{
     ClusterState, Command, DrilledBackup, JobCommand, JobKind, JobOutcome, JobRecord, JobRun, JobStep,
-    ProcedureKey, ProcedureKind, StepError, next_job_step,
+    ProcedureKey, ProcedureKind, Rejected, StepError, next_job_step,
 };
 use agent_core::time::WallTime;
 use agent_ports::wall_time::stamp;
@@ -20,7 +22,25 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The result of a job, or its error.
-type Outcome = Result<JobResult, String>;
+type Outcome = Result<JobResult, Arc<JobError>>;
+
+/// Why a job failed. The failure is reported as the job's result, and the coordinator schedules any retry.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum JobError {
+    #[error(transparent)]
+    Backup(#[from] BackupError),
+    #[error(transparent)]
+    Drill(#[from] drill::FailedDrill),
+    #[error(transparent)]
+    Dump(#[from] DumpError),
+    #[error(transparent)]
+    Maintenance(#[from] MaintenanceError),
+    /// The cluster state requires this node to abandon the job, for the reason in [`JobStep::Abandon`].
+    #[error("{0}")]
+    Abandoned(&'static str),
+    #[error("the role of this node changed")]
+    Interrupted,
+}
 
 /// The result of a job that ran to completion.
 #[derive(Clone, Default)]
@@ -79,13 +99,15 @@ impl JobExecutor {
         let known = self.last().clone().filter(|(id, _)| *id == job.id);
         match (known, step) {
             (Some((_, Ok(done))), _) => Ok(done),
-            (_, JobStep::Abandon(why)) => Err(why.to_owned()),
+            (_, JobStep::Abandon(why)) => Err(Arc::new(JobError::Abandoned(why))),
             (Some((_, failed)), JobStep::Run { .. }) => failed,
             (None, JobStep::Run { .. }) => {
                 tracing::info!(duty = job.id, attempt = job.attempt, "starting scheduled job");
                 // This result remains if the runner interrupts the job and it is still assigned to this node.
-                *self.last() = Some((job.id.clone(), Err("the role of this node changed".to_owned())));
-                let outcome = start_job(archive, &self.consensus, &self.meters, state, job.clone()).await;
+                *self.last() = Some((job.id.clone(), Err(Arc::new(JobError::Interrupted))));
+                let outcome = start_job(archive, &self.consensus, &self.meters, state, job.clone())
+                    .await
+                    .map_err(Arc::new);
                 *self.last() = Some((job.id.clone(), outcome.clone()));
                 outcome
             }
@@ -161,7 +183,7 @@ fn start_job(
     meters: &Meters,
     state: &ClusterState,
     job: JobRun,
-) -> BoxFuture<'static, Outcome> {
+) -> BoxFuture<'static, Result<JobResult, JobError>> {
     let archive = Arc::clone(archive);
     match job.kind {
         JobKind::Backup => {
@@ -239,7 +261,7 @@ fn start_job(
 
 /// Confirms through Raft that the job is still assigned to this node. From then on, the cluster accepts the job's
 /// result.
-async fn confirm_claim(consensus: Arc<dyn Consensus>, job: JobRun) -> Result<(), String> {
+async fn confirm_claim(consensus: Arc<dyn Consensus>, job: JobRun) -> Result<(), Rejected> {
     let command = Command::Duty(Box::new(JobCommand::Seal {
         kind: job.kind,
         id: job.id.clone(),
@@ -248,7 +270,7 @@ async fn confirm_claim(consensus: Arc<dyn Consensus>, job: JobRun) -> Result<(),
     loop {
         match consensus.propose(command.clone(), PROPOSAL_TIMEOUT).await {
             Ok(_) => return Ok(()),
-            Err(ProposeError::Rejected(rejected)) => return Err(rejected.to_string()),
+            Err(ProposeError::Rejected(rejected)) => return Err(rejected),
             Err(error) => {
                 tracing::warn!(%error, "could not confirm the job assignment with the cluster; retrying")
             }
@@ -269,7 +291,7 @@ async fn report_result(
         Ok(_) => JobOutcome::Done,
         Err(_) => JobOutcome::Failed,
     };
-    let done = outcome.unwrap_or_else(JobResult::from);
+    let done = outcome.unwrap_or_else(|error| error.to_string().into());
     let record = JobRecord {
         kind: job.kind,
         id: job.id.clone(),

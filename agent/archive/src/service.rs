@@ -1,6 +1,6 @@
 //! The archive's gRPC service, which `pgctl` and the other agents call.
 
-use super::backup::backups::{self, Busy};
+use super::backup::backups;
 use super::drill::drill_target::DrillTarget;
 use super::drill::{self, DrillResult};
 use super::dump::dumps::{self, DumpOptions};
@@ -169,12 +169,11 @@ impl Wire for ArchiveService {
             ));
             progress
         };
-        let mut progress = archive.backups.join_or_begin(&id, begin).map_err(|Busy { id }| {
-            let message = format!("backup \"{id}\" is already running on this node");
+        let mut progress = archive.backups.join_or_begin(&id, begin).map_err(|busy| {
             refuse(
                 Code::FailedPrecondition,
                 "backup-under-way",
-                message,
+                busy.to_string(),
                 "Wait for the running backup to finish.",
             )
         })?;

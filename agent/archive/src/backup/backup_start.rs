@@ -2,9 +2,10 @@
 //! directory.
 
 use crate::backup::backups::{BackupJob, StartedBackup};
+use crate::backup::error::BackupError;
 use crate::backup::incremental::{self, BackupScope};
-use agent_ports::SourceFacts;
 use agent_ports::wall_time::now_ms;
+use agent_ports::{PortError, SourceFacts};
 use repository::{
     BackupIdentity, BackupMetadata, BackupWriter, BlockReuse, Error, IncarnationKey, InterruptedBackup,
     Repository,
@@ -20,12 +21,9 @@ impl BackupJob {
         mut source: SourceFacts,
         max_rate_kb: Option<u32>,
         previous: Option<InterruptedBackup>,
-    ) -> Result<StartedBackup, String> {
+    ) -> Result<StartedBackup, BackupError> {
         let config = &self.archive.config;
-        let mut chain = self
-            .parent_chain(repositories, incarnation)
-            .await
-            .map_err(|error| error.to_string())?;
+        let mut chain = self.parent_chain(repositories, incarnation).await?;
         let interrupted = match previous {
             Some(previous) => Some(previous),
             None => self.find_resumable(repositories, incarnation).await,
@@ -80,8 +78,7 @@ impl BackupJob {
                 BackupWriter::begin_with_reuse(repositories, identity, full).await
             }
             writer => writer,
-        };
-        let writer = writer.map_err(|error| error.to_string())?;
+        }?;
         let stream = self.archive.source.stream(max_rate_kb).await?;
         Ok(StartedBackup { writer, stream })
     }
@@ -92,20 +89,22 @@ impl BackupJob {
         repositories: &[Repository],
         incarnation: &IncarnationKey,
     ) -> Result<Vec<BackupMetadata>, Error> {
-        let found = match self.extent {
-            BackupScope::Full(None) => Ok(Vec::new()),
-            BackupScope::Full(Some(why)) => Err(why.to_owned()),
+        let why = match self.extent {
+            BackupScope::Full(None) => return Ok(Vec::new()),
+            BackupScope::Full(Some(why)) => why.to_owned(),
             BackupScope::Incremental { chain_max } => {
                 let timeline = (self.archive.view)().timeline;
                 let history = self.archive.source.history_of(timeline);
-                incremental::find_parent_chain(repositories, incarnation, timeline, history, chain_max)
-                    .await?
+                let found =
+                    incremental::find_parent_chain(repositories, incarnation, timeline, history, chain_max);
+                match found.await? {
+                    Ok(chain) => return Ok(chain),
+                    Err(no_parent) => no_parent.to_string(),
+                }
             }
         };
-        Ok(found.unwrap_or_else(|why| {
-            self.fall_back_to_full(why);
-            Vec::new()
-        }))
+        self.fall_back_to_full(why);
+        Ok(Vec::new())
     }
 
     /// Returns an interrupted backup that this job can resume, unless another node is still writing it.
@@ -152,12 +151,12 @@ impl BackupJob {
     }
 
     /// Moves this standby's last restartpoint to the present, which needs a checkpoint on the primary first.
-    async fn restartpoint(&self) -> Result<(), String> {
+    async fn restartpoint(&self) -> Result<(), PortError> {
         tracing::info!(backup = self.id, "requesting a checkpoint before the backup");
         if let Err(error) = self.switch_wal(true).await {
-            tracing::warn!(error, "could not run a checkpoint on the primary");
+            tracing::warn!(%error, "could not run a checkpoint on the primary");
         }
         tokio::time::sleep(incremental::CHECKPOINT_REPLAY_DELAY).await;
-        Ok(self.archive.source.checkpoint().await?)
+        self.archive.source.checkpoint().await
     }
 }

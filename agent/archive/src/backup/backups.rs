@@ -3,8 +3,9 @@
 use crate::Archive;
 use crate::backup::backup_wal_wait::{self, BackupWalStatus};
 use crate::backup::damaged_pages;
+use crate::backup::error::{BackupError, Busy, SwitchWalError};
 use crate::backup::incremental::{self, BackupScope};
-use agent_core::cluster::{JobKind, ProcedureKind, WorkUnit};
+use agent_core::cluster::{JobKind, ProcedureKind, Rejected, WorkUnit};
 use agent_core::units::Size;
 use agent_ports::wall_time::{now_ms, stamp};
 use agent_ports::{ArchiveStream, SourceFacts};
@@ -41,11 +42,6 @@ pub(crate) struct BackupTracker {
     current: Mutex<Option<(String, watch::Receiver<BackupProgress>)>>,
     /// The ID that the running backup has taken over from an interrupted one.
     pub resumed: Mutex<Option<String>>,
-}
-
-/// The error for starting a backup while the backup `id` is running.
-pub(crate) struct Busy {
-    pub id: String,
 }
 
 impl BackupTracker {
@@ -87,7 +83,7 @@ impl BackupTracker {
 }
 
 /// Checks with the cluster that this node's claim on the job is still valid.
-pub(crate) type ClaimCheck = Box<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+pub(crate) type ClaimCheck = Box<dyn Fn() -> BoxFuture<'static, Result<(), Rejected>> + Send + Sync>;
 
 /// The parameters of a backup that runs as a scheduled job.
 pub(crate) struct ScheduledBackup {
@@ -105,15 +101,12 @@ pub(crate) async fn run_scheduled(
     id: String,
     max_rate_kb: Option<u32>,
     scheduled: ScheduledBackup,
-) -> Result<(String, String), String> {
+) -> Result<(String, String), BackupError> {
     let (progress_sender, receiver) = watch::channel(BackupProgress {
         phase: "copying".to_owned(),
         ..BackupProgress::default()
     });
-    archive
-        .backups
-        .join_or_begin(&id, || receiver)
-        .map_err(|Busy { id }| format!("backup \"{id}\" is already running on this node"))?;
+    archive.backups.join_or_begin(&id, || receiver)?;
     let job = BackupJob {
         archive,
         id,
@@ -126,23 +119,18 @@ pub(crate) async fn run_scheduled(
         resume: true,
     };
     let outcome = job.run(max_rate_kb).await;
-    let summary = match &outcome {
-        Ok(entry) => Ok((
-            entry.id.clone(),
-            format!(
-                "{}{} ({} stored), {} to {} on timeline {}",
-                job.describe_kind(entry),
-                Size(entry.bytes),
-                Size(entry.stored_bytes),
-                entry.start,
-                entry.stop,
-                entry.timeline
-            ),
-        )),
-        Err(error) => Err(error.clone()),
-    };
-    job.report_outcome(outcome);
-    summary
+    job.report_outcome(outcome.as_ref());
+    let entry = outcome?;
+    let description = format!(
+        "{}{} ({} stored), {} to {} on timeline {}",
+        job.describe_kind(&entry),
+        Size(entry.bytes),
+        Size(entry.stored_bytes),
+        entry.start,
+        entry.stop,
+        entry.timeline
+    );
+    Ok((entry.id, description))
 }
 
 /// Starts a manual backup in the background, and returns its progress channel.
@@ -179,7 +167,7 @@ pub(crate) fn begin(
             resume,
         };
         let outcome = job.run(max_rate_kb).await;
-        job.report_outcome(outcome);
+        job.report_outcome(outcome.as_ref());
     });
     receiver
 }
@@ -216,15 +204,10 @@ impl BackupJob {
         });
     }
 
-    async fn run(&self, max_rate_kb: Option<u32>) -> Result<BackupMetadata, String> {
+    async fn run(&self, max_rate_kb: Option<u32>) -> Result<BackupMetadata, BackupError> {
         let facts = self.archive.source.facts().await?;
         let incarnation = IncarnationKey::new(&self.archive.config.cluster, facts.system_id);
-        let repositories = self
-            .archive
-            .repository_set
-            .open_all(&incarnation)
-            .await
-            .map_err(|error| error.to_string())?;
+        let repositories = self.archive.repository_set.open_all(&incarnation).await?;
         let entry = match self.finish_earlier_attempt(&repositories, &incarnation).await? {
             Some(entry) => entry,
             None => {
@@ -242,16 +225,14 @@ impl BackupJob {
         &self,
         repositories: &[Repository],
         incarnation: &IncarnationKey,
-    ) -> Result<Option<BackupMetadata>, String> {
+    ) -> Result<Option<BackupMetadata>, BackupError> {
         let earlier_attempts = self
             .scheduled
             .as_ref()
             .map(|claimed| claimed.earlier_attempts.clone());
         let mut earlier_attempts = earlier_attempts.unwrap_or_default();
         while !earlier_attempts.is_empty() {
-            let found = finish_backup(repositories, incarnation, &earlier_attempts)
-                .await
-                .map_err(|error| error.to_string())?;
+            let found = finish_backup(repositories, incarnation, &earlier_attempts).await?;
             let Some(entry) = found else { break };
             match self.check_wal(repositories, incarnation, &entry).await? {
                 BackupWalStatus::Lost(why) => {
@@ -273,7 +254,7 @@ impl BackupJob {
         repositories: &[Repository],
         incarnation: &IncarnationKey,
         entry: &BackupMetadata,
-    ) -> Result<BackupWalStatus, String> {
+    ) -> Result<BackupWalStatus, BackupError> {
         let begun = Instant::now();
         loop {
             let view = (self.archive.view)();
@@ -281,7 +262,7 @@ impl BackupJob {
                 Err(error) if error.is_outage() && begun.elapsed() < OUTAGE_TIMEOUT => {
                     tokio::time::sleep(MAX_POLL_INTERVAL).await
                 }
-                result => return result.map_err(|error| error.to_string()),
+                result => return Ok(result?),
             }
         }
     }
@@ -292,7 +273,7 @@ impl BackupJob {
         incarnation: &IncarnationKey,
         facts: SourceFacts,
         max_rate_kb: Option<u32>,
-    ) -> Result<BackupMetadata, String> {
+    ) -> Result<BackupMetadata, BackupError> {
         let (mut previous, mut attempt) = (None, 1);
         let (mut writer, mut stream) = loop {
             let StartedBackup {
@@ -305,9 +286,7 @@ impl BackupJob {
             let (mut last_report, mut received) = (Instant::now(), 0);
             while let Some(piece) = stream.next().await? {
                 received += piece.len() as u64;
-                if let Err(error) = writer.write(&piece).await {
-                    return Err(error.to_string());
-                }
+                writer.write(&piece).await?;
                 if last_report.elapsed() >= PROGRESS_INTERVAL {
                     last_report = Instant::now();
                     let done = writer.progress();
@@ -329,15 +308,11 @@ impl BackupJob {
                     "file \"global/pg_control\" has an incorrect checksum; repeating the base backup"
                 ),
                 ControlCheck::Torn | ControlCheck::Unrecognized => {
-                    return Err(
-                        "the server sent an invalid \"global/pg_control\"; check that node's disk, and \
-                         repeat the backup"
-                            .to_owned(),
-                    );
+                    return Err(BackupError::InvalidControlFile);
                 }
             }
             drop(stream);
-            previous = Some(writer.interrupt().await.map_err(|error| error.to_string())?);
+            previous = Some(writer.interrupt().await?);
             attempt += 1;
         };
         let warnings =
@@ -352,9 +327,9 @@ impl BackupJob {
         }
         self.warnings.get_or_init(|| warnings);
         if let Some(claimed) = &self.scheduled {
-            (claimed.check_claim)().await?;
+            (claimed.check_claim)().await.map_err(BackupError::ClaimLost)?;
         }
-        let entry = writer.finish(now_ms()).await.map_err(|error| error.to_string())?;
+        let entry = writer.finish(now_ms()).await?;
         self.update_progress(|progress| {
             progress.bytes = entry.bytes;
             progress.stored_bytes = entry.stored_bytes;
@@ -384,7 +359,7 @@ impl BackupJob {
         repositories: &[Repository],
         incarnation: &IncarnationKey,
         entry: &BackupMetadata,
-    ) -> Result<(), String> {
+    ) -> Result<(), BackupError> {
         let begun = Instant::now();
         let (mut last_stored, mut last_advance) = (None, begun);
         let mut switched = false;
@@ -411,30 +386,26 @@ impl BackupJob {
                 }
                 // Fail now, so that this backup does not delay the next one.
                 BackupWalStatus::Lost(why) => {
-                    let next = match self.scheduled {
-                        Some(_) => "a new backup will be taken automatically",
-                        None => "take a new backup",
-                    };
-                    return Err(format!(
-                        "backup \"{}\" can never be restored: {why}; {next}",
-                        entry.id
-                    ));
+                    return Err(BackupError::WalLost {
+                        backup: entry.id.clone(),
+                        why,
+                        scheduled: self.scheduled.is_some(),
+                    });
                 }
             };
             // A scheduled backup keeps waiting, because another attempt would copy everything again.
             if last_advance.elapsed() >= WAL_STALL_TIMEOUT && self.scheduled.is_none() {
-                return Err(format!(
-                    "backup data is stored, but required WAL segments {} to {} are not archived in \
-                     repository \"{repository}\". The backup becomes complete when they are archived. See \
-                     \"pgctl wal status\".",
-                    gap.first, gap.last
-                ));
+                return Err(BackupError::WalNotArchived {
+                    repository,
+                    first: gap.first,
+                    last: gap.last,
+                });
             }
             if !switched && begun.elapsed() >= SWITCH_AFTER {
                 switched = true;
                 if let Err(error) = self.switch_wal(false).await {
                     tracing::info!(
-                        error,
+                        %error,
                         "could not switch WAL on the primary; waiting for the segment to be archived"
                     );
                 }
@@ -453,7 +424,7 @@ impl BackupJob {
     }
 
     /// Asks the primary to switch to a new WAL segment, optionally after a checkpoint.
-    pub(crate) async fn switch_wal(&self, checkpoint: bool) -> Result<(), String> {
+    pub(crate) async fn switch_wal(&self, checkpoint: bool) -> Result<(), SwitchWalError> {
         let view = (self.archive.view)();
         if view.is_holder {
             if checkpoint {
@@ -462,9 +433,9 @@ impl BackupJob {
             self.archive.source.switch_wal().await?;
             return Ok(());
         }
-        let holder = view.holder.ok_or("there is no primary")?;
+        let holder = view.holder.ok_or(SwitchWalError::NoPrimary)?;
         let endpoint =
-            Endpoint::from_shared(format!("http://{holder}")).map_err(|error| error.to_string())?;
+            Endpoint::from_shared(format!("http://{holder}")).map_err(SwitchWalError::InvalidAddress)?;
         let endpoint = endpoint
             .connect_timeout(Duration::from_secs(2))
             .http2_keep_alive_interval(Duration::from_secs(10))
@@ -474,14 +445,17 @@ impl BackupJob {
                 Duration::from_secs(5)
             });
         let connected = self.archive.config.connector.connect(&endpoint).await;
-        let channel = connected.map_err(|error| format!("{holder}: {error}"))?;
+        let channel = connected.map_err(|source| SwitchWalError::Connect {
+            primary: holder,
+            source,
+        })?;
         let reply = ArchiveClient::new(channel)
             .switch_wal(SwitchWalRequest { checkpoint })
             .await;
-        reply.map(|_| ()).map_err(|status| status.message().to_owned())
+        reply.map(|_| ()).map_err(SwitchWalError::Request)
     }
 
-    fn report_outcome(&self, outcome: Result<BackupMetadata, String>) {
+    fn report_outcome(&self, outcome: Result<&BackupMetadata, &BackupError>) {
         let node = self.archive.config.node.clone();
         self.update_progress(|progress| match outcome {
             Ok(entry) => {
@@ -495,21 +469,21 @@ impl BackupJob {
                 progress.message = String::new();
                 progress.outcome = Some(BackupOutcome {
                     succeeded: true,
-                    id: entry.id,
+                    id: entry.id.clone(),
                     node,
                     timeline: entry.timeline.0,
                     start_lsn: entry.start.to_string(),
                     stop_lsn: entry.stop.to_string(),
                     bytes: entry.bytes,
                     stored_bytes: entry.stored_bytes,
-                    parent: entry.parent.unwrap_or_default(),
+                    parent: entry.parent.clone().unwrap_or_default(),
                     warnings: self.warnings.get().cloned().unwrap_or_default(),
                 });
             }
             Err(error) => {
-                tracing::error!(backup = self.id, error, "base backup failed");
+                tracing::error!(backup = self.id, %error, "base backup failed");
                 "failed".clone_into(&mut progress.phase);
-                progress.message = error;
+                progress.message = error.to_string();
                 progress.outcome = Some(BackupOutcome {
                     succeeded: false,
                     id: self.id.clone(),

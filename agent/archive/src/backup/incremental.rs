@@ -36,6 +36,17 @@ pub(crate) fn scheduled_scope(full_every: u32, requested: bool, is_retry: bool) 
     }
 }
 
+/// Why no backup can be the parent of an incremental backup.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum NoParent {
+    #[error("no complete, unexpired backup in this timeline history exists in every repository")]
+    NoCandidate,
+    #[error("backup \"{backup}\" was taken from WAL summaries and may restore wrong rows")]
+    Unreliable { backup: String },
+    #[error("the newest chain has {length} backups")]
+    ChainTooLong { length: usize },
+}
+
 /// Finds the newest backup that can be a parent in every repository. Returns that backup with its ancestors, oldest
 /// first, or the reason why there is none. `history` is the history of `timeline`, which the repositories may not have
 /// yet.
@@ -45,7 +56,7 @@ pub(crate) async fn find_parent_chain(
     timeline: TimelineId,
     history: Option<TimelineHistory>,
     chain_max: usize,
-) -> Result<Result<Vec<BackupMetadata>, String>, Error> {
+) -> Result<Result<Vec<BackupMetadata>, NoParent>, Error> {
     let mut listings = Vec::new();
     for repository in repositories {
         listings.push((
@@ -74,21 +85,16 @@ pub(crate) async fn find_parent_chain(
                 .collect()),
         });
     }
-    Ok(Err(
-        "no complete, unexpired backup in this timeline history exists in every repository".to_owned(),
-    ))
+    Ok(Err(NoParent::NoCandidate))
 }
 
 /// Why the chain that ends with backup `id` must not be continued.
-fn reason_for_full(entries: &[BackupMetadata], id: &str, chain_max: usize) -> Option<String> {
+fn reason_for_full(entries: &[BackupMetadata], id: &str, chain_max: usize) -> Option<NoParent> {
     if let Some(found) = unreliable(entries, id) {
-        return Some(format!(
-            "backup \"{}\" was taken from WAL summaries and may restore wrong rows",
-            found.cause
-        ));
+        return Some(NoParent::Unreliable { backup: found.cause });
     }
     let length = chain(entries, id).map_or(0, |found| found.len());
-    (length >= chain_max).then(|| format!("the newest chain has {length} backups"))
+    (length >= chain_max).then_some(NoParent::ChainTooLong { length })
 }
 
 fn can_be_parent(

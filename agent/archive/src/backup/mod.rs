@@ -4,4 +4,5 @@ pub(super) mod backup_start;
 pub(super) mod backup_wal_wait;
 pub(super) mod backups;
 pub(super) mod damaged_pages;
+pub(super) mod error;
 pub(super) mod incremental;

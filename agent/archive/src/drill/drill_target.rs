@@ -1,5 +1,6 @@
 //! Chooses the repository, backup and recovery target of a restore drill.
 
+use super::error::DrillError;
 use agent_core::pg::Lsn;
 use repository::{BackupMetadata, Inventory, RecoveryTarget, RestorePlan, complete_backups, plan};
 use std::ops::RangeInclusive;
@@ -35,9 +36,9 @@ pub(crate) fn choose(
     archived: &Inventory,
     which: DrillTarget,
     random: impl Fn(RangeInclusive<u64>) -> u64,
-) -> Result<(RestorePlan, Lsn), String> {
+) -> Result<(RestorePlan, Lsn), DrillError> {
     let planned = |target: RecoveryTarget, id: Option<&str>| {
-        plan(entries, archived, &target, id, None).map_err(|error| error.to_string())
+        plan(entries, archived, &target, id, None).map_err(DrillError::Plan)
     };
     let segment = archived.segment_bytes.max(1);
     if which == DrillTarget::Newest {
@@ -48,7 +49,7 @@ pub(crate) fn choose(
     let complete = complete_backups(entries, archived);
     let older = complete.len().saturating_sub(2) as u64;
     let at = usize::try_from(random(0..=older)).unwrap_or(0);
-    let chosen = complete.get(at).ok_or("there is no complete backup")?;
+    let chosen = complete.get(at).ok_or(DrillError::NoCompleteBackup)?;
     // Plan to the backup's end first, because a later gap would reject a plan to the end of the archive.
     let immediate = planned(RecoveryTarget::Immediate, Some(&chosen.id))?;
     let next = complete
@@ -129,6 +130,9 @@ mod tests {
         let (plan, expected) =
             choose(&entries, &no_gap, DrillTarget::Newest, lowest).expect("a restore plan should exist");
         assert_eq!((plan.backup, expected), at("newest", 12));
-        assert!(choose(&[], &no_gap, DrillTarget::Older, lowest).is_err());
+        assert!(matches!(
+            choose(&[], &no_gap, DrillTarget::Older, lowest),
+            Err(DrillError::NoCompleteBackup)
+        ));
     }
 }

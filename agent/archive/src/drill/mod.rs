@@ -2,10 +2,13 @@
 //! result is stored in the repository.
 
 pub(super) mod drill_target;
+mod error;
 pub(super) mod temp_server;
 pub(super) mod temp_server_client;
 
 use super::disk_space::free_bytes;
+use super::error::FileError;
+use super::program::run_to_completion;
 use super::{Archive, wal::command};
 use agent_core::cluster::{ClusterState, DrilledBackup, JobKind};
 use agent_core::pg::Lsn;
@@ -13,6 +16,7 @@ use agent_core::time::WallTime;
 use agent_core::units::{HumanDuration, Size};
 use agent_ports::wall_time::stamp;
 use drill_target::{DrillTarget, choose, rotate_after};
+use error::DrillError;
 use repository::{
     IncarnationKey, RecoverySetup, RecoveryTarget, Repository, backups, chain, inventory, restore_into,
     restored_sizes, show_time,
@@ -75,13 +79,27 @@ pub(super) struct DrillResult {
     pub warnings: Vec<String>,
 }
 
+/// The result of a drill that did not succeed, as an error.
+#[derive(Debug, thiserror::Error)]
+#[error("the {} backup{}{}: {}", .0.which, prefixed(" ", &.0.backup), prefixed(" in ", &.0.repository), .0.error)]
+pub(super) struct FailedDrill(Box<DrillResult>);
+
+/// Returns `text` after `prefix`, or nothing if `text` is empty.
+fn prefixed(prefix: &str, text: &str) -> String {
+    if text.is_empty() {
+        String::new()
+    } else {
+        format!("{prefix}{text}")
+    }
+}
+
 /// Runs a scheduled drill on the first usable repository of `rotation`: the newest backup to the end of the archive, then
 /// an older one to a random point. Returns a summary and the results.
 pub(super) async fn run_scheduled(
     archive: &Arc<Archive>,
     id: &str,
     rotation: Vec<String>,
-) -> Result<(String, Vec<DrilledBackup>), String> {
+) -> Result<(String, Vec<DrilledBackup>), FailedDrill> {
     let newest = run(archive, id, DrillTarget::Newest, &rotation, |_| ())
         .await
         .into_result()?;
@@ -137,18 +155,15 @@ pub(super) async fn run(
     )
     .await;
     result.succeeded = outcome.is_ok();
-    result.error = outcome.err().unwrap_or_default();
+    result.error = outcome.err().map(|error| error.to_string()).unwrap_or_default();
     if let Some((repository, incarnation)) = result_target {
-        let saved = serde_json::to_vec_pretty(&result).map_err(|error| error.to_string());
-        let saved = match saved {
-            Ok(json) => repository
-                .put_drill_result(&incarnation, id, json)
-                .await
-                .map_err(|error| error.to_string()),
-            Err(error) => Err(error),
+        let save = async {
+            let json = serde_json::to_vec_pretty(&result)?;
+            repository.put_drill_result(&incarnation, id, json).await?;
+            Ok::<(), Box<dyn std::error::Error + Send + Sync>>(())
         };
-        if let Err(error) = saved {
-            tracing::warn!(error, "could not save the restore drill result in the repository");
+        if let Err(error) = save.await {
+            tracing::warn!(%error, "could not save the restore drill result in the repository");
         }
     }
     tracing::info!(
@@ -161,20 +176,12 @@ pub(super) async fn run(
 }
 
 impl DrillResult {
-    fn into_result(self) -> Result<DrillResult, String> {
+    fn into_result(self) -> Result<DrillResult, FailedDrill> {
         if self.succeeded {
-            return Ok(self);
+            Ok(self)
+        } else {
+            Err(FailedDrill(Box::new(self)))
         }
-        let backup = match self.backup.as_str() {
-            "" => String::new(),
-            id => format!(" {id}"),
-        };
-        let repository = match self.repository.as_str() {
-            "" => String::new(),
-            name => format!(" in {name}"),
-        };
-        let DrillResult { which, error, .. } = &self;
-        Err(format!("the {which} backup{backup}{repository}: {error}"))
     }
 
     /// Returns the summary that is stored in the cluster state.
@@ -220,12 +227,8 @@ async fn execute(
     result: &mut DrillResult,
     result_target: &mut Option<(Repository, IncarnationKey)>,
     on_phase: impl Fn(&str),
-) -> Result<(), String> {
-    let to_message = |error: repository::Error| error.to_string();
-    let (system_id, _) = archive
-        .source
-        .identity()
-        .ok_or("this node has no data directory yet")?;
+) -> Result<(), DrillError> {
+    let (system_id, _) = archive.source.identity().ok_or(DrillError::NoDataDirectory)?;
     let incarnation = IncarnationKey::new(&archive.config.cluster, system_id);
     let (usable, last_error) = archive.repository_set.usable(&incarnation).await;
     let mut usable = usable.into_iter().map(|opened| opened.plain).collect::<Vec<_>>();
@@ -233,16 +236,16 @@ async fn execute(
     usable.sort_by_key(|repository| candidates.iter().position(|name| name == repository.name()));
     let repository = match (usable.into_iter().next(), last_error) {
         (Some(repository), _) => repository,
-        (None, Some(error)) => return Err(error.to_string()),
-        (None, None) => return Err("no repository is available".to_owned()),
+        (None, Some(error)) => return Err(error.into()),
+        (None, None) => return Err(DrillError::NoRepository),
     };
     repository.name().clone_into(&mut result.repository);
     *result_target = Some((repository.clone(), incarnation.clone()));
-    let archived = inventory(&repository, &incarnation).await.map_err(to_message)?;
-    let entries = backups(&repository, &incarnation).await.map_err(to_message)?;
+    let archived = inventory(&repository, &incarnation).await?;
+    let entries = backups(&repository, &incarnation).await?;
     let (plan, expected) = choose(&entries, &archived, which, rand::random_range)?;
     let entry = entries.iter().find(|entry| entry.id == plan.backup);
-    let entry = entry.ok_or("the backup in the restore plan does not exist")?;
+    let entry = entry.ok_or(DrillError::BackupMissing)?;
     result.backup.clone_from(&entry.id);
     result
         .warnings
@@ -254,7 +257,7 @@ async fn execute(
         result.target_lsn = lsn.to_string();
     }
     let mut temp_server = TempServer::create(&archive.config, archive.source.superuser(), lock)?;
-    let parts = chain(&entries, &entry.id).ok_or("a parent of the incremental backup is missing")?;
+    let parts = chain(&entries, &entry.id).ok_or(DrillError::ParentMissing)?;
     let bytes = parts
         .iter()
         .map(|part| part.bytes)
@@ -264,7 +267,7 @@ async fn execute(
     let config = configs.find(|config| config.name == repository.name());
     let setup = RecoverySetup {
         data: &temp_server.data(),
-        config: config.ok_or("the repository is no longer configured")?,
+        config: config.ok_or(DrillError::RepositoryRemoved)?,
         repository: &repository,
         incarnation: &incarnation,
         inventory: &archived,
@@ -285,20 +288,17 @@ async fn execute(
         |_| (),
         |_| Ok(()),
     )
-    .await
-    .map_err(to_message)?;
+    .await?;
     (result.files, result.bytes) = (restored.files, restored.bytes);
     result.verified = verify(archive, &temp_server.data()).await?;
     result.restore_ms = elapsed_ms(begun);
     // Only the server's account can reach the socket directory.
     os_account::write(setup.data.join(HBA_FILE), "local all all trust\n")
-        .map_err(|error| format!("{HBA_FILE}: {error}"))?;
-    setup
-        .configure(&pgctl, None, settings(&temp_server, &plan.target))
-        .map_err(to_message)?;
+        .map_err(FileError::at(Path::new(HBA_FILE)))?;
+    setup.configure(&pgctl, None, settings(&temp_server, &plan.target))?;
     on_phase("recovering");
     let begun = Instant::now();
-    setup.hand_over().await.map_err(to_message)?;
+    setup.hand_over().await?;
     temp_server.start(archive.source.as_ref())?;
     let server = wait_for_recovery(&mut temp_server).await?;
     result.recovery_ms = elapsed_ms(begun);
@@ -306,11 +306,12 @@ async fn execute(
     let begun = Instant::now();
     let reached = server.value("SELECT pg_last_wal_replay_lsn()").await?;
     result.reached_lsn.clone_from(&reached);
-    let lsn: Lsn = reached.parse().map_err(|_| format!("invalid LSN {reached:?}"))?;
+    let lsn: Lsn = reached.parse().map_err(|_| DrillError::InvalidLsn(reached))?;
     if lsn < expected {
-        return Err(format!(
-            "recovery ended at {lsn}, before the required LSN {expected}"
-        ));
+        return Err(DrillError::EndedEarly {
+            reached: lsn,
+            expected,
+        });
     }
     check_epoch(archive, &server, lsn, result).await?;
     find_newest_commit(&server, result).await?;
@@ -318,10 +319,7 @@ async fn execute(
     let query = (archive.view)().drill_sql;
     if !query.is_empty() {
         let server = TempServerClient::connect(&temp_server, &(archive.view)().drill_database).await?;
-        result.query_rows = server
-            .user_rows(&query)
-            .await
-            .map_err(|error| format!("drill_sql: {error}"))?;
+        result.query_rows = server.user_rows(&query).await.map_err(DrillError::DrillSql)?;
     }
     result.checks_ms = elapsed_ms(begun);
     Ok(())
@@ -331,7 +329,7 @@ fn elapsed_ms(begun: Instant) -> u64 {
     u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
-fn check_free_space(setup: &RecoverySetup<'_>, bytes: u64) -> Result<(), String> {
+fn check_free_space(setup: &RecoverySetup<'_>, bytes: u64) -> Result<(), DrillError> {
     let (dir, plan, archived) = (setup.data, setup.plan, setup.inventory);
     let last = match plan.target {
         RecoveryTarget::Lsn(lsn) => archived.segment_number(lsn),
@@ -358,36 +356,38 @@ fn check_free_space(setup: &RecoverySetup<'_>, bytes: u64) -> Result<(), String>
         .saturating_add(copied)
         .saturating_add(RESERVED_BYTES);
     if free < needed {
-        return Err(format!(
-            "not enough free disk space on the volume of \"{}\": {} required, {} available",
-            dir.display(),
-            Size(needed),
-            Size(free)
-        ));
+        return Err(DrillError::NoSpace {
+            dir: dir.to_owned(),
+            needed: Size(needed),
+            free: Size(free),
+        });
     }
     Ok(())
 }
 
 /// Checks the restored files against the backup manifest with `pg_verifybackup`.
-async fn verify(archive: &Archive, data: &Path) -> Result<String, String> {
+async fn verify(archive: &Archive, data: &Path) -> Result<String, DrillError> {
     let mut command = archive.source.low_priority_command("pg_verifybackup");
     // The WAL is replayed next, which is a stricter check than parsing it.
     command.arg("--no-parse-wal").arg("--quiet").arg(data);
-    match temp_server::run_to_completion(command).await? {
+    match run_to_completion(command).await.map_err(DrillError::Process)? {
         None => Ok("not installed".to_owned()),
         Some((true, _)) => Ok("ok".to_owned()),
-        Some((false, output)) => Err(format!("pg_verifybackup: {}", output.trim())),
+        Some((false, output)) => Err(DrillError::Check {
+            program: "pg_verifybackup",
+            output,
+        }),
     }
 }
 
-async fn amcheck(archive: &Archive, temp_server: &TempServer) -> Result<String, String> {
+async fn amcheck(archive: &Archive, temp_server: &TempServer) -> Result<String, DrillError> {
     let mut command = archive.source.low_priority_command("pg_amcheck");
     command
         .args(["--all", "--install-missing", "--no-password"])
         .arg(format!("--username={}", temp_server.superuser))
         .arg(format!("--host={}", temp_server.sockets().display()))
         .arg(format!("--port={PORT}"));
-    match temp_server::run_to_completion(command).await? {
+    match run_to_completion(command).await.map_err(DrillError::Process)? {
         None => Ok("not installed".to_owned()),
         Some((true, _)) => Ok("ok".to_owned()),
         Some((false, output))
@@ -395,7 +395,10 @@ async fn amcheck(archive: &Archive, temp_server: &TempServer) -> Result<String, 
         {
             Ok("amcheck is not installed".to_owned())
         }
-        Some((false, output)) => Err(format!("pg_amcheck: {}", output.trim())),
+        Some((false, output)) => Err(DrillError::Check {
+            program: "pg_amcheck",
+            output,
+        }),
     }
 }
 
@@ -406,7 +409,7 @@ async fn check_epoch(
     server: &TempServerClient,
     reached: Lsn,
     result: &mut DrillResult,
-) -> Result<(), String> {
+) -> Result<(), DrillError> {
     let sequence = |name: &str| format!("pg_sequence_last_value(to_regclass('pgctl.{name}'))");
     let mut sources = format!(
         "SELECT {} AS epoch, to_timestamp({} / 1e6) AS at",
@@ -431,17 +434,16 @@ async fn check_epoch(
     }
     let found: u64 = result.newest_epoch.parse().unwrap_or(0);
     match (archive.view)().promotion {
-        Some((epoch, lsn)) if lsn <= reached && found < epoch => Err(format!(
-            "the restored database has no record of epoch {epoch}, written before {lsn}; its latest \
-             epoch is {found}"
-        )),
+        Some((epoch, lsn)) if lsn <= reached && found < epoch => {
+            Err(DrillError::EpochMissing { epoch, lsn, found })
+        }
         _ => Ok(()),
     }
 }
 
 /// Determines how recent the restored data is. The agent's commit probe records the time every second on a primary,
 /// regardless of client activity.
-async fn find_newest_commit(server: &TempServerClient, result: &mut DrillResult) -> Result<(), String> {
+async fn find_newest_commit(server: &TempServerClient, result: &mut DrillResult) -> Result<(), DrillError> {
     // Accept only a table, because a view of that name could run untrusted functions.
     let table_exists =
         "SELECT count(*) FROM pg_class WHERE oid = to_regclass('pgctl.pulse') AND relkind = 'r'";

@@ -6,9 +6,8 @@
 use crate::ArchiveConfig;
 use agent_ports::BackupSource;
 use pg_temp_server::{StopPolicy, TempServerError};
-use repository::{Tablespace, TablespaceMapping, TablespaceRemap};
+use repository::{Tablespace, TablespaceError, TablespaceMapping, TablespaceRemap};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 
@@ -67,7 +66,7 @@ impl TempServer {
     pub(crate) fn tablespace_mappings(
         &self,
         tablespaces: &[Tablespace],
-    ) -> Result<Vec<TablespaceMapping>, String> {
+    ) -> Result<Vec<TablespaceMapping>, TablespaceError> {
         let dir = self.tablespaces();
         let remaps: Vec<TablespaceRemap> = tablespaces
             .iter()
@@ -75,7 +74,7 @@ impl TempServer {
                 TablespaceRemap::new(&tablespace.location, &dir.join(tablespace.oid.to_string()))
             })
             .collect();
-        Ok(repository::map_tablespaces(tablespaces, &remaps)?)
+        repository::map_tablespaces(tablespaces, &remaps)
     }
 
     /// Returns the directory for the server's socket and for the socket that serves its WAL.
@@ -128,26 +127,4 @@ pub(crate) fn temp_dir_path(config: &ArchiveConfig) -> PathBuf {
 /// Stops any server that still runs in `dir`, and removes the directory.
 pub(crate) fn stop_and_remove(dir: &Path) -> Result<(), TempServerError> {
     pg_temp_server::stop_and_remove(dir, STOP_TIMEOUT)
-}
-
-/// Runs a program, and returns whether it succeeded and its output. Returns `None` if the program is not installed.
-pub(crate) async fn run_to_completion(mut command: Command) -> Result<Option<(bool, String)>, String> {
-    command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let mut command = tokio::process::Command::from(command);
-    match command.kill_on_drop(true).output().await {
-        Ok(output) => {
-            let text = [output.stdout, output.stderr].concat();
-            let text = String::from_utf8_lossy(&text).into_owned();
-            // `nice` and `env` exit with these codes if they cannot run the program.
-            if matches!(output.status.code(), Some(126 | 127)) {
-                return Ok(None);
-            }
-            Ok(Some((output.status.success(), text)))
-        }
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error.to_string()),
-    }
 }

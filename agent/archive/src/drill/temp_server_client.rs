@@ -1,5 +1,6 @@
 //! Sessions with the temporary server of a restore drill.
 
+use crate::drill::error::{DrillError, QueryError};
 use crate::drill::temp_server::{PORT, TempServer};
 use pg_client::{Client, Rows, Target};
 use std::time::Duration;
@@ -14,61 +15,61 @@ impl TempServerClient {
     pub(crate) async fn connect(
         temp_server: &TempServer,
         database: &str,
-    ) -> Result<TempServerClient, String> {
+    ) -> Result<TempServerClient, QueryError> {
         let target = Target::socket(temp_server.sockets(), PORT, &temp_server.superuser)
             .with("dbname", database)
             .with("connect_timeout", QUERY_TIMEOUT.as_secs().to_string())
             .with_user_search_path();
-        let connection = target.connect().await.map_err(|error| error.last.to_string())?;
+        let connection = target
+            .connect()
+            .await
+            .map_err(|error| QueryError::Connect(Box::new(error.last)))?;
         Client::new(connection)
             .await
             .map(TempServerClient)
-            .map_err(|error| error.to_string())
+            .map_err(|error| QueryError::Connect(Box::new(error)))
     }
 
-    pub(crate) async fn rows(&self, query: &str) -> Result<Vec<String>, String> {
-        format_rows(self.0.rows(query).await)
+    pub(crate) async fn rows(&self, query: &str) -> Result<Vec<String>, QueryError> {
+        Ok(format_rows(&self.0.rows(query).await?))
     }
 
     /// Runs the user's SQL with the `search_path` of the database.
-    pub(crate) async fn user_rows(&self, query: &str) -> Result<Vec<String>, String> {
-        format_rows(self.0.rows_with_user_path(query).await)
+    pub(crate) async fn user_rows(&self, query: &str) -> Result<Vec<String>, QueryError> {
+        Ok(format_rows(&self.0.rows_with_user_path(query).await?))
     }
 
     /// Returns the first row of the result as text.
-    pub(crate) async fn value(&self, query: &str) -> Result<String, String> {
+    pub(crate) async fn value(&self, query: &str) -> Result<String, QueryError> {
         let rows = tokio::time::timeout(QUERY_TIMEOUT, self.rows(query));
-        let rows = rows.await.map_err(|_| format!("query timed out: {query}"))??;
-        rows.into_iter()
-            .next()
-            .ok_or_else(|| format!("query returned no rows: {query}"))
+        let rows = rows.await.map_err(|_| QueryError::Timeout {
+            query: query.to_owned(),
+        })??;
+        rows.into_iter().next().ok_or_else(|| QueryError::NoRows {
+            query: query.to_owned(),
+        })
     }
 }
 
-fn format_rows(result: Result<Rows, tokio_postgres::Error>) -> Result<Vec<String>, String> {
-    let rows = result.map_err(|error| full_message(&error))?;
+fn format_rows(rows: &Rows) -> Vec<String> {
     let lines = rows.iter().map(|row| {
         let columns = row.iter().map(|column| column.as_deref().unwrap_or("NULL"));
         columns.collect::<Vec<_>>().join(" | ")
     });
-    Ok(lines.collect())
-}
-
-/// Returns the server's error message, which the library's `Display` omits.
-fn full_message(error: &tokio_postgres::Error) -> String {
-    error
-        .as_db_error()
-        .map_or_else(|| error.to_string(), ToString::to_string)
+    lines.collect()
 }
 
 /// Waits until the server has finished recovery, and connects to it.
-pub(crate) async fn wait_for_recovery(temp_server: &mut TempServer) -> Result<TempServerClient, String> {
+pub(crate) async fn wait_for_recovery(temp_server: &mut TempServer) -> Result<TempServerClient, DrillError> {
     loop {
         if let Some(error) = temp_server.exit_error() {
             return Err(error.into());
         }
         if let Ok(server) = TempServerClient::connect(temp_server, "postgres").await
-            && server.value("SELECT pg_is_in_recovery()").await.as_deref() == Ok("f")
+            && server
+                .value("SELECT pg_is_in_recovery()")
+                .await
+                .is_ok_and(|value| value == "f")
         {
             return Ok(server);
         }

@@ -3,7 +3,10 @@
 
 use crate::disk_space::free_bytes;
 use crate::dump::client::{client_command, conninfo};
-use crate::{Archive, ArchiveConfig, drill::temp_server};
+use crate::dump::error::DumpError;
+use crate::error::FileError;
+use crate::program::run_to_completion;
+use crate::{Archive, ArchiveConfig};
 use agent_core::units::Size;
 use agent_ports::wall_time::now_ms;
 use nix::sys::signal::{Signal, kill};
@@ -29,14 +32,16 @@ pub(crate) fn temp_dir_path(config: &ArchiveConfig) -> PathBuf {
 struct TempDumpDir(PathBuf);
 
 impl TempDumpDir {
-    fn create(config: &ArchiveConfig) -> Result<TempDumpDir, String> {
+    fn create(config: &ArchiveConfig) -> Result<TempDumpDir, FileError> {
         let path = temp_dir_path(config);
-        let failed = |error: std::io::Error| format!("{}: {error}", path.display());
+
         match os_account::managed::remove_dir_all(&path) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(failed(error)),
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(FileError::at(&path)(error));
+            }
             _ => {}
         }
-        os_account::managed::create_dir(&path, 0o700).map_err(failed)?;
+        os_account::managed::create_dir(&path, 0o700).map_err(FileError::at(&path))?;
         Ok(TempDumpDir(path))
     }
 }
@@ -73,11 +78,11 @@ pub(crate) async fn dump_in_parallel(
     mut metadata: Dump,
     jobs: u32,
     progress: impl Fn(u64),
-) -> Result<Dump, String> {
+) -> Result<Dump, DumpError> {
     let _guard = archive
         .parallel_dump_lock
         .try_lock()
-        .map_err(|_| "another parallel dump is running on this node; wait for it to finish")?;
+        .map_err(|_| DumpError::Busy)?;
     let parent_dir = archive.config.data_dir.parent().unwrap_or(Path::new("/"));
     check_free_space(archive, parent_dir, &metadata.database).await?;
     let temp_dir = TempDumpDir::create(&archive.config)?;
@@ -93,7 +98,7 @@ pub(crate) async fn dump_in_parallel(
         .stdout(Stdio::null())
         .stderr(Stdio::piped());
     let child = tokio::process::Command::from(command).spawn();
-    let mut running = DumpProcess(child.map_err(|error| error.to_string())?);
+    let mut running = DumpProcess(child?);
     let errors = running.0.stderr.take();
     let output = tokio::spawn(async move {
         let mut output = String::new();
@@ -105,53 +110,45 @@ pub(crate) async fn dump_in_parallel(
     });
     let status = loop {
         match tokio::time::timeout(SPACE_CHECK_INTERVAL, running.0.wait()).await {
-            Ok(status) => break status.map_err(|error| error.to_string())?,
+            Ok(status) => break status?,
             Err(_) if free_bytes(parent_dir)? < RESERVED_BYTES / 2 => {
-                return Err(format!(
-                    "dump canceled because the volume of \"{}\" is almost full; retry with --jobs 1",
-                    parent_dir.display()
-                ));
+                return Err(DumpError::AlmostFull {
+                    dir: parent_dir.to_owned(),
+                });
             }
             Err(_) => {}
         }
     };
     if !status.success() {
-        let output = output.await.unwrap_or_default();
-        return Err(format!("{status}: {}", output.trim()));
+        let stderr = output.await.unwrap_or_default();
+        return Err(DumpError::Program { status, stderr });
     }
     metadata.format = DumpFormat::Directory;
-    let writer = DumpWriter::begin(repositories, incarnation, metadata).await;
-    let mut writer = writer.map_err(|error| error.to_string())?;
-    write_directory_dump(&output_dir, &mut writer, progress)
-        .await
-        .map_err(|error| error.to_string())?;
-    writer.finish(now_ms()).await.map_err(|error| error.to_string())
+    let mut writer = DumpWriter::begin(repositories, incarnation, metadata).await?;
+    write_directory_dump(&output_dir, &mut writer, progress).await?;
+    Ok(writer.finish(now_ms()).await?)
 }
 
 /// Checks that the volume has space for the dump, which is rarely larger than the database even without compression.
-async fn check_free_space(archive: &Archive, parent_dir: &Path, database: &str) -> Result<(), String> {
+async fn check_free_space(archive: &Archive, parent_dir: &Path, database: &str) -> Result<(), DumpError> {
     let mut command = client_command(archive, "psql");
     command.args(["-AtX", "-c", "SELECT pg_database_size(current_database())"]);
     command.arg(format!("--dbname={}", conninfo(database)));
-    let size = match temp_server::run_to_completion(command).await? {
+    let size = match run_to_completion(command).await? {
         Some((true, output)) => output
             .trim()
             .parse::<u64>()
-            .map_err(|_| output.trim().to_owned())?,
-        Some((false, output)) => return Err(format!("psql: {}", output.trim())),
-        None => {
-            return Err("psql is not installed with the PostgreSQL binaries; retry with --jobs 1".to_owned());
-        }
+            .map_err(|_| DumpError::InvalidSize { output })?,
+        Some((false, output)) => return Err(DumpError::Psql { output }),
+        None => return Err(DumpError::NoPsqlForSize),
     };
     let (needed, free) = (size.saturating_add(RESERVED_BYTES), free_bytes(parent_dir)?);
     if free < needed {
-        return Err(format!(
-            "not enough free disk space for a parallel dump on the volume of \"{}\": {} required, {} \
-             available; retry with --jobs 1, which needs no local space",
-            parent_dir.display(),
-            Size(needed),
-            Size(free)
-        ));
+        return Err(DumpError::NoSpace {
+            dir: parent_dir.to_owned(),
+            needed: Size(needed),
+            free: Size(free),
+        });
     }
     Ok(())
 }

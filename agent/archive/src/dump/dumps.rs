@@ -1,6 +1,8 @@
 //! Takes logical dumps of this node's server: each database in turn, then the global objects.
 
 use crate::dump::client::{client_command, conninfo};
+use crate::dump::error::DumpError;
+use crate::program::run_to_completion;
 use crate::{Archive, dump::directory_dump};
 use agent_core::units::Size;
 use agent_ports::wall_time::now_ms;
@@ -44,7 +46,7 @@ pub(crate) async fn run(
         database: String::new(),
         bytes: 0,
         ended: true,
-        error: outcome.err().unwrap_or_default(),
+        error: outcome.err().map(|error| error.to_string()).unwrap_or_default(),
         dumps: done,
     };
     // The client may have disconnected.
@@ -59,7 +61,7 @@ pub(crate) async fn run_scheduled(
     databases: Vec<String>,
     keep: usize,
     jobs: u32,
-) -> Result<String, String> {
+) -> Result<String, DumpError> {
     let options = DumpOptions {
         id,
         all: databases.is_empty(),
@@ -84,7 +86,7 @@ pub(crate) async fn run_scheduled(
     Ok(summary)
 }
 
-async fn expire_scheduled(archive: &Archive, keep: usize) -> Result<u64, String> {
+async fn expire_scheduled(archive: &Archive, keep: usize) -> Result<u64, DumpError> {
     let (incarnation, repositories) = archive.all_repositories().await?;
     let mut deleted = 0;
     for repository in &repositories {
@@ -96,7 +98,7 @@ async fn expire_scheduled(archive: &Archive, keep: usize) -> Result<u64, String>
             now_ms().saturating_sub(ABANDONED_MS),
         )
         .await;
-        deleted = deleted_here.map_err(|error| error.to_string())?.max(deleted);
+        deleted = deleted_here?.max(deleted);
     }
     Ok(deleted)
 }
@@ -106,7 +108,7 @@ async fn dump_all(
     options: &DumpOptions,
     sender: &mpsc::Sender<Result<DumpProgress, Status>>,
     done: &mut Vec<DumpEntry>,
-) -> Result<(), String> {
+) -> Result<(), DumpError> {
     let facts = archive.source.facts().await?;
     let (incarnation, repositories) = archive.all_repositories().await?;
     let mut databases = options.databases.clone();
@@ -157,7 +159,10 @@ async fn dump_all(
         } else {
             dump_one(archive, &repositories, &incarnation, metadata, report_bytes).await
         };
-        let dump = dump.map_err(|error| format!("{label}: {error}"))?;
+        let dump = dump.map_err(|error| DumpError::Database {
+            label: label.to_owned(),
+            source: Box::new(error),
+        })?;
         tracing::info!(dump = dump.id, bytes = dump.bytes, "dump completed");
         done.push(DumpEntry {
             id: dump.id,
@@ -176,7 +181,7 @@ async fn dump_one(
     incarnation: &IncarnationKey,
     metadata: Dump,
     progress: impl Fn(u64),
-) -> Result<Dump, String> {
+) -> Result<Dump, DumpError> {
     let mut command = if metadata.database.is_empty() {
         let mut command = client_command(archive, "pg_dumpall");
         command.arg("--globals-only");
@@ -194,10 +199,9 @@ async fn dump_one(
         .stderr(Stdio::piped());
     let mut child = tokio::process::Command::from(command)
         .kill_on_drop(true)
-        .spawn()
-        .map_err(|error| error.to_string())?;
+        .spawn()?;
     let (Some(mut output), Some(mut errors)) = (child.stdout.take(), child.stderr.take()) else {
-        return Err("could not capture the output of the dump program".to_owned());
+        return Err(DumpError::NoOutput);
     };
     let stderr_text = tokio::spawn(async move {
         let mut stderr_text = String::new();
@@ -205,44 +209,32 @@ async fn dump_one(
         let _ = errors.read_to_string(&mut stderr_text).await;
         stderr_text
     });
-    let mut writer = DumpWriter::begin(repositories, incarnation, metadata)
-        .await
-        .map_err(|error| error.to_string())?;
+    let mut writer = DumpWriter::begin(repositories, incarnation, metadata).await?;
     let (mut buffer, mut bytes) = (vec![0; READ_BYTES], 0);
     loop {
-        let length = output
-            .read(&mut buffer)
-            .await
-            .map_err(|error| error.to_string())?;
+        let length = output.read(&mut buffer).await?;
         if length == 0 {
             break;
         }
-        writer
-            .write(&buffer[..length])
-            .await
-            .map_err(|error| error.to_string())?;
+        writer.write(&buffer[..length]).await?;
         bytes += length as u64;
         progress(bytes);
     }
-    let status = child.wait().await.map_err(|error| error.to_string())?;
+    let status = child.wait().await?;
     if !status.success() {
-        let stderr_text = stderr_text.await.unwrap_or_default();
-        return Err(format!("{status}: {}", stderr_text.trim()));
+        let stderr = stderr_text.await.unwrap_or_default();
+        return Err(DumpError::Program { status, stderr });
     }
-    writer.finish(now_ms()).await.map_err(|error| error.to_string())
+    Ok(writer.finish(now_ms()).await?)
 }
 
-async fn all_databases(archive: &Archive) -> Result<Vec<String>, String> {
+async fn all_databases(archive: &Archive) -> Result<Vec<String>, DumpError> {
     let mut command = client_command(archive, "psql");
     command.args(["-AtX", "--dbname=postgres", "-c"]);
     command.arg("SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1");
-    match crate::drill::temp_server::run_to_completion(command).await? {
+    match run_to_completion(command).await? {
         Some((true, output)) => Ok(output.lines().map(str::to_owned).collect()),
-        Some((false, output)) => Err(format!("psql: {}", output.trim())),
-        None => Err(
-            "could not list databases: psql is not installed with the PostgreSQL binaries; specify the \
-             databases to dump"
-                .to_owned(),
-        ),
+        Some((false, output)) => Err(DumpError::Psql { output }),
+        None => Err(DumpError::NoPsqlForList),
     }
 }

@@ -3,3 +3,4 @@
 mod client;
 pub(super) mod directory_dump;
 pub(super) mod dumps;
+pub(super) mod error;

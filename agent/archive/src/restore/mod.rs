@@ -1,5 +1,6 @@
 //! Restores a standby or the whole cluster from a repository.
 
+pub(super) mod error;
 pub(super) mod recovery_wal;
 pub(super) mod restore_in_place;
 pub(super) mod standby_restore;

@@ -5,6 +5,7 @@
 
 use crate::Archive;
 use crate::repositories::{OpenRepository, RepositorySet};
+use crate::restore::error::RestoreError;
 use agent_core::cluster::{Command, RestoreCommand, RestorePhase};
 use agent_ports::wall_time::stamp;
 use agent_ports::{ActiveRecoveryPlan, Consensus};
@@ -93,12 +94,11 @@ impl RecoveryWalSource {
     }
 
     /// Starts serving WAL according to `plan`, or stops if `plan` is `None`.
-    pub(crate) fn set(&self, plan: Option<ActiveRecoveryPlan>) -> Result<(), String> {
+    pub(crate) fn set(&self, plan: Option<ActiveRecoveryPlan>) -> Result<(), RestoreError> {
         let active = match plan {
             None => None,
             Some(given) => Some(Arc::new(ActiveRecovery {
-                plan: serde_json::from_str(&given.recovery_plan)
-                    .map_err(|error| format!("could not parse the recovery plan: {error}"))?,
+                plan: serde_json::from_str(&given.recovery_plan).map_err(RestoreError::DecodePlan)?,
                 aside_wal: given.aside_wal,
                 round: given.round,
                 ahead: Mutex::default(),
@@ -125,7 +125,7 @@ impl RecoveryWalSource {
     }
 
     /// Fetches a file for the restored server. Returns `None` if no restore is active.
-    pub(crate) async fn fetch(&self, name: WalName) -> Option<Result<Option<Arc<Vec<u8>>>, String>> {
+    pub(crate) async fn fetch(&self, name: WalName) -> Option<Outcome> {
         let active = self.active()?;
         let ready = active.lock_ahead().remove(&name.to_string());
         let ready = match ready {
@@ -154,7 +154,7 @@ impl RecoveryWalSource {
         if let Err(error) = &fetched {
             tracing::warn!(file = %name, %error, "could not fetch WAL file; the restored server is waiting");
         }
-        Some(fetched.map_err(|error| error.to_string()))
+        Some(fetched)
     }
 
     /// Rejects a segment that would create a tablespace in a forbidden location. This runs when the server requests the

@@ -2,6 +2,7 @@
 //! restore --in-place`.
 
 use crate::Archive;
+use crate::restore::error::{RestoreError, SpaceError};
 use agent_core::cluster::{ClusterState, Command, RestoreCommand, RestorePoint, RestoreTarget};
 use agent_core::ids::RequestId;
 use agent_core::pg::{SystemId, TimelineId};
@@ -33,13 +34,10 @@ impl Archive {
         system_id: SystemId,
         major: Option<u32>,
         target: &Requested,
-    ) -> Result<InPlacePlan, String> {
+    ) -> Result<InPlacePlan, RestoreError> {
         let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
         let (usable, last_error) = self.repository_set.usable(&incarnation).await;
-        let mut why = last_error.map_or_else(
-            || "no repository is available".to_owned(),
-            |error| error.to_string(),
-        );
+        let mut last_error = last_error.map_or(RestoreError::NoRepository, RestoreError::Repository);
         for opened in usable {
             match plan_with(&opened.plain, &incarnation, major, target).await {
                 Ok(found) => {
@@ -54,14 +52,19 @@ impl Archive {
                         mappings,
                     });
                 }
-                Err(error) => why = format!("{}: {error}", opened.plain.name()),
+                Err(error) => {
+                    last_error = RestoreError::InRepository {
+                        repository: opened.plain.name().to_owned(),
+                        source: Box::new(error),
+                    };
+                }
             }
         }
-        Err(why)
+        Err(last_error)
     }
 
     /// Sets the plan by which WAL is served to the restored server, or clears it with `None`.
-    pub(crate) fn recover_in_place(&self, order: Option<ActiveRecoveryPlan>) -> Result<(), String> {
+    pub(crate) fn recover_in_place(&self, order: Option<ActiveRecoveryPlan>) -> Result<(), RestoreError> {
         self.recovering.set(order)
     }
 
@@ -78,7 +81,7 @@ impl Archive {
     }
 
     /// Checks the free space. The old data is kept alongside the restored data.
-    fn check_free_space(&self, plan: &InPlacePlan) -> Result<(), String> {
+    fn check_free_space(&self, plan: &InPlacePlan) -> Result<(), SpaceError> {
         let location = self.config.data_dir.parent().unwrap_or(Path::new("/"));
         let needed = with_headroom(plan.planned.bytes).saturating_add(WAL_RESERVE_BYTES);
         let mut mappings = plan.mappings.clone();
@@ -87,18 +90,11 @@ impl Archive {
             .for_each(|location| location.bytes = with_headroom(location.bytes));
         for space in required_space(location, needed, &mappings)? {
             if space.free_bytes < space.needed_bytes {
-                let mappings: Vec<String> = space
-                    .places
-                    .iter()
-                    .map(|path| path.display().to_string())
-                    .collect();
-                return Err(format!(
-                    "not enough free disk space to restore next to the existing data: {} required on the \
-                     volume of {}, {} available",
-                    Size(space.needed_bytes),
-                    mappings.join(", "),
-                    Size(space.free_bytes)
-                ));
+                return Err(SpaceError::Insufficient {
+                    dirs: space.places,
+                    needed: Size(space.needed_bytes),
+                    free: Size(space.free_bytes),
+                });
             }
         }
         Ok(())
@@ -172,14 +168,10 @@ async fn plan_with(
     incarnation: &IncarnationKey,
     major: Option<u32>,
     requested: &Requested,
-) -> Result<RepositoryPlan, String> {
+) -> Result<RepositoryPlan, RestoreError> {
     let target = &requested.target;
-    let entries = backups(repository, incarnation)
-        .await
-        .map_err(|error| error.to_string())?;
-    let archived = inventory(repository, incarnation)
-        .await
-        .map_err(|error| error.to_string())?;
+    let entries = backups(repository, incarnation).await?;
+    let archived = inventory(repository, incarnation).await?;
     let point = requested.point();
     let restore_request = RestoreRequest {
         target: &point,
@@ -194,18 +186,19 @@ async fn plan_with(
         &restore_request,
         |_| (),
     )
-    .await;
-    let planned = planned.map_err(|error| error.to_string())?;
+    .await?;
     let chain = chain(&entries, &planned.backup);
-    let chain = chain.ok_or_else(|| format!("backup \"{}\" no longer exists", planned.backup))?;
+    let chain = chain.ok_or_else(|| RestoreError::BackupDeleted {
+        backup: planned.backup.clone(),
+    })?;
     let (bytes, tablespaces) = restored_sizes(&chain);
-    let entry = chain.last().ok_or("restore plan contains no backup")?;
+    let entry = chain.last().ok_or(RestoreError::EmptyPlan)?;
     if let Some(major) = major.filter(|major| *major != entry.server_version / 10_000) {
-        return Err(format!(
-            "backup \"{}\" is from PostgreSQL {}, but the cluster runs PostgreSQL {major}",
-            entry.id,
-            entry.server_version / 10_000
-        ));
+        return Err(RestoreError::WrongVersion {
+            backup: entry.id.clone(),
+            found: entry.server_version / 10_000,
+            expected: major,
+        });
     }
     let recovery_plan = RecoveryPlan::from_plan(&planned, repository, incarnation, &archived);
     // An unreadable drill result must not prevent the restore.
@@ -241,7 +234,7 @@ async fn plan_with(
         let until = us - i64::from(target.exclusive);
         let stop = first_commit_after(repository, incarnation, &archived, &planned, until).await;
         resolved = RestoreTarget {
-            point: RestorePoint::Lsn(stop.map_err(|error| error.to_string())?),
+            point: RestorePoint::Lsn(stop?),
             exclusive: true,
             backup: Some(planned.backup.clone()),
             timeline: Some(planned.timeline),
@@ -255,7 +248,7 @@ async fn plan_with(
     let planned = PlannedRestore {
         backup: entry.id.clone(),
         bytes,
-        recovery_plan: serde_json::to_string(&recovery_plan).map_err(|error| error.to_string())?,
+        recovery_plan: serde_json::to_string(&recovery_plan).map_err(RestoreError::EncodePlan)?,
         settings: settings(target, &planned, &archived),
         description: lines,
     };
@@ -531,18 +524,18 @@ async fn preflight(
     let plan = archive
         .plan_in_place(system_id, None, target)
         .await
-        .map_err(|why| {
+        .map_err(|error| {
             precondition_error(
                 "no-plan",
-                why,
+                error.to_string(),
                 "Check \"pgctl backup list\" and \"pgctl wal holes\".",
             )
         })?;
     if check_space {
-        archive.check_free_space(&plan).map_err(|why| {
+        archive.check_free_space(&plan).map_err(|error| {
             precondition_error(
                 "no-room",
-                why,
+                error.to_string(),
                 "Free disk space, or choose another node with --node.",
             )
         })?;

@@ -1,6 +1,8 @@
 //! Restores a backup for a standby that has no data directory.
 
 use crate::Archive;
+use crate::error::FileError;
+use crate::restore::error::RestoreError;
 use agent_core::cluster::RestoreTarget;
 use agent_core::decide::node::RestorableBackup;
 use agent_core::pg::SystemId;
@@ -23,10 +25,9 @@ impl Archive {
         &self,
         system_id: SystemId,
         major: u32,
-    ) -> Result<Option<BackupMetadata>, String> {
+    ) -> Result<Option<BackupMetadata>, Error> {
         let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
-        let (usable, last_error) = self.repository_set.usable(&incarnation).await;
-        let mut last_error = last_error.map(|error| error.to_string());
+        let (usable, mut last_error) = self.repository_set.usable(&incarnation).await;
         for opened in usable {
             match newest_complete_in(&opened.plain, &incarnation, major).await {
                 Ok(Some(entry)) => return Ok(Some(entry)),
@@ -42,7 +43,7 @@ impl Archive {
         system_id: SystemId,
         id: &str,
         target: RestoreDestination,
-    ) -> Result<(), String> {
+    ) -> Result<(), RestoreError> {
         let RestoreDestination {
             target_dir: into,
             create_tablespace_dir: place_tablespace,
@@ -51,14 +52,9 @@ impl Archive {
         let seed = previous.map(|(data_dir, suffix)| Seed { data_dir, suffix });
         let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
         let (usable, last_error) = self.repository_set.usable(&incarnation).await;
-        let mut last_error = last_error.map_or_else(
-            || "backup not found in any repository".to_owned(),
-            |error| error.to_string(),
-        );
+        let mut last_error = last_error.map_or(RestoreError::BackupNotFound, RestoreError::Repository);
         for opened in usable {
-            let entries = backups(&opened.plain, &incarnation)
-                .await
-                .map_err(|error| error.to_string())?;
+            let entries = backups(&opened.plain, &incarnation).await?;
             let Some(entry) = entries.into_iter().find(|entry| entry.id == id) else {
                 continue;
             };
@@ -82,12 +78,12 @@ impl Archive {
                 }
                 Err(error) => {
                     tracing::warn!(backup = id, %error, "could not restore backup; trying the next repository");
-                    last_error = error.to_string();
                     // The partially restored files may be the cause, so the next attempt starts with an empty
                     // directory.
                     if matches!(error, Error::Refused { .. } | Error::File { .. }) {
-                        clear_directory(&into).map_err(|error| format!("{}: {error}", into.display()))?;
+                        clear_directory(&into).map_err(FileError::at(&into))?;
                     }
+                    last_error = error.into();
                 }
             }
         }
@@ -140,13 +136,13 @@ fn clear_directory(directory: &std::path::Path) -> std::io::Result<()> {
 fn map_tablespaces(
     entry: &BackupMetadata,
     place_tablespace: &TablespaceDirFactory,
-) -> Result<Vec<TablespaceMapping>, String> {
+) -> Result<Vec<TablespaceMapping>, RestoreError> {
     let tablespaces = entry.tablespaces.iter();
     let placed = tablespaces.map(|tablespace| {
         Ok(TablespaceMapping {
             oid: tablespace.oid,
             from: tablespace.location.clone(),
-            to: place_tablespace(&tablespace.location)?,
+            to: place_tablespace(&tablespace.location).map_err(RestoreError::TablespaceDir)?,
             bytes: tablespace.bytes,
         })
     });
@@ -165,27 +161,20 @@ async fn newest_complete_in(
     repository: &Repository,
     incarnation: &IncarnationKey,
     major: u32,
-) -> Result<Option<BackupMetadata>, String> {
-    let entries = backups(repository, incarnation)
-        .await
-        .map_err(|error| error.to_string())?;
+) -> Result<Option<BackupMetadata>, Error> {
+    let entries = backups(repository, incarnation).await?;
     let is_eligible = |entry: &&BackupMetadata| can_seed_standby(entry, &entries, major);
     let mut candidates: Vec<&BackupMetadata> = entries.iter().rev().filter(is_eligible).collect();
     let Some(newest) = candidates.first() else {
         return Ok(None);
     };
-    let failed = |error: repository::Error| error.to_string();
-    let mut archived = inventory_for(repository, incarnation, newest)
-        .await
-        .map_err(failed)?;
+
+    let mut archived = inventory_for(repository, incarnation, newest).await?;
     let timeline = archived.newest_timeline();
     candidates.sort_by_key(|entry| timeline.is_some_and(|newest| !entry.can_reach(&archived, newest)));
     for entry in candidates {
         if !entry.missing_wal(&archived).is_empty() {
-            archived
-                .add_segments_of(repository, incarnation, entry)
-                .await
-                .map_err(failed)?;
+            archived.add_segments_of(repository, incarnation, entry).await?;
         }
         if entry.missing_wal(&archived).is_empty() {
             return Ok(Some(entry.clone()));
@@ -204,7 +193,7 @@ impl Restores for Archive {
             let newest = self
                 .newest_complete(system_id, major)
                 .await
-                .map_err(PortError::retry)?;
+                .map_err(RestoreError::Repository)?;
             Ok(newest.map(|entry| RestorableBackup {
                 id: entry.id.clone(),
                 timeline: entry.timeline,
@@ -225,7 +214,7 @@ impl Restores for Archive {
         async move {
             self.restore_backup(system_id, &id, target)
                 .await
-                .map_err(PortError::retry)
+                .map_err(PortError::from)
         }
         .boxed()
     }
@@ -240,18 +229,11 @@ impl Restores for Archive {
             target,
             microseconds: 0,
         };
-        async move {
-            Ok(self
-                .plan_in_place(system_id, Some(major), &target)
-                .await
-                .map_err(PortError::retry)?
-                .planned)
-        }
-        .boxed()
+        async move { Ok(self.plan_in_place(system_id, Some(major), &target).await?.planned) }.boxed()
     }
 
     fn set_recovery_plan(&self, order: Option<ActiveRecoveryPlan>) -> Result<(), PortError> {
-        self.recover_in_place(order).map_err(PortError::retry)
+        self.recover_in_place(order).map_err(PortError::from)
     }
 }
 

@@ -3,6 +3,20 @@
 use agent_ports::WalCommands;
 use std::path::{Path, PathBuf};
 
+/// Why a program that is installed with the agent was not found.
+#[derive(Debug, thiserror::Error)]
+pub enum ProgramError {
+    /// The agent's own executable, whose directory holds the program, is unknown.
+    #[error("could not locate the agent executable: {0}")]
+    NoAgentPath(#[source] std::io::Error),
+    /// The program is not in that directory.
+    #[error(
+        "executable \"{program}\" is required for {purpose} but does not exist; install it in the same \
+         directory as pgctl-agent"
+    )]
+    Missing { program: PathBuf, purpose: &'static str },
+}
+
 /// Returns the path of the socket for `pgctl-wal`. It is in the server's socket directory, which the server's user can
 /// access.
 #[must_use]
@@ -14,7 +28,7 @@ pub fn socket_path(socket_dir: &Path, port: u16) -> PathBuf {
 ///
 /// # Errors
 /// Fails if `pgctl-wal` is missing, because no WAL could be archived.
-pub fn wal_commands(socket: &Path) -> Result<WalCommands, String> {
+pub fn wal_commands(socket: &Path) -> Result<WalCommands, ProgramError> {
     let helper = installed_program("pgctl-wal", "WAL archiving")?;
     let command = |arguments: &str| format!("{} {} {arguments}", quoted(&helper), quoted(socket));
     Ok(WalCommands {
@@ -26,16 +40,11 @@ pub fn wal_commands(socket: &Path) -> Result<WalCommands, String> {
 }
 
 /// The path of a program that is installed with the agent.
-pub(crate) fn installed_program(name: &str, purpose: &str) -> Result<PathBuf, String> {
-    let agent_path =
-        std::env::current_exe().map_err(|error| format!("could not locate the agent executable: {error}"))?;
+pub(crate) fn installed_program(name: &str, purpose: &'static str) -> Result<PathBuf, ProgramError> {
+    let agent_path = std::env::current_exe().map_err(ProgramError::NoAgentPath)?;
     let program = agent_path.with_file_name(name);
     if !program.is_file() {
-        return Err(format!(
-            "executable \"{}\" is required for {purpose} but does not exist; install it in the same \
-             directory as pgctl-agent",
-            program.display()
-        ));
+        return Err(ProgramError::Missing { program, purpose });
     }
     Ok(program)
 }

@@ -93,9 +93,9 @@ const REMEDY: &str = "see \"Rejected WAL files\" in docs/repository-maintenance.
 pub(crate) enum PushError {
     #[error(transparent)]
     Repository(#[from] Error),
-    /// The content does not match the name. The text names the file and the mismatch.
+    /// The content does not match the name. The source names the file and the mismatch.
     #[error("{0}, and not every repository has an intact copy; {REMEDY}")]
-    Rejected(String),
+    Rejected(#[source] Arc<Error>),
     #[error("invalid WAL file name \"{0}\"; {REMEDY}")]
     InvalidName(String),
     #[error("could not read WAL file \"{name}\": {error}; {REMEDY}")]

@@ -4,6 +4,7 @@
 //! to the cluster, recorded in the repositories once they are reachable, and followed by a full backup.
 
 use crate::Archive;
+use crate::error::{FileError, OpenError};
 use agent_core::cluster::{Command, JobCommand, JobKind};
 use agent_core::time::WallTime;
 use agent_ports::Consensus;
@@ -29,21 +30,33 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The segments that this node has discarded and that are not yet recorded in every repository.
 pub(crate) struct DiscardList {
     path: PathBuf,
-    state: Mutex<ListState>,
+    /// `None` while the file cannot be read. No segment is discarded meanwhile.
+    names: Mutex<Option<Vec<String>>>,
 }
 
-#[derive(Default)]
-struct ListState {
-    names: Vec<String>,
-    /// The error from reading the file. No segment is discarded while it is set.
-    read_error: Option<String>,
+/// Why discarded WAL or a damaged list could not be reported. Every attempt is repeated after `RETRY_INTERVAL`.
+#[derive(Debug, thiserror::Error)]
+enum ReportError {
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    #[error(transparent)]
+    Repository(#[from] repository::Error),
+    #[error("could not request a full backup")]
+    BackupNotRequested,
+    #[error("could not record the cluster event")]
+    EventNotRecorded,
+    #[error(transparent)]
+    RenameDamagedList(FileError),
+    #[error(transparent)]
+    UpdateList(std::io::Error),
 }
 
 impl DiscardList {
     pub(crate) fn open(state_dir: &Path) -> DiscardList {
         let path = state_dir.join(LIST_FILE);
-        let state = Mutex::new(load(&path));
-        DiscardList { path, state }
+        // An unreadable file is read again, and its error reported, at each use.
+        let names = Mutex::new(load(&path).ok());
+        DiscardList { path, names }
     }
 
     /// Durably adds `name` to the list. The segment may be discarded only after this succeeds.
@@ -56,17 +69,14 @@ impl DiscardList {
     }
 
     /// Returns the listed segments, or the error from reading the list.
-    fn names(&self) -> Result<Vec<String>, String> {
-        self.read(&mut self.lock_state())
+    fn names(&self) -> Result<Vec<String>, FileError> {
+        self.read(&mut self.lock_names())
     }
 
-    fn read(&self, state: &mut ListState) -> Result<Vec<String>, String> {
-        if state.read_error.is_some() {
-            *state = load(&self.path);
-        }
-        match &state.read_error {
-            Some(why) => Err(why.clone()),
-            None => Ok(state.names.clone()),
+    fn read(&self, cached: &mut Option<Vec<String>>) -> Result<Vec<String>, FileError> {
+        match cached {
+            Some(names) => Ok(names.clone()),
+            None => Ok(cached.insert(load(&self.path)?).clone()),
         }
     }
 
@@ -84,31 +94,28 @@ impl DiscardList {
         self.change(|names| names.retain(|name| !recorded.contains(name)))
     }
 
-    fn lock_state(&self) -> MutexGuard<'_, ListState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_names(&self) -> MutexGuard<'_, Option<Vec<String>>> {
+        self.names.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn change(&self, change: impl FnOnce(&mut Vec<String>)) -> std::io::Result<()> {
-        let mut state = self.lock_state();
-        let mut changed = self.read(&mut state).map_err(std::io::Error::other)?;
+        let mut cached = self.lock_names();
+        let mut changed = self.read(&mut cached).map_err(std::io::Error::other)?;
         change(&mut changed);
         let text = checksummed::encode(&serde_json::to_string(&changed)?);
         durable::replace(&self.path, text.as_bytes())?;
-        state.names = changed;
+        *cached = Some(changed);
         Ok(())
     }
 }
 
 /// Reads the list. A damaged file is renamed, so that it is neither mistaken for an empty list nor overwritten.
-fn load(path: &Path) -> ListState {
-    let read_error = |error: std::io::Error| ListState {
-        read_error: Some(format!("{}: {error}", path.display())),
-        ..ListState::default()
-    };
+fn load(path: &Path) -> Result<Vec<String>, FileError> {
+    let failed = FileError::at(path);
     let bytes = match std::fs::read(path) {
         Ok(bytes) => bytes,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return ListState::default(),
-        Err(error) => return read_error(error),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(failed(error)),
     };
     let names = match checksummed::decode(&bytes) {
         Checksummed::Valid(text) => serde_json::from_str(text).ok(),
@@ -116,16 +123,10 @@ fn load(path: &Path) -> ListState {
         Checksummed::Plain(bytes) => serde_json::from_slice(bytes).ok(),
         Checksummed::Damaged => None,
     };
-    match names {
-        Some(names) => ListState {
-            names,
-            read_error: None,
-        },
-        None => match set_aside(path, DAMAGED_FILE) {
-            Ok(()) => ListState::default(),
-            Err(error) => read_error(error),
-        },
+    if names.is_none() {
+        set_aside(path, DAMAGED_FILE).map_err(failed)?;
     }
+    Ok(names.unwrap_or_default())
 }
 
 fn set_aside(path: &Path, name: &str) -> std::io::Result<()> {
@@ -152,13 +153,13 @@ pub(crate) async fn run(archive: Weak<Archive>, consensus: Arc<dyn Consensus>) {
                     && let Err(error) = record_in_repositories(&archive, &consensus, names).await
                 {
                     tracing::warn!(
-                        error,
+                        %error,
                         "could not record discarded WAL in every repository; retrying"
                     );
                 }
             }
             Err(error) => tracing::error!(
-                error,
+                %error,
                 "could not read the list of discarded WAL segments; wal_queue_max_bytes is not enforced \
                  until it is readable, so monitor free disk space in pg_wal"
             ),
@@ -166,7 +167,7 @@ pub(crate) async fn run(archive: Weak<Archive>, consensus: Arc<dyn Consensus>) {
         if let Some(path) = archive.pusher.discard_list().damaged()
             && let Err(error) = report_damaged_list(&archive, &consensus, &path).await
         {
-            tracing::error!(error, "list of discarded WAL segments is damaged");
+            tracing::error!(%error, "list of discarded WAL segments is damaged");
         }
         drop(archive);
         tokio::time::sleep(RETRY_INTERVAL).await;
@@ -199,7 +200,7 @@ async fn report_damaged_list(
     archive: &Archive,
     consensus: &Arc<dyn Consensus>,
     path: &Path,
-) -> Result<(), String> {
+) -> Result<(), ReportError> {
     let why = format!(
         "{}: list of discarded WAL segments \"{}\" is damaged, so the WAL archive may have unrecorded gaps; \
          see \"pgctl wal holes\"",
@@ -207,7 +208,7 @@ async fn report_damaged_list(
         path.with_file_name(REPORTED_FILE).display()
     );
     if !request_full_backup(consensus, why.clone()).await {
-        return Err("could not request a full backup".to_owned());
+        return Err(ReportError::BackupNotRequested);
     }
     let recorded = propose(consensus, |at| Command::Note {
         kind: "wal-given-up".to_owned(),
@@ -215,10 +216,12 @@ async fn report_damaged_list(
         at,
     });
     if !recorded.await {
-        return Err("could not record the cluster event".to_owned());
+        return Err(ReportError::EventNotRecorded);
     }
     let reported = archive.pusher.discard_list().mark_damage_reported();
-    reported.map_err(|error| format!("{}: {error}", path.display()))
+    reported
+        .map_err(FileError::at(path))
+        .map_err(ReportError::RenameDamagedList)
 }
 
 /// Records the discarded segments in every repository that lacks them, requests a full backup, and removes them from
@@ -227,13 +230,11 @@ async fn record_in_repositories(
     archive: &Archive,
     consensus: &Arc<dyn Consensus>,
     names: Vec<String>,
-) -> Result<(), String> {
+) -> Result<(), ReportError> {
     let (incarnation, repositories) = archive.all_repositories().await?;
     let mut missing = 0;
     for repository in &repositories {
-        let segments = still_missing(repository, &incarnation, &names)
-            .await
-            .map_err(|error| error.to_string())?;
+        let segments = still_missing(repository, &incarnation, &names).await?;
         if segments.is_empty() {
             continue;
         }
@@ -244,9 +245,7 @@ async fn record_in_repositories(
             at_ms: now_ms(),
             why: "unarchived WAL exceeded wal_queue_max_bytes".to_owned(),
         };
-        record_discarded_wal(repository, &incarnation, &record)
-            .await
-            .map_err(|error| error.to_string())?;
+        record_discarded_wal(repository, &incarnation, &record).await?;
     }
     if missing > 0 {
         let why = format!(
@@ -254,11 +253,11 @@ async fn record_in_repositories(
             archive.config.node
         );
         if !request_full_backup(consensus, why).await {
-            return Err("could not request a full backup".to_owned());
+            return Err(ReportError::BackupNotRequested);
         }
     }
     let removed = archive.pusher.discard_list().remove(&names);
-    removed.map_err(|error| error.to_string())
+    removed.map_err(ReportError::UpdateList)
 }
 
 /// Requests a full backup as a scheduled job, so that the cluster chooses a node and retries on another if that one
@@ -323,7 +322,7 @@ mod tests {
             list.add("b")
                 .expect("adding should work after the damaged list is set aside");
             let again = DiscardList::open(dir.path());
-            assert_eq!(again.names(), Ok(vec!["b".to_owned()]), "{damage:?}");
+            assert_eq!(again.names().expect("read the list"), ["b"], "{damage:?}");
             assert_eq!(
                 again.damaged(),
                 Some(kept.clone()),
@@ -345,7 +344,7 @@ mod tests {
         let list = DiscardList::open(dir.path());
         list.add("b").expect("update the list");
         let names = DiscardList::open(dir.path()).names();
-        assert_eq!(names, Ok(vec!["a".to_owned(), "b".to_owned()]));
+        assert_eq!(names.expect("read the list"), ["a", "b"]);
         let other = tempfile::tempdir().expect("a folder");
         std::fs::create_dir(other.path().join(LIST_FILE)).expect("create a directory in place of the file");
         let list = DiscardList::open(other.path());

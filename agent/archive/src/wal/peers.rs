@@ -21,6 +21,23 @@ const FAILURE_BACKOFF: Duration = Duration::from_secs(10);
 /// The maximum file size accepted, which is the largest possible segment size.
 const LENGTH_MAX: u64 = 1 << 30;
 
+/// Why a peer did not deliver a file.
+#[derive(Debug, thiserror::Error)]
+enum PeerError {
+    #[error(transparent)]
+    InvalidAddress(#[from] tonic::transport::Error),
+    #[error("{}", .0.message())]
+    Request(#[from] tonic::Status),
+    #[error("request timed out")]
+    Timeout,
+    #[error("WAL file from peer exceeds {}", Size(LENGTH_MAX))]
+    TooLarge,
+    #[error(transparent)]
+    InvalidContent(#[from] repository::Error),
+    #[error("WAL file \"{0}\" was damaged in transit")]
+    Damaged(WalName),
+}
+
 /// Connections to the agents of the other nodes.
 pub(crate) struct Peers {
     connector: Connector,
@@ -53,7 +70,7 @@ impl Peers {
                 Ok(Ok(Some(content))) => return Some(content),
                 Ok(Ok(None)) => {}
                 Ok(Err(why)) => self.record_failure(peer, &why),
-                Err(_) => self.record_failure(peer, "request timed out"),
+                Err(_) => self.record_failure(peer, &PeerError::Timeout),
             }
         }
         None
@@ -76,13 +93,12 @@ impl Peers {
         cluster_id: &str,
         name: WalName,
         system_id: SystemId,
-    ) -> Result<Option<Vec<u8>>, String> {
+    ) -> Result<Option<Vec<u8>>, PeerError> {
         let channel = self.channel(peer)?;
         let request = FetchWalRequest {
             cluster_id: cluster_id.to_owned(),
             name: name.to_string(),
         };
-        let to_message = |status: tonic::Status| status.message().to_owned();
         let mut chunks = match ArchiveClient::new(channel).fetch_wal(request).await {
             Ok(reply) => reply.into_inner(),
             // The peer lacks the file, runs an older version, or does not archive.
@@ -94,32 +110,31 @@ impl Peers {
             {
                 return Ok(None);
             }
-            Err(status) => return Err(to_message(status)),
+            Err(status) => return Err(status.into()),
         };
         let (mut content, mut hash) = (Vec::new(), String::new());
-        while let Some(chunk) = chunks.message().await.map_err(to_message)? {
+        while let Some(chunk) = chunks.message().await? {
             if content.len() as u64 + chunk.content.len() as u64 > LENGTH_MAX {
-                return Err(format!("WAL file from peer exceeds {}", Size(LENGTH_MAX)));
+                return Err(PeerError::TooLarge);
             }
             content.extend_from_slice(&chunk.content);
             if !chunk.hash.is_empty() {
                 hash = chunk.hash;
             }
         }
-        let file =
-            WalFileContent::check(name, system_id, content.clone()).map_err(|error| error.to_string())?;
+        let file = WalFileContent::check(name, system_id, content.clone())?;
         if file.hash() != hash {
-            return Err(format!("WAL file \"{name}\" was damaged in transit"));
+            return Err(PeerError::Damaged(name));
         }
         Ok(Some(content))
     }
 
-    fn channel(&self, peer: &str) -> Result<Channel, String> {
+    fn channel(&self, peer: &str) -> Result<Channel, PeerError> {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(channel) = channels.get(peer) {
             return Ok(channel.clone());
         }
-        let endpoint = Endpoint::from_shared(format!("http://{peer}")).map_err(|error| error.to_string())?;
+        let endpoint = Endpoint::from_shared(format!("http://{peer}"))?;
         let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT);
         let channel = self.connector.connect_lazy(&endpoint);
         channels.insert(peer.to_owned(), channel.clone());
@@ -133,8 +148,8 @@ impl Peers {
             .is_some_and(|since| since.elapsed() < FAILURE_BACKOFF)
     }
 
-    fn record_failure(&self, peer: &str, why: &str) {
-        tracing::debug!(peer, why, "could not fetch WAL from peer");
+    fn record_failure(&self, peer: &str, why: &PeerError) {
+        tracing::debug!(peer, %why, "could not fetch WAL from peer");
         let mut failed_at = self.failed_at.lock().unwrap_or_else(PoisonError::into_inner);
         failed_at.insert(peer.to_owned(), Instant::now());
     }

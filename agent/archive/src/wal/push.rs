@@ -370,7 +370,7 @@ impl Pusher {
                     error,
                 })?;
             let file = WalFileContent::check(name, system_id, content)
-                .map_err(|error| PushError::Rejected(error.to_string()))?;
+                .map_err(|error| PushError::Rejected(Arc::new(error)))?;
             Ok::<_, PushError>((file.damage(), file))
         });
         let (damage, file) = reading.await.map_err(|_| PushError::Interrupted)??;

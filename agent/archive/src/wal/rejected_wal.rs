@@ -11,13 +11,14 @@ use repository::{
 };
 use std::io::Read;
 use std::path::Path;
+use std::sync::Arc;
 
 impl Pusher {
     /// Succeeds if the server may recycle the file. Otherwise returns `rejection` or the error of a repository.
     pub(crate) async fn resolve_rejected(
         &self,
         name: WalName,
-        rejection: &str,
+        rejection: &Arc<Error>,
     ) -> Result<PutOutcome, PushError> {
         let (system_id, _) = self.source.identity().ok_or(PushError::NoIdentity)?;
         let segment_bytes = self.source.segment_bytes().ok_or(PushError::NoIdentity)?;
@@ -68,7 +69,7 @@ impl Pusher {
         }
         for repository in &repositories {
             if is_needed && !has_intact_copy(repository, &incarnation, system_id, name).await? {
-                return Err(PushError::Rejected(rejection.to_owned()));
+                return Err(PushError::Rejected(Arc::clone(rejection)));
             }
         }
         let source = WalSource {
@@ -83,7 +84,7 @@ impl Pusher {
             key = Some(repository.quarantine_wal(name, content.clone(), &source).await?);
         }
         let Some(key) = key else {
-            return Err(PushError::Rejected(rejection.to_owned()));
+            return Err(PushError::Rejected(Arc::clone(rejection)));
         };
         let why = match is_needed {
             true => "every repository has an intact copy",

@@ -5,6 +5,7 @@ use crate::restore::recovery_wal::RecoveryWalSource;
 use crate::wal::fetch::{FetchError, Fetcher};
 use crate::wal::push::Pusher;
 use repository::WalName;
+use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -106,18 +107,18 @@ async fn handle_connection(
             Err(error) => error.to_string(),
         },
         Some((verb @ ("get" | "follow"), name)) => {
-            let reply = |error: Arc<FetchError>| error.to_string();
+            let erase = |error: Arc<FetchError>| error as Arc<dyn Error + Send + Sync>;
             let outcome = match WalName::parse(name) {
                 None => Ok(None),
                 Some(name) => match recovering.fetch(name).await {
-                    Some(from_plan) => from_plan,
-                    None if verb == "get" => fetcher.fetch_for_rewind(name).await.map_err(reply),
-                    None => fetcher.fetch_for_standby(name).await.map_err(reply),
+                    Some(from_plan) => from_plan.map_err(|error| error as Arc<dyn Error + Send + Sync>),
+                    None if verb == "get" => fetcher.fetch_for_rewind(name).await.map_err(erase),
+                    None => fetcher.fetch_for_standby(name).await.map_err(erase),
                 },
             };
             match outcome {
                 Ok(None) => "absent".to_owned(),
-                Err(error) => error,
+                Err(error) => error.to_string(),
                 Ok(Some(content)) => {
                     let head = format!("content {}\n", content.len());
                     writer.write_all(head.as_bytes()).await?;

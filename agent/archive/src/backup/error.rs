@@ -1,0 +1,68 @@
+//! The errors of a base backup. A failed backup is never repeated on this node: the coordinator schedules the next
+//! attempt of a scheduled one, whatever the cause.
+
+use agent_core::cluster::Rejected;
+use agent_ports::PortError;
+
+/// Why a base backup failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BackupError {
+    #[error(transparent)]
+    Busy(#[from] Busy),
+    #[error(transparent)]
+    Server(#[from] PortError),
+    #[error(transparent)]
+    Repository(#[from] repository::Error),
+    /// The job is no longer assigned to this node.
+    #[error(transparent)]
+    ClaimLost(Rejected),
+    #[error(
+        "the server sent an invalid \"global/pg_control\"; check that node's disk, and repeat the backup"
+    )]
+    InvalidControlFile,
+    /// WAL that the backup needs will never be archived.
+    #[error(
+        "backup \"{backup}\" can never be restored: {why}; {}",
+        if *.scheduled { "a new backup will be taken automatically" } else { "take a new backup" }
+    )]
+    WalLost {
+        backup: String,
+        why: String,
+        scheduled: bool,
+    },
+    /// WAL that the backup needs is missing, and archiving has stalled.
+    #[error(
+        "backup data is stored, but required WAL segments {first} to {last} are not archived in repository \
+         \"{repository}\". The backup becomes complete when they are archived. See \"pgctl wal status\"."
+    )]
+    WalNotArchived {
+        repository: String,
+        first: String,
+        last: String,
+    },
+}
+
+/// The error for starting a backup while the backup `id` is running.
+#[derive(Debug, thiserror::Error)]
+#[error("backup \"{id}\" is already running on this node")]
+pub(crate) struct Busy {
+    pub id: String,
+}
+
+/// Why the primary did not switch to a new WAL segment.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SwitchWalError {
+    #[error(transparent)]
+    Server(#[from] PortError),
+    #[error("there is no primary")]
+    NoPrimary,
+    #[error(transparent)]
+    InvalidAddress(tonic::transport::Error),
+    #[error("{primary}: {source}")]
+    Connect {
+        primary: String,
+        source: tonic::transport::Error,
+    },
+    #[error("{}", .0.message())]
+    Request(#[source] tonic::Status),
+}

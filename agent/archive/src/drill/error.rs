@@ -1,0 +1,78 @@
+//! The errors of a restore drill. Their messages become part of the drill's result.
+
+use crate::error::FileError;
+use crate::wal::command::ProgramError;
+use agent_core::pg::Lsn;
+use agent_core::units::Size;
+use pg_temp_server::TempServerError;
+use std::io;
+use std::path::PathBuf;
+
+/// Why a drill failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DrillError {
+    #[error("this node has no data directory yet")]
+    NoDataDirectory,
+    #[error("no repository is available")]
+    NoRepository,
+    #[error("the repository is no longer configured")]
+    RepositoryRemoved,
+    #[error(transparent)]
+    Repository(#[from] repository::Error),
+    #[error(transparent)]
+    Plan(#[from] repository::PlanError),
+    #[error("there is no complete backup")]
+    NoCompleteBackup,
+    #[error("the backup in the restore plan does not exist")]
+    BackupMissing,
+    #[error("a parent of the incremental backup is missing")]
+    ParentMissing,
+    #[error(transparent)]
+    Tablespace(#[from] repository::TablespaceError),
+    #[error("not enough free disk space on the volume of \"{dir}\": {needed} required, {free} available")]
+    NoSpace { dir: PathBuf, needed: Size, free: Size },
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error(transparent)]
+    NoPgctl(#[from] ProgramError),
+    #[error(transparent)]
+    TempServer(#[from] TempServerError),
+    /// A program that checks the restored data could not be run.
+    #[error(transparent)]
+    Process(io::Error),
+    /// A program that checks the restored data reported an error.
+    #[error("{program}: {}", .output.trim())]
+    Check { program: &'static str, output: String },
+    #[error(transparent)]
+    Query(#[from] QueryError),
+    #[error("drill_sql: {0}")]
+    DrillSql(#[source] QueryError),
+    #[error("invalid LSN {0:?}")]
+    InvalidLsn(String),
+    #[error("recovery ended at {reached}, before the required LSN {expected}")]
+    EndedEarly { reached: Lsn, expected: Lsn },
+    #[error(
+        "the restored database has no record of epoch {epoch}, written before {lsn}; its latest epoch is {found}"
+    )]
+    EpochMissing { epoch: u64, lsn: Lsn, found: u64 },
+}
+
+/// Why a query on the temporary server failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum QueryError {
+    #[error(transparent)]
+    Connect(Box<pg_client::Error>),
+    #[error("{}", full_message(.0))]
+    Sql(#[from] tokio_postgres::Error),
+    #[error("query timed out: {query}")]
+    Timeout { query: String },
+    #[error("query returned no rows: {query}")]
+    NoRows { query: String },
+}
+
+/// Returns the server's error message, which the library's `Display` omits.
+fn full_message(error: &tokio_postgres::Error) -> String {
+    error
+        .as_db_error()
+        .map_or_else(|| error.to_string(), ToString::to_string)
+}

@@ -1,0 +1,53 @@
+//! The error of a logical dump.
+
+use crate::error::{FileError, OpenError};
+use agent_core::units::Size;
+use agent_ports::PortError;
+use std::io;
+use std::path::PathBuf;
+use std::process::ExitStatus;
+
+/// Why a dump failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DumpError {
+    /// Names the database, or `globals`, whose dump failed.
+    #[error("{label}: {source}")]
+    Database { label: String, source: Box<DumpError> },
+    #[error(transparent)]
+    Server(#[from] PortError),
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    #[error(transparent)]
+    Repository(#[from] repository::Error),
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// A client program could not be started, read from or waited for.
+    #[error(transparent)]
+    Process(#[from] io::Error),
+    #[error("could not capture the output of the dump program")]
+    NoOutput,
+    /// `pg_dump` or `pg_dumpall` failed.
+    #[error("{status}: {}", .stderr.trim())]
+    Program { status: ExitStatus, stderr: String },
+    #[error("psql: {}", .output.trim())]
+    Psql { output: String },
+    /// `psql` printed something other than the size of the database.
+    #[error("{}", .output.trim())]
+    InvalidSize { output: String },
+    #[error(
+        "could not list databases: psql is not installed with the PostgreSQL binaries; specify the \
+             databases to dump"
+    )]
+    NoPsqlForList,
+    #[error("psql is not installed with the PostgreSQL binaries; retry with --jobs 1")]
+    NoPsqlForSize,
+    #[error("another parallel dump is running on this node; wait for it to finish")]
+    Busy,
+    #[error(
+        "not enough free disk space for a parallel dump on the volume of \"{dir}\": {needed} required, {free} \
+         available; retry with --jobs 1, which needs no local space"
+    )]
+    NoSpace { dir: PathBuf, needed: Size, free: Size },
+    #[error("dump canceled because the volume of \"{dir}\" is almost full; retry with --jobs 1")]
+    AlmostFull { dir: PathBuf },
+}
