@@ -74,7 +74,7 @@ impl World {
     pub fn can_recover_without(&self, without: &[usize]) -> bool {
         let state = self.raft.newest();
         let remaining: Vec<(usize, Data)> = (0..self.nodes.len())
-            .filter(|node| !without.contains(node))
+            .filter(|node| !without.contains(node) && self.kept_off != Some(*node))
             .filter_map(|node| Some((node, self.usable_data(node)?)))
             .collect();
         // A node with less WAL than at a later grant has lost some of what it acknowledged.

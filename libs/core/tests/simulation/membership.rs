@@ -59,8 +59,6 @@ struct Case {
 
 struct Run {
     world: World,
-    /// The node that is powered off.
-    failed: Option<usize>,
     removed: u64,
     /// The number of removals that were refused.
     refused: u64,
@@ -85,7 +83,6 @@ impl Case {
         let verbose = std::env::var("PGCTL_SIM_CASE").is_ok_and(|case| case == name);
         let mut run = Run {
             world: World::with_plan(plan, Rng::new(seed), None, verbose),
-            failed: None,
             removed: 0,
             refused: 0,
         };
@@ -106,7 +103,7 @@ impl Case {
             }
             run.expect_commits();
         }
-        if let Some(node) = run.failed.take() {
+        if let Some(node) = run.world.kept_off.take() {
             run.world.start_agent(node);
         }
         run.expect_healthy();
@@ -209,7 +206,7 @@ impl Run {
             .find(|node| (state.holder == Some(**node)) == primary);
         let node = index(*node.expect("the cluster has a primary and other members"));
         self.power_off(node);
-        self.failed = Some(node);
+        self.world.kept_off = Some(node);
         self.expect_commits();
     }
 
@@ -237,7 +234,7 @@ impl Run {
             Change::RemoveOldest => running.next(),
             Change::RemoveNewest => running.next_back(),
             Change::RemoveRaftLeader => running.find(|node| self.world.raft.leader == Some(index(*node))),
-            Change::RemoveFailed => self.failed.map(id),
+            Change::RemoveFailed => self.world.kept_off.map(id),
             Change::AddData | Change::AddWitness => None,
         }
     }
@@ -255,7 +252,7 @@ impl Run {
 
     /// Removes `node` as an operator would. With `crashes`, the primary's agent crashes after the vote is revoked.
     fn remove(&mut self, node: NodeId, crashes: bool, deletes_early: bool) {
-        if self.failed != Some(index(node)) {
+        if self.world.kept_off != Some(index(node)) {
             self.set_maintenance(node, true);
             self.expect("a synchronous set without the node", |run| {
                 let rules = &run.world.raft.newest().sync;
@@ -271,7 +268,7 @@ impl Run {
         }
         if is_removed {
             self.removed += 1;
-            self.failed.take_if(|failed| *failed == index(node));
+            self.world.kept_off.take_if(|failed| *failed == index(node));
             self.power_off(index(node));
         } else {
             self.refused += 1;

@@ -61,6 +61,8 @@ pub struct World {
     pub coverage: Coverage,
     /// The fault phase is over.
     pub healed: bool,
+    /// A node that the test keeps powered off, so that the cluster must recover without its data.
+    pub kept_off: Option<usize>,
     pub final_check: FinalCheck,
     /// The deadline by which the cluster must converge.
     pub convergence_deadline: Time,
@@ -154,6 +156,7 @@ impl World {
             scenario: None,
             coverage: Coverage::default(),
             healed: false,
+            kept_off: None,
             final_check: FinalCheck::Pending,
             convergence_deadline: 0,
             done: false,
