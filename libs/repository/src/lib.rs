@@ -48,7 +48,8 @@ mod wal;
 
 pub use adoption::{adopt, reinitialize};
 pub use backup::backup_metadata::{
-    BackupMetadata, BlockIndexInfo, Part, backups, chain, complete_backups, manifest_of, readable_backups,
+    BackupMetadata, BlockIndexInfo, Part, Tablespace, backups, chain, complete_backups, manifest_of,
+    readable_backups,
 };
 pub use backup::blocks::{InterruptedBackup, Seed, find_interrupted};
 pub use backup::control_file::ControlCheck;
@@ -71,17 +72,17 @@ pub use format::rekey::{Rekeyed, rekey, rekey_only};
 pub use inspect::{IncarnationSummary, ObjectTotals, RepositorySummary, inspect};
 pub use owner::{Owner, claim, foreign_owner, owner, take_over};
 pub use repository::Repository;
-pub use restore::abandoned::{Ambiguous, TimelineNote};
 pub use restore::delta_restore::is_interrupted;
 pub use restore::recovery::{ForkSegment, RecoveryPlan};
 pub use restore::recovery_setup::RecoverySetup;
 pub use restore::restore_estimate::{DrillSpeed, EstimatedTimes, RestoreEstimate, latest_drill_speed};
 pub use restore::restore_plan::{PlanError, RecoveryTarget, RestorePlan, RestoreRequest, plan};
 pub use restore::tablespaces::{
-    FileSystemSpace, Tablespace, TablespaceMapping, TablespaceRemap, check as check_places, map_tablespaces,
+    FileSystemSpace, TablespaceMapping, TablespaceRemap, check as check_places, map_tablespaces,
     required_space, restored_sizes,
 };
 pub use restore::target_search::{check_commit_after_target, plan_with_wal_search};
+pub use restore::timeline_choice::{Ambiguous, TimelineNote};
 pub use restore::{Destination, RestoreStats, restore, restore_delta, restore_into};
 pub use retention::expiry::{
     AuxiliaryKind, DeferredDeletion, DeletionSummary, ExpiringBackup, ExpiringItem, ExpiryReport,

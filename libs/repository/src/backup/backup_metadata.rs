@@ -3,11 +3,11 @@
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::restore::tablespaces::Tablespace;
 use crate::wal::inventory::{Inventory, SegmentRange, WalGap};
 use agent_core::pg::{Lsn, SystemId, TimelineId};
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
 
 /// The metadata of a base backup. It is written last, so a backup without metadata is unfinished.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -154,6 +154,16 @@ pub async fn manifest_of(repository: &Repository, backup: &BackupMetadata) -> Re
         return Err(repository.damaged(&key, "manifest does not match the backup metadata"));
     }
     Ok(manifest)
+}
+
+/// An external tablespace of a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tablespace {
+    pub oid: u32,
+    /// The location on the source server.
+    pub location: PathBuf,
+    /// The total size of its files in the backup's archive.
+    pub bytes: u64,
 }
 
 impl BackupMetadata {

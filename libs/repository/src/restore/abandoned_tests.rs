@@ -1,10 +1,10 @@
 //! Tests restore planning for targets in abandoned timelines, after two in-place restores and after failovers.
 
 use crate::backup::backup_metadata::tests::entry;
-use crate::restore::abandoned::{Ambiguous, TimelineNote};
 use crate::restore::restore_plan::{PlanError, RecoveryTarget, RestorePlan, RestoreRequest};
 use crate::restore::target_search::plan_reading;
 use crate::restore::target_search::tests::{commit, restore_point};
+use crate::restore::timeline_choice::{Ambiguous, TimelineNote};
 use crate::wal::inventory::Inventory;
 use crate::wal::wal_name::Segment;
 use crate::wal::wal_records::tests::{SEGMENT, wal};

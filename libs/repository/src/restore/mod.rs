@@ -14,6 +14,7 @@ pub(super) mod tablespaces;
 #[cfg(test)]
 mod tablespaces_tests;
 pub(super) mod target_search;
+pub(super) mod timeline_choice;
 pub(super) mod write_thread;
 
 use crate::backup::backup_metadata::{BackupMetadata, combined_hash};

@@ -2,8 +2,7 @@
 //! Planning performs no I/O.
 
 use crate::backup::backup_metadata::{BackupMetadata, chain, complete_backups};
-use crate::restore::abandoned::{Ambiguous, TimelineNote};
-use crate::restore::target_search::TargetLocation;
+use crate::restore::timeline_choice::{Ambiguous, TimelineNote};
 use crate::timestamp::show_briefly;
 use crate::wal::inventory::{Inventory, SegmentRange, WalGap};
 use agent_core::pg::{Lsn, TimelineId};
@@ -40,6 +39,15 @@ pub struct RestoreRequest<'a> {
     pub target: &'a RecoveryTarget,
     pub backup: Option<&'a str>,
     pub timeline: Option<TimelineId>,
+}
+
+/// The timeline and position at which a recovery ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TargetLocation {
+    pub timeline: TimelineId,
+    /// The latest record at which recovery stops. `None` if the target does not precede a timeline switch, or is not
+    /// archived.
+    pub at: Option<Lsn>,
 }
 
 /// The backup, timeline and WAL that a restore will use.

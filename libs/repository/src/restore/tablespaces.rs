@@ -1,9 +1,9 @@
 //! Tablespaces outside the data directory: records their locations in a backup, and maps, checks and links them in a
 //! restore.
 
-use crate::backup::backup_metadata::BackupMetadata;
+use crate::backup::backup_metadata::{BackupMetadata, Tablespace};
 use crate::error::{ArchiveError, FileError, RemapError, TablespaceError};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -19,16 +19,6 @@ const MAX_LOCATION_BYTES: usize = 99;
 /// may exist in an otherwise empty tablespace location.
 const SET_ASIDE_INFIXES: [&str; 2] = [".before-restore-", ".diverged-"];
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
-
-/// An external tablespace of a backup.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tablespace {
-    pub oid: u32,
-    /// The location on the source server.
-    pub location: PathBuf,
-    /// The total size of its files in the backup's archive.
-    pub bytes: u64,
-}
 
 /// A `--tablespace-map` argument: `OLD=NEW`, where OLD is the original location or the OID. A `=` in a path is written
 /// `\=`.

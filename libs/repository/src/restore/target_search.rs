@@ -9,14 +9,15 @@ use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::restore::abandoned::{TimelineNote, check_timeline};
+use crate::restore::abandoned::check_timeline;
 use crate::restore::restore_plan::{
-    PlanError, RecoveryTarget, RestorePlan, RestoreRequest, plan_with_location,
+    PlanError, RecoveryTarget, RestorePlan, RestoreRequest, TargetLocation, plan_with_location,
 };
+use crate::restore::timeline_choice::TimelineNote;
 use crate::wal::inventory::{Inventory, SegmentRange};
 use crate::wal::wal_name::{Segment, WalName};
 use crate::wal::wal_records::{RecordReader, main_data, record_type, xid};
-use agent_core::pg::{Lsn, TimelineId};
+use agent_core::pg::Lsn;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, StreamExt};
 
@@ -35,15 +36,6 @@ const COMMIT_PREPARED: u8 = 0x30;
 const ABORT_PREPARED: u8 = 0x40;
 /// PostgreSQL's timestamp epoch, 2000-01-01, in Unix milliseconds.
 const POSTGRES_EPOCH_MS: i64 = 946_684_800_000;
-
-/// The timeline and position at which a recovery ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct TargetLocation {
-    pub timeline: TimelineId,
-    /// The latest record at which recovery stops. `None` if the target does not precede a timeline switch, or is not
-    /// archived.
-    pub at: Option<Lsn>,
-}
 
 /// Like `restore_plan::plan`, but first searches the archived WAL for the target if necessary. For a transaction or
 /// restore point, it may read all WAL since the oldest backup, newest first. Calls `progress` with the name of each
@@ -366,7 +358,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::backup::backup_metadata::tests::entry;
     use crate::wal::wal_records::tests::{SEGMENT, filler, record, wal};
-    use agent_core::pg::{TimelineHistory, TimelineSwitch};
+    use agent_core::pg::{TimelineHistory, TimelineId, TimelineSwitch};
     use std::collections::BTreeMap;
 
     const BYTES: u64 = SEGMENT as u64;
