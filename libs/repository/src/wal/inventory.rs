@@ -1,6 +1,5 @@
 //! The inventory of archived WAL: which segments exist, which are missing, and which belong to a timeline history.
 
-use crate::backup::backup_metadata::BackupMetadata;
 use crate::error::Error;
 use crate::format::envelope::HEADER_MAX;
 use crate::format::layout::IncarnationKey;
@@ -260,36 +259,6 @@ impl Inventory {
             .collect()
     }
 
-    /// [`Inventory::wal_gaps`] without the WAL that was written before archiving was enabled.
-    #[must_use]
-    pub fn reportable_gaps(&self, backups: &[BackupMetadata]) -> Vec<WalGap> {
-        let gaps = self.reportable_missing_ranges(backups.iter());
-        gaps.map(|gap| self.describe_gap(gap.timeline, gap.first, gap.last))
-            .collect()
-    }
-
-    /// Returns the unexpected missing ranges, except those before the oldest segment and backup. Timeline histories
-    /// also describe such WAL, but no restore can need it. Discarded WAL is always reported.
-    pub(crate) fn reportable_missing_ranges<'a>(
-        &self,
-        backups: impl Iterator<Item = &'a BackupMetadata>,
-    ) -> impl Iterator<Item = SegmentRange> {
-        let segments = self
-            .segments
-            .values()
-            .filter_map(|numbers| numbers.first().copied());
-        let oldest = segments
-            .chain(backups.map(|backup| self.segment_number(backup.start)))
-            .min();
-        self.unexpected_missing_ranges().into_iter().filter(move |gap| {
-            oldest.is_some_and(|oldest| gap.last >= oldest)
-                || self
-                    .describe_gap(gap.timeline, gap.first, gap.last)
-                    .given_up
-                    .is_some()
-        })
-    }
-
     /// Like [`Inventory::wal_gaps`], as ranges of segment numbers.
     pub(crate) fn unexpected_missing_ranges(&self) -> Vec<SegmentRange> {
         let mut unexpected = Vec::new();
@@ -349,7 +318,7 @@ impl Inventory {
         gaps
     }
 
-    fn describe_gap(&self, timeline: TimelineId, first: u64, last: u64) -> WalGap {
+    pub(super) fn describe_gap(&self, timeline: TimelineId, first: u64, last: u64) -> WalGap {
         let written = |number: Option<u64>| self.written_ms.get(&(timeline, number?)).copied();
         WalGap {
             timeline,

@@ -1,0 +1,36 @@
+//! Selects the gaps in the archived WAL that an operator needs to know about.
+
+use crate::backup::backup_metadata::BackupMetadata;
+use crate::wal::inventory::{Inventory, SegmentRange, WalGap};
+
+impl Inventory {
+    /// [`Inventory::wal_gaps`] without the WAL that was written before archiving was enabled.
+    #[must_use]
+    pub fn reportable_gaps(&self, backups: &[BackupMetadata]) -> Vec<WalGap> {
+        let gaps = self.reportable_missing_ranges(backups.iter());
+        gaps.map(|gap| self.describe_gap(gap.timeline, gap.first, gap.last))
+            .collect()
+    }
+
+    /// Returns the unexpected missing ranges, except those before the oldest segment and backup. Timeline histories
+    /// also describe such WAL, but no restore can need it. Discarded WAL is always reported.
+    pub(crate) fn reportable_missing_ranges<'a>(
+        &self,
+        backups: impl Iterator<Item = &'a BackupMetadata>,
+    ) -> impl Iterator<Item = SegmentRange> {
+        let segments = self
+            .segments
+            .values()
+            .filter_map(|numbers| numbers.first().copied());
+        let oldest = segments
+            .chain(backups.map(|backup| self.segment_number(backup.start)))
+            .min();
+        self.unexpected_missing_ranges().into_iter().filter(move |gap| {
+            oldest.is_some_and(|oldest| gap.last >= oldest)
+                || self
+                    .describe_gap(gap.timeline, gap.first, gap.last)
+                    .given_up
+                    .is_some()
+        })
+    }
+}
