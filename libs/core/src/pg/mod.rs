@@ -7,6 +7,7 @@ pub mod page;
 mod position;
 pub mod relation_file;
 mod server_log;
+pub mod tar_header;
 mod timeline;
 mod wal_end;
 

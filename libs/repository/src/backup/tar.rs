@@ -2,9 +2,7 @@
 
 use crate::error::ArchiveError;
 use crate::store::WRITE_MAX;
-
-/// The size of a header, and the alignment of file content.
-const BLOCK_BYTES: usize = 512;
+use agent_core::pg::tar_header::{self, BLOCK_BYTES, TarHeader};
 
 /// A file, directory or link in the archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,9 +66,9 @@ impl TarParser {
                 self.header.extend_from_slice(&bytes[..needed]);
                 visitor.framing(&bytes[..needed]);
                 bytes = &bytes[needed..];
-                if self.header.len() == BLOCK_BYTES {
-                    let header = std::mem::take(&mut self.header);
-                    self.process_header(&header, visitor)?;
+                if let Ok(block) = self.header.as_slice().try_into() {
+                    self.header.clear();
+                    self.process_header(&TarHeader(block), visitor)?;
                 }
             }
         }
@@ -91,8 +89,8 @@ impl TarParser {
         Ok(())
     }
 
-    fn process_header(&mut self, header: &[u8], visitor: &mut impl Visitor) -> Result<(), ArchiveError> {
-        if header.iter().all(|byte| *byte == 0) {
+    fn process_header(&mut self, header: &TarHeader, visitor: &mut impl Visitor) -> Result<(), ArchiveError> {
+        if header.is_end_marker() {
             self.ended = true;
             return Ok(());
         }
@@ -121,18 +119,12 @@ fn clamp_len(remaining: u64, available: usize) -> usize {
     usize::try_from(remaining).unwrap_or(usize::MAX).min(available)
 }
 
-fn parse_header(header: &[u8]) -> Result<Entry, ArchiveError> {
-    let sum: u64 = header
-        .iter()
-        .enumerate()
-        .map(|(at, byte)| if (148..156).contains(&at) { b' ' } else { *byte })
-        .map(u64::from)
-        .sum();
-    if parse_number(&header[148..156]) != Some(sum) {
+fn parse_header(header: &TarHeader) -> Result<Entry, ArchiveError> {
+    if !header.has_valid_checksum() {
         return Err(ArchiveError::HeaderChecksum);
     }
-    let name = parse_text(&header[..100])?;
-    let prefix = parse_text(&header[345..500])?;
+    let name = parse_text(header.name())?;
+    let prefix = parse_text(header.prefix())?;
     let path = if prefix.is_empty() {
         name
     } else {
@@ -143,12 +135,12 @@ fn parse_header(header: &[u8]) -> Result<Entry, ArchiveError> {
         field,
         path: path.clone(),
     };
-    let mode = parse_number(&header[100..108]).ok_or_else(|| invalid("mode"))?;
-    let bytes = parse_number(&header[124..136]).ok_or_else(|| invalid("size"))?;
-    let kind = match header[156] {
-        b'0' | 0 => EntryKind::File,
-        b'5' => EntryKind::Directory,
-        b'2' => EntryKind::Link(parse_text(&header[157..257])?),
+    let mode = header.mode().ok_or_else(|| invalid("mode"))?;
+    let bytes = header.size().ok_or_else(|| invalid("size"))?;
+    let kind = match header.type_flag() {
+        tar_header::FILE | 0 => EntryKind::File,
+        tar_header::DIRECTORY => EntryKind::Directory,
+        tar_header::LINK => EntryKind::Link(parse_text(header.link_target())?),
         other => {
             return Err(ArchiveError::UnsupportedType {
                 path,
@@ -177,26 +169,9 @@ pub(crate) fn sanitize_path(path: &str) -> Result<String, ArchiveError> {
 }
 
 fn parse_text(field: &[u8]) -> Result<String, ArchiveError> {
-    let end = field.iter().position(|byte| *byte == 0).unwrap_or(field.len());
-    std::str::from_utf8(&field[..end])
+    std::str::from_utf8(field)
         .map(str::to_owned)
         .map_err(|_| ArchiveError::NameEncoding)
-}
-
-/// Parses a numeric field: octal digits, or a binary number if the highest bit is set.
-fn parse_number(field: &[u8]) -> Option<u64> {
-    if field[0] & 0x80 != 0 {
-        let (first, rest) = field.split_first()?;
-        return rest.iter().try_fold(u64::from(first & 0x7f), |number, byte| {
-            Some(number.checked_mul(256)? + u64::from(*byte))
-        });
-    }
-    let digits = std::str::from_utf8(field).ok()?;
-    let digits = digits.trim_matches(['\0', ' ']);
-    if digits.is_empty() {
-        return Some(0);
-    }
-    u64::from_str_radix(digits, 8).ok()
 }
 
 #[cfg(test)]
@@ -213,17 +188,9 @@ pub(crate) mod tests {
     }
 
     fn encode_entry(path: &str, kind: u8, to: &str, content: &[u8]) -> Vec<u8> {
-        let mut header = vec![0; BLOCK_BYTES];
-        header[157..157 + to.len()].copy_from_slice(to.as_bytes());
-        header[..path.len()].copy_from_slice(path.as_bytes());
-        header[100..108].copy_from_slice(b"0000600\0");
-        let size = format!("{:011o}\0", content.len());
-        header[124..136].copy_from_slice(size.as_bytes());
-        header[156] = kind;
-        header[148..156].fill(b' ');
-        let sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
-        header[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
-        let mut encoded = [&header, content].concat();
+        let mut header = TarHeader::new(path, kind, content.len() as u64).expect("the name should fit");
+        header.set_link_target(to).expect("the target should fit");
+        let mut encoded = [&header.0, content].concat();
         encoded.resize(encoded.len().next_multiple_of(BLOCK_BYTES), 0);
         encoded
     }

@@ -4,6 +4,7 @@ use crate::backup::tar::{Entry, EntryKind, TarParser, Visitor};
 use crate::dump::{Dump, DumpWriter, read_dump};
 use crate::error::{ArchiveError, Error, FileError, Refusal};
 use crate::repository::Repository;
+use agent_core::pg::tar_header::{self, BLOCK_BYTES, TarHeader};
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -11,7 +12,6 @@ use std::path::{Path, PathBuf};
 
 /// The size of the read buffer.
 const READ_BYTES: usize = 256 << 10;
-const TAR_BLOCK: u64 = 512;
 
 /// Writes the files in `dir` to a dump. Calls `progress` with the number of bytes written so far.
 ///
@@ -35,10 +35,12 @@ pub async fn write_directory_dump(
             .file_name()
             .and_then(|name| name.to_str())
             .unwrap_or_default();
-        if !metadata.is_file() || name.is_empty() || name.len() >= 100 {
-            return Err(Error::refused(path.display(), Refusal::UnexpectedDumpFile));
+        let unexpected = || Error::refused(path.display(), Refusal::UnexpectedDumpFile);
+        if !metadata.is_file() || name.is_empty() {
+            return Err(unexpected());
         }
-        writer.write(&tar_header(name, metadata.len())).await?;
+        let header = TarHeader::new(name, tar_header::FILE, metadata.len()).map_err(|_| unexpected())?;
+        writer.write(&header.0).await?;
         let mut remaining = metadata.len();
         while remaining > 0 {
             let length = file.read(&mut buffer).map_err(Error::file("read", &path))?;
@@ -50,10 +52,10 @@ pub async fn write_directory_dump(
             done += length as u64;
             progress(done);
         }
-        let padding = metadata.len().next_multiple_of(TAR_BLOCK) - metadata.len();
-        writer.write(&[0; TAR_BLOCK as usize][..padding as usize]).await?;
+        let padding = metadata.len().next_multiple_of(BLOCK_BYTES as u64) - metadata.len();
+        writer.write(&[0; BLOCK_BYTES][..padding as usize]).await?;
     }
-    writer.write(&[0; 2 * TAR_BLOCK as usize]).await
+    writer.write(&[0; 2 * BLOCK_BYTES]).await
 }
 
 /// Extracts a directory-format dump into the empty directory `into`. Each part is verified before it is used.
@@ -109,31 +111,6 @@ impl Visitor for FileExtractor {
         self.file = None;
         Ok(())
     }
-}
-
-/// Builds the tar header of a regular file.
-fn tar_header(name: &str, bytes: u64) -> [u8; TAR_BLOCK as usize] {
-    let mut header = [0; TAR_BLOCK as usize];
-    let mut put = |at: usize, text: &[u8]| header[at..at + text.len()].copy_from_slice(text);
-    put(0, name.as_bytes());
-    put(100, b"0000600\0");
-    put(108, b"0000000\0");
-    put(116, b"0000000\0");
-    let octal = format!("{bytes:011o}\0");
-    if octal.len() == 12 {
-        put(124, octal.as_bytes());
-    } else {
-        // Sizes from 8 GiB up use the binary encoding, which the highest bit marks.
-        put(124, &[0x80, 0, 0, 0]);
-        put(128, &bytes.to_be_bytes());
-    }
-    put(136, b"00000000000\0");
-    put(148, b"        ");
-    put(156, b"0");
-    put(257, b"ustar\x0000");
-    let sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
-    header[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
-    header
 }
 
 #[cfg(test)]
@@ -222,9 +199,10 @@ mod tests {
             }
         }
         for bytes in [1, (8 << 30) - 1, 8 << 30, 1 << 45] {
+            let header = TarHeader::new("3001.dat", tar_header::FILE, bytes).expect("the name should fit");
             let mut seen = EntryRecorder(Vec::new());
             TarParser::default()
-                .feed(&tar_header("3001.dat", bytes), &mut seen)
+                .feed(&header.0, &mut seen)
                 .expect("parse the header");
             assert_eq!(seen.0, [("3001.dat".to_owned(), bytes)]);
         }
