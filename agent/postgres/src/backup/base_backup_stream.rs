@@ -20,8 +20,39 @@ const MAX_MESSAGE_BYTES: usize = 64 << 20;
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// The SQLSTATE `data_corrupted`, which the server reports for checksum failures.
-const DATA_CORRUPTED: &[u8] = b"XX001";
+const DATA_CORRUPTED: &str = "XX001";
 const MAX_WARNINGS: usize = 100;
+
+/// Why a base backup could not be read from the server.
+#[derive(Debug, thiserror::Error)]
+enum StreamError {
+    #[error("connection to the server's socket timed out")]
+    ConnectTimeout,
+    #[error("could not connect to socket {0}")]
+    Connect(#[source] pg_client::ConnectError),
+    #[error("a message is too long")]
+    MessageTooLong,
+    #[error(transparent)]
+    Send(std::io::Error),
+    #[error("lost the connection to the server: {0}")]
+    ConnectionLost(#[source] std::io::Error),
+    #[error("{message}")]
+    Server { sqlstate: String, message: String },
+    #[error("unexpected message type {kind:?} from the server")]
+    UnexpectedMessage { kind: char },
+    #[error("unexpected message type \"{}\"", .kind.map(String::from).unwrap_or_default())]
+    UnexpectedCopyData { kind: Option<char> },
+    #[error("unexpected archive {name:?} from the server")]
+    UnexpectedArchive { name: String },
+    #[error("could not parse the server's tablespace list")]
+    InvalidTablespaceList,
+    #[error("the server sent no data")]
+    NoData,
+    #[error(transparent)]
+    Merge(#[from] super::merged_archive::MergeError),
+    #[error("the reader closed the backup stream")]
+    ReaderClosed,
+}
 
 /// The options of a `BASE_BACKUP` command.
 pub struct BaseBackupOptions {
@@ -46,7 +77,7 @@ impl BaseBackupOptions {
 pub struct BaseBackupStream<K> {
     chunks: mpsc::Receiver<Vec<u8>>,
     /// The task that reads from the server. `None` once its result was taken.
-    task: Option<JoinHandle<Result<Vec<String>, String>>>,
+    task: Option<JoinHandle<Result<Vec<String>, StreamError>>>,
     checksum_failures: Vec<String>,
     /// A value that must live as long as the backup, such as a session.
     _resource: K,
@@ -95,7 +126,7 @@ impl<K: Send> ArchiveStream for BaseBackupStream<K> {
 }
 
 /// Runs the backup and sends the merged archive to `sender`. Returns the checksum failures.
-async fn copy(options: BaseBackupOptions, sender: mpsc::Sender<Vec<u8>>) -> Result<Vec<String>, String> {
+async fn copy(options: BaseBackupOptions, sender: mpsc::Sender<Vec<u8>>) -> Result<Vec<String>, StreamError> {
     let mut server = ReplicationConnection::connect(options.target.clone()).await?;
     server.query(&options.command()).await?;
     let mut merger = Merger::default();
@@ -104,8 +135,10 @@ async fn copy(options: BaseBackupOptions, sender: mpsc::Sender<Vec<u8>>) -> Resu
     loop {
         let kind = match server.next().await {
             // The server reports checksum failures after it has sent the complete backup.
-            Err(why) if complete && field(&server.body, b'C') == Some(DATA_CORRUPTED) => {
-                server.warnings.extend(server.warnings.is_empty().then_some(why));
+            Err(StreamError::Server { sqlstate, message }) if complete && sqlstate == DATA_CORRUPTED => {
+                server
+                    .warnings
+                    .extend(server.warnings.is_empty().then_some(message));
                 return Ok(server.warnings);
             }
             kind => kind?,
@@ -124,12 +157,8 @@ async fn copy(options: BaseBackupOptions, sender: mpsc::Sender<Vec<u8>>) -> Resu
                 // A progress report.
                 Some((b'p', _)) => {}
                 other => {
-                    return Err(format!(
-                        "unexpected message type \"{}\"",
-                        other
-                            .map(|(kind, _)| char::from(*kind).to_string())
-                            .unwrap_or_default()
-                    ));
+                    let kind = other.map(|(kind, _)| char::from(*kind));
+                    return Err(StreamError::UnexpectedCopyData { kind });
                 }
             },
             b'c' => {
@@ -137,41 +166,42 @@ async fn copy(options: BaseBackupOptions, sender: mpsc::Sender<Vec<u8>>) -> Resu
                 complete = true;
             }
             b'Z' if complete => return Ok(Vec::new()),
-            b'Z' => return Err("the server sent no data".to_owned()),
+            b'Z' => return Err(StreamError::NoData),
             // RowDescription, CommandComplete and CopyOutResponse need no action.
             b'T' | b'C' | b'H' => {}
-            other => return Err(unexpected_message(other)),
+            other => {
+                return Err(StreamError::UnexpectedMessage {
+                    kind: char::from(other),
+                });
+            }
         }
         let min_bytes = if complete { 1 } else { CHUNK_BYTES };
         if merger.buffered_len() >= min_bytes && sender.send(merger.take()).await.is_err() {
-            return Err("the reader closed the backup stream".to_owned());
+            return Err(StreamError::ReaderClosed);
         }
     }
 }
 
-fn unexpected_message(kind: u8) -> String {
-    format!("unexpected message type {:?} from the server", char::from(kind))
-}
-
 /// Parses a row of the server's tablespace list. Returns `None` for the data directory, and for rows of other results.
-fn parse_tablespace_row(row: &[u8]) -> Result<Option<(u32, String)>, String> {
-    let parse_error = || "could not parse the server's tablespace list".to_owned();
-    let mut rest = row.get(2..).ok_or_else(parse_error)?;
+fn parse_tablespace_row(row: &[u8]) -> Result<Option<(u32, String)>, StreamError> {
+    let mut rest = row.get(2..).ok_or(StreamError::InvalidTablespaceList)?;
     let columns = u16::from_be_bytes([row[0], row[1]]);
     let mut values = Vec::new();
     for _ in 0..columns {
-        let (length, after) = rest.split_first_chunk::<4>().ok_or_else(parse_error)?;
+        let (length, after) = rest
+            .split_first_chunk::<4>()
+            .ok_or(StreamError::InvalidTablespaceList)?;
         // -1 is NULL.
         let length = usize::try_from(i32::from_be_bytes(*length)).ok();
         let (value, after) = after
             .split_at_checked(length.unwrap_or(0))
-            .ok_or_else(parse_error)?;
+            .ok_or(StreamError::InvalidTablespaceList)?;
         values.push(length.map(|_| String::from_utf8_lossy(value).into_owned()));
         rest = after;
     }
     match values.as_slice() {
         [Some(oid), Some(location), _] => {
-            let oid = oid.parse().map_err(|_| parse_error())?;
+            let oid = oid.parse().map_err(|_| StreamError::InvalidTablespaceList)?;
             Ok(Some((oid, location.clone())))
         }
         _ => Ok(None),
@@ -179,13 +209,15 @@ fn parse_tablespace_row(row: &[u8]) -> Result<Option<(u32, String)>, String> {
 }
 
 /// Returns the tablespace OID for an archive named `OID.tar`, or `None` for `base.tar`.
-fn parse_archive_name(names: &[u8]) -> Result<Option<u32>, String> {
+fn parse_archive_name(names: &[u8]) -> Result<Option<u32>, StreamError> {
     let name = names.split(|byte| *byte == 0).next().unwrap_or_default();
     let name = String::from_utf8_lossy(name);
     match name.strip_suffix(".tar") {
         Some("base") => Ok(None),
         Some(oid) if oid.parse::<u32>().is_ok() => Ok(oid.parse().ok()),
-        _ => Err(format!("unexpected archive {name:?} from the server")),
+        _ => Err(StreamError::UnexpectedArchive {
+            name: name.into_owned(),
+        }),
     }
 }
 
@@ -198,14 +230,14 @@ struct ReplicationConnection {
 }
 
 impl ReplicationConnection {
-    async fn connect(target: Target) -> Result<ReplicationConnection, String> {
+    async fn connect(target: Target) -> Result<ReplicationConnection, StreamError> {
         let target = target
             .with("replication", "true")
             .with("application_name", "pgctl-backup");
         let connection = tokio::time::timeout(CONNECT_TIMEOUT, target.connect())
             .await
-            .map_err(|_| "connection to the server's socket timed out".to_owned())?
-            .map_err(|error| format!("could not connect to socket {error}"))?;
+            .map_err(|_| StreamError::ConnectTimeout)?
+            .map_err(StreamError::Connect)?;
         Ok(ReplicationConnection {
             stream: BufReader::with_capacity(CHUNK_BYTES, connection.into_stream()),
             body: Vec::new(),
@@ -213,33 +245,41 @@ impl ReplicationConnection {
         })
     }
 
-    async fn query(&mut self, text: &str) -> Result<(), String> {
+    async fn query(&mut self, text: &str) -> Result<(), StreamError> {
         self.send(b'Q', &[text.as_bytes(), &[0]].concat()).await
     }
 
-    async fn send(&mut self, kind: u8, body: &[u8]) -> Result<(), String> {
-        let length = i32::try_from(body.len() + 4).map_err(|_| "a message is too long".to_owned())?;
+    async fn send(&mut self, kind: u8, body: &[u8]) -> Result<(), StreamError> {
+        let length = i32::try_from(body.len() + 4).map_err(|_| StreamError::MessageTooLong)?;
         let mut message = vec![kind];
         message.extend_from_slice(&length.to_be_bytes());
         message.extend_from_slice(body);
         let sent = self.stream.get_mut().write_all(&message).await;
-        sent.map_err(|error| error.to_string())
+        sent.map_err(StreamError::Send)
     }
 
     /// Reads the next message and returns its type. Skips notices and parameter status messages.
-    async fn next(&mut self) -> Result<u8, String> {
-        let lost = |error: std::io::Error| format!("lost the connection to the server: {error}");
+    async fn next(&mut self) -> Result<u8, StreamError> {
+        let lost = StreamError::ConnectionLost;
         loop {
             let kind = self.stream.read_u8().await.map_err(lost)?;
             let length = self.stream.read_u32().await.map_err(lost)?;
             let length = usize::try_from(length).unwrap_or(usize::MAX).saturating_sub(4);
             if length > MAX_MESSAGE_BYTES {
-                return Err(unexpected_message(kind));
+                return Err(StreamError::UnexpectedMessage {
+                    kind: char::from(kind),
+                });
             }
             self.body.resize(length, 0);
             self.stream.read_exact(&mut self.body).await.map_err(lost)?;
             match kind {
-                b'E' => return Err(error_message(&self.body)),
+                b'E' => {
+                    let sqlstate = field(&self.body, b'C').unwrap_or_default();
+                    return Err(StreamError::Server {
+                        sqlstate: String::from_utf8_lossy(sqlstate).into_owned(),
+                        message: error_message(&self.body),
+                    });
+                }
                 b'N' => {
                     let notice = error_message(&self.body);
                     tracing::info!(said = notice, "received a server notice during the base backup");
@@ -291,16 +331,16 @@ mod tests {
 
     #[test]
     fn distinguishes_tablespace_rows_from_others() {
-        let parse = |values: &[Option<&str>]| parse_tablespace_row(&row(values));
+        let parse = |values: &[Option<&str>]| parse_tablespace_row(&row(values)).ok();
         let fast = Some((16_384, "/srv/fast".to_owned()));
-        assert_eq!(parse(&[Some("16384"), Some("/srv/fast"), None]), Ok(fast));
-        assert_eq!(parse(&[None, None, Some("1")]), Ok(None), "the data directory");
+        assert_eq!(parse(&[Some("16384"), Some("/srv/fast"), None]), Some(fast));
+        assert_eq!(parse(&[None, None, Some("1")]), Some(None), "the data directory");
         assert_eq!(
             parse(&[Some("0/2000028"), Some("1")]),
-            Ok(None),
+            Some(None),
             "the start position"
         );
-        assert!(parse(&[Some("x"), Some("/a"), None]).is_err());
+        assert!(parse(&[Some("x"), Some("/a"), None]).is_none());
         let complete = row(&[Some("16384"), Some("/srv/fast"), None]);
         for length in 0..complete.len() {
             assert!(
@@ -312,8 +352,11 @@ mod tests {
 
     #[test]
     fn parses_archive_names() {
-        assert_eq!(parse_archive_name(b"base.tar\0\0"), Ok(None));
-        assert_eq!(parse_archive_name(b"16384.tar\0/srv/fast\0"), Ok(Some(16_384)));
+        assert_eq!(parse_archive_name(b"base.tar\0\0").ok(), Some(None));
+        assert_eq!(
+            parse_archive_name(b"16384.tar\0/srv/fast\0").ok(),
+            Some(Some(16_384))
+        );
         assert!(parse_archive_name(b"16384.tar.gz\0\0").is_err() && parse_archive_name(b"").is_err());
     }
 

@@ -15,6 +15,28 @@ const FILE: u8 = b'0';
 /// The tar type flag of a symbolic link.
 const LINK: u8 = b'2';
 
+/// Why the server's archives could not be merged.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum MergeError {
+    #[error(
+        "tablespace {oid} is an in-place tablespace ({location}), which PostgreSQL supports only for \
+         testing; drop it"
+    )]
+    InPlaceTablespace { oid: u32, location: String },
+    #[error("cannot back up the tablespace at \"{location}\": its path is longer than {NAME_MAX} bytes")]
+    LocationTooLong { location: String },
+    #[error("file name \"{name}\" is too long for a tar archive")]
+    NameTooLong { name: String },
+    #[error("file \"{name}\" has no valid size in the server's archive")]
+    InvalidSize { name: String },
+    #[error("the server's archive ends in the middle of a file")]
+    Truncated,
+    #[error("the server's archive has data after its end marker")]
+    DataAfterEnd,
+    #[error("the server sent no backup manifest")]
+    NoManifest,
+}
+
 /// Consumes the archives one after another. [`Merger::take`] returns the merged output.
 #[derive(Debug, Default)]
 pub(crate) struct Merger {
@@ -31,12 +53,12 @@ pub(crate) struct Merger {
 
 impl Merger {
     /// Writes the link for a tablespace.
-    pub(crate) fn add_tablespace(&mut self, oid: u32, location: &str) -> Result<(), String> {
+    pub(crate) fn add_tablespace(&mut self, oid: u32, location: &str) -> Result<(), MergeError> {
         if !location.starts_with('/') {
-            return Err(format!(
-                "tablespace {oid} is an in-place tablespace ({location}), which PostgreSQL supports \
-                 only for testing; drop it"
-            ));
+            return Err(MergeError::InPlaceTablespace {
+                oid,
+                location: location.to_owned(),
+            });
         }
         self.out
             .extend(header(&format!("pg_tblspc/{oid}"), LINK, location, 0)?);
@@ -44,22 +66,22 @@ impl Merger {
     }
 
     /// Starts the next archive: that of a tablespace or, with `None`, of the data directory.
-    pub(crate) fn begin(&mut self, tablespace: Option<u32>) -> Result<(), String> {
+    pub(crate) fn begin(&mut self, tablespace: Option<u32>) -> Result<(), MergeError> {
         self.check_at_boundary()?;
         self.prefix = tablespace.map_or(String::new(), |oid| format!("pg_tblspc/{oid}/"));
         self.ended = false;
         Ok(())
     }
 
-    fn check_at_boundary(&self) -> Result<(), String> {
+    fn check_at_boundary(&self) -> Result<(), MergeError> {
         match self.remaining > 0 || !self.header.is_empty() {
-            true => Err("the server's archive ends in the middle of a file".to_owned()),
+            true => Err(MergeError::Truncated),
             false => Ok(()),
         }
     }
 
     /// Consumes the next bytes of the current archive.
-    pub(crate) fn feed(&mut self, mut bytes: &[u8]) -> Result<(), String> {
+    pub(crate) fn feed(&mut self, mut bytes: &[u8]) -> Result<(), MergeError> {
         while !bytes.is_empty() {
             if self.remaining > 0 {
                 let count = usize::try_from(self.remaining)
@@ -81,21 +103,21 @@ impl Merger {
         Ok(())
     }
 
-    fn process_header(&mut self, mut header: Vec<u8>) -> Result<(), String> {
+    fn process_header(&mut self, mut header: Vec<u8>) -> Result<(), MergeError> {
         if header.iter().all(|byte| *byte == 0) {
             self.ended = true;
             return Ok(());
         }
         if self.ended {
-            return Err("the server's archive has data after its end marker".to_owned());
+            return Err(MergeError::DataAfterEnd);
         }
         let name = parse_text(&header[..100]);
         // The links to tablespaces were already written.
         if header[156] == LINK && name.trim_start_matches("./").starts_with("pg_tblspc/") {
             return Ok(());
         }
-        let bytes = parse_number(&header[124..136])
-            .ok_or_else(|| format!("file \"{name}\" has no valid size in the server's archive"))?;
+        let bytes =
+            parse_number(&header[124..136]).ok_or_else(|| MergeError::InvalidSize { name: name.clone() })?;
         self.remaining = bytes.next_multiple_of(BLOCK_SIZE as u64);
         if !self.prefix.is_empty() {
             put_name(&mut header, &format!("{}{name}", self.prefix))?;
@@ -111,10 +133,10 @@ impl Merger {
     }
 
     /// Appends the manifest and the end marker, after all input was consumed.
-    pub(crate) fn finish(&mut self) -> Result<(), String> {
+    pub(crate) fn finish(&mut self) -> Result<(), MergeError> {
         self.check_at_boundary()?;
         if self.manifest.is_empty() {
-            return Err("the server sent no backup manifest".to_owned());
+            return Err(MergeError::NoManifest);
         }
         let manifest = std::mem::take(&mut self.manifest);
         self.out
@@ -138,13 +160,13 @@ impl Merger {
 }
 
 /// Builds a ustar header. `kind` is the type flag, `target` is the target of a link, and `bytes` is the file size.
-fn header(name: &str, kind: u8, target: &str, bytes: u64) -> Result<Vec<u8>, String> {
+fn header(name: &str, kind: u8, target: &str, bytes: u64) -> Result<Vec<u8>, MergeError> {
     let mut header = vec![0; BLOCK_SIZE];
     put_name(&mut header, name)?;
     if target.len() > NAME_MAX {
-        return Err(format!(
-            "cannot back up the tablespace at \"{target}\": its path is longer than {NAME_MAX} bytes"
-        ));
+        return Err(MergeError::LocationTooLong {
+            location: target.to_owned(),
+        });
     }
     header[100..108].copy_from_slice(b"0000600\0");
     header[108..116].copy_from_slice(b"0000000\0");
@@ -158,9 +180,11 @@ fn header(name: &str, kind: u8, target: &str, bytes: u64) -> Result<Vec<u8>, Str
     Ok(header)
 }
 
-fn put_name(header: &mut [u8], name: &str) -> Result<(), String> {
+fn put_name(header: &mut [u8], name: &str) -> Result<(), MergeError> {
     if name.len() > NAME_MAX {
-        return Err(format!("file name \"{name}\" is too long for a tar archive"));
+        return Err(MergeError::NameTooLong {
+            name: name.to_owned(),
+        });
     }
     header[..100].fill(0);
     header[..name.len()].copy_from_slice(name.as_bytes());
@@ -276,14 +300,14 @@ mod tests {
         );
         let mut merger = Merger::default();
         merger.begin(None).expect("begins");
-        merger
-            .feed(&[vec![0; END_MARKER_BYTES], file].concat())
-            .expect_err("data after the end marker must be rejected");
+        let after_end = [vec![0; END_MARKER_BYTES], file].concat();
+        assert_eq!(merger.feed(&after_end), Err(MergeError::DataAfterEnd));
         let mut merger = Merger::default();
         merger.begin(Some(1)).expect("begins");
         let long = entry(&"x".repeat(NAME_MAX), FILE, "", b"");
-        merger
-            .feed(&long)
-            .expect_err("a name that is too long with its prefix must be rejected");
+        assert!(
+            matches!(merger.feed(&long), Err(MergeError::NameTooLong { .. })),
+            "a name that is too long with its prefix must be rejected"
+        );
     }
 }
