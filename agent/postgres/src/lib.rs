@@ -30,6 +30,7 @@ pub use config::{
 pub use configuration::check::rejected_settings;
 pub use configuration::conf_text::{quote_name, sql_literal, write_conninfo};
 pub use configuration::hba::{PREVIEW_MARK, UPGRADE_ROLE};
+pub use data_directory::directories::external_wal_dir;
 pub use data_directory::volumes::reject_empty_mount_point;
 pub use error::{PgError, ServerCause};
 pub use instance::Instance;
@@ -44,4 +45,4 @@ pub use sql::health_probe::{CommitProbe, ProbeOutcome, SessionProbe};
 pub use sql::roles::upgrade_role_sql;
 pub use sql::session::{NO_TIMEOUT, Session};
 pub use wal::wal_backlog::Backlog;
-pub use wal::wal_location::{external_wal_dir, recorded_wal_location};
+pub use wal::wal_location::recorded_wal_location;

@@ -2,7 +2,7 @@
 //!
 //! The files are stored next to the data directory, so that no copy, rewind or backup includes the private key.
 
-use crate::configuration::owned_settings::ManagedSetting;
+use crate::configuration::ManagedSetting;
 use crate::{Credentials, Instance, InstanceConfig, PgError, data_directory::durable_file};
 use agent_core::view::Upstream;
 use pg_client::tls::Tls;

@@ -1,12 +1,13 @@
 //! Writes the agent's include file, `pgctl.conf`, and keeps it as the last line of `postgresql.conf` so that its
 //! settings take precedence.
 
+use crate::configuration::ManagedSetting;
 use crate::configuration::certificates::remove_snakeoil;
 use crate::configuration::conf_text::{parse_setting, parse_settings, quote_setting};
 use crate::configuration::limits::lowered_limits;
 use crate::configuration::owned_settings::{
-    CLIENTS_PARAMETER, ManagedSetting, RESPECTED_PARAMETERS, clients_value, log_defaults,
-    logical_slot_feedback, managed_settings, passfile, same_value,
+    CLIENTS_PARAMETER, RESPECTED_PARAMETERS, clients_value, log_defaults, logical_slot_feedback,
+    managed_settings, passfile, same_value,
 };
 use crate::replication::logical_slots::any_logical;
 use crate::{

@@ -5,7 +5,7 @@
 
 use crate::configuration::conf::{CLIENTS_FILE, INCLUDE_FILE, SettingLine, setting_lines};
 use crate::configuration::conf_text::quote_setting;
-use crate::major_upgrade::inherit_config::{operator_files, write_operator_file};
+use crate::configuration::operator_files::{operator_files, write_operator_file};
 use crate::processes::proc_table::find_postmaster;
 use crate::{Instance, PgError, data_directory::durable_file};
 use std::collections::BTreeMap;

@@ -1,6 +1,7 @@
 //! The PostgreSQL settings that the agent manages, each with its reason. An operator's value for one of them has no
 //! effect.
 
+use crate::configuration::ManagedSetting;
 use crate::configuration::certificates::conninfo_pairs;
 use crate::configuration::conf_text::write_conninfo;
 use crate::configuration::limits::{MIN_WAL_SENDERS, lowered_limits};
@@ -9,14 +10,6 @@ use crate::data_directory::control_file::ControlData;
 use crate::{Credentials, InstanceConfig, ServerConf};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-
-/// A setting that the agent manages, and the reason.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ManagedSetting {
-    pub name: &'static str,
-    pub value: String,
-    pub why: &'static str,
-}
 
 /// Parameters whose user value the agent takes into account wherever it is set, including the files of an adopted
 /// server.

@@ -3,8 +3,9 @@
 //! The *control session* is the agent's persistent SQL connection to the server. See also "Reload confirmation" in
 //! `docs/safety.md`.
 
+use crate::configuration::ManagedSetting;
 use crate::configuration::conf_text::{quote_name, sql_literal};
-use crate::configuration::owned_settings::{CLIENTS_PARAMETER, ManagedSetting, same_value};
+use crate::configuration::owned_settings::{CLIENTS_PARAMETER, same_value};
 use crate::instance::ConfirmedConf;
 use crate::processes::postmaster::Postmaster;
 use crate::sql::session::Session;

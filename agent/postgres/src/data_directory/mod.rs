@@ -3,6 +3,7 @@
 pub(crate) mod control_file;
 pub(crate) mod data_dir;
 pub(crate) mod data_id;
+pub(crate) mod directories;
 pub(crate) mod durable_file;
 pub(crate) mod fork_point;
 pub(crate) mod initdb;

@@ -5,8 +5,8 @@ use crate::configuration::conf_text::quote_setting;
 use crate::configuration::node_files::Handle;
 use crate::data_directory::control_file::ControlData;
 use crate::data_directory::data_dir::inaccessible_ancestor;
+use crate::data_directory::directories::{unused_path, utc_stamp};
 use crate::data_directory::fork_point::fork_point;
-use crate::data_directory::set_aside::{unused_path, utc_stamp};
 use crate::processes::program::Program;
 use crate::server::lifecycle::{STANDBY_SIGNAL, records_shutdown};
 use crate::{

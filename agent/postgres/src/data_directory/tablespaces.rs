@@ -6,7 +6,7 @@
 //!
 //! Invariant: only directories that a data directory of this instance links to are renamed or removed.
 
-use crate::data_directory::set_aside::remove_tree;
+use crate::data_directory::directories::remove_tree;
 use crate::{Instance, PgError, data_directory::durable_file};
 use std::fs;
 use std::path::{Path, PathBuf};

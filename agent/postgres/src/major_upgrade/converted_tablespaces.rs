@@ -3,7 +3,7 @@
 //! The version directories of both major versions share each tablespace location. A copy that is converted next to its
 //! running server uses a subdirectory of each location until the conversion is complete.
 
-use crate::data_directory::set_aside::{remove_tree, unused_path};
+use crate::data_directory::directories::{remove_tree, unused_path};
 use crate::data_directory::tablespaces::{Tablespace, list_tablespaces, rename, version_dir, with_suffix};
 use crate::{Instance, PgError};
 use std::path::{Path, PathBuf};

@@ -4,7 +4,7 @@
 //! The successor is built next to its final path. The suffix of its name records the progress (`.making`, `.empty`,
 //! `.converting`, and `.whole` when complete), so that an agent can resume after a crash.
 
-use crate::data_directory::set_aside::remove_tree;
+use crate::data_directory::directories::remove_tree;
 use crate::processes::program::Program;
 use crate::{Instance, PgError, TreeKiller, data_directory::durable_file};
 use agent_core::cluster::TransferMode;

@@ -3,9 +3,9 @@
 
 use crate::configuration::conf_text::{quote_setting, sql_literal};
 use crate::configuration::external_config::{portable_settings, render_imported};
+use crate::configuration::operator_files::{operator_files, write_operator_file};
+use crate::data_directory::directories::remove_tree;
 use crate::data_directory::durable_file;
-use crate::data_directory::set_aside::remove_tree;
-use crate::major_upgrade::inherit_config::{operator_files, write_operator_file};
 use crate::processes::program::Program;
 use crate::{Instance, PgError, Successor, TreeKiller};
 use pg_temp_server::TempServer;

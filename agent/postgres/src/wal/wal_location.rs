@@ -3,14 +3,12 @@
 //! Operators move it there with a symbolic link in the data directory. Every new data directory needs such a link
 //! again, after a copy, a restore or `initdb`.
 
-use crate::data_directory::set_aside::{unused_path, utc_stamp};
+use crate::data_directory::directories::{WAL_DIR_PREFIX, unused_path, utc_stamp};
 use crate::{Instance, PgError, data_directory::durable_file};
 use std::path::{Path, PathBuf};
 
 /// The file in the agent's state directory that records the WAL location.
 const LOCATION_FILE: &str = "wal-place";
-/// The name prefix of the WAL directories that the agent creates. The creation time follows it.
-const WAL_DIR_PREFIX: &str = "pg_wal-";
 
 /// Returns the external WAL location that is recorded in `state_dir`, if any.
 #[must_use]
@@ -18,14 +16,6 @@ pub fn recorded_wal_location(state_dir: &Path) -> Option<PathBuf> {
     std::fs::read_to_string(state_dir.join(LOCATION_FILE))
         .ok()
         .map(PathBuf::from)
-}
-
-/// Returns the external WAL directory that the agent created for this data directory. The two must be removed together.
-#[must_use]
-pub fn external_wal_dir(data_dir: &Path) -> Option<PathBuf> {
-    let wal_path = std::fs::read_link(data_dir.join("pg_wal")).ok()?;
-    let is_managed = wal_path.file_name()?.to_str()?.starts_with(WAL_DIR_PREFIX);
-    is_managed.then_some(wal_path)
 }
 
 impl Instance {
