@@ -54,6 +54,10 @@ enum StreamError {
     ReaderClosed,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("base backup failed: {0}")]
+struct BackupFailed(#[source] StreamError);
+
 /// The options of a `BASE_BACKUP` command.
 pub struct BaseBackupOptions {
     /// The local server, over its socket.
@@ -114,8 +118,7 @@ impl<K: Send> ArchiveStream for BaseBackupStream<K> {
                 return Ok(None);
             };
             let outcome = task.await.map_err(PortError::retry)?;
-            self.checksum_failures =
-                outcome.map_err(|why| PortError::retry(format!("base backup failed: {why}")))?;
+            self.checksum_failures = outcome.map_err(|error| PortError::retry(BackupFailed(error)))?;
             Ok(None)
         })
     }

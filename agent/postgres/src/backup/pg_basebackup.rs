@@ -4,7 +4,7 @@
 use crate::{Instance, PgError};
 use agent_ports::{ArchiveStream, PortError};
 use futures::future::{BoxFuture, OptionFuture};
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStdout};
 use tokio::task::JoinHandle;
@@ -83,6 +83,18 @@ impl Instance {
     }
 }
 
+/// Why the archive of `pg_basebackup` is incomplete.
+#[derive(Debug, thiserror::Error)]
+enum PgBasebackupError {
+    #[error("could not read from pg_basebackup: {0}")]
+    Read(#[source] std::io::Error),
+    #[error("pg_basebackup failed ({status}): {}", .stderr_lines.join(" | "))]
+    Failed {
+        status: ExitStatus,
+        stderr_lines: Vec<String>,
+    },
+}
+
 struct PgBasebackupStream<K> {
     output: ChildStdout,
     child: Child,
@@ -96,10 +108,7 @@ impl<K: Send> ArchiveStream for PgBasebackupStream<K> {
         Box::pin(async move {
             let mut chunk = Vec::with_capacity(CHUNK_BYTES);
             let read = self.output.read_buf(&mut chunk).await;
-            if read
-                .map_err(|error| PortError::retry(format!("could not read from pg_basebackup: {error}")))?
-                > 0
-            {
+            if read.map_err(|error| PortError::retry(PgBasebackupError::Read(error)))? > 0 {
                 return Ok(Some(chunk));
             }
             let status = self.child.wait().await.map_err(PortError::retry)?;
@@ -117,10 +126,10 @@ impl<K: Send> ArchiveStream for PgBasebackupStream<K> {
                 self.checksum_failures = stderr_lines;
                 return Ok(None);
             }
-            Err(PortError::retry(format!(
-                "pg_basebackup failed ({status}): {}",
-                stderr_lines.join(" | ")
-            )))
+            Err(PortError::retry(PgBasebackupError::Failed {
+                status,
+                stderr_lines,
+            }))
         })
     }
 

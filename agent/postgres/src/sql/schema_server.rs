@@ -5,7 +5,8 @@ use crate::{Instance, PgError, while_program_works};
 use agent_core::units::HumanDuration;
 use agent_ports::{PortError, SchemaServer, ScratchServer, SqlError, SqlRole, SqlRows, SqlSession};
 use futures::future::BoxFuture;
-use std::process::Stdio;
+use std::path::PathBuf;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
 
@@ -16,6 +17,19 @@ pub const ROLLOUT_APPLICATION: &str = "pgctl-rollout";
 const AGENT_APPLICATION: &str = "pgctl-agent";
 /// How long `pg_dump` may wait for one response.
 const DUMP_STALL_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Why a schema could not be dumped.
+#[derive(Debug, thiserror::Error)]
+enum DumpError {
+    #[error("could not run {}: {source}", .path.display())]
+    Run { path: PathBuf, source: std::io::Error },
+    #[error("pg_dump made no progress for {}", HumanDuration(DUMP_STALL_TIMEOUT))]
+    Stalled,
+    #[error("pg_dump failed ({status}): {output}")]
+    Failed { status: ExitStatus, output: String },
+    #[error("the dump is not UTF-8: {0}")]
+    NotUtf8(#[source] std::string::FromUtf8Error),
+}
 
 impl SqlSession for Session {
     fn rows<'a>(&'a self, sql: &'a str) -> BoxFuture<'a, Result<SqlRows, SqlError>> {
@@ -113,29 +127,25 @@ impl SchemaServer for Instance {
                 .stdout(Stdio::piped())
                 .stderr(Stdio::piped());
             let mut command = tokio::process::Command::from(command);
-            let failed = |error: std::io::Error| {
-                PortError::retry(format!("could not run {}: {error}", path.display()))
+            let failed = |source| {
+                PortError::retry(DumpError::Run {
+                    path: path.clone(),
+                    source,
+                })
             };
             let child = command.kill_on_drop(true).spawn().map_err(failed)?;
             let done = while_program_works(child.id(), DUMP_STALL_TIMEOUT, child.wait_with_output())
                 .await
-                .ok_or_else(|| {
-                    PortError::retry(format!(
-                        "pg_dump made no progress for {}",
-                        HumanDuration(DUMP_STALL_TIMEOUT)
-                    ))
-                })?
+                .ok_or_else(|| PortError::retry(DumpError::Stalled))?
                 .map_err(failed)?;
             if !done.status.success() {
                 let stderr = String::from_utf8_lossy(&done.stderr);
-                return Err(PortError::retry(format!(
-                    "pg_dump failed ({}): {}",
-                    done.status,
-                    stderr.trim()
-                )));
+                return Err(PortError::retry(DumpError::Failed {
+                    status: done.status,
+                    output: stderr.trim().to_owned(),
+                }));
             }
-            String::from_utf8(done.stdout)
-                .map_err(|error| PortError::retry(format!("the dump is not UTF-8: {error}")))
+            String::from_utf8(done.stdout).map_err(|error| PortError::retry(DumpError::NotUtf8(error)))
         })
     }
 
