@@ -247,7 +247,8 @@ impl Agent<'_> {
         health_monitor::start(node, stop.clone())
             .context("could not start the health probe threads (check the thread limit)")?;
         if let Some((server, postgres)) = node.server.as_ref().zip(self.config.postgres.as_ref()) {
-            tokio::spawn(server.instance.clone().limit_logs(postgres.log_max_bytes));
+            let (instance, max_bytes) = (server.instance.clone(), postgres.log_max_bytes);
+            tokio::spawn(async move { instance.lifecycle().limit_logs(max_bytes).await });
         }
         tokio::spawn(crate::driver::wal_backlog::run(node.clone(), stop.clone()));
         Ok(())
@@ -343,7 +344,9 @@ impl Agent<'_> {
             instance.set_old_server(old);
         }
         if let Some(secret) = &self.connector.trust.credentials {
-            instance.set_certificate(secret.server_certificate(&server_names(self.config, postgres))?)?;
+            instance
+                .certificate_files()
+                .set_certificate(secret.server_certificate(&server_names(self.config, postgres))?)?;
         }
         let (killer, kill) = (instance.killer(), kill_callback(instance.killer(), Rule::Fence));
         let fencer = Fencer::start(ServerControl {

@@ -102,7 +102,7 @@ async fn reload_on(
         hangups.recv().await;
         targets.send_to_new_agent(NewAgentRequest::Reload);
         if let Some(server) = targets.server.get()
-            && let Err(error) = server.reload_configuration().await
+            && let Err(error) = server.reloader().reload_configuration().await
         {
             tracing::warn!(%error, "could not reload the PostgreSQL configuration");
         }

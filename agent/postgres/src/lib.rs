@@ -1,11 +1,11 @@
 //! Control of one PostgreSQL server.
 //!
-//! This crate makes no decisions. It reports the server's condition ([`Instance::observe`]) and executes operations,
+//! This crate makes no decisions. It reports the server's condition ([`Observer::observe`]) and executes operations,
 //! each of which is safe to repeat after an agent crash.
 //!
 //! Invariants:
 //!
-//! * A server always starts as a standby. [`Instance::promote`] is the only way to a primary.
+//! * A server always starts as a standby. [`Promotion::promote`] is the only way to a primary.
 //! * Data that a server has written is renamed, never deleted, except by `pgctl reinit --delete-old-data`.
 //! * The wall clock decides nothing, and every wait has a client-side deadline.
 
@@ -22,6 +22,7 @@ mod server;
 mod sql;
 mod wal;
 
+pub use backup::DataCopy;
 pub use backup::base_backup_stream::{BaseBackupOptions, BaseBackupStream};
 pub use config::{
     Credentials, InstanceConfig, OverriddenSetting, Recovery, RewindReport, ServerConf, SlotView, StopMode,
@@ -30,19 +31,39 @@ pub use config::{
 pub use configuration::check::rejected_settings;
 pub use configuration::conf_text::{quote_name, sql_literal, write_conninfo};
 pub use configuration::hba::{PREVIEW_MARK, UPGRADE_ROLE};
+pub use configuration::{CertificateFiles, ConfigFiles, Reloader, UserSettings};
 pub use data_directory::directories::external_wal_dir;
 pub use data_directory::volumes::reject_empty_mount_point;
+pub use data_directory::{DataDirectory, Rewinder, Tablespaces};
 pub use error::{PgError, ServerCause};
 pub use instance::Instance;
+pub use major_upgrade::PgUpgrade;
 pub use major_upgrade::inherit_config::OldServer;
 pub use major_upgrade::pg_upgrade::{ConversionProgress, Successor};
+pub use processes::Programs;
 pub use processes::binaries::{SUPPORTED_MAJORS, find_binaries};
 pub use processes::kill::{KillFailed, KillReport, TreeKiller};
 pub use processes::proc_table::process_start_time;
 pub use processes::program_progress::while_program_works;
 pub use replication::slots::{SLOT_PREFIX, UPGRADE_SLOT_PREFIX};
+pub use replication::{LogicalSlots, RemoteServers, Slots};
+pub use server::{Checkpoints, Clients, Lifecycle, Promotion, Standby};
 pub use sql::health_probe::{CommitProbe, ProbeOutcome, SessionProbe};
 pub use sql::roles::upgrade_role_sql;
 pub use sql::session::{NO_TIMEOUT, Session};
+pub use sql::{HealthProbes, Observer, Roles, Sessions};
 pub use wal::wal_backlog::Backlog;
 pub use wal::wal_location::recorded_wal_location;
+pub use wal::{WalArchiver, WalFiles};
+
+use backup::Backups;
+use processes::ServerLogs;
+use replication::StreamDiagnosis;
+use sql::ControlQueries;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Locks `mutex`, ignoring poisoning. A panic cannot leave these values inconsistent, because each is replaced in one
+/// step.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -131,7 +131,7 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
                 why,
                 "the data directory has diverged and cannot be used until it is rewound"
             );
-            server.instance.mark_diverged(&why).await?;
+            server.instance.observer().mark_diverged(&why).await?;
             Ok(())
         }
         NodeAction::Propose(command) => {
@@ -158,7 +158,7 @@ async fn create_database(node: Arc<Node>) -> Result<(), PerformError> {
         .map_err(PerformError::NotChosen)?;
     let server = server_of(&node)?;
     let _operation_guard = server.operation_lock.lock().await;
-    let system_id = server.instance.initdb().await?;
+    let system_id = server.instance.data_directory().initdb().await?;
     tracing::info!(%system_id, "initialized the data directory");
     Ok(())
 }
@@ -171,7 +171,7 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
     // If the agent dies during the rewind, its next start must not use the partial result.
     node.set_data_state(None, true).await?;
     node.lock_state().memory.broken = false;
-    match server.instance.rewind(&from).await {
+    match server.instance.rewinder().rewind(&from).await {
         Ok(report) => {
             let kept = report.diverged_wal.as_deref().and_then(std::path::Path::to_str);
             tracing::info!(fork = %report.fork, rewound = report.rewound, kept, "rewind completed");
@@ -197,7 +197,7 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
         }
         Err(error) => {
             let mut driver_state = node.lock_state();
-            driver_state.memory.broken = server.instance.half_rewound();
+            driver_state.memory.broken = server.instance.rewinder().half_rewound();
             // The role for a source cluster may lack the privileges for a rewind, but can always take a base backup.
             if error.is_caused_by_data() || (from.outside && error.is_denied()) {
                 driver_state.record_rewind_failure(epoch);
@@ -219,7 +219,11 @@ async fn configure(
         return Ok(());
     }
     applied.conf = None;
-    server.instance.reconfigure(&server_conf(&conf)).await?;
+    server
+        .instance
+        .reloader()
+        .reconfigure(&server_conf(&conf))
+        .await?;
     applied.conf = Some(conf);
     if lineage.is_some() {
         node.set_data_state(lineage, false).await?;
@@ -234,7 +238,7 @@ async fn stop_diverged(
     epoch: Epoch,
     source: &Upstream,
 ) -> Result<(), PerformError> {
-    server.instance.check_source(source).await?;
+    server.instance.remote_servers().check_source(source).await?;
     {
         let mut driver_state = node.lock_state();
         if driver_state.memory.lineage == Some(epoch) {
@@ -250,7 +254,7 @@ async fn stop_diverged(
 /// Restores the agent's lines in a configuration file that something else has replaced.
 pub(super) async fn restore_agent_lines(node: Arc<Node>) -> Result<(), TaskError> {
     let server = server_of(&node)?;
-    let Some(file) = server.instance.overwritten_file().await else {
+    let Some(file) = server.instance.config_files().overwritten_file().await else {
         return Ok(());
     };
     let Ok(mut applied) = server.operation_lock.try_lock() else {
@@ -258,7 +262,7 @@ pub(super) async fn restore_agent_lines(node: Arc<Node>) -> Result<(), TaskError
     };
     applied.conf = None;
     let conf = server_conf(&Conf::without_upstream(&node.consensus.state(), node.id()));
-    server.instance.restore_agent_lines(conf).await?;
+    server.instance.config_files().restore_agent_lines(conf).await?;
     tracing::warn!(
         file,
         "restored the agent's lines in a configuration file that was replaced"
@@ -278,9 +282,9 @@ async fn mark_sync(node: Arc<Node>, rule: SyncRule, from_zero: bool) -> Result<(
     if from_zero {
         // The checkpointer is what tells backends to wait for standbys, and it reloads its configuration before each
         // checkpoint. A checkpoint requested now therefore proves that it has the new rule.
-        server.instance.checkpoint().await?;
+        server.instance.checkpoints().checkpoint().await?;
     }
-    let lsn = server.instance.current_wal_flush().await?;
+    let lsn = server.instance.checkpoints().current_wal_flush().await?;
     node.lock_state().memory.sync_mark = Some((rule, lsn));
     Ok(())
 }

@@ -32,7 +32,7 @@ pub(super) fn wal_scan(
     let (scanning, instance) = (node.clone(), server.instance.clone());
     spawn_background(node, BackgroundTask::ScanWal, async move {
         let started = Instant::now();
-        let scan = match instance.scan_wal().await {
+        let scan = match instance.wal_files().scan_wal().await {
             Ok(end) => WalScan::End(end),
             Err(error) => WalScan::Failed {
                 error: error.to_string(),

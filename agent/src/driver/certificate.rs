@@ -29,6 +29,7 @@ pub async fn renew_on_change(
                 anyhow::Ok(
                     server
                         .instance
+                        .certificate_files()
                         .set_certificate(credentials.server_certificate(&names)?)?,
                 )
             };
@@ -43,7 +44,7 @@ pub async fn renew_on_change(
         if pending {
             // Actions also write the server's configuration, so take the operation lock.
             let _operation_guard = server.operation_lock.lock().await;
-            match server.instance.apply_credentials().await {
+            match server.instance.roles().apply_credentials().await {
                 Ok(()) => {
                     pending = false;
                     tracing::info!("installed a new server certificate");

@@ -74,11 +74,11 @@ pub(super) async fn copy(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Resul
         port = from.port,
         "taking a base backup from a running server"
     );
-    let damage_was_known = server.instance.copy_found_damage();
-    let copied = server.instance.base_backup(&from, progress).await;
+    let damage_was_known = server.instance.data_copy().copy_found_damage();
+    let copied = server.instance.data_copy().base_backup(&from, progress).await;
     node.meters.clear(ProcedureKind::Reinit);
     if let Err(error) = copied {
-        if !damage_was_known && server.instance.copy_found_damage() {
+        if !damage_was_known && server.instance.data_copy().copy_found_damage() {
             let text = format!(
                 "{} has damaged pages; the next copy does not verify checksums: {error}",
                 from.host
@@ -103,6 +103,7 @@ pub(super) async fn restore(node: Arc<Node>, backup: String, epoch: Epoch) -> Re
     let id = backup.clone();
     let restored = server
         .instance
+        .data_directory()
         .restore_with(|target_dir| async move { restores.restore(system_id, id, target_dir).await })
         .await;
     if let Err(error) = restored {

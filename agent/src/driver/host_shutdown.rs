@@ -76,9 +76,13 @@ async fn stop_permanently(server: &ManagedServer) {
 
 /// Shuts down the local server if it is running. This also works before the agent has joined a cluster.
 pub async fn stop_instance(instance: &Instance) {
-    instance.adopt().await;
-    let exited = match instance.stop(StopMode::Fast, SHUTDOWN_STALL_TIMEOUT).await {
-        Ok(_) => instance.wait_exit(SHUTDOWN_STALL_TIMEOUT).await,
+    instance.lifecycle().adopt().await;
+    let exited = match instance
+        .lifecycle()
+        .stop(StopMode::Fast, SHUTDOWN_STALL_TIMEOUT)
+        .await
+    {
+        Ok(_) => instance.lifecycle().wait_exit(SHUTDOWN_STALL_TIMEOUT).await,
         Err(error) => Err(error),
     };
     match exited {

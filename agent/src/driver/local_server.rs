@@ -137,7 +137,7 @@ async fn validate_locally(
     let permit = RUNNING.lock().await;
     let task = tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        instance.validate_settings(&settings)
+        instance.config_files().validate_settings(&settings)
     });
     Ok(task.await??)
 }
@@ -148,7 +148,15 @@ impl LocalServerControl for DriverServer {
             let (state, site) = (&self.node.consensus.state(), &site);
             let probe_from = |node: NodeId| async move {
                 if node == self.node.id() {
-                    return Some(self.node.server.as_ref()?.instance.probe_site(site).await);
+                    return Some(
+                        self.node
+                            .server
+                            .as_ref()?
+                            .instance
+                            .remote_servers()
+                            .probe_site(site)
+                            .await,
+                    );
                 }
                 let request = ProbeSiteRequest {
                     envelope: Some(envelope(state, self.node.id(), node)),
@@ -168,7 +176,7 @@ impl LocalServerControl for DriverServer {
         Box::pin(async move {
             let server = self.node.server.as_ref().ok_or(RequestError::Witness)?;
             let _operation_guard = server.operation_lock.lock().await;
-            let result = server.instance.reload_configuration().await;
+            let result = server.instance.reloader().reload_configuration().await;
             Ok(result.map_err(RequestError::Postgres)?)
         })
     }

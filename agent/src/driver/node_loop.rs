@@ -40,11 +40,11 @@ pub(super) const MAX_REPORT_AGE: Duration = Duration::from_secs(3);
 pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let Some(server) = &node.server else { return };
     let receipts = tokio::spawn(issue_receipts(node.clone()));
-    if let Some(pid) = server.instance.adopt().await {
+    if let Some(pid) = server.instance.lifecycle().adopt().await {
         tracing::info!(pid, "adopted the running server");
     }
     if node.lock_state().memory.keeps_running
-        && let Err(error) = server.instance.allow_agent_access().await
+        && let Err(error) = server.instance.lifecycle().allow_agent_access().await
     {
         tracing::error!(%error, "could not adopt the running server");
     }
@@ -65,6 +65,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         postmaster.borrow_and_update();
         server
             .instance
+            .standby()
             .set_granted(current.granted_at.filter(|_| current.holder == Some(node.id())));
         let doing = action_task.describe(&node);
         let pg = observe_server(&node, server, now, doing.is_some()).await;
@@ -78,7 +79,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             _ => false,
         };
         if not_streaming && stream_first_until.is_some_and(|until| now < until) {
-            server.instance.interrupt_restore_command();
+            server.instance.standby().interrupt_restore_command();
         }
         if doing.is_none() && matches!(pg.server, Server::Standby(_) | Server::Primary(_)) {
             node.lock_state().memory.stopped_by_agent = false;
@@ -118,7 +119,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
                 restore_agent_lines(node.clone()),
             );
             if is_standby {
-                server.instance.prepare_first_commit();
+                server.instance.promotion().prepare_first_commit();
             }
         }
         let keep_running = loop {
@@ -161,8 +162,8 @@ async fn observe_server(
     }
     let state = node.consensus.state();
     let mut pg = match state.holder.is_some() && state.promotion.is_none() {
-        true => server.instance.observe_with_long_timeout().await,
-        false => server.instance.observe().await,
+        true => server.instance.observer().observe_with_long_timeout().await,
+        false => server.instance.observer().observe().await,
     };
     pg.vitals = server.probe_results.borrow().clone();
     pg.wal_scan = super::bootstrap::wal_scan(node, server, &state, &pg);
@@ -222,7 +223,8 @@ fn decide_and_start(
     // A job holds the operation lock for minutes. No decision that depends on the configuration is made meanwhile.
     let busy = node.lock_state().work.has_job();
     // A standby's configuration depends on the primary's values of some settings.
-    let outdated = matches!(pg.server, Server::Standby(_)) && server.instance.limits_have_changed();
+    let outdated =
+        matches!(pg.server, Server::Standby(_)) && server.instance.observer().limits_have_changed();
     let applied = server.operation_lock.try_lock();
     let applied = applied.map(|applied| applied.conf.clone().filter(|_| !outdated));
     // Outside actions and jobs, the lock's only user is a pledge, which disconnects the standby from the old primary
@@ -427,7 +429,10 @@ fn maintain_slots(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState
     let holder = holder.and_then(|holder| reports.fresh(holder, node.clock.now(), MAX_REPORT_AGE));
     let external_slots = holder.and_then(|report| report.pg.as_ref()?.outside_slots.clone());
     spawn_background(node, BackgroundTask::Slots, async move {
-        Ok(instance.maintain_slots(&wanted, external_slots.as_ref()).await?)
+        Ok(instance
+            .slots()
+            .maintain_slots(&wanted, external_slots.as_ref())
+            .await?)
     });
     let primary = state.holder.filter(|holder| *holder != node.id());
     let primary = primary.and_then(|holder| Some((holder, state.replication_address(holder)?)));
@@ -444,7 +449,10 @@ fn maintain_slots(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState
         };
         let instance = server.instance.clone();
         spawn_background(node, BackgroundTask::LogicalSlots, async move {
-            Ok(instance.synchronize_logical_slots(&primary).await?)
+            Ok(instance
+                .logical_slots()
+                .synchronize_logical_slots(&primary)
+                .await?)
         });
     }
 }

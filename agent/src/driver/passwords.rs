@@ -40,7 +40,7 @@ pub async fn apply_changes(node: Arc<Node>, mut current: Credentials, mut stop: 
             // Actions also write the server's configuration, so take the operation lock.
             let _operation_guard = server.operation_lock.lock().await;
             let started = node.clock.now();
-            match server.instance.apply_credentials().await {
+            match server.instance.roles().apply_credentials().await {
                 Ok(()) => {
                     pending = false;
                     failures = Failures::default();

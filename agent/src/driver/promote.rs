@@ -51,21 +51,29 @@ pub(super) async fn promote(
         if let Some(pledged) = state.granted_at {
             server
                 .instance
+                .standby()
                 .replay_to(pledged, PROMOTION_STALL_TIMEOUT)
                 .await?;
         }
         reconcile_slots(node, server, &state).await;
-        server.instance.begin_promotion(grant.timeline()).await?;
-        let configuring = async { Ok(server.instance.reconfigure(&primary_conf).await) };
+        server
+            .instance
+            .promotion()
+            .begin_promotion(grant.timeline())
+            .await?;
+        let configuring = async { Ok(server.instance.reloader().reconfigure(&primary_conf).await) };
         tokio::try_join!(
-            server.instance.promote(grant.timeline(), PROMOTION_STALL_TIMEOUT),
+            server
+                .instance
+                .promotion()
+                .promote(grant.timeline(), PROMOTION_STALL_TIMEOUT),
             configuring
         )
     };
     match promoting.await {
         Ok((position, configured)) => {
             tracing::info!(epoch = %grant.epoch(), %position, "promoted");
-            if let Err(error) = server.instance.leave_wal_gap(position.lsn).await {
+            if let Err(error) = server.instance.logical_slots().leave_wal_gap(position.lsn).await {
                 tracing::warn!(%error, "logical consumers may skip the first commits of this primary");
             }
             agent_ports::failpoint::reach("promotion-completed");
@@ -114,7 +122,12 @@ async fn reconcile_slots(node: &Arc<Node>, server: &ManagedServer, state: &Clust
     let Some((names, age)) = last_report() else {
         return;
     };
-    if let Err(error) = server.instance.drop_slot_copies_except(names, age).await {
+    if let Err(error) = server
+        .instance
+        .logical_slots()
+        .drop_slot_copies_except(names, age)
+        .await
+    {
         tracing::warn!(%error, "could not drop the copies of deleted logical replication slots");
     }
     let observed = node.observed.borrow().clone();
@@ -148,7 +161,10 @@ pub(super) fn archive_history(node: &Arc<Node>, server: &ManagedServer, state: &
     let first = first.map_or(current, |position| position.timeline);
     let (instance, task_node) = (server.instance.clone(), node.clone());
     spawn_background(node, BackgroundTask::ArchiveHistory, async move {
-        instance.archive_history_files(first, current).await?;
+        instance
+            .wal_archiver()
+            .archive_history_files(first, current)
+            .await?;
         task_node.lock_state().primary.history_archived = Some(epoch);
         Ok(())
     });
@@ -158,7 +174,7 @@ pub(super) fn archive_history(node: &Arc<Node>, server: &ManagedServer, state: &
 /// confirm the commit could then never log in.
 async fn set_passwords_if_slow(server: &ManagedServer) -> Infallible {
     tokio::time::sleep(SET_PASSWORDS_AFTER).await;
-    if let Err(error) = server.instance.ensure_roles().await {
+    if let Err(error) = server.instance.roles().ensure_roles().await {
         tracing::debug!(%error, "could not set the passwords of the agents' roles");
     }
     std::future::pending().await
@@ -179,10 +195,10 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), TaskE
     // After an agent restart the roles exist, and a catalog lock could block this login.
     let needs_roles = is_bootstrap && state.promotion.is_none();
     if needs_roles {
-        server.instance.ensure_roles().await?;
+        server.instance.roles().ensure_roles().await?;
     }
     let lsn = tokio::select! {
-        written = server.instance.write_epoch_row(epoch, FIRST_COMMIT_TIMEOUT) => written?,
+        written = server.instance.promotion().write_epoch_row(epoch, FIRST_COMMIT_TIMEOUT) => written?,
         never = set_passwords_if_slow(server) => match never {},
     };
     let lease = node.lease.status();
@@ -202,7 +218,7 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), TaskE
         at: wall(),
     };
     propose_until_committed(&node, open).await?;
-    if !needs_roles && let Err(error) = server.instance.ensure_roles().await {
+    if !needs_roles && let Err(error) = server.instance.roles().ensure_roles().await {
         tracing::warn!(%error, "could not set the passwords of the agents' roles");
         // Retry only after a promotion. After a mere agent restart, the passwords are already set.
         if state.promotion.is_none() {
@@ -210,5 +226,5 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), TaskE
         }
     }
     // `pg_rewind` compares control files, and this one records the new timeline only after a checkpoint.
-    Ok(server.instance.checkpoint().await?)
+    Ok(server.instance.checkpoints().checkpoint().await?)
 }

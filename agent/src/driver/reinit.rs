@@ -34,9 +34,12 @@ async fn run_blocking_check(
 
 /// Checks that the volumes allow a new copy.
 pub(super) async fn check_volumes(instance: &Instance, delete_old_data: bool) -> Result<(), PgError> {
-    run_blocking_check(instance, Instance::check_movable).await?;
+    run_blocking_check(instance, |instance| instance.data_directory().check_movable()).await?;
     if !delete_old_data {
-        run_blocking_check(instance, Instance::check_space_for_copy).await?;
+        run_blocking_check(instance, |instance| {
+            instance.data_directory().check_space_for_copy()
+        })
+        .await?;
     }
     Ok(())
 }
@@ -61,7 +64,7 @@ pub(super) async fn set_data_aside(
     {
         return Err(ReinitError::StillBlocked(message.to_owned()).into());
     }
-    if let Err(error) = server.instance.check_source(source).await {
+    if let Err(error) = server.instance.remote_servers().check_source(source).await {
         if source.outside {
             // The next attempt goes to the next server of the source cluster.
             node.lock_state().record_job_failure(node.clock.now());
@@ -131,7 +134,7 @@ async fn propose(node: &Node, procedure_command: ProcedureCommand) -> Result<(),
 /// Stops the server, and kills it if that fails. Killing is acceptable, because the data is about to be replaced.
 async fn stop_or_kill(server: &ManagedServer) -> Result<(), PerformError> {
     if stop(server).await.is_err() {
-        server.instance.abort_shutdown().await?;
+        server.instance.lifecycle().abort_shutdown().await?;
     }
     Ok(())
 }
@@ -163,7 +166,7 @@ async fn replace(
     }
     let mut applied = server.operation_lock.lock().await;
     check_epoch(node, epoch)?;
-    let path = server.instance.set_data_aside(why)?;
+    let path = server.instance.data_directory().set_data_aside(why)?;
     failpoint::reach("reinit-data-set-aside");
     applied.conf = None;
     {
@@ -186,8 +189,11 @@ async fn replace(
     node.set_data_state(None, false).await?;
     drop(applied);
     if delete {
-        server.instance.schedule_deletion(&path)?;
-        run_blocking_check(&server.instance, Instance::finish_deletion).await?;
+        server.instance.data_directory().schedule_deletion(&path)?;
+        run_blocking_check(&server.instance, |instance| {
+            instance.data_directory().finish_deletion()
+        })
+        .await?;
     }
     Ok(())
 }
@@ -214,7 +220,7 @@ async fn check_redundant(node: &Node, server: &ManagedServer, source: &Upstream)
         driver_state.memory.lineage == Some(state.epoch) && driver_state.memory.diverged != Some(state.epoch)
     };
     // A rewind saves the diverged WAL before it changes any file.
-    let expendable = (follows && never_promoted) || server.instance.half_rewound();
+    let expendable = (follows && never_promoted) || server.instance.rewinder().half_rewound();
     if !expendable {
         return Err(ReinitError::Diverged.into());
     }
@@ -226,6 +232,7 @@ async fn check_redundant(node: &Node, server: &ManagedServer, source: &Upstream)
     if source.outside
         || !server
             .instance
+            .remote_servers()
             .source_is_replicated(source, state.timeline, &slots)
             .await?
     {

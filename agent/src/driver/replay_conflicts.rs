@@ -45,6 +45,7 @@ async fn unblock(node: Arc<Node>) -> Result<(), TaskError> {
     while let Some(urgency) = current() {
         match server
             .instance
+            .standby()
             .unblock_replay(urgency == ReplayUrgency::WritesWait)
             .await
         {

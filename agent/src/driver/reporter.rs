@@ -65,7 +65,7 @@ pub fn report(node: &Node) -> NodeReport {
             held: node
                 .server
                 .as_ref()
-                .and_then(|server| server.instance.withheld_settings()),
+                .and_then(|server| server.instance.user_settings().withheld_settings()),
         }),
         explain: driver_state.explanation.reasons().to_vec(),
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),

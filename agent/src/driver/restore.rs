@@ -117,11 +117,15 @@ async fn try_restore(
     let restores = node.restores.get().ok_or(PerformError::NoRepository)?;
     let system_id = node.consensus.state().system_id.ok_or(PerformError::NoSystemId)?;
     let major = server.instance.version_num() / 10_000;
-    server.instance.check_movable()?;
+    server.instance.data_directory().check_movable()?;
     let mut applied = server.operation_lock.lock().await;
     applied.conf = None;
-    server.instance.stop(StopMode::Immediate, STOP_TIMEOUT).await?;
-    server.instance.wait_exit(STOP_TIMEOUT).await?;
+    server
+        .instance
+        .lifecycle()
+        .stop(StopMode::Immediate, STOP_TIMEOUT)
+        .await?;
+    server.instance.lifecycle().wait_exit(STOP_TIMEOUT).await?;
     let previous = node
         .lock_state()
         .restore_marker()
@@ -139,8 +143,9 @@ async fn try_restore(
         Some(marker) => marker.aside.clone(),
         None => server
             .instance
+            .data_directory()
             .has_data()
-            .then(|| server.instance.pre_restore_path()),
+            .then(|| server.instance.data_directory().pre_restore_path()),
     };
     let data_state = node.lock_state().data_state();
     let current = AsideCondition {
@@ -165,13 +170,14 @@ async fn try_restore(
         set_wal_supply(node, None)?;
         let (instance, dir) = (server.instance.clone(), marker.aside.clone());
         blocking(move || match dir {
-            Some(dir) => instance.clear_for_restore(&dir),
-            None => instance.remove_restored(),
+            Some(dir) => instance.data_directory().clear_for_restore(&dir),
+            None => instance.data_directory().remove_restored(),
         })
         .await?;
         let backup = planned.backup.clone();
         server
             .instance
+            .data_directory()
             .restore_with(|dir| async move { restores.restore(system_id, backup, dir).await })
             .await?;
     }
@@ -201,8 +207,8 @@ pub(super) async fn revert_restore(node: Arc<Node>, id: RequestId) -> Result<(),
     set_wal_supply(&node, None)?;
     let (instance, dir) = (server.instance.clone(), marker.aside.clone());
     blocking(move || match dir {
-        Some(dir) => instance.move_back(&dir),
-        None => instance.remove_restored(),
+        Some(dir) => instance.data_directory().move_back(&dir),
+        None => instance.data_directory().remove_restored(),
     })
     .await?;
     if !marker.aside_condition.is_intact() {

@@ -43,7 +43,7 @@ pub(super) async fn start(node: &Arc<Node>, server: &ManagedServer, conf: Conf) 
     if let Some(restart) = restart {
         node.lock_state().memory.restarted_for = Some(restart.request.clone());
     }
-    let started = server.instance.start(&start_conf).await;
+    let started = server.instance.lifecycle().start(&start_conf).await;
     node.lock_state().memory.job_failed_at = started.is_err().then(|| node.clock.now());
     started?;
     let pid = *server.instance.postmaster().borrow();

@@ -163,7 +163,7 @@ impl Supervision for SupervisionService {
         let server = server.ok_or_else(|| Status::failed_precondition("a witness has no server"))?;
         let site = serde_json::from_slice(&request.site)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let servers = serde_json::to_vec(&server.instance.probe_site(&site).await)
+        let servers = serde_json::to_vec(&server.instance.remote_servers().probe_site(&site).await)
             .map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(ProbeSiteReply { servers }))
     }

@@ -114,7 +114,7 @@ impl Preparer<'_> {
     async fn rehearse(&self) -> Result<(), PrepareError> {
         let instance = &self.server.instance;
         self.report(true, "the primary is performing a checkpoint");
-        let mut checkpoint = instance.timed_checkpoint().await?;
+        let mut checkpoint = instance.checkpoints().timed_checkpoint().await?;
         let (begun, limit, mut previous) = (Instant::now(), self.deadline / DEADLINE_PER_PAUSE, None);
         let wait = |obstacle: String| {
             self.report(false, &obstacle);
@@ -125,7 +125,7 @@ impl Preparer<'_> {
             }
         };
         loop {
-            let (mark, marked) = (instance.current_wal_flush().await?, Instant::now());
+            let (mark, marked) = (instance.checkpoints().current_wal_flush().await?, Instant::now());
             while let Some(obstacle) = self.obstacle(mark).await {
                 wait(obstacle)?;
                 tokio::time::sleep(POLL).await;
@@ -147,7 +147,7 @@ impl Preparer<'_> {
                 HumanDuration(limit.max(QUICK_REHEARSAL))
             ))?;
             previous = Some(checkpoint + replay);
-            checkpoint = instance.timed_checkpoint().await?;
+            checkpoint = instance.checkpoints().timed_checkpoint().await?;
         }
     }
 
@@ -166,7 +166,7 @@ impl Preparer<'_> {
         if from == to {
             return None;
         }
-        let Server::Primary(primary) = self.server.instance.observe().await.server else {
+        let Server::Primary(primary) = self.server.instance.observer().observe().await.server else {
             return Some("the primary is not responding".to_owned());
         };
         let name = state.name_of(to);
@@ -217,7 +217,11 @@ impl Preparer<'_> {
     /// Pauses the poolers, reports readiness, and waits for the coordinator.
     async fn pause_clients(&self) -> Result<(), PrepareError> {
         let _hold = match self.node.poolers.get() {
-            Some(poolers) => Some(poolers.pause(self.server.instance.tcp_backends()).await?),
+            Some(poolers) => Some(
+                poolers
+                    .pause(self.server.instance.clients().tcp_backends())
+                    .await?,
+            ),
             None => None,
         };
         self.report(false, "waiting for the coordinator");

@@ -31,7 +31,7 @@ pub async fn run_hooks_when_clients_move(node: Arc<Node>, mut stop: watch::Recei
             continue;
         }
         let in_effect = async {
-            while server.instance.admits_clients() != Some(true) {
+            while server.instance.clients().admits_clients() != Some(true) {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         };
@@ -50,7 +50,10 @@ pub async fn follow_old_configuration(node: Arc<Node>, mut stop: watch::Receiver
             _ = stop.wait_for(|stop| *stop) => return,
         }
         let Some(server) = &node.server else { continue };
-        if !matches!(server.instance.has_configuration_to_import().await, Ok(true)) {
+        if !matches!(
+            server.instance.config_files().has_configuration_to_import().await,
+            Ok(true)
+        ) {
             continue;
         }
         // Skip this round if an action is running, because every action on the server writes its configuration too.
@@ -61,7 +64,7 @@ pub async fn follow_old_configuration(node: Arc<Node>, mut stop: watch::Receiver
             .conf
             .as_ref()
             .filter(|_| server.instance.postmaster().borrow().is_some())
-            && let Err(error) = server.instance.reconfigure(&server_conf(conf)).await
+            && let Err(error) = server.instance.reloader().reconfigure(&server_conf(conf)).await
         {
             tracing::warn!(%error, "could not apply the old server's configuration");
         }

@@ -53,16 +53,21 @@ async fn clear_backlog(node: &Node, server: &ManagedServer) -> Result<(), PgErro
         let ignored = dispensable_slots(node, server).await?;
         let segments = server
             .instance
+            .wal_archiver()
             .remove_archived_wal(members(node), ignored.clone())
             .await?;
         if segments > 0 {
             tracing::warn!(segments, "removed archived WAL because the volume is nearly full");
         }
-        horizon = server.instance.wal_horizon(members(node), ignored).await?;
+        horizon = server
+            .instance
+            .wal_archiver()
+            .wal_horizon(members(node), ignored)
+            .await?;
     }
     let backlog = backlog(node, horizon);
     if full || (backlog.history.is_some() && !backlog.own_timelines.is_empty()) {
-        server.instance.archive_backlog(&backlog).await?;
+        server.instance.wal_archiver().archive_backlog(&backlog).await?;
     }
     Ok(())
 }
@@ -75,7 +80,11 @@ pub(super) async fn archive_before_rewind(node: &Node, server: &ManagedServer) {
     }
     let attempt = async {
         let _backlog_guard = server.wal_backlog.lock().await;
-        server.instance.archive_backlog(&backlog(node, None)).await
+        server
+            .instance
+            .wal_archiver()
+            .archive_backlog(&backlog(node, None))
+            .await
     };
     let error = match tokio::time::timeout(REWIND_DELAY, attempt).await {
         Ok(Ok(())) => return,
@@ -135,6 +144,7 @@ async fn dispensable_slots(node: &Node, server: &ManagedServer) -> Result<Vec<St
     };
     if !server
         .instance
+        .wal_archiver()
         .archive_serves_standbys(served.holder == node.id())
         .await?
     {

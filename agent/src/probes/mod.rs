@@ -117,7 +117,7 @@ impl Probes {
             last_result.map(|disk| Disk { pulse, ..disk })
         });
         let disks = disks.collect();
-        let total = self.running.instance.crashes();
+        let total = self.running.instance.health_probes().crashes();
         let mut crashes = lock(&shared.crashes);
         crashes.count_up_to(total, now);
         let (recent_crashes, last) = crashes.recent(now);

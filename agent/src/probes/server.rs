@@ -22,14 +22,21 @@ pub(super) fn start(shared: &Arc<Shared>, instance: &Instance) -> std::io::Resul
             if probe.serves_clients {
                 *lock(&shared.client_served) = Some(Instant::now());
             }
-            timed(&shared.postmaster, async { server.probe_postmaster() }).await;
+            timed(&shared.postmaster, async {
+                server.health_probes().probe_postmaster()
+            })
+            .await;
             tokio::time::sleep(PROBE_INTERVAL).await;
         }
     })?;
     let server = instance.clone();
     spawn_probe_thread("probe-fresh", shared, async move |shared: &Shared| {
         while !shared.stopped() {
-            timed(&shared.new_session, server.probe_new_session(NO_TIMEOUT)).await;
+            timed(
+                &shared.new_session,
+                server.health_probes().probe_new_session(NO_TIMEOUT),
+            )
+            .await;
             tokio::time::sleep(PROBE_INTERVAL).await;
         }
     })?;

@@ -303,7 +303,7 @@ impl UpgradeExecutor<'_> {
 
     pub(super) async fn abort(&self) -> Result<(), UpgradeError> {
         if self.upgrade.copies_files {
-            self.server.drop_copy_slot().await?;
+            self.server.pg_upgrade().drop_copy_slot().await?;
         }
         let session = self.local_session().await?;
         if cleanup::role_exists(session.as_ref()).await? {

@@ -67,14 +67,14 @@ impl UpgradeExecutor<'_> {
     /// Initializes the new data directory and runs `pg_upgrade --check`. Clients are unaffected.
     pub(super) async fn prepare_pg_upgrade(&self) -> Result<(), UpgradeError> {
         let successor = self.successor().await?;
-        let begun = self.server.begin_successor(&successor).await;
+        let begun = self.server.pg_upgrade().begin_successor(&successor).await;
         begun.map_err(UpgradeError::Preparation)?;
         self.check_compatibility(&successor).await?;
         self.advance_to(UpgradePhase::Ready).await
     }
 
     async fn check_compatibility(&self, successor: &Successor) -> Result<(), UpgradeError> {
-        let checked = self.server.check_successor(successor).await;
+        let checked = self.server.pg_upgrade().check_successor(successor).await;
         checked.map_err(UpgradeError::Preparation)
     }
 
@@ -117,7 +117,7 @@ impl UpgradeExecutor<'_> {
         };
         match ready.await {
             Ok(_) => self
-                .begin_switch(UpgradePhase::Stopping, self.server.tcp_backends())
+                .begin_switch(UpgradePhase::Stopping, self.server.clients().tcp_backends())
                 .await
                 .map(drop),
             Err(why) => {
@@ -181,6 +181,7 @@ impl UpgradeExecutor<'_> {
             }
             ConversionProgress::Initialized => self
                 .server
+                .pg_upgrade()
                 .convert(&successor)
                 .await
                 .map_err(UpgradeError::Postgres),
@@ -201,7 +202,7 @@ impl UpgradeExecutor<'_> {
             None,
         )
         .await;
-        self.server.clear_successor(&successor).await?;
+        self.server.pg_upgrade().clear_successor(&successor).await?;
         self.advance_to(UpgradePhase::Building).await
     }
 
@@ -211,7 +212,7 @@ impl UpgradeExecutor<'_> {
         let successor = self.successor().await?;
         match successor.progress() {
             ConversionProgress::Converted => {
-                self.server.install_successor(&successor)?;
+                self.server.pg_upgrade().install_successor(&successor)?;
                 return Ok(false);
             }
             ConversionProgress::Installed => {}
@@ -239,7 +240,7 @@ impl UpgradeExecutor<'_> {
         if let Some(port) =
             port.filter(|_| primary.name == self.state.name_of(self.upgrades.consensus.node_id()))
         {
-            let finished = self.server.finish_successor(&successor, port).await;
+            let finished = self.server.pg_upgrade().finish_successor(&successor, port).await;
             finished.map_err(UpgradeError::StatisticsIncomplete)?;
         }
         agent_ports::durable::replace(&successor.state_dir.join(DONE_FILE), b"")?;

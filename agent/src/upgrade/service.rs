@@ -201,6 +201,7 @@ impl UpgradeService {
         // A witness has no server to ask, and forwards only the plan.
         if let Some(server) = &self.upgrades.server
             && !server
+                .pg_upgrade()
                 .is_unprivileged(role)
                 .await
                 .map_err(|error| Status::unavailable(error.to_string()))?

@@ -29,14 +29,15 @@ fn base_backup_does_not_wait_for_failing_archiver() {
         let mut config = fixture.config("n1");
         config.wal_commands = failing_wal_commands();
         let node = Node::open(config);
-        node.pg.initdb().await.unwrap();
-        node.pg.start(&conf(None)).await.unwrap();
+        node.pg.data_directory().initdb().await.unwrap();
+        node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
         node.pg
+            .promotion()
             .promote(agent_core::pg::TimelineId(2), TIMEOUT)
             .await
             .unwrap();
-        node.pg.ensure_roles().await.unwrap();
+        node.pg.roles().ensure_roles().await.unwrap();
         // Standbys archive too, so that WAL is not lost with a primary that had not archived it yet.
         assert_eq!(node.value("SHOW archive_mode").await, "always");
         let version: u32 = node.value("SHOW server_version_num").await.parse().unwrap();
@@ -45,7 +46,7 @@ fn base_backup_does_not_wait_for_failing_archiver() {
         }
         let streamed = BackupSource::stream(&node.pg, None).await.unwrap();
         // Servers before version 15 are copied with `pg_basebackup`.
-        let by_program = node.pg.stream_with_pg_basebackup(None, ()).unwrap();
+        let by_program = node.pg.programs().stream_with_pg_basebackup(None, ()).unwrap();
         for (method, stream) in [("streamed", streamed), ("by program", by_program)] {
             let copied = tokio::time::timeout(TIMEOUT, read_all(stream)).await;
             let archive = copied.expect("the backup must not wait for the archiver");
@@ -95,9 +96,14 @@ fn a_promotion_wakes_an_idle_wal_summarizer() {
         }
         let standby = Node::open(config);
         let source = primary.upstream("n2");
-        standby.pg.base_backup(&source, |_, _| {}).await.unwrap();
-        standby.pg.start(&conf(Some(source))).await.unwrap();
-        let end = primary.pg.current_wal_flush().await.unwrap();
+        standby
+            .pg
+            .data_copy()
+            .base_backup(&source, |_, _| {})
+            .await
+            .unwrap();
+        standby.pg.lifecycle().start(&conf(Some(source))).await.unwrap();
+        let end = primary.pg.checkpoints().current_wal_flush().await.unwrap();
         standby.until_standby(|view| view.replay >= end).await;
         if summarizes {
             assert_eq!(standby.value("SHOW summarize_wal").await, "on");
@@ -108,7 +114,12 @@ fn a_promotion_wakes_an_idle_wal_summarizer() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         let stall = Duration::from_secs(15);
-        let position = standby.pg.promote(TimelineId(3), stall).await.unwrap();
+        let position = standby
+            .pg
+            .promotion()
+            .promote(TimelineId(3), stall)
+            .await
+            .unwrap();
         assert_eq!(position.timeline, TimelineId(3));
     });
 }

@@ -22,16 +22,16 @@ fn required_settings_override_and_are_reported() {
             config.parameters.insert(name.to_owned(), value.to_owned());
         }
         let node = Node::open(config);
-        node.pg.initdb().await.unwrap();
+        node.pg.data_directory().initdb().await.unwrap();
         let auto = node.config.data_dir.join("postgresql.auto.conf");
         std::fs::write(
             &auto,
             "primary_slot_name = 'theirs'\nmaintenance_work_mem = '33MB'\n",
         )
         .unwrap();
-        node.pg.start(&conf(None)).await.unwrap();
+        node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
-        node.pg.promote(TimelineId(2), TIMEOUT).await.unwrap();
+        node.pg.promotion().promote(TimelineId(2), TIMEOUT).await.unwrap();
         let show = async |name: &str| node.value(&format!("SHOW {name}")).await;
         assert_eq!(show("wal_level").await, "replica");
         assert_eq!(show("synchronous_commit").await, "on");
@@ -49,7 +49,13 @@ fn required_settings_override_and_are_reported() {
         assert_eq!(show("cluster_name").await, "contract");
         assert_eq!(show("wal_retrieve_retry_interval").await, "100ms");
 
-        let mut names: Vec<String> = node.pg.overridden().into_iter().map(|entry| entry.name).collect();
+        let mut names: Vec<String> = node
+            .pg
+            .config_files()
+            .overridden()
+            .into_iter()
+            .map(|entry| entry.name)
+            .collect();
         names.sort();
         let expected = [
             "hot_standby",
@@ -68,7 +74,7 @@ fn settings_in_server_files_are_respected() {
         let mut config = fixture.config("n1");
         config.parameters.remove("max_connections");
         let node = Node::open(config);
-        node.pg.initdb().await.unwrap();
+        node.pg.data_directory().initdb().await.unwrap();
         let append = |file: &str, text: &str| {
             let path = node.config.data_dir.join(file);
             let content = std::fs::read_to_string(&path).unwrap_or_default();
@@ -83,9 +89,13 @@ fn settings_in_server_files_are_respected() {
             "max_connections = '250'\nmax_worker_processes = '11'\n",
         );
         let start_and_promote = async |conf: ServerConf, timeline| {
-            node.pg.start(&conf).await.unwrap();
+            node.pg.lifecycle().start(&conf).await.unwrap();
             node.until_standby(|_| true).await;
-            node.pg.promote(TimelineId(timeline), TIMEOUT).await.unwrap();
+            node.pg
+                .promotion()
+                .promote(TimelineId(timeline), TIMEOUT)
+                .await
+                .unwrap();
         };
         let show = async |name: &str| node.value(&format!("SHOW {name}")).await;
         start_and_promote(conf(None), 2).await;
@@ -96,12 +106,12 @@ fn settings_in_server_files_are_respected() {
 
         // A standby could not start with a lower limit. A primary that restarts without a failover can.
         append("postgresql.conf", "max_connections = 120\n");
-        node.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
-        node.pg.wait_exit(TIMEOUT).await.unwrap();
+        node.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        node.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
         start_and_promote(conf(None), 3).await;
         assert_eq!(show("max_connections").await, "250");
-        node.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
-        node.pg.wait_exit(TIMEOUT).await.unwrap();
+        node.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        node.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
         let lowering = ServerConf {
             lowers_limits: true,
             ..conf(None)
@@ -118,6 +128,7 @@ fn alter_system_cannot_take_the_synchronous_set_away() {
         let primary = fixture.primary("n1", 2).await;
         let alter = primary
             .pg
+            .sessions()
             .run_sql("ALTER SYSTEM SET synchronous_standby_names = ''")
             .await;
         if major_version(&primary) >= 17 {
@@ -129,7 +140,7 @@ fn alter_system_cannot_take_the_synchronous_set_away() {
             synchronous_standby_names: "ANY 1 (a, b)".to_owned(),
             ..conf(None)
         };
-        assert!(primary.pg.reconfigure(&set).await.unwrap());
+        assert!(primary.pg.reloader().reconfigure(&set).await.unwrap());
         assert_eq!(
             primary.value("SHOW synchronous_standby_names").await,
             "ANY 1 (a, b)"
@@ -148,15 +159,20 @@ fn standby_raises_limits_to_match_primary() {
             .parameters
             .insert("max_prepared_transactions".to_owned(), "5".to_owned());
         let primary = Node::open(config);
-        primary.pg.initdb().await.unwrap();
-        primary.pg.start(&conf(None)).await.unwrap();
+        primary.pg.data_directory().initdb().await.unwrap();
+        primary.pg.lifecycle().start(&conf(None)).await.unwrap();
         primary.until_standby(|_| true).await;
-        primary.pg.promote(TimelineId(2), TIMEOUT).await.unwrap();
-        primary.pg.ensure_roles().await.unwrap();
+        primary
+            .pg
+            .promotion()
+            .promote(TimelineId(2), TIMEOUT)
+            .await
+            .unwrap();
+        primary.pg.roles().ensure_roles().await.unwrap();
         let standby = fixture.standby_of(&primary, "n2").await;
         assert_eq!(standby.value("SHOW max_connections").await, "77");
         assert_eq!(standby.value("SHOW max_prepared_transactions").await, "5");
-        let overridden = standby.pg.overridden();
+        let overridden = standby.pg.config_files().overridden();
         assert!(
             overridden
                 .iter()
@@ -170,16 +186,16 @@ fn standby_raises_limits_to_match_primary() {
 fn agent_hba_entries_precede_operator_entries() {
     on_each_version(|fixture| async move {
         let node = fixture.node("n1");
-        node.pg.initdb().await.unwrap();
+        node.pg.data_directory().initdb().await.unwrap();
         let path = node.config.data_dir.join("pg_hba.conf");
         std::fs::write(
             &path,
             "local all all reject\nhost all all all reject\n# the operator's\n",
         )
         .unwrap();
-        node.pg.start(&conf(None)).await.unwrap();
+        node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
-        node.pg.promote(TimelineId(2), TIMEOUT).await.unwrap();
+        node.pg.promotion().promote(TimelineId(2), TIMEOUT).await.unwrap();
         assert_eq!(
             node.value("SELECT count(*) FROM pg_hba_file_rules WHERE error IS NOT NULL")
                 .await,
@@ -190,7 +206,7 @@ fn agent_hba_entries_precede_operator_entries() {
             content.ends_with("local all all reject\nhost all all all reject\n# the operator's\n"),
             "{content}"
         );
-        node.pg.ensure_roles().await.unwrap();
+        node.pg.roles().ensure_roles().await.unwrap();
         let copy = fixture.standby_of(&node, "n2").await;
         copy.until_streaming().await;
     });
@@ -204,10 +220,11 @@ fn a_new_password_takes_effect() {
         let mut fresh = credentials();
         fresh.replication_password = "a new one".into();
         primary.pg.set_credentials(fresh.clone());
-        primary.pg.ensure_roles().await.unwrap();
+        primary.pg.roles().ensure_roles().await.unwrap();
         standby.pg.set_credentials(fresh);
         standby
             .pg
+            .reloader()
             .reconfigure(&conf(Some(primary.upstream("renamed"))))
             .await
             .unwrap();
@@ -237,6 +254,7 @@ fn refuses_to_set_a_superusers_password() {
         let primary = fixture.primary("n1", 2).await;
         primary
             .pg
+            .sessions()
             .run_sql("CREATE ROLE boss SUPERUSER LOGIN")
             .await
             .unwrap();
@@ -244,7 +262,7 @@ fn refuses_to_set_a_superusers_password() {
             let mut wrong = credentials();
             wrong.rewind_user = name.to_owned();
             primary.pg.set_credentials(wrong);
-            let error = primary.pg.ensure_roles().await.unwrap_err();
+            let error = primary.pg.roles().ensure_roles().await.unwrap_err();
             assert!(matches!(error, PgError::RoleIsSuperuser { .. }), "{error}");
         }
     });
@@ -292,14 +310,19 @@ fn reports_settings_pending_restart() {
             .parameters
             .insert("max_locks_per_transaction".to_owned(), "111".to_owned());
         let changed = Node::open(config);
-        changed.pg.adopt().await.expect("the running server");
-        assert!(changed.pg.reconfigure(&conf(None)).await.unwrap());
+        changed.pg.lifecycle().adopt().await.expect("the running server");
+        assert!(changed.pg.reloader().reconfigure(&conf(None)).await.unwrap());
         changed
             .until("waiting for a restart", |observation| {
                 observation.pending_restart == ["max_locks_per_transaction"]
             })
             .await;
-        changed.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        changed
+            .pg
+            .lifecycle()
+            .stop(StopMode::Fast, TIMEOUT)
+            .await
+            .unwrap();
     });
 }
 
@@ -333,7 +356,7 @@ fn replaced_binaries_are_pending_restart() {
         let mut config = node.config.clone();
         config.bin_dir = Some(dir.path().to_owned());
         let agent = Node::open(config);
-        agent.pg.adopt().await.expect("the running server");
+        agent.pg.lifecycle().adopt().await.expect("the running server");
         agent
             .until("a look", |observation| observation.pending_restart.is_empty())
             .await;
@@ -344,7 +367,7 @@ fn replaced_binaries_are_pending_restart() {
                 observation.pending_restart == expected
             })
             .await;
-        agent.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        agent.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
     });
 }
 
@@ -360,7 +383,7 @@ fn configuration_files_private_to_root_do_not_prevent_a_start() {
     }
     on_each_version(|fixture| async move {
         let node = fixture.node("n1");
-        node.pg.initdb().await.unwrap();
+        node.pg.data_directory().initdb().await.unwrap();
         for name in [
             "postgresql.conf",
             "postgresql.auto.conf",
@@ -371,8 +394,8 @@ fn configuration_files_private_to_root_do_not_prevent_a_start() {
             std::os::unix::fs::chown(&path, Some(0), Some(0)).unwrap();
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
         }
-        node.pg.start(&conf(None)).await.unwrap();
+        node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
-        node.pg.promote(TimelineId(2), TIMEOUT).await.unwrap();
+        node.pg.promotion().promote(TimelineId(2), TIMEOUT).await.unwrap();
     });
 }

@@ -14,10 +14,10 @@ fn control_file_matches_pg_controldata() {
         let node = fixture.primary("n1", 2).await;
         compare(&node);
         let standby = fixture.standby_of(&node, "n2").await;
-        standby.pg.run_sql("CHECKPOINT").await.unwrap();
+        standby.pg.sessions().run_sql("CHECKPOINT").await.unwrap();
         for server in [&node, &standby] {
-            server.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
-            server.pg.wait_exit(TIMEOUT).await.unwrap();
+            server.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
+            server.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
             compare(server);
         }
     });
@@ -26,7 +26,12 @@ fn control_file_matches_pg_controldata() {
 /// Asserts that the agent reads the same values from the control file as `pg_controldata`.
 fn compare(node: &Node) {
     let program = node.config.bin_dir.as_ref().unwrap().join("pg_controldata");
-    let mut ours = node.pg.control_file().unwrap().expect("a control file");
+    let mut ours = node
+        .pg
+        .data_directory()
+        .control_file()
+        .unwrap()
+        .expect("a control file");
     // A running server may write between the two reads, so repeat until the file is unchanged.
     let theirs = loop {
         let output = Command::new(&program)
@@ -34,7 +39,12 @@ fn compare(node: &Node) {
             .env("LC_ALL", "C")
             .output()
             .unwrap();
-        let again = node.pg.control_file().unwrap().expect("a control file");
+        let again = node
+            .pg
+            .data_directory()
+            .control_file()
+            .unwrap()
+            .expect("a control file");
         if again == ours {
             break String::from_utf8(output.stdout).unwrap();
         }
@@ -70,24 +80,30 @@ fn rejects_unusable_directories_with_hints() {
     on_each_version(|fixture| async move {
         let node = fixture.node("n1");
         let data = &node.config.data_dir;
-        let unusable_reason = async || match node.pg.observe().await.server {
+        let unusable_reason = async || match node.pg.observer().observe().await.server {
             Server::Unusable { why: unusable_reason } => unusable_reason,
             other => panic!("the directory was classified as {other:?}"),
         };
         std::fs::create_dir(data).unwrap();
-        assert_eq!(node.pg.observe().await.server, Server::NoData);
+        assert_eq!(node.pg.observer().observe().await.server, Server::NoData);
         std::fs::write(data.join("letters.txt"), "dear").unwrap();
         assert!(
             unusable_reason()
                 .await
                 .contains("not a PostgreSQL data directory")
         );
-        let error = node.pg.initdb().await.unwrap_err();
+        let error = node.pg.data_directory().initdb().await.unwrap_err();
         assert!(matches!(error, PgError::Unusable { .. }), "{error}");
-        assert!(node.pg.base_backup(&node.upstream("x"), |_, _| {}).await.is_err());
+        assert!(
+            node.pg
+                .data_copy()
+                .base_backup(&node.upstream("x"), |_, _| {})
+                .await
+                .is_err()
+        );
         assert_eq!(std::fs::read_to_string(data.join("letters.txt")).unwrap(), "dear");
         std::fs::remove_file(data.join("letters.txt")).unwrap();
-        node.pg.initdb().await.unwrap();
+        node.pg.data_directory().initdb().await.unwrap();
 
         let version = std::fs::read_to_string(data.join("PG_VERSION")).unwrap();
         std::fs::write(data.join("PG_VERSION"), "9\n").unwrap();
@@ -115,9 +131,9 @@ fn rejects_unusable_directories_with_hints() {
         damaged[40] ^= 1;
         std::fs::write(&control, damaged).unwrap();
         assert!(unusable_reason().await.contains("checksum"));
-        assert!(node.pg.start(&conf(None)).await.is_err());
+        assert!(node.pg.lifecycle().start(&conf(None)).await.is_err());
         std::fs::write(&control, original).unwrap();
-        assert_eq!(node.pg.observe().await.server, Server::Down);
+        assert_eq!(node.pg.observer().observe().await.server, Server::Down);
     });
 }
 
@@ -129,28 +145,33 @@ fn interrupted_copy_does_not_block_a_retry() {
         let leftover = node.config.data_dir.with_file_name("data.pgctl-new");
         std::fs::create_dir(&leftover).unwrap();
         std::fs::write(leftover.join("PG_VERSION"), "15").unwrap();
-        assert_eq!(node.pg.observe().await.server, Server::NoData);
+        assert_eq!(node.pg.observer().observe().await.server, Server::NoData);
         // Dropping the future kills the copy, and no data directory appears.
         let from = primary.upstream("copy");
-        let copying = node.pg.base_backup(&from, |_, _| {});
+        let copying = node.pg.data_copy().base_backup(&from, |_, _| {});
         assert!(
             tokio::time::timeout(std::time::Duration::from_millis(1), copying)
                 .await
                 .is_err()
         );
-        assert_eq!(node.pg.observe().await.server, Server::NoData);
+        assert_eq!(node.pg.observer().observe().await.server, Server::NoData);
         let mut wrong = crate::fixture::credentials();
         wrong.replication_password = "wrong".into();
         node.pg.set_credentials(wrong);
-        let error = node.pg.base_backup(&from, |_, _| {}).await.unwrap_err();
+        let error = node
+            .pg
+            .data_copy()
+            .base_backup(&from, |_, _| {})
+            .await
+            .unwrap_err();
         assert!(error.to_string().contains("password"), "{error}");
-        let observation = node.pg.observe().await;
+        let observation = node.pg.observer().observe().await;
         assert_eq!(observation.server, Server::NoData);
         assert!(observation.trouble.is_some());
         node.pg.set_credentials(crate::fixture::credentials());
-        node.pg.base_backup(&from, |_, _| {}).await.unwrap();
+        node.pg.data_copy().base_backup(&from, |_, _| {}).await.unwrap();
         assert!(!leftover.exists());
-        let observation = node.pg.observe().await;
+        let observation = node.pg.observer().observe().await;
         assert_eq!((observation.server, observation.trouble), (Server::Down, None));
     });
 }
@@ -160,26 +181,34 @@ fn running_job_is_reported_and_exclusive() {
     on_each_version(|fixture| async move {
         let node = fixture.node("n1");
         let pg = node.pg.clone();
-        let initdb_task = tokio::spawn(async move { pg.initdb().await });
+        let initdb_task = tokio::spawn(async move { pg.data_directory().initdb().await });
         node.until(
             "busy",
             |observation| matches!(&observation.server, Server::Busy { job } if job == "initdb"),
         )
         .await;
-        assert!(matches!(node.pg.initdb().await, Err(PgError::Busy { .. })));
         assert!(matches!(
-            node.pg.start(&conf(None)).await,
+            node.pg.data_directory().initdb().await,
+            Err(PgError::Busy { .. })
+        ));
+        assert!(matches!(
+            node.pg.lifecycle().start(&conf(None)).await,
             Err(PgError::Busy { .. } | PgError::Unusable { .. })
         ));
         initdb_task.await.unwrap().unwrap();
-        node.pg.start(&conf(None)).await.unwrap();
+        node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
         assert_eq!(
-            node.pg.promote(TimelineId(4), TIMEOUT).await.unwrap().timeline,
+            node.pg
+                .promotion()
+                .promote(TimelineId(4), TIMEOUT)
+                .await
+                .unwrap()
+                .timeline,
             TimelineId(4)
         );
         assert!(matches!(
-            node.pg.set_data_aside("no"),
+            node.pg.data_directory().set_data_aside("no"),
             Err(PgError::StillRunning { .. })
         ));
     });

@@ -14,11 +14,11 @@ fn restarted_agent(node: &Node) -> Instance {
 async fn until_up(pg: &Instance, conf: &ServerConf) -> PgObservation {
     let started = Instant::now();
     loop {
-        let observation = pg.observe().await;
+        let observation = pg.observer().observe().await;
         match observation.server {
             Server::Primary(_) | Server::Standby(_) => return observation,
             // Restart a server that has exited, as the agent would.
-            Server::Down => drop(pg.start(conf).await),
+            Server::Down => drop(pg.lifecycle().start(conf).await),
             _ => {}
         }
         assert!(
@@ -30,7 +30,7 @@ async fn until_up(pg: &Instance, conf: &ServerConf) -> PgObservation {
 }
 
 async fn value(pg: &Instance, sql: &str) -> String {
-    let rows = pg.run_sql(sql).await.unwrap();
+    let rows = pg.sessions().run_sql(sql).await.unwrap();
     rows[0][0].clone().unwrap_or_default()
 }
 
@@ -61,12 +61,12 @@ fn invalid_settings_do_not_block_valid_ones() {
         std::fs::write(&main, text).unwrap();
 
         let agent = restarted_agent(&node);
-        agent.adopt().await.expect("the running server");
+        agent.lifecycle().adopt().await.expect("the running server");
         let set = ServerConf {
             synchronous_standby_names: "ANY 1 (a, b)".to_owned(),
             ..conf(None)
         };
-        agent.reconfigure(&set).await.unwrap();
+        agent.reloader().reconfigure(&set).await.unwrap();
         assert_eq!(
             value(&agent, "SHOW synchronous_standby_names").await,
             "ANY 1 (a, b)"
@@ -76,7 +76,7 @@ fn invalid_settings_do_not_block_valid_ones() {
         let kept = "SELECT count(*) FROM pg_hba_file_rules WHERE type = 'hostssl'";
         assert_eq!(value(&agent, refused).await, "0");
         assert_eq!(value(&agent, kept).await, "1");
-        let messages = agent.observe().await.without_effect.join("\n");
+        let messages = agent.observer().observe().await.without_effect.join("\n");
         for (what, why) in [
             ("wrok_mem", "did you mean work_mem?"),
             ("hots all all all trust", "invalid connection type"),
@@ -90,8 +90,8 @@ fn invalid_settings_do_not_block_valid_ones() {
         }
 
         // An invalid value or `pg_hba.conf` entry would keep the server from starting.
-        agent.stop(StopMode::Fast, TIMEOUT).await.unwrap();
-        agent.wait_exit(TIMEOUT).await.unwrap();
+        agent.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        agent.lifecycle().wait_exit(TIMEOUT).await.unwrap();
         let agent = restarted_agent(&node);
         let messages = until_up(&agent, &conf(None)).await.without_effect.join("\n");
         assert_eq!(value(&agent, "SHOW work_mem").await, "5MB");
@@ -117,16 +117,20 @@ fn role_and_database_settings_do_not_affect_agent() {
             "ALTER ROLE ALL SET session_preload_libraries = 'nothing-of-that-name'",
             "ALTER DATABASE postgres SET search_path = 'nowhere'",
         ] {
-            node.pg.run_sql(sql).await.unwrap();
+            node.pg.sessions().run_sql(sql).await.unwrap();
         }
         let agent = restarted_agent(&node);
-        agent.adopt().await.expect("the running server");
+        agent.lifecycle().adopt().await.expect("the running server");
         let observation = until_up(&agent, &conf(None)).await;
         assert!(matches!(observation.server, Server::Primary(view) if !view.read_only));
-        agent.write_epoch_row(Epoch(3), TIMEOUT).await.unwrap();
+        agent
+            .promotion()
+            .write_epoch_row(Epoch(3), TIMEOUT)
+            .await
+            .unwrap();
 
         // An administrator renames the `postgres` database.
-        node.pg.run_sql("CREATE DATABASE other").await.unwrap();
+        node.pg.sessions().run_sql("CREATE DATABASE other").await.unwrap();
         let mut libpq = tokio_postgres::Config::new();
         libpq
             .host_path(&node.config.socket_dir)
@@ -144,9 +148,13 @@ fn role_and_database_settings_do_not_affect_agent() {
             admin.simple_query(others).await.unwrap();
         }
         let agent = restarted_agent(&node);
-        agent.adopt().await.expect("the running server");
+        agent.lifecycle().adopt().await.expect("the running server");
         until_up(&agent, &conf(None)).await;
-        agent.write_epoch_row(Epoch(4), TIMEOUT).await.unwrap();
+        agent
+            .promotion()
+            .write_epoch_row(Epoch(4), TIMEOUT)
+            .await
+            .unwrap();
         assert_eq!(value(&agent, "SELECT current_database()").await, "prod");
         assert_eq!(value(&agent, "SELECT last_value FROM pgctl.epoch").await, "4");
     });
@@ -162,9 +170,10 @@ fn former_standbys_slot_releases_its_xmin() {
             .insert("hot_standby_feedback".to_owned(), "on".to_owned());
         let standby = Node::open(config);
         let slots = [("pgctl_n2".to_owned(), None)].into();
-        primary.pg.ensure_slots(&slots).await.unwrap();
+        primary.pg.slots().ensure_slots(&slots).await.unwrap();
         standby
             .pg
+            .data_copy()
             .base_backup(&primary.upstream("copy"), |_, _| {})
             .await
             .unwrap();
@@ -172,7 +181,7 @@ fn former_standbys_slot_releases_its_xmin() {
             slot: Some("pgctl_n2".to_owned()),
             ..conf(Some(primary.upstream("n2")))
         };
-        standby.pg.start(&following).await.unwrap();
+        standby.pg.lifecycle().start(&following).await.unwrap();
         standby.until_streaming().await;
         let held = "SELECT count(*) FROM pg_replication_slots WHERE xmin IS NOT NULL";
         let started = Instant::now();
@@ -180,16 +189,26 @@ fn former_standbys_slot_releases_its_xmin() {
             assert!(started.elapsed() < TIMEOUT, "no hot standby feedback arrived");
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
-        standby.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        standby
+            .pg
+            .lifecycle()
+            .stop(StopMode::Fast, TIMEOUT)
+            .await
+            .unwrap();
         // The primary restarts as a standby, with no standbys of its own.
-        primary.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
-        primary.pg.wait_exit(TIMEOUT).await.unwrap();
-        primary.pg.start(&conf(None)).await.unwrap();
+        primary
+            .pg
+            .lifecycle()
+            .stop(StopMode::Fast, TIMEOUT)
+            .await
+            .unwrap();
+        primary.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
+        primary.pg.lifecycle().start(&conf(None)).await.unwrap();
         primary.until_standby(|_| true).await;
         assert_eq!(primary.value(held).await, "1");
         let kept = "SELECT restart_lsn FROM pg_replication_slots";
         let before = primary.value(kept).await;
-        primary.pg.ensure_slots(&slots).await.unwrap();
+        primary.pg.slots().ensure_slots(&slots).await.unwrap();
         assert_eq!(primary.value(held).await, "0");
         assert_eq!(
             primary.value(kept).await,

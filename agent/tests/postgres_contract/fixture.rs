@@ -126,12 +126,20 @@ impl Fixture {
     /// Starts a primary on timeline `timeline`, with the agent's roles and a table `t (id int)`.
     pub async fn primary(&self, name: &str, timeline: u32) -> Node {
         let node = self.node(name);
-        node.pg.initdb().await.unwrap();
-        node.pg.start(&conf(None)).await.unwrap();
+        node.pg.data_directory().initdb().await.unwrap();
+        node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
-        node.pg.promote(TimelineId(timeline), TIMEOUT).await.unwrap();
-        node.pg.ensure_roles().await.unwrap();
-        node.pg.run_sql("CREATE TABLE public.t (id int)").await.unwrap();
+        node.pg
+            .promotion()
+            .promote(TimelineId(timeline), TIMEOUT)
+            .await
+            .unwrap();
+        node.pg.roles().ensure_roles().await.unwrap();
+        node.pg
+            .sessions()
+            .run_sql("CREATE TABLE public.t (id int)")
+            .await
+            .unwrap();
         node
     }
 
@@ -139,10 +147,15 @@ impl Fixture {
     pub async fn standby_of(&self, primary: &Node, name: &str) -> Node {
         let node = self.node(name);
         node.pg
+            .data_copy()
             .base_backup(&primary.upstream("copy"), |_, _| {})
             .await
             .unwrap();
-        node.pg.start(&conf(Some(primary.upstream(name)))).await.unwrap();
+        node.pg
+            .lifecycle()
+            .start(&conf(Some(primary.upstream(name))))
+            .await
+            .unwrap();
         node.until_streaming().await;
         node
     }
@@ -168,14 +181,14 @@ impl Node {
 
     /// Runs a query and returns its single value.
     pub async fn value(&self, sql: &str) -> String {
-        let rows = self.pg.run_sql(sql).await.unwrap();
+        let rows = self.pg.sessions().run_sql(sql).await.unwrap();
         rows[0][0].clone().unwrap_or_default()
     }
 
     pub async fn until(&self, what: &str, condition: impl Fn(&PgObservation) -> bool) -> PgObservation {
         let started = Instant::now();
         loop {
-            let observation = self.pg.observe().await;
+            let observation = self.pg.observer().observe().await;
             if condition(&observation) {
                 return observation;
             }

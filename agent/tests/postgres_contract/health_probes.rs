@@ -36,17 +36,23 @@ fn a_stopped_postmaster_serves_old_sessions_and_no_new_ones() {
             observed.used >= 1 && observed.limit < 40 && !observed.are_exhausted(),
             "{observed:?}"
         );
-        assert_eq!(node.pg.probe_new_session(LONG).await, ProbeOutcome::Answered);
+        assert_eq!(
+            node.pg.health_probes().probe_new_session(LONG).await,
+            ProbeOutcome::Answered
+        );
         assert_eq!(commit.probe(&node.pg, LONG).await, ProbeOutcome::Answered);
         signal(postmaster(&node), nix::sys::signal::Signal::SIGSTOP);
         assert!(matches!(
-            node.pg.probe_new_session(SHORT).await,
+            node.pg.health_probes().probe_new_session(SHORT).await,
             ProbeOutcome::NoResponse(_)
         ));
         assert_eq!(session_probe.probe(&node.pg, LONG).await, ProbeOutcome::Answered);
         assert_eq!(commit.probe(&node.pg, LONG).await, ProbeOutcome::Answered);
         signal(postmaster(&node), nix::sys::signal::Signal::SIGCONT);
-        assert_eq!(node.pg.probe_new_session(LONG).await, ProbeOutcome::Answered);
+        assert_eq!(
+            node.pg.health_probes().probe_new_session(LONG).await,
+            ProbeOutcome::Answered
+        );
     });
 }
 
@@ -57,12 +63,12 @@ fn commit_probe_is_local_and_not_published() {
         let released = "CREATE SCHEMA pgctl; CREATE TABLE pgctl.pulse (at timestamptz NOT NULL); \
             CREATE TABLE pgctl.epochs (epoch bigint PRIMARY KEY, node text NOT NULL, at timestamptz NOT NULL); \
             CREATE PUBLICATION everything FOR ALL TABLES";
-        node.pg.run_sql(released).await.unwrap();
+        node.pg.sessions().run_sql(released).await.unwrap();
         let strict = ServerConf {
             synchronous_standby_names: "ANY 1 (\"nobody\")".to_owned(),
             ..conf(None)
         };
-        node.pg.reconfigure(&strict).await.unwrap();
+        node.pg.reloader().reconfigure(&strict).await.unwrap();
         let mut commit = CommitProbe::default();
         for _ in 0..3 {
             assert_eq!(commit.probe(&node.pg, LONG).await, ProbeOutcome::Answered);
@@ -90,7 +96,10 @@ fn standby_passes_probes_without_committing() {
             SessionProbe::default().probe(&standby.pg, LONG).await,
             ProbeOutcome::Answered
         );
-        assert_eq!(standby.pg.probe_new_session(LONG).await, ProbeOutcome::Answered);
+        assert_eq!(
+            standby.pg.health_probes().probe_new_session(LONG).await,
+            ProbeOutcome::Answered
+        );
     });
 }
 
@@ -100,12 +109,16 @@ fn only_unexpected_exits_count_as_crashes() {
         let node = fixture.primary("n1", 2).await;
         node.pg.killer().kill(TIMEOUT).unwrap();
         node.until_down().await;
-        assert_eq!(node.pg.crashes(), 0, "a kill by the agent is not a crash");
-        node.pg.start(&conf(None)).await.unwrap();
+        assert_eq!(
+            node.pg.health_probes().crashes(),
+            0,
+            "a kill by the agent is not a crash"
+        );
+        node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
         signal(postmaster(&node), nix::sys::signal::Signal::SIGKILL);
         node.until("down", |observed| observed.server == Server::Down)
             .await;
-        assert_eq!(node.pg.crashes(), 1);
+        assert_eq!(node.pg.health_probes().crashes(), 1);
     });
 }

@@ -13,30 +13,39 @@ use std::time::{Duration, Instant};
 fn new_cluster_is_promoted_and_commits() {
     on_each_version(|fixture| async move {
         let node = fixture.node("n1");
-        assert_eq!(node.pg.observe().await.server, Server::NoData);
-        let system_id = node.pg.initdb().await.unwrap();
-        let control = node.pg.control_file().unwrap().unwrap();
+        assert_eq!(node.pg.observer().observe().await.server, Server::NoData);
+        let system_id = node.pg.data_directory().initdb().await.unwrap();
+        let control = node.pg.data_directory().control_file().unwrap().unwrap();
         assert_eq!(
             (control.system_id, control.state),
             (system_id, ControlState::ShutDown)
         );
         assert!(control.checksums);
-        assert_eq!(node.pg.observe().await.server, Server::Down);
+        assert_eq!(node.pg.observer().observe().await.server, Server::Down);
 
-        node.pg.start(&conf(None)).await.unwrap();
+        node.pg.lifecycle().start(&conf(None)).await.unwrap();
         let standby = node.until_standby(|_| true).await;
         assert_eq!(standby.upstream, None);
         assert_eq!(standby.position.timeline, TimelineId(1));
 
-        let position = node.pg.promote(TimelineId(2), TIMEOUT).await.unwrap();
+        let position = node.pg.promotion().promote(TimelineId(2), TIMEOUT).await.unwrap();
         assert_eq!(position.timeline, TimelineId(2));
-        let lsn = node.pg.write_epoch_row(Epoch(7), TIMEOUT).await.unwrap();
-        node.pg.write_epoch_row(Epoch(7), TIMEOUT).await.unwrap();
+        let lsn = node
+            .pg
+            .promotion()
+            .write_epoch_row(Epoch(7), TIMEOUT)
+            .await
+            .unwrap();
+        node.pg
+            .promotion()
+            .write_epoch_row(Epoch(7), TIMEOUT)
+            .await
+            .unwrap();
         assert!(lsn > position.lsn);
         assert_eq!(node.value("SELECT last_value FROM pgctl.epoch").await, "7");
-        assert!(node.pg.current_wal_flush().await.unwrap() >= lsn);
-        node.pg.ensure_roles().await.unwrap();
-        node.pg.ensure_roles().await.unwrap();
+        assert!(node.pg.checkpoints().current_wal_flush().await.unwrap() >= lsn);
+        node.pg.roles().ensure_roles().await.unwrap();
+        node.pg.roles().ensure_roles().await.unwrap();
         assert_eq!(
             node.value("SELECT count(*) FROM pg_roles WHERE rolsuper").await,
             "1"
@@ -54,22 +63,23 @@ fn fast_stop_reports_end_of_wal() {
     on_each_version(|fixture| async move {
         let node = fixture.primary("n1", 2).await;
         node.pg
+            .sessions()
             .run_sql("INSERT INTO public.t SELECT generate_series(1, 1000)")
             .await
             .unwrap();
-        let before = node.pg.current_wal_flush().await.unwrap();
-        let stopped = node.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        let before = node.pg.checkpoints().current_wal_flush().await.unwrap();
+        let stopped = node.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
         let end = stopped.clean_end.expect("a clean shutdown");
         assert_eq!(end.timeline, TimelineId(2));
         assert!(end.lsn > before, "{end} is not after {before}");
-        node.pg.wait_exit(TIMEOUT).await.unwrap();
+        node.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
         node.until_down().await;
         // After a restart, the server is at exactly that position.
-        node.pg.start(&conf(None)).await.unwrap();
+        node.pg.lifecycle().start(&conf(None)).await.unwrap();
         let standby = node.until_standby(|_| true).await;
         assert_eq!(standby.position, end);
         assert_eq!(standby.replay, end.lsn);
-        let again = node.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        let again = node.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
         assert_eq!(again.clean_end, None, "a standby's shutdown writes no checkpoint");
     });
 }
@@ -86,12 +96,13 @@ fn stop_timeout_names_blocking_process() {
         signal(pid, "STOP");
         let error = node
             .pg
+            .lifecycle()
             .stop(StopMode::Fast, Duration::from_millis(300))
             .await
             .unwrap_err();
         assert!(error.to_string().contains("checkpointer"), "{error}");
         signal(pid, "CONT");
-        node.pg.wait_exit(TIMEOUT).await.unwrap();
+        node.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
     });
 }
 
@@ -110,7 +121,7 @@ fn postmaster_death_is_reported_immediately() {
             !Path::new(&format!("/proc/{pid}")).exists(),
             "the dead postmaster was not reaped"
         );
-        let observation = node.pg.observe().await;
+        let observation = node.pg.observer().observe().await;
         assert_eq!(
             (observation.server, observation.postmaster_pid),
             (Server::Down, None)
@@ -124,11 +135,11 @@ fn nothing_commits_after_the_tree_was_killed() {
     on_each_version(|fixture| async move {
         let node = fixture.primary("n1", 2).await;
         node.pg
-            .run_sql("CREATE PROCEDURE public.busy() LANGUAGE plpgsql AS 'BEGIN FOR i IN 1..1000000000 LOOP INSERT INTO public.t VALUES (i); COMMIT; END LOOP; END'")
+            .sessions().run_sql("CREATE PROCEDURE public.busy() LANGUAGE plpgsql AS 'BEGIN FOR i IN 1..1000000000 LOOP INSERT INTO public.t VALUES (i); COMMIT; END LOOP; END'")
             .await
             .unwrap();
         let pg = node.pg.clone();
-        let busy = tokio::spawn(async move { pg.run_sql("CALL public.busy()").await });
+        let busy = tokio::spawn(async move { pg.sessions().run_sql("CALL public.busy()").await });
         while node.value("SELECT count(*) FROM public.t").await == "0" {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
@@ -140,7 +151,12 @@ fn nothing_commits_after_the_tree_was_killed() {
             .await
             .unwrap()
             .unwrap();
-        let error = node.pg.wait_exit(Duration::from_millis(50)).await.unwrap_err();
+        let error = node
+            .pg
+            .lifecycle()
+            .wait_exit(Duration::from_millis(50))
+            .await
+            .unwrap_err();
         assert!(error.to_string().contains("CALL"), "{error}");
         let wal = |node: &Node| wal_digest(&node.config.data_dir);
         let orphaned = wal(&node);
@@ -195,7 +211,7 @@ fn kill_affects_only_the_servers_processes() {
         let second_kill = node.pg.killer().kill(TIMEOUT).unwrap();
         assert!(second_kill.killed.is_empty());
         // The server starts again afterward.
-        node.pg.start(&conf(None)).await.unwrap();
+        node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
     });
 }
@@ -207,7 +223,7 @@ fn restarted_agent_adopts_running_server() {
         let pid = node.pg.postmaster().borrow().expect("a server");
         let config = node.config.clone();
         let second = Node::open(config.clone());
-        assert_eq!(second.pg.adopt().await, Some(pid));
+        assert_eq!(second.pg.lifecycle().adopt().await, Some(pid));
         assert_eq!(*second.pg.postmaster().borrow(), Some(pid));
         // The server is also found without `postmaster.pid`.
         std::fs::write(config.data_dir.join("postmaster.pid.saved"), "").unwrap();
@@ -217,21 +233,21 @@ fn restarted_agent_adopts_running_server() {
         )
         .unwrap();
         let third = Node::open(config.clone());
-        assert_eq!(third.pg.adopt().await, Some(pid));
+        assert_eq!(third.pg.lifecycle().adopt().await, Some(pid));
         std::fs::rename(
             config.data_dir.join("postmaster.pid.saved"),
             config.data_dir.join("postmaster.pid"),
         )
         .unwrap();
         assert!(matches!(
-            third.pg.start(&conf(None)).await,
+            third.pg.lifecycle().start(&conf(None)).await,
             Err(PgError::StillRunning { .. })
         ));
         third.until_primary(|_| true).await;
-        let stopped = third.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        let stopped = third.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
         assert!(stopped.clean_end.is_some());
         for agent in [&node, &second, &third] {
-            agent.pg.wait_exit(TIMEOUT).await.unwrap();
+            agent.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
         }
     });
 }
@@ -240,7 +256,7 @@ fn restarted_agent_adopts_running_server() {
 fn ignores_stale_or_foreign_pid_file() {
     on_each_version(|fixture| async move {
         let node = fixture.node("n1");
-        node.pg.initdb().await.unwrap();
+        node.pg.data_directory().initdb().await.unwrap();
         let other = fixture.primary("n2", 2).await;
         let foreign = other.pg.postmaster().borrow().expect("a server");
         let mut zombie = Command::new("true").stdin(Stdio::null()).spawn().unwrap();
@@ -257,18 +273,19 @@ fn ignores_stale_or_foreign_pid_file() {
         ] {
             std::fs::write(&file, format!("{pid}\n{data}\n1700000000\n5432\n\n*\n")).unwrap();
             assert_eq!(
-                node.pg.adopt().await,
+                node.pg.lifecycle().adopt().await,
                 None,
                 "process {pid} was mistaken for the server"
             );
-            assert_eq!(node.pg.observe().await.server, Server::Down);
+            assert_eq!(node.pg.observer().observe().await.server, Server::Down);
             node.pg
+                .lifecycle()
                 .start(&conf(None))
                 .await
                 .unwrap_or_else(|error| panic!("with process {pid} in the file: {error}"));
             node.until_standby(|_| true).await;
-            node.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
-            node.pg.wait_exit(TIMEOUT).await.unwrap();
+            node.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
+            node.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
         }
         zombie.wait().unwrap();
     });
@@ -304,7 +321,7 @@ fn observe_returns_while_server_hangs() {
         for _ in 0..3 {
             // Allow twenty times the documented limit. This is no benchmark: without deadlines, the call would never
             // return.
-            let observation = tokio::time::timeout(Duration::from_secs(20), node.pg.observe())
+            let observation = tokio::time::timeout(Duration::from_secs(20), node.pg.observer().observe())
                 .await
                 .expect("the observation returns");
             assert!(
@@ -332,9 +349,9 @@ fn failed_start_reports_the_reason() {
             "no_such_library".to_owned(),
         );
         let node = Node::open(config);
-        node.pg.initdb().await.unwrap();
+        node.pg.data_directory().initdb().await.unwrap();
         // The server may exit before or after `start` returns.
-        let _ = node.pg.start(&conf(None)).await;
+        let _ = node.pg.lifecycle().start(&conf(None)).await;
         let condition = |observation: &PgObservation| {
             let why = observation.trouble.as_deref().unwrap_or_default();
             observation.server == Server::Down && why.contains("no_such_library")
@@ -416,15 +433,19 @@ fn idle_connection_does_not_block_shutdown() {
             .parameters
             .insert("authentication_timeout".to_owned(), "600".to_owned());
         let node = Node::open(config);
-        node.pg.initdb().await.unwrap();
-        node.pg.start(&conf(None)).await.unwrap();
+        node.pg.data_directory().initdb().await.unwrap();
+        node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
-        node.pg.promote(TimelineId(2), TIMEOUT).await.unwrap();
+        node.pg.promotion().promote(TimelineId(2), TIMEOUT).await.unwrap();
         let checkpointer = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'";
         let checkpointer = nix::unistd::Pid::from_raw(node.value(checkpointer).await.parse().unwrap());
         kill(checkpointer, Signal::SIGSTOP).unwrap();
         // The shutdown continues after this call has reported the stall.
-        let stalled = node.pg.stop(StopMode::Fast, Duration::from_millis(200)).await;
+        let stalled = node
+            .pg
+            .lifecycle()
+            .stop(StopMode::Fast, Duration::from_millis(200))
+            .await;
         assert!(matches!(stalled, Err(PgError::Deadline { .. })), "{stalled:?}");
         let _silent = std::net::TcpStream::connect(("127.0.0.1", node.config.port)).unwrap();
         // The postmaster accepts connections in order, so it has a child for the first once it has refused this one.
@@ -432,6 +453,6 @@ fn idle_connection_does_not_block_shutdown() {
         next.host("127.0.0.1").port(node.config.port).user("postgres");
         assert!(next.connect(tokio_postgres::NoTls).await.is_err());
         kill(checkpointer, Signal::SIGCONT).unwrap();
-        node.pg.wait_exit(TIMEOUT).await.unwrap();
+        node.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
     });
 }

@@ -35,9 +35,9 @@ fn finds_server_after_data_directory_is_renamed() {
         let moved = rename(data_dir, "moved");
         // The server is found whether the path is missing or holds another directory.
         let next = Node::open(node.config.clone());
-        assert_eq!(next.pg.observe().await.server, Server::NoData);
+        assert_eq!(next.pg.observer().observe().await.server, Server::NoData);
         std::fs::create_dir(data_dir).unwrap();
-        assert_eq!(next.pg.adopt().await, None);
+        assert_eq!(next.pg.lifecycle().adopt().await, None);
         let config = &node.config;
         let guard = TreeKiller::for_server("no group", "of it", data_dir, &config.state_dir);
         assert!(
@@ -70,7 +70,7 @@ fn no_receipt_without_server_identity() {
         assert_eq!(node.value("SELECT 1").await, "1");
         std::fs::rename(moved, &config.data_dir).unwrap();
         // Once the server is found at its configured path, its identity is recorded again.
-        assert!(new_agent.pg.adopt().await.is_some());
+        assert!(new_agent.pg.lifecycle().adopt().await.is_some());
         assert!(identity.exists());
         assert!(fence(new_agent.pg.killer()).await.is_ok());
     });
@@ -81,7 +81,7 @@ fn backend_surviving_shutdown_must_be_killed() {
     crate::fixture::on_each_version(|fixture| async move {
         let node = fixture.primary("n1", 2).await;
         let client = node.pg.clone();
-        let session = tokio::spawn(async move { client.run_sql("SELECT pg_sleep(1000)").await });
+        let session = tokio::spawn(async move { client.sessions().run_sql("SELECT pg_sleep(1000)").await });
         let asleep =
             "SELECT coalesce(max(pid), 0) FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(1000)'";
         let started = Instant::now();
@@ -96,7 +96,7 @@ fn backend_surviving_shutdown_must_be_killed() {
         signal(stuck, nix::sys::signal::Signal::SIGSTOP).unwrap();
         let postmaster = node.pg.postmaster().borrow().expect("a server");
         let stopping = node.pg.clone();
-        let stopping = tokio::spawn(async move { stopping.stop(StopMode::Fast, TIMEOUT).await });
+        let stopping = tokio::spawn(async move { stopping.lifecycle().stop(StopMode::Fast, TIMEOUT).await });
         tokio::time::sleep(Duration::from_millis(100)).await;
         signal(postmaster, nix::sys::signal::Signal::SIGKILL).unwrap();
         let stopped = stopping.await.unwrap().unwrap();
@@ -119,7 +119,12 @@ fn processes_may_finish_after_clean_shutdown() {
             !primary.pg.killer().is_only_finishing(),
             "the server is still serving clients"
         );
-        let stopped = primary.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        let stopped = primary
+            .pg
+            .lifecycle()
+            .stop(StopMode::Fast, TIMEOUT)
+            .await
+            .unwrap();
         assert!(stopped.clean_end.is_some());
         // A client that connects now is rejected by a short-lived process, so poll.
         let started = Instant::now();
@@ -127,7 +132,7 @@ fn processes_may_finish_after_clean_shutdown() {
             assert!(started.elapsed() < TIMEOUT, "a backend is still serving a client");
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        primary.pg.wait_exit(TIMEOUT).await.unwrap();
+        primary.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
         drop(standby);
     });
 }

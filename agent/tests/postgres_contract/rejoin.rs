@@ -7,20 +7,29 @@ use agent_postgres::{Instance, PgError, StopMode};
 
 /// Disconnects and promotes the standby, and writes different rows on both servers.
 async fn diverge(old: &Node, new: &Node) {
-    old.pg.run_sql("INSERT INTO public.t VALUES (1)").await.unwrap();
-    let shared = old.pg.current_wal_flush().await.unwrap();
-    new.until_standby(|view| view.replay >= shared).await;
-    new.pg.disconnect_upstream(&conf(None)).await.unwrap();
     old.pg
+        .sessions()
+        .run_sql("INSERT INTO public.t VALUES (1)")
+        .await
+        .unwrap();
+    let shared = old.pg.checkpoints().current_wal_flush().await.unwrap();
+    new.until_standby(|view| view.replay >= shared).await;
+    new.pg.standby().disconnect_upstream(&conf(None)).await.unwrap();
+    old.pg
+        .sessions()
         .run_sql("INSERT INTO public.t SELECT generate_series(100, 2000)")
         .await
         .unwrap();
-    new.pg.promote(TimelineId(5), TIMEOUT).await.unwrap();
-    new.pg.run_sql("INSERT INTO public.t VALUES (2)").await.unwrap();
+    new.pg.promotion().promote(TimelineId(5), TIMEOUT).await.unwrap();
+    new.pg
+        .sessions()
+        .run_sql("INSERT INTO public.t VALUES (2)")
+        .await
+        .unwrap();
 }
 
 async fn assert_rewinds_and_streams(old: &Node, new: &Node) {
-    let report = old.pg.rewind(&new.upstream("n1")).await.unwrap();
+    let report = old.pg.rewinder().rewind(&new.upstream("n1")).await.unwrap();
     assert!(report.rewound);
     assert_eq!(report.fork.timeline, TimelineId(2));
     let kept = report.diverged_wal.expect("the diverged WAL");
@@ -39,10 +48,18 @@ async fn assert_rewinds_and_streams(old: &Node, new: &Node) {
         "the node's own configuration was replaced"
     );
 
-    old.pg.start(&conf(Some(new.upstream("n1")))).await.unwrap();
+    old.pg
+        .lifecycle()
+        .start(&conf(Some(new.upstream("n1"))))
+        .await
+        .unwrap();
     let view = old.until_streaming().await;
-    new.pg.run_sql("INSERT INTO public.t VALUES (3)").await.unwrap();
-    let end = new.pg.current_wal_flush().await.unwrap();
+    new.pg
+        .sessions()
+        .run_sql("INSERT INTO public.t VALUES (3)")
+        .await
+        .unwrap();
+    let end = new.pg.checkpoints().current_wal_flush().await.unwrap();
     let view = if view.replay >= end {
         view
     } else {
@@ -92,7 +109,7 @@ fn a_cleanly_stopped_primary_with_extra_wal_is_rewound_and_streams() {
         let new = fixture.standby_of(&old, "n2").await;
         write_node_specific_files(&old);
         diverge(&old, &new).await;
-        let running = old.pg.rewind(&new.upstream("n1")).await.unwrap_err();
+        let running = old.pg.rewinder().rewind(&new.upstream("n1")).await.unwrap_err();
         assert!(
             matches!(
                 running,
@@ -100,8 +117,8 @@ fn a_cleanly_stopped_primary_with_extra_wal_is_rewound_and_streams() {
             ),
             "{running}"
         );
-        old.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
-        old.pg.wait_exit(TIMEOUT).await.unwrap();
+        old.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        old.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
         assert_rewinds_and_streams(&old, &new).await;
     });
 }
@@ -113,18 +130,23 @@ fn a_primary_without_extra_wal_needs_no_rewind() {
         let new = fixture.standby_of(&old, "n2").await;
         let end = old
             .pg
+            .lifecycle()
             .stop(StopMode::Fast, TIMEOUT)
             .await
             .unwrap()
             .clean_end
             .expect("a clean shutdown");
         new.until_standby(|view| view.position.lsn >= end.lsn).await;
-        old.pg.wait_exit(TIMEOUT).await.unwrap();
-        new.pg.promote(TimelineId(3), TIMEOUT).await.unwrap();
-        let report = old.pg.rewind(&new.upstream("n1")).await.unwrap();
+        old.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
+        new.pg.promotion().promote(TimelineId(3), TIMEOUT).await.unwrap();
+        let report = old.pg.rewinder().rewind(&new.upstream("n1")).await.unwrap();
         assert!(!report.rewound && report.diverged_wal.is_none(), "{report:?}");
         assert_eq!(report.fork, end, "the fork is not where the old primary ended");
-        old.pg.start(&conf(Some(new.upstream("n1")))).await.unwrap();
+        old.pg
+            .lifecycle()
+            .start(&conf(Some(new.upstream("n1"))))
+            .await
+            .unwrap();
         old.until_streaming().await;
     });
 }
@@ -134,28 +156,34 @@ fn rewind_rejects_invalid_sources() {
     on_each_version(|fixture| async move {
         let old = fixture.primary("n1", 2).await;
         let other_cluster = fixture.primary("n2", 2).await;
-        old.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
-        old.pg.wait_exit(TIMEOUT).await.unwrap();
-        let error = old.pg.rewind(&other_cluster.upstream("n1")).await.unwrap_err();
+        old.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        old.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
+        let error = old
+            .pg
+            .rewinder()
+            .rewind(&other_cluster.upstream("n1"))
+            .await
+            .unwrap_err();
         assert!(error.to_string().contains("database cluster"), "{error}");
 
         let mut unreachable = other_cluster.upstream("n1");
         unreachable.port = 1;
-        let error = old.pg.rewind(&unreachable).await.unwrap_err();
+        let error = old.pg.rewinder().rewind(&unreachable).await.unwrap_err();
         assert!(matches!(error, PgError::Connect { .. }), "{error}");
-        assert!(old.pg.observe().await.trouble.is_some());
+        assert!(old.pg.observer().observe().await.trouble.is_some());
 
         let mut wrong = crate::fixture::credentials();
         wrong.rewind_password = "wrong".into();
         let wrong_password = Instance::open(old.config.clone(), wrong).unwrap();
         let error = wrong_password
+            .rewinder()
             .rewind(&other_cluster.upstream("n1"))
             .await
             .unwrap_err();
         assert!(error.to_string().contains("password"), "{error}");
         // The data directory is unchanged.
-        assert_eq!(old.pg.observe().await.server, Server::Down);
-        old.pg.start(&conf(None)).await.unwrap();
+        assert_eq!(old.pg.observer().observe().await.server, Server::Down);
+        old.pg.lifecycle().start(&conf(None)).await.unwrap();
         old.until_standby(|_| true).await;
     });
 }
@@ -164,24 +192,34 @@ fn rewind_rejects_invalid_sources() {
 fn partially_rewound_directory_is_never_started() {
     on_each_version(|fixture| async move {
         let node = fixture.primary("n1", 2).await;
-        node.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
-        node.pg.wait_exit(TIMEOUT).await.unwrap();
+        node.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        node.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
         std::fs::write(node.config.state_dir.join("rewind.unfinished"), "data\n").unwrap();
-        assert_eq!(node.pg.observe().await.server, Server::Down);
-        assert!(node.pg.half_rewound());
-        let refused = node.pg.start(&conf(None)).await.unwrap_err().to_string();
+        assert_eq!(node.pg.observer().observe().await.server, Server::Down);
+        assert!(node.pg.rewinder().half_rewound());
+        let refused = node
+            .pg
+            .lifecycle()
+            .start(&conf(None))
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(refused.contains("interrupted"), "{refused}");
-        let aside = node.pg.set_data_aside("a rewind was interrupted").unwrap();
+        let aside = node
+            .pg
+            .data_directory()
+            .set_data_aside("a rewind was interrupted")
+            .unwrap();
         assert!(aside.join("PG_VERSION").exists());
         assert!(
             std::fs::read_to_string(aside.join("pgctl-set-aside.txt"))
                 .unwrap()
                 .contains("interrupted")
         );
-        assert_eq!(node.pg.observe().await.server, Server::NoData);
-        assert!(!node.pg.half_rewound());
-        node.pg.initdb().await.unwrap();
-        assert_eq!(node.pg.observe().await.server, Server::Down);
+        assert_eq!(node.pg.observer().observe().await.server, Server::NoData);
+        assert!(!node.pg.rewinder().half_rewound());
+        node.pg.data_directory().initdb().await.unwrap();
+        assert_eq!(node.pg.observer().observe().await.server, Server::Down);
     });
 }
 
@@ -192,25 +230,38 @@ fn node_files_survive_interrupted_reinit() {
         let standby = fixture.standby_of(&primary, "n2").await;
         let source = primary.upstream("n2");
         write_node_specific_files(&standby);
-        standby.pg.check_space_for_copy().unwrap();
-        standby.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
-        standby.pg.wait_exit(TIMEOUT).await.unwrap();
+        standby.pg.data_directory().check_space_for_copy().unwrap();
+        standby
+            .pg
+            .lifecycle()
+            .stop(StopMode::Fast, TIMEOUT)
+            .await
+            .unwrap();
+        standby.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
 
         // A replication slot without a connected standby does not prove that the source's data has a second copy.
         let create = "SELECT pg_create_physical_replication_slot('idle', true)";
-        primary.pg.run_sql(create).await.unwrap();
+        primary.pg.sessions().run_sql(create).await.unwrap();
         let slots = ["idle".to_owned()];
-        let replicated = standby.pg.source_is_replicated(&source, TimelineId(2), &slots);
+        let replicated = standby
+            .pg
+            .remote_servers()
+            .source_is_replicated(&source, TimelineId(2), &slots);
         assert!(!replicated.await.unwrap());
 
-        let aside = standby.pg.set_data_aside("a test").unwrap();
-        standby.pg.schedule_deletion(&aside).unwrap();
+        let aside = standby.pg.data_directory().set_data_aside("a test").unwrap();
+        standby.pg.data_directory().schedule_deletion(&aside).unwrap();
         let restarted = Node::open(standby.config.clone());
-        restarted.pg.base_backup(&source, |_, _| {}).await.unwrap();
+        restarted
+            .pg
+            .data_copy()
+            .base_backup(&source, |_, _| {})
+            .await
+            .unwrap();
         assert!(!aside.exists());
         let key = standby.config.data_dir.join("server.key");
         assert_eq!(std::fs::read_to_string(key).unwrap(), "n2");
-        restarted.pg.start(&conf(Some(source))).await.unwrap();
+        restarted.pg.lifecycle().start(&conf(Some(source))).await.unwrap();
         restarted.until_streaming().await;
     });
 }

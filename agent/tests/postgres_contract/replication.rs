@@ -25,6 +25,7 @@ fn a_copy_streams_from_its_source() {
         let progress = move |done, total| recorder.lock().unwrap().push((done, total));
         standby
             .pg
+            .data_copy()
             .base_backup(&primary.upstream("copy"), progress)
             .await
             .unwrap();
@@ -34,16 +35,17 @@ fn a_copy_streams_from_its_source() {
             "{done} of {total:?}"
         );
         let slots = [("pgctl_n2".to_owned(), None)].into();
-        primary.pg.ensure_slots(&slots).await.unwrap();
+        primary.pg.slots().ensure_slots(&slots).await.unwrap();
         let follow = ServerConf {
             slot: Some("pgctl_n2".to_owned()),
             ..conf(Some(primary.upstream("n2_e1")))
         };
-        standby.pg.start(&follow).await.unwrap();
+        standby.pg.lifecycle().start(&follow).await.unwrap();
         let view = standby.until_streaming().await;
         assert_eq!(view.upstream, Some(primary.upstream("n2_e1")));
         primary
             .pg
+            .sessions()
             .run_sql("INSERT INTO public.t VALUES (1)")
             .await
             .unwrap();
@@ -57,9 +59,10 @@ fn a_copy_streams_from_its_source() {
         assert_eq!(view.position.timeline, TimelineId(2));
         let primary_view = primary.until_primary(|view| view.standbys[0].streaming).await;
         assert_eq!(primary_view.standbys[0].application_name, "n2_e1");
-        assert!(primary.pg.slots().await.unwrap()[0].active);
+        assert!(primary.pg.slots().list().await.unwrap()[0].active);
         let again = standby
             .pg
+            .data_copy()
             .base_backup(&primary.upstream("copy"), |_, _| {})
             .await
             .unwrap_err();
@@ -75,6 +78,7 @@ fn disconnected_standby_acknowledges_nothing() {
         assert!(
             primary
                 .pg
+                .reloader()
                 .reconfigure(&with_sync_names("ANY 1 (n2_e1)"))
                 .await
                 .unwrap()
@@ -82,19 +86,31 @@ fn disconnected_standby_acknowledges_nothing() {
         assert!(
             !primary
                 .pg
+                .reloader()
                 .reconfigure(&with_sync_names("ANY 1 (n2_e1)"))
                 .await
                 .unwrap()
         );
-        primary.pg.write_epoch_row(Epoch(1), TIMEOUT).await.unwrap();
-        let flushed = primary.pg.current_wal_flush().await.unwrap();
+        primary
+            .pg
+            .promotion()
+            .write_epoch_row(Epoch(1), TIMEOUT)
+            .await
+            .unwrap();
+        let flushed = primary.pg.checkpoints().current_wal_flush().await.unwrap();
         standby.until_standby(|view| view.position.lsn >= flushed).await;
 
-        let cut = standby.pg.disconnect_upstream(&conf(None)).await.unwrap();
+        let cut = standby
+            .pg
+            .standby()
+            .disconnect_upstream(&conf(None))
+            .await
+            .unwrap();
         assert!(cut.lsn >= flushed, "{cut} is before {flushed}");
         assert_eq!(cut.timeline, TimelineId(2));
         let error = primary
             .pg
+            .promotion()
             .write_epoch_row(Epoch(2), Duration::from_secs(1))
             .await
             .unwrap_err();
@@ -104,6 +120,7 @@ fn disconnected_standby_acknowledges_nothing() {
         assert!(
             standby
                 .pg
+                .standby()
                 .disconnect_upstream(&conf(Some(primary.upstream("x"))))
                 .await
                 .is_err()
@@ -111,10 +128,10 @@ fn disconnected_standby_acknowledges_nothing() {
 
         // A canceled wait is not an acknowledgment either, although the server reports success.
         let pg = primary.pg.clone();
-        let waiting = tokio::spawn(async move { pg.write_epoch_row(Epoch(3), TIMEOUT).await });
+        let waiting = tokio::spawn(async move { pg.promotion().write_epoch_row(Epoch(3), TIMEOUT).await });
         let cancel = "SELECT count(pg_cancel_backend(pid)) FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query = 'COMMIT'";
         while !waiting.is_finished() {
-            primary.pg.run_sql(cancel).await.unwrap();
+            primary.pg.sessions().run_sql(cancel).await.unwrap();
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let error = waiting.await.unwrap().unwrap_err();
@@ -127,18 +144,29 @@ fn a_paused_replay_does_not_keep_the_receiver_alive() {
     on_each_version(|fixture| async move {
         let primary = fixture.primary("n1", 2).await;
         let standby = fixture.standby_of(&primary, "n2").await;
-        standby.pg.run_sql("SELECT pg_wal_replay_pause()").await.unwrap();
+        standby
+            .pg
+            .sessions()
+            .run_sql("SELECT pg_wal_replay_pause()")
+            .await
+            .unwrap();
         primary
             .pg
+            .sessions()
             .run_sql("INSERT INTO public.t SELECT generate_series(1, 1000)")
             .await
             .unwrap();
-        let flushed = primary.pg.current_wal_flush().await.unwrap();
+        let flushed = primary.pg.checkpoints().current_wal_flush().await.unwrap();
         let view = standby
             .until_standby(|view| view.position.lsn >= flushed && view.replay_paused)
             .await;
         assert!(view.replay < view.position.lsn);
-        let cut = standby.pg.disconnect_upstream(&conf(None)).await.unwrap();
+        let cut = standby
+            .pg
+            .standby()
+            .disconnect_upstream(&conf(None))
+            .await
+            .unwrap();
         assert!(cut.lsn >= flushed);
     });
 }
@@ -149,18 +177,34 @@ fn a_promotion_takes_the_timeline_that_was_reserved() {
         let primary = fixture.primary("n1", 2).await;
         let first = fixture.standby_of(&primary, "n2").await;
         let second = fixture.standby_of(&primary, "n3").await;
-        let end = primary.pg.current_wal_flush().await.unwrap();
+        let end = primary.pg.checkpoints().current_wal_flush().await.unwrap();
         second.until_standby(|view| view.position.lsn >= end).await;
         first.until_standby(|view| view.position.lsn >= end).await;
-        let error = first.pg.promote(TimelineId(2), TIMEOUT).await.unwrap_err();
+        let error = first
+            .pg
+            .promotion()
+            .promote(TimelineId(2), TIMEOUT)
+            .await
+            .unwrap_err();
         assert!(matches!(error, PgError::Timeline { .. }), "{error}");
         first.until_standby(|_| true).await;
 
         primary.pg.killer().kill(TIMEOUT).unwrap();
-        let position = first.pg.promote(TimelineId(6), TIMEOUT).await.unwrap();
+        let position = first
+            .pg
+            .promotion()
+            .promote(TimelineId(6), TIMEOUT)
+            .await
+            .unwrap();
         assert_eq!(position.timeline, TimelineId(6));
         assert_eq!(
-            first.pg.promote(TimelineId(6), TIMEOUT).await.unwrap().timeline,
+            first
+                .pg
+                .promotion()
+                .promote(TimelineId(6), TIMEOUT)
+                .await
+                .unwrap()
+                .timeline,
             TimelineId(6)
         );
         let view = first.until_primary(|_| true).await;
@@ -172,17 +216,29 @@ fn a_promotion_takes_the_timeline_that_was_reserved() {
         // The other standby follows across the skipped timeline numbers.
         second
             .pg
+            .reloader()
             .reconfigure(&conf(Some(first.upstream("n3"))))
             .await
             .unwrap();
-        first.pg.run_sql("INSERT INTO public.t VALUES (1)").await.unwrap();
-        let end = first.pg.current_wal_flush().await.unwrap();
+        first
+            .pg
+            .sessions()
+            .run_sql("INSERT INTO public.t VALUES (1)")
+            .await
+            .unwrap();
+        let end = first.pg.checkpoints().current_wal_flush().await.unwrap();
         let view = second.until_standby(|view| view.replay >= end).await;
         assert_eq!(view.position.timeline, TimelineId(6));
         // A new copy also follows, and can be promoted in turn.
         let third = fixture.standby_of(&first, "n4").await;
         assert_eq!(
-            third.pg.promote(TimelineId(9), TIMEOUT).await.unwrap().timeline,
+            third
+                .pg
+                .promotion()
+                .promote(TimelineId(9), TIMEOUT)
+                .await
+                .unwrap()
+                .timeline,
             TimelineId(9)
         );
     });
@@ -195,16 +251,17 @@ fn standby_without_upstream_reports_end_of_wal() {
         let standby = fixture.standby_of(&primary, "n2").await;
         primary
             .pg
+            .sessions()
             .run_sql("INSERT INTO public.t SELECT generate_series(1, 200000)")
             .await
             .unwrap();
-        let end = primary.pg.current_wal_flush().await.unwrap();
+        let end = primary.pg.checkpoints().current_wal_flush().await.unwrap();
         let before = standby
             .until_standby(|view| view.position.lsn >= end)
             .await
             .position;
         standby.pg.killer().kill(TIMEOUT).unwrap();
-        standby.pg.start(&conf(None)).await.unwrap();
+        standby.pg.lifecycle().start(&conf(None)).await.unwrap();
         // The first observation must already report the final position.
         let view = standby.until_standby(|_| true).await;
         assert_eq!(view.position, before);
@@ -218,47 +275,50 @@ fn manages_own_slots_and_ignores_others() {
         let standby = fixture.standby_of(&primary, "n2").await;
         standby
             .pg
+            .sessions()
             .run_sql("SELECT pg_create_physical_replication_slot('somebody_else')")
             .await
             .unwrap();
         let mut wanted: BTreeMap<String, Option<Lsn>> =
             [("pgctl_a".to_owned(), None), ("pgctl_b".to_owned(), None)].into();
-        standby.pg.ensure_slots(&wanted).await.unwrap();
-        standby.pg.ensure_slots(&wanted).await.unwrap();
+        standby.pg.slots().ensure_slots(&wanted).await.unwrap();
+        standby.pg.slots().ensure_slots(&wanted).await.unwrap();
         let at = |slots: &[agent_postgres::SlotView], name: &str| {
             slots
                 .iter()
                 .find(|slot| slot.name == name)
                 .map(|slot| slot.restart_lsn)
         };
-        let before = standby.pg.slots().await.unwrap();
+        let before = standby.pg.slots().list().await.unwrap();
         assert_eq!(before.len(), 3);
         primary
             .pg
+            .sessions()
             .run_sql("INSERT INTO public.t VALUES (1)")
             .await
             .unwrap();
-        let target = primary.pg.current_wal_flush().await.unwrap();
+        let target = primary.pg.checkpoints().current_wal_flush().await.unwrap();
         standby.until_standby(|view| view.replay >= target).await;
         let far = Lsn(target.0 + (1 << 40));
         wanted.insert("pgctl_a".to_owned(), Some(target));
         wanted.insert("pgctl_b".to_owned(), Some(far));
-        standby.pg.ensure_slots(&wanted).await.unwrap();
-        let moved = standby.pg.slots().await.unwrap();
+        standby.pg.slots().ensure_slots(&wanted).await.unwrap();
+        let moved = standby.pg.slots().list().await.unwrap();
         assert_eq!(at(&moved, "pgctl_a"), Some(Some(target)));
         let b = at(&moved, "pgctl_b").flatten().unwrap();
         assert!(b >= target && b < far, "{b} was moved beyond what is replayed");
         // A slot never moves backward.
         wanted.insert("pgctl_a".to_owned(), Some(Lsn(1)));
         wanted.remove("pgctl_b");
-        standby.pg.ensure_slots(&wanted).await.unwrap();
-        let after = standby.pg.slots().await.unwrap();
+        standby.pg.slots().ensure_slots(&wanted).await.unwrap();
+        let after = standby.pg.slots().list().await.unwrap();
         assert_eq!(at(&after, "pgctl_a"), Some(Some(target)));
         assert_eq!(at(&after, "pgctl_b"), None);
         assert!(at(&after, "somebody_else").is_some());
         assert!(
             standby
                 .pg
+                .slots()
                 .ensure_slots(&[("mine".to_owned(), None)].into())
                 .await
                 .is_err()
@@ -271,13 +331,13 @@ fn lost_slot_is_recreated() {
     on_each_version(|fixture| async move {
         let primary = fixture.primary("n1", 2).await;
         let wanted = [("pgctl_a".to_owned(), None)].into();
-        primary.pg.ensure_slots(&wanted).await.unwrap();
+        primary.pg.slots().ensure_slots(&wanted).await.unwrap();
         let small = ServerConf {
             slot_budget_bytes: 1 << 20,
             ..conf(None)
         };
-        primary.pg.reconfigure(&small).await.unwrap();
-        let lost = async |node: &Node| node.pg.slots().await.unwrap()[0].lost;
+        primary.pg.reloader().reconfigure(&small).await.unwrap();
+        let lost = async |node: &Node| node.pg.slots().list().await.unwrap()[0].lost;
         // Write more WAL than `wal_keep_size` retains regardless of slots.
         for _ in 0..40 {
             if lost(&primary).await {
@@ -285,13 +345,13 @@ fn lost_slot_is_recreated() {
             }
             let fill = "SELECT pg_logical_emit_message(false, 'fill', repeat('x', 8000000)), pg_switch_wal()";
             for _ in 0..4 {
-                primary.pg.run_sql(fill).await.unwrap();
+                primary.pg.sessions().run_sql(fill).await.unwrap();
             }
-            primary.pg.checkpoint().await.unwrap();
+            primary.pg.checkpoints().checkpoint().await.unwrap();
         }
         assert!(lost(&primary).await, "the slot was kept beyond its budget");
-        primary.pg.ensure_slots(&wanted).await.unwrap();
-        let slots = primary.pg.slots().await.unwrap();
+        primary.pg.slots().ensure_slots(&wanted).await.unwrap();
+        let slots = primary.pg.slots().list().await.unwrap();
         assert!(!slots[0].lost && slots[0].restart_lsn.is_some(), "{slots:?}");
     });
 }
@@ -304,6 +364,7 @@ fn sync_change_does_not_wait_for_hung_standby() {
         let second = fixture.standby_of(&primary, "b").await;
         primary
             .pg
+            .reloader()
             .reconfigure(&with_sync_names("ANY 2 (a, b)"))
             .await
             .unwrap();
@@ -325,10 +386,16 @@ fn sync_change_does_not_wait_for_hung_standby() {
         nix::sys::signal::kill(receiver, nix::sys::signal::Signal::SIGSTOP).unwrap();
         primary
             .pg
+            .reloader()
             .reconfigure(&with_sync_names("ANY 1 (a)"))
             .await
             .unwrap();
-        primary.pg.write_epoch_row(Epoch(1), TIMEOUT).await.unwrap();
+        primary
+            .pg
+            .promotion()
+            .write_epoch_row(Epoch(1), TIMEOUT)
+            .await
+            .unwrap();
         nix::sys::signal::kill(receiver, nix::sys::signal::Signal::SIGCONT).unwrap();
         let in_set = |name: &str, state: &str, view: &agent_core::view::PrimaryView| {
             view.standbys
@@ -348,12 +415,17 @@ fn a_standby_tries_its_other_upstreams() {
         let primary = fixture.primary("n1", 2).await;
         let (standby, stopped) = (fixture.node("n2"), fixture.node("n3"));
         let running = primary.upstream("copy");
-        standby.pg.base_backup(&running, |_, _| {}).await.unwrap();
+        standby
+            .pg
+            .data_copy()
+            .base_backup(&running, |_, _| {})
+            .await
+            .unwrap();
         let any = ServerConf {
             other_upstreams: vec![(running.host, running.port)],
             ..conf(Some(stopped.upstream("n2")))
         };
-        standby.pg.start(&any).await.unwrap();
+        standby.pg.lifecycle().start(&any).await.unwrap();
         assert_eq!(standby.until_streaming().await.upstream, any.upstream);
     });
 }

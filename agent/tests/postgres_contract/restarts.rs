@@ -5,8 +5,8 @@ use agent_core::pg::TimelineId;
 use agent_postgres::{ServerConf, StopMode};
 
 async fn stop(node: &Node) {
-    node.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
-    node.pg.wait_exit(TIMEOUT).await.unwrap();
+    node.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
+    node.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
 }
 
 #[test]
@@ -17,15 +17,30 @@ fn standby_starts_after_interrupted_timeline_switch() {
             fixture.standby_of(&first, "n2").await,
             fixture.standby_of(&first, "n3").await,
         );
-        first.pg.run_sql("INSERT INTO public.t VALUES (1)").await.unwrap();
-        let end = first.pg.current_wal_flush().await.unwrap();
+        first
+            .pg
+            .sessions()
+            .run_sql("INSERT INTO public.t VALUES (1)")
+            .await
+            .unwrap();
+        let end = first.pg.checkpoints().current_wal_flush().await.unwrap();
         for standby in [&second, &third] {
             standby.until_standby(|view| view.replay >= end).await;
         }
-        third.pg.run_sql("CHECKPOINT").await.unwrap();
+        third.pg.sessions().run_sql("CHECKPOINT").await.unwrap();
         stop(&third).await;
-        second.pg.disconnect_upstream(&conf(None)).await.unwrap();
-        second.pg.promote(TimelineId(3), TIMEOUT).await.unwrap();
+        second
+            .pg
+            .standby()
+            .disconnect_upstream(&conf(None))
+            .await
+            .unwrap();
+        second
+            .pg
+            .promotion()
+            .promote(TimelineId(3), TIMEOUT)
+            .await
+            .unwrap();
 
         // Create the files that the WAL receiver writes just before the new timeline's first data arrives.
         let (user, group) = third.pg.server_account();
@@ -36,7 +51,7 @@ fn standby_starts_after_interrupted_timeline_switch() {
             std::fs::write(&path, content).unwrap();
             std::os::unix::fs::chown(&path, Some(user), Some(group)).unwrap();
         }
-        third.pg.start(&conf(None)).await.unwrap();
+        third.pg.lifecycle().start(&conf(None)).await.unwrap();
         third.until_standby(|view| view.replay >= end).await;
     });
 }
@@ -52,9 +67,14 @@ fn node_with_wal_level(fixture: &Fixture, name: &str, wal_level: &str) -> Node {
 async fn logical_primary(fixture: &Fixture) -> Node {
     stop(&fixture.primary("n1", 2).await).await;
     let primary = node_with_wal_level(fixture, "n1", "logical");
-    primary.pg.start(&conf(None)).await.unwrap();
+    primary.pg.lifecycle().start(&conf(None)).await.unwrap();
     primary.until_standby(|_| true).await;
-    primary.pg.promote(TimelineId(3), TIMEOUT).await.unwrap();
+    primary
+        .pg
+        .promotion()
+        .promote(TimelineId(3), TIMEOUT)
+        .await
+        .unwrap();
     primary
 }
 
@@ -69,6 +89,7 @@ fn new_copy_gets_logical_slots_if_supported() {
         ];
         for (node, _) in &standbys {
             node.pg
+                .data_copy()
                 .base_backup(&primary.upstream("copy"), |_, _| {})
                 .await
                 .unwrap();
@@ -78,6 +99,7 @@ fn new_copy_gets_logical_slots_if_supported() {
             .await;
         for (node, expected) in &standbys {
             node.pg
+                .lifecycle()
                 .start(&conf(Some(primary.upstream(&node.config.node_name))))
                 .await
                 .unwrap();
@@ -94,11 +116,13 @@ fn a_promotion_drops_a_slot_copy_that_is_ahead_of_its_wal() {
         let primary = logical_primary(&fixture).await;
         let node = node_with_wal_level(&fixture, "n2", "logical");
         node.pg
+            .data_copy()
             .base_backup(&primary.upstream("copy"), |_, _| {})
             .await
             .unwrap();
         primary
             .pg
+            .sessions()
             .run_sql("INSERT INTO public.t SELECT generate_series(1, 10000)")
             .await
             .unwrap();
@@ -110,12 +134,12 @@ fn a_promotion_drops_a_slot_copy_that_is_ahead_of_its_wal() {
             slot: Some("missing".to_owned()),
             ..conf(Some(primary.upstream("n2")))
         };
-        node.pg.start(&stalled).await.unwrap();
+        node.pg.lifecycle().start(&stalled).await.unwrap();
         node.until_standby(|_| true).await;
         assert_eq!(node.value(SLOTS).await, "1");
-        node.pg.disconnect_upstream(&conf(None)).await.unwrap();
-        let fork = node.pg.promote(TimelineId(5), TIMEOUT).await.unwrap();
-        node.pg.leave_wal_gap(fork.lsn).await.unwrap();
+        node.pg.standby().disconnect_upstream(&conf(None)).await.unwrap();
+        let fork = node.pg.promotion().promote(TimelineId(5), TIMEOUT).await.unwrap();
+        node.pg.logical_slots().leave_wal_gap(fork.lsn).await.unwrap();
         assert_eq!(node.value(SLOTS).await, "0");
     });
 }

@@ -12,7 +12,7 @@ const CONTENT: &str = "SELECT md5(string_agg(id || ':' || n, ',' ORDER BY id)) \
 
 async fn run(node: &Node, statements: &[&str]) {
     for sql in statements {
-        node.pg.run_sql(sql).await.unwrap();
+        node.pg.sessions().run_sql(sql).await.unwrap();
     }
 }
 
@@ -64,7 +64,7 @@ async fn interrupt_copy(node: &Node, from: &Node, relation: &str) -> PathBuf {
     tokio::select! {
         biased;
         () = arrived => file,
-        result = node.pg.base_backup(&upstream, |_, _| {}) => panic!("the copy was not interrupted: {result:?}"),
+        result = node.pg.data_copy().base_backup(&upstream, |_, _| {}) => panic!("the copy was not interrupted: {result:?}"),
     }
 }
 
@@ -93,24 +93,25 @@ async fn resume_under_load(node: &Node, from: &Node, primary: &Node) {
     };
     let upstream = from.upstream("copy");
     tokio::select! {
-        result = node.pg.base_backup(&upstream, |_, _| {}) => result.unwrap(),
+        result = node.pg.data_copy().base_backup(&upstream, |_, _| {}) => result.unwrap(),
         () = load => {}
     }
 }
 
 async fn assert_follows(node: &Node, primary: &Node) {
     // The copy has the WAL that it needs.
-    node.pg.start(&conf(None)).await.unwrap();
+    node.pg.lifecycle().start(&conf(None)).await.unwrap();
     node.until_standby(|_| true).await;
-    node.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
-    node.pg.wait_exit(TIMEOUT).await.unwrap();
+    node.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
+    node.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
     node.pg
+        .lifecycle()
         .start(&conf(Some(primary.upstream("resumed"))))
         .await
         .unwrap();
     node.until_streaming().await;
     run(primary, &["UPDATE public.busy SET n = n + 1"]).await;
-    let end = primary.pg.current_wal_flush().await.unwrap();
+    let end = primary.pg.checkpoints().current_wal_flush().await.unwrap();
     node.until_standby(|view| view.replay >= end).await;
     assert_eq!(node.value(CONTENT).await, primary.value(CONTENT).await);
 }
@@ -159,6 +160,7 @@ fn a_copy_resumes_from_a_standby_after_a_failover() {
         for name in ["n2", "n3"] {
             let node = node_with_tablespace_map(&fixture, name, &[&location]);
             node.pg
+                .data_copy()
                 .base_backup(&first.upstream("copy"), |_, _| {})
                 .await
                 .unwrap();
@@ -173,12 +175,32 @@ fn a_copy_resumes_from_a_standby_after_a_failover() {
         let file = interrupt_copy(&node, &first, &path_of(&first, "kept").await).await;
         let partial = std::fs::File::open(&file).unwrap();
 
-        second.pg.start(&conf(Some(first.upstream("n2")))).await.unwrap();
-        let end = first.pg.current_wal_flush().await.unwrap();
+        second
+            .pg
+            .lifecycle()
+            .start(&conf(Some(first.upstream("n2"))))
+            .await
+            .unwrap();
+        let end = first.pg.checkpoints().current_wal_flush().await.unwrap();
         second.until_standby(|view| view.replay >= end).await;
-        second.pg.disconnect_upstream(&conf(None)).await.unwrap();
-        second.pg.promote(TimelineId(5), TIMEOUT).await.unwrap();
-        third.pg.start(&conf(Some(second.upstream("n3")))).await.unwrap();
+        second
+            .pg
+            .standby()
+            .disconnect_upstream(&conf(None))
+            .await
+            .unwrap();
+        second
+            .pg
+            .promotion()
+            .promote(TimelineId(5), TIMEOUT)
+            .await
+            .unwrap();
+        third
+            .pg
+            .lifecycle()
+            .start(&conf(Some(second.upstream("n3"))))
+            .await
+            .unwrap();
         third.until_streaming().await;
 
         resume_under_load(&node, third, second).await;
@@ -205,12 +227,17 @@ fn a_resumed_copy_reports_a_damaged_page_once() {
         let upstream = primary.upstream("copy");
         let error = node
             .pg
+            .data_copy()
             .base_backup(&upstream, |_, _| {})
             .await
             .unwrap_err()
             .to_string();
         assert!(error.contains(&format!("\"{kept}\", block 200")), "{error}");
-        node.pg.base_backup(&upstream, |_, _| {}).await.unwrap();
+        node.pg
+            .data_copy()
+            .base_backup(&upstream, |_, _| {})
+            .await
+            .unwrap();
     });
 }
 
@@ -222,10 +249,11 @@ fn new_copy_reuses_data_from_old_directory() {
         run(&primary, &[large, "VACUUM FREEZE public.large"]).await;
         let node = node_with_tablespace_map(&fixture, "n2", &[&location]);
         node.pg
+            .data_copy()
             .base_backup(&primary.upstream("copy"), |_, _| {})
             .await
             .unwrap();
-        node.pg.set_data_aside("a test").unwrap();
+        node.pg.data_directory().set_data_aside("a test").unwrap();
         run(
             &primary,
             &[
@@ -241,6 +269,7 @@ fn new_copy_reuses_data_from_old_directory() {
             .with_writer(log.reopen().unwrap());
         let _logging = tracing::subscriber::set_default(subscriber.finish());
         node.pg
+            .data_copy()
             .base_backup(&primary.upstream("copy"), |_, _| {})
             .await
             .unwrap();

@@ -20,7 +20,7 @@ fn run(command: &mut Command) -> String {
 }
 
 fn settings(fixture: &Fixture, node: &Node) -> BTreeMap<String, String> {
-    let mut psql = node.pg.program_command(&fixture.bin_dir.join("psql"));
+    let mut psql = node.pg.programs().program_command(&fixture.bin_dir.join("psql"));
     psql.arg("-h").arg(&node.config.socket_dir);
     psql.arg(format!("--port={}", node.config.port));
     run(psql.args(["-U", "postgres", "-AtXc", SETTINGS]))
@@ -37,7 +37,7 @@ fn plain_settings(fixture: &Fixture) -> BTreeMap<String, String> {
     std::fs::set_permissions(&node_dir, std::fs::Permissions::from_mode(0o777)).unwrap();
     node.config.socket_dir = node_dir.clone();
     let program = |name: &str| {
-        let mut command = node.pg.program_command(&fixture.bin_dir.join(name));
+        let mut command = node.pg.programs().program_command(&fixture.bin_dir.join(name));
         command.arg("-D").arg(&node.config.data_dir);
         command
     };
@@ -92,7 +92,7 @@ fn a_silent_member_is_disconnected_although_the_server_has_no_timeout() {
             .settings
             .parameters
             .insert("wal_sender_timeout".to_owned(), "0".to_owned());
-        primary.pg.reconfigure(&unlimited).await.unwrap();
+        primary.pg.reloader().reconfigure(&unlimited).await.unwrap();
         let standby = fixture.standby_of(&primary, "n2").await;
         assert_eq!(primary.value("SHOW wal_sender_timeout").await, "0");
         primary.until_primary(|view| view.standbys.len() == 1).await;
@@ -110,12 +110,12 @@ fn commands_of_the_server_inherit_the_environment_file() {
         std::fs::write(&file, "WALG_KEY='a b'\n").unwrap();
         config.environment_file = Some(file);
         let node = Node::open(config);
-        node.pg.initdb().await.unwrap();
-        node.pg.start(&conf(None)).await.unwrap();
+        node.pg.data_directory().initdb().await.unwrap();
+        node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
-        node.pg.promote(TimelineId(2), TIMEOUT).await.unwrap();
+        node.pg.promotion().promote(TimelineId(2), TIMEOUT).await.unwrap();
         let copy = "CREATE TABLE public.seen (v text); COPY public.seen FROM PROGRAM 'printenv WALG_KEY'";
-        node.pg.run_sql(copy).await.unwrap();
+        node.pg.sessions().run_sql(copy).await.unwrap();
         assert_eq!(node.value("SELECT v FROM public.seen").await, "a b");
     });
 }

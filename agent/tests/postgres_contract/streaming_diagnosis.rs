@@ -31,7 +31,7 @@ fn refused_with(code: &str) -> impl Fn(&StreamingDiagnosis) -> bool {
 /// Terminates all WAL senders. Standbys reconnect immediately if they can.
 async fn disconnect_standbys(primary: &Node) {
     let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication";
-    primary.pg.run_sql(end).await.unwrap();
+    primary.pg.sessions().run_sql(end).await.unwrap();
 }
 
 fn segments(node: &Node) -> Vec<PathBuf> {
@@ -46,8 +46,8 @@ fn segments(node: &Node) -> Vec<PathBuf> {
 }
 
 async fn stop_server(node: &Node) {
-    node.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
-    node.pg.wait_exit(TIMEOUT).await.unwrap();
+    node.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
+    node.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
 }
 
 #[test]
@@ -55,17 +55,17 @@ fn reports_rejected_login_by_sqlstate() {
     on_each_version(|fixture| async move {
         let primary = fixture.primary("n1", 2).await;
         let standby = fixture.standby_of(&primary, "n2").await;
-        assert_eq!(standby.pg.observe().await.not_streaming, None);
+        assert_eq!(standby.pg.observer().observe().await.not_streaming, None);
         for (change, code) in [
             ("PASSWORD 'another'", "28P01"),
             ("NOREPLICATION", "42501"),
             ("NOLOGIN", "28000"),
         ] {
             let change = format!("ALTER ROLE pgctl_replication {change}");
-            primary.pg.run_sql(&change).await.unwrap();
+            primary.pg.sessions().run_sql(&change).await.unwrap();
             disconnect_standbys(&primary).await;
             wait_for_diagnosis(&standby, code, refused_with(code)).await;
-            primary.pg.ensure_roles().await.unwrap();
+            primary.pg.roles().ensure_roles().await.unwrap();
             standby
                 .until("it streams again", |observation| {
                     observation.not_streaming.is_none()
@@ -85,21 +85,31 @@ fn reports_missing_slot_and_wrong_upstream() {
             slot: Some("pgctl_n2".to_owned()),
             ..conf(Some(node.upstream("n2")))
         };
-        standby.pg.reconfigure(&with_slot(&primary)).await.unwrap();
+        standby
+            .pg
+            .reloader()
+            .reconfigure(&with_slot(&primary))
+            .await
+            .unwrap();
         let found = wait_for_diagnosis(&standby, "a missing slot", |found| found.slot.is_some()).await;
         assert_eq!(
             (found.answer, found.slot),
             (Some(UpstreamAnswer::Streams), Some(UpstreamSlotState::Missing))
         );
         let slots = [("pgctl_n2".to_owned(), None)].into();
-        primary.pg.ensure_slots(&slots).await.unwrap();
+        primary.pg.slots().ensure_slots(&slots).await.unwrap();
         standby
             .until("it streams again", |observation| {
                 observation.not_streaming.is_none()
             })
             .await;
 
-        standby.pg.reconfigure(&with_slot(&other_cluster)).await.unwrap();
+        standby
+            .pg
+            .reloader()
+            .reconfigure(&with_slot(&other_cluster))
+            .await
+            .unwrap();
         let foreign =
             |found: &StreamingDiagnosis| matches!(found.answer, Some(UpstreamAnswer::Foreign { .. }));
         wait_for_diagnosis(&standby, "a stranger", foreign).await;
@@ -119,8 +129,12 @@ async fn copy_with(fixture: &Fixture, primary: &Node, name: &str, setting: (&str
         .insert(setting.0.to_owned(), setting.1.to_owned());
     let node = Node::open(config);
     let from = primary.upstream("copy");
-    node.pg.base_backup(&from, |_, _| {}).await.unwrap();
-    node.pg.start(&conf(Some(primary.upstream(name)))).await.unwrap();
+    node.pg.data_copy().base_backup(&from, |_, _| {}).await.unwrap();
+    node.pg
+        .lifecycle()
+        .start(&conf(Some(primary.upstream(name))))
+        .await
+        .unwrap();
     node.until_streaming().await;
     node
 }
@@ -131,13 +145,19 @@ fn reports_delayed_and_paused_replay() {
         let primary = fixture.primary("n1", 2).await;
         let delayed = copy_with(&fixture, &primary, "n2", ("recovery_min_apply_delay", "1h")).await;
         let paused = fixture.standby_of(&primary, "n3").await;
-        paused.pg.run_sql("SELECT pg_wal_replay_pause()").await.unwrap();
+        paused
+            .pg
+            .sessions()
+            .run_sql("SELECT pg_wal_replay_pause()")
+            .await
+            .unwrap();
         primary
             .pg
+            .sessions()
             .run_sql("INSERT INTO public.t VALUES (1)")
             .await
             .unwrap();
-        let end = primary.pg.current_wal_flush().await.unwrap();
+        let end = primary.pg.checkpoints().current_wal_flush().await.unwrap();
         for node in [&delayed, &paused] {
             node.until_standby(|view| view.position.lsn >= end).await;
         }
@@ -146,7 +166,12 @@ fn reports_delayed_and_paused_replay() {
             let waits = |found: &StreamingDiagnosis| found.replay_waits.as_deref() == Some(event);
             wait_for_diagnosis(node, event, waits).await;
         }
-        paused.pg.run_sql("SELECT pg_wal_replay_resume()").await.unwrap();
+        paused
+            .pg
+            .sessions()
+            .run_sql("SELECT pg_wal_replay_resume()")
+            .await
+            .unwrap();
         paused
             .until_replayed(primary.until_primary(|_| true).await.position)
             .await;
@@ -169,9 +194,14 @@ fn reports_low_limits_and_restart_fixes_them() {
             .insert("max_connections".to_owned(), "77".to_owned());
         drop(primary);
         let primary = Node::open(config);
-        primary.pg.start(&conf(None)).await.unwrap();
+        primary.pg.lifecycle().start(&conf(None)).await.unwrap();
         primary.until_standby(|_| true).await;
-        primary.pg.promote(TimelineId(3), TIMEOUT).await.unwrap();
+        primary
+            .pg
+            .promotion()
+            .promote(TimelineId(3), TIMEOUT)
+            .await
+            .unwrap();
         let found = wait_for_diagnosis(&standby, "too low", |found| !found.too_low.is_empty()).await;
         assert_eq!(
             found.too_low,
@@ -180,6 +210,7 @@ fn reports_low_limits_and_restart_fixes_them() {
         stop_server(&standby).await;
         standby
             .pg
+            .lifecycle()
             .start(&conf(Some(primary.upstream("n2"))))
             .await
             .unwrap();
@@ -220,9 +251,9 @@ fn searches_archive_for_removed_wal() {
         let before = segments(&primary).len();
         for _ in 0..3 {
             let fill = "SELECT pg_logical_emit_message(false, 'fill', 'x'), pg_switch_wal()";
-            primary.pg.run_sql(fill).await.unwrap();
+            primary.pg.sessions().run_sql(fill).await.unwrap();
         }
-        primary.pg.checkpoint().await.unwrap();
+        primary.pg.checkpoints().checkpoint().await.unwrap();
         for segment in segments(&primary).iter().take(before + 1) {
             std::fs::rename(segment, archive_dir.join(segment.file_name().unwrap())).unwrap();
         }
@@ -242,7 +273,7 @@ fn searches_archive_for_removed_wal() {
         for (commands, expected) in cases {
             config.wal_commands = commands;
             let standby = Node::open(config.clone());
-            standby.pg.start(&upstream).await.unwrap();
+            standby.pg.lifecycle().start(&upstream).await.unwrap();
             let removed =
                 |found: &StreamingDiagnosis| matches!(found.answer, Some(UpstreamAnswer::WalRemoved { .. }));
             let found = wait_for_diagnosis(&standby, "removed WAL", removed).await;
@@ -259,7 +290,7 @@ fn searches_archive_for_removed_wal() {
         for segment in segments(&standby) {
             std::fs::remove_file(segment).unwrap();
         }
-        standby.pg.start(&upstream).await.unwrap();
+        standby.pg.lifecycle().start(&upstream).await.unwrap();
         let stuck = standby
             .until("stuck", |observation| {
                 let found = observation.not_streaming.as_ref();
@@ -278,7 +309,12 @@ fn concurrent_first_commits_do_not_conflict() {
             let primary = fixture.primary(&format!("n{round}"), 2).await;
             let rows = (1..=6).map(|epoch| {
                 let pg = primary.pg.clone();
-                tokio::spawn(async move { pg.write_epoch_row(Epoch(epoch), TIMEOUT).await.map(drop) })
+                tokio::spawn(async move {
+                    pg.promotion()
+                        .write_epoch_row(Epoch(epoch), TIMEOUT)
+                        .await
+                        .map(drop)
+                })
             });
             let probes = (0..3).map(|_| {
                 let pg = primary.pg.clone();

@@ -20,7 +20,7 @@ fn create_location(node: &Node, name: &str) -> PathBuf {
 /// Waits until the standby streams and has replayed all of its primary's WAL.
 async fn wait_for_catch_up(standby: &Node, primary: &Node) {
     standby.until_streaming().await;
-    let end = primary.pg.current_wal_flush().await.unwrap();
+    let end = primary.pg.checkpoints().current_wal_flush().await.unwrap();
     standby.until_standby(|view| view.replay >= end).await;
 }
 
@@ -49,11 +49,15 @@ fn nodes_keep_tablespaces_in_separate_locations() {
             "CREATE TABLE public.fast (id int) TABLESPACE fast",
             "INSERT INTO public.fast SELECT generate_series(1, 1000)",
         ] {
-            first.pg.run_sql(sql).await.unwrap();
+            first.pg.sessions().run_sql(sql).await.unwrap();
         }
         // Without a mapping, the location already holds the primary's files.
         let unmapped = fixture.node("n2");
-        let refused = unmapped.pg.base_backup(&first.upstream("copy"), |_, _| {}).await;
+        let refused = unmapped
+            .pg
+            .data_copy()
+            .base_backup(&first.upstream("copy"), |_, _| {})
+            .await;
         let message = refused.unwrap_err().to_string();
         assert!(
             message.contains("tablespace_map") && message.contains("another server"),
@@ -69,10 +73,16 @@ fn nodes_keep_tablespaces_in_separate_locations() {
         let second = node_with_tablespace_map(&fixture, "n2", &fast, &mapped_location);
         second
             .pg
+            .data_copy()
             .base_backup(&first.upstream("copy"), |_, _| {})
             .await
             .unwrap();
-        second.pg.start(&conf(Some(first.upstream("n2")))).await.unwrap();
+        second
+            .pg
+            .lifecycle()
+            .start(&conf(Some(first.upstream("n2"))))
+            .await
+            .unwrap();
         second.until_streaming().await;
         assert_eq!(second.value(ROWS).await, "1000 500500");
         let at = "SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'fast'";
@@ -84,41 +94,76 @@ fn nodes_keep_tablespaces_in_separate_locations() {
         );
 
         // The servers diverge, and the first is rewound.
-        second.pg.disconnect_upstream(&conf(None)).await.unwrap();
-        second.pg.promote(TimelineId(3), TIMEOUT).await.unwrap();
-        first.pg.run_sql("UPDATE public.fast SET id = -id").await.unwrap();
         second
             .pg
+            .standby()
+            .disconnect_upstream(&conf(None))
+            .await
+            .unwrap();
+        second
+            .pg
+            .promotion()
+            .promote(TimelineId(3), TIMEOUT)
+            .await
+            .unwrap();
+        first
+            .pg
+            .sessions()
+            .run_sql("UPDATE public.fast SET id = -id")
+            .await
+            .unwrap();
+        second
+            .pg
+            .sessions()
             .run_sql("DELETE FROM public.fast WHERE id > 10")
             .await
             .unwrap();
-        second.pg.run_sql("CHECKPOINT").await.unwrap();
-        first.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
-        first.pg.wait_exit(TIMEOUT).await.unwrap();
-        assert!(first.pg.rewind(&second.upstream("rewind")).await.unwrap().rewound);
-        first.pg.start(&conf(Some(second.upstream("n1")))).await.unwrap();
+        second.pg.sessions().run_sql("CHECKPOINT").await.unwrap();
+        first.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        first.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
+        assert!(
+            first
+                .pg
+                .rewinder()
+                .rewind(&second.upstream("rewind"))
+                .await
+                .unwrap()
+                .rewound
+        );
+        first
+            .pg
+            .lifecycle()
+            .start(&conf(Some(second.upstream("n1"))))
+            .await
+            .unwrap();
         wait_for_catch_up(&first, &second).await;
         assert_eq!(first.value(at).await, fast.display().to_string());
         assert_eq!(first.value(ROWS).await, "10 55");
 
         // The first node's data is set aside and copied again to the same locations.
-        first.pg.stop(StopMode::Fast, TIMEOUT).await.unwrap();
-        first.pg.wait_exit(TIMEOUT).await.unwrap();
+        first.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        first.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
         let mut config = first.config.clone();
         config
             .tablespace_map
             .insert(mapped_location.clone(), fast.clone());
         let first = Node::open(config);
-        let aside = first.pg.set_data_aside("a test").unwrap();
+        let aside = first.pg.data_directory().set_data_aside("a test").unwrap();
         let suffix = aside.extension().unwrap().to_str().unwrap().to_owned();
         let entries = sorted(&fast);
         assert!(entries.len() == 1 && entries[0].ends_with(&suffix), "{entries:?}");
         first
             .pg
+            .data_copy()
             .base_backup(&second.upstream("copy"), |_, _| {})
             .await
             .unwrap();
-        first.pg.start(&conf(Some(second.upstream("n1")))).await.unwrap();
+        first
+            .pg
+            .lifecycle()
+            .start(&conf(Some(second.upstream("n1"))))
+            .await
+            .unwrap();
         wait_for_catch_up(&first, &second).await;
         assert_eq!(first.value(ROWS).await, "10 55");
         assert_eq!(

@@ -7,8 +7,12 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 
 async fn stop(node: &Node) {
-    node.pg.stop(StopMode::Immediate, TIMEOUT).await.unwrap();
-    node.pg.wait_exit(TIMEOUT).await.unwrap();
+    node.pg
+        .lifecycle()
+        .stop(StopMode::Immediate, TIMEOUT)
+        .await
+        .unwrap();
+    node.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
 }
 
 #[test]
@@ -22,21 +26,21 @@ fn removes_only_archived_and_unneeded_wal() {
             .insert("archive_mode".to_owned(), "on".to_owned());
         config.parameters.insert("archive_command".to_owned(), command);
         let node = Node::open(config);
-        node.pg.initdb().await.unwrap();
-        node.pg.start(&conf(None)).await.unwrap();
+        node.pg.data_directory().initdb().await.unwrap();
+        node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
-        node.pg.promote(TimelineId(2), TIMEOUT).await.unwrap();
+        node.pg.promotion().promote(TimelineId(2), TIMEOUT).await.unwrap();
         // Write more WAL than `wal_keep_size` after the slot's position.
         for segment in 0..22 {
             if segment == 2 {
-                node.pg.checkpoint().await.unwrap();
+                node.pg.checkpoints().checkpoint().await.unwrap();
                 node.value("SELECT pg_create_physical_replication_slot('pgctl_n2', true)")
                     .await;
             }
             node.value("SELECT pg_create_restore_point('x'), pg_switch_wal()")
                 .await;
         }
-        node.pg.checkpoint().await.unwrap();
+        node.pg.checkpoints().checkpoint().await.unwrap();
         let slot: Lsn = node
             .value("SELECT restart_lsn FROM pg_replication_slots")
             .await
@@ -45,19 +49,38 @@ fn removes_only_archived_and_unneeded_wal() {
         stop(&node).await;
 
         assert_eq!(
-            node.pg.wal_horizon(BTreeMap::new(), Vec::new()).await.unwrap(),
+            node.pg
+                .wal_archiver()
+                .wal_horizon(BTreeMap::new(), Vec::new())
+                .await
+                .unwrap(),
             Some(slot)
         );
-        let members = BTreeMap::from([("pgctl_n2".to_owned(), node.pg.control_file().unwrap().unwrap())]);
-        assert!(node.pg.wal_horizon(members, Vec::new()).await.unwrap() > Some(slot));
+        let members = BTreeMap::from([(
+            "pgctl_n2".to_owned(),
+            node.pg.data_directory().control_file().unwrap().unwrap(),
+        )]);
+        assert!(
+            node.pg
+                .wal_archiver()
+                .wal_horizon(members, Vec::new())
+                .await
+                .unwrap()
+                > Some(slot)
+        );
         let backlog = Backlog {
             history: None,
             own_timelines: vec![TimelineId(2)],
             removable_before: Some(slot),
         };
-        node.pg.archive_backlog(&backlog).await.unwrap_err();
+        node.pg
+            .wal_archiver()
+            .archive_backlog(&backlog)
+            .await
+            .unwrap_err();
         assert_eq!(
             node.pg
+                .wal_archiver()
                 .remove_archived_wal(BTreeMap::new(), Vec::new())
                 .await
                 .unwrap(),
@@ -66,9 +89,10 @@ fn removes_only_archived_and_unneeded_wal() {
 
         std::fs::create_dir(&archive).unwrap();
         std::fs::set_permissions(&archive, std::fs::Permissions::from_mode(0o777)).unwrap();
-        node.pg.archive_backlog(&backlog).await.unwrap();
+        node.pg.wal_archiver().archive_backlog(&backlog).await.unwrap();
         let removed = node
             .pg
+            .wal_archiver()
             .remove_archived_wal(BTreeMap::new(), Vec::new())
             .await
             .unwrap();
@@ -76,27 +100,42 @@ fn removes_only_archived_and_unneeded_wal() {
         assert_eq!(removed, std::fs::read_dir(&archive).unwrap().count());
 
         assert!(
-            !node.pg.archive_serves_standbys(true).await.unwrap(),
+            !node
+                .pg
+                .wal_archiver()
+                .archive_serves_standbys(true)
+                .await
+                .unwrap(),
             "no restore_command"
         );
         let dead = || vec!["pgctl_n2".to_owned()];
-        let removable_before = node.pg.wal_horizon(BTreeMap::new(), dead()).await.unwrap();
+        let removable_before = node
+            .pg
+            .wal_archiver()
+            .wal_horizon(BTreeMap::new(), dead())
+            .await
+            .unwrap();
         assert!(removable_before > Some(slot));
-        let unarchived = node.pg.remove_archived_wal(BTreeMap::new(), dead()).await;
+        let unarchived = node
+            .pg
+            .wal_archiver()
+            .remove_archived_wal(BTreeMap::new(), dead())
+            .await;
         assert_eq!(unarchived.unwrap(), 0);
         let backlog = Backlog {
             removable_before,
             ..backlog
         };
-        node.pg.archive_backlog(&backlog).await.unwrap();
+        node.pg.wal_archiver().archive_backlog(&backlog).await.unwrap();
         assert!(
             node.pg
+                .wal_archiver()
                 .remove_archived_wal(BTreeMap::new(), dead())
                 .await
                 .unwrap()
                 > 0
         );
-        node.pg.start(&conf(None)).await.unwrap();
+        node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
     });
 }
@@ -112,16 +151,17 @@ fn a_standby_ignores_a_foreign_timeline_in_the_archive_and_in_pg_wal() {
         config.parameters.insert("restore_command".to_owned(), command);
         let node = Node::open(config);
         node.pg
+            .data_copy()
             .base_backup(&primary.upstream("copy"), |_, _| {})
             .await
             .unwrap();
         let following = conf(Some(primary.upstream("n2")));
-        node.pg.start(&following).await.unwrap();
+        node.pg.lifecycle().start(&following).await.unwrap();
         node.until_streaming().await;
 
         stop(&node).await;
         std::fs::copy(&foreign, node.config.data_dir.join("pg_wal/00000003.history")).unwrap();
-        node.pg.start(&following).await.unwrap();
+        node.pg.lifecycle().start(&following).await.unwrap();
         node.until_streaming().await;
     });
 }

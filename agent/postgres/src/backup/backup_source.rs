@@ -2,7 +2,7 @@
 
 use crate::backup::base_backup_stream::{BaseBackupOptions, BaseBackupStream};
 use crate::processes::postmaster::set_oom_score;
-use crate::{Instance, PgError};
+use crate::{Backups, Instance, PgError};
 use agent_core::pg::{ControlState, Lsn, SystemId, TimelineHistory, TimelineId};
 use agent_ports::{ArchiveStream, BackupSource, PortError, SourceFacts};
 use futures::future::BoxFuture;
@@ -16,10 +16,10 @@ const IONICE: &str = "/usr/bin/ionice";
 /// The first version that sends all of its archives in one stream.
 const SINGLE_STREAM_VERSION: u32 = 15;
 
-impl Instance {
-    async fn source_facts(&self) -> Result<SourceFacts, PgError> {
-        let control = self.existing_control()?;
-        let session = self.session(&[], SQL_TIMEOUT).await?;
+impl Backups<'_> {
+    async fn source_facts(self) -> Result<SourceFacts, PgError> {
+        let control = self.instance.data_directory().existing_control()?;
+        let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
         let standby = session
             .text(
                 "check whether the server is in recovery",
@@ -41,7 +41,7 @@ impl Instance {
             segment_bytes: control.segment_size,
             checksums: control.file.checksums,
             min_recovery: control.file.min_recovery,
-            server_version: self.version_num(),
+            server_version: self.instance.version_num(),
             standby: standby.as_deref() != Some("f"),
         })
     }
@@ -50,11 +50,11 @@ impl Instance {
     ///
     /// Normally WAL comes from the archive, so that no WAL rate can fail a backup. Before version 15 the copy is made
     /// by `pg_basebackup`, which would then wait indefinitely for this node's archiver.
-    fn backs_up_wal(&self) -> bool {
-        self.major() < SINGLE_STREAM_VERSION
+    fn backs_up_wal(self) -> bool {
+        self.instance.major() < SINGLE_STREAM_VERSION
     }
 
-    async fn relation_of_file(&self, file: &str) -> Option<String> {
+    async fn relation_of_file(self, file: &str) -> Option<String> {
         let parts: Vec<&str> = file.split('/').collect();
         let number = |text: &str| text.split(['.', '_']).next()?.parse::<u32>().ok();
         let (tablespace, database, filenode) = match parts.as_slice() {
@@ -66,17 +66,22 @@ impl Instance {
         };
         let action = "identify a damaged relation";
         let name = format!("SELECT datname FROM pg_database WHERE oid = {database}");
-        let session = self.session(&[], SQL_TIMEOUT).await.ok()?;
+        let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await.ok()?;
         let database = session.text(action, &name, SQL_TIMEOUT).await.ok()??;
         let relation = format!("SELECT pg_filenode_relation({tablespace}, {filenode})");
-        let session = self.session_in(&database, SQL_TIMEOUT).await.ok()?;
+        let session = self
+            .instance
+            .sessions()
+            .session_in(&database, SQL_TIMEOUT)
+            .await
+            .ok()?;
         let relation = session.text(action, &relation, SQL_TIMEOUT).await.ok()??;
         Some(format!("relation \"{relation}\" in database \"{database}\""))
     }
 
     /// Starts a base backup and returns its archive stream.
-    async fn archive_stream(&self, max_rate_kb: Option<u32>) -> Result<Box<dyn ArchiveStream>, PgError> {
-        let session = self.session(&[], SQL_TIMEOUT).await?;
+    async fn archive_stream(self, max_rate_kb: Option<u32>) -> Result<Box<dyn ArchiveStream>, PgError> {
+        let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
         let external_tablespaces = "SELECT string_agg(spcname, ', ' ORDER BY spcname) FROM pg_tablespace \
                        WHERE pg_tablespace_location(oid) <> ''";
         let external_tablespaces = session
@@ -84,10 +89,10 @@ impl Instance {
             .await?;
         let external_tablespaces = external_tablespaces.filter(|names| !names.is_empty());
         if let Some(names) = &external_tablespaces
-            && self.major() < SINGLE_STREAM_VERSION
+            && self.instance.major() < SINGLE_STREAM_VERSION
         {
             return Err(PgError::Unusable {
-                path: self.config().data_dir.clone(),
+                path: self.config.data_dir.clone(),
                 why: format!(
                     "backing up external tablespaces ({names}) requires PostgreSQL {SINGLE_STREAM_VERSION} or \
                      later; move their contents (ALTER TABLE ... SET TABLESPACE pg_default) and drop \
@@ -103,10 +108,13 @@ impl Instance {
                 .execute("retain WAL for a backup", slot, SQL_TIMEOUT)
                 .await?;
         }
-        if self.major() < SINGLE_STREAM_VERSION {
-            return self.stream_with_pg_basebackup(max_rate_kb, session);
+        if self.instance.major() < SINGLE_STREAM_VERSION {
+            return self
+                .instance
+                .programs()
+                .stream_with_pg_basebackup(max_rate_kb, session);
         }
-        let config = self.config();
+        let config = self.config;
         let options = BaseBackupOptions {
             target: pg_client::Target::socket(&config.socket_dir, config.port, &config.superuser),
             max_rate_kb,
@@ -114,9 +122,9 @@ impl Instance {
         Ok(Box::new(BaseBackupStream::begin(options, session)))
     }
 
-    async fn switch_segment(&self) -> Result<Lsn, PgError> {
+    async fn switch_segment(self) -> Result<Lsn, PgError> {
         let action = "switch to a new WAL segment";
-        let session = self.session(&[], SQL_TIMEOUT).await?;
+        let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
         let lsn = session
             .text(action, "SELECT pg_switch_wal()", SQL_TIMEOUT)
             .await?;
@@ -134,30 +142,30 @@ impl BackupSource for Instance {
     }
 
     fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, PortError>> {
-        Box::pin(async move { self.source_facts().await.map_err(PortError::retry) })
+        Box::pin(async move { self.backups().source_facts().await.map_err(PortError::retry) })
     }
 
     fn stream(&self, max_rate_kb: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, PortError>> {
         Box::pin(async move {
-            let stream = self.archive_stream(max_rate_kb).await;
+            let stream = self.backups().archive_stream(max_rate_kb).await;
             stream.map_err(PortError::retry)
         })
     }
 
     fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, PortError>> {
-        Box::pin(async move { self.switch_segment().await.map_err(PortError::retry) })
+        Box::pin(async move { self.backups().switch_segment().await.map_err(PortError::retry) })
     }
 
     fn checkpoint(&self) -> BoxFuture<'_, Result<(), PortError>> {
-        Box::pin(async move { Instance::checkpoint(self).await.map_err(PortError::retry) })
+        Box::pin(async move { self.checkpoints().checkpoint().await.map_err(PortError::retry) })
     }
 
     fn history_of(&self, timeline: TimelineId) -> Option<TimelineHistory> {
-        self.history(timeline).ok()
+        self.wal_files().history(timeline).ok()
     }
 
     fn identity(&self) -> Option<(SystemId, bool)> {
-        let control = self.control_data().ok().flatten()?;
+        let control = self.data_directory().control_data().ok().flatten()?;
         let stopping = matches!(
             control.file.state,
             ControlState::ShutDown | ControlState::ShutDownInRecovery | ControlState::ShuttingDown
@@ -188,10 +196,10 @@ impl BackupSource for Instance {
     }
 
     fn relation_of<'a>(&'a self, file: &'a str) -> BoxFuture<'a, Option<String>> {
-        Box::pin(self.relation_of_file(file))
+        Box::pin(self.backups().relation_of_file(file))
     }
 
     fn segment_bytes(&self) -> Option<u64> {
-        Some(self.control_data().ok().flatten()?.segment_size)
+        Some(self.data_directory().control_data().ok().flatten()?.segment_size)
     }
 }

@@ -5,10 +5,10 @@ use crate::configuration::certificates::conninfo_pairs;
 use crate::configuration::conf_text::write_conninfo;
 use crate::data_directory::control_file;
 use crate::processes::program::Program;
-use crate::{Instance, PgError, data_directory::durable_file};
+use crate::{DataCopy, PgError, RemoteServers, data_directory::durable_file};
 use agent_core::view::Upstream;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 /// Only the owner may access configuration files.
 const CONF_MODE: u32 = 0o600;
@@ -16,11 +16,19 @@ const CONF_MODE: u32 = 0o600;
 /// connection failure.
 const RESUME_TRIES: u32 = 3;
 
-impl Instance {
+/// The outcome of earlier attempts to copy from a source.
+#[derive(Default)]
+pub(crate) struct CopyAttempts {
+    found_damage: AtomicBool,
+    /// How many attempts in a row have failed with an error that is likely to recur.
+    refused_resumes: AtomicU32,
+}
+
+impl DataCopy<'_> {
     /// Whether a copy has failed on a page checksum, and none has succeeded since.
     #[must_use]
-    pub fn copy_found_damage(&self) -> bool {
-        self.last_copy_was_damaged().load(Ordering::Relaxed)
+    pub fn copy_found_damage(self) -> bool {
+        self.attempts.found_damage.load(Ordering::Relaxed)
     }
 
     /// Copies the database cluster that runs at `from`, with the WAL that the copy needs. The copy becomes the data
@@ -31,64 +39,67 @@ impl Instance {
     /// Fails if the data directory is not empty (set it aside first), if a server or another job is using it, or if the
     /// copy fails. The next call resumes the copy.
     pub async fn base_backup(
-        &self,
+        self,
         from: &Upstream,
         progress: impl Fn(u64, Option<u64>) + Send + Sync,
     ) -> Result<(), PgError> {
         let result = self.base_backup_inner(from, progress).await;
-        self.record_result(result)
+        self.instance.data_directory().record_result(result)
     }
 
     async fn base_backup_inner(
-        &self,
+        self,
         from: &Upstream,
         progress: impl Fn(u64, Option<u64>) + Send + Sync,
     ) -> Result<(), PgError> {
-        let _claim = self.claim("take a base backup", "base backup")?;
-        self.require_absent()?;
-        let tablespaces = self.source_tablespaces(from).await?;
+        let _claim = self
+            .instance
+            .data_directory()
+            .claim("take a base backup", "base backup")?;
+        self.instance.data_directory().require_absent()?;
+        let tablespaces = self.instance.remote_servers().source_tablespaces(from).await?;
         let copied = self.copy_by_best_method(from, &tablespaces, progress).await;
         match &copied {
-            Ok(_) => self.last_copy_was_damaged().store(false, Ordering::Relaxed),
-            Err(PgError::DamagedPage { .. }) => self.last_copy_was_damaged().store(true, Ordering::Relaxed),
+            Ok(_) => self.attempts.found_damage.store(false, Ordering::Relaxed),
+            Err(PgError::DamagedPage { .. }) => self.attempts.found_damage.store(true, Ordering::Relaxed),
             // Discard the partial copy, because the agent may need the same volume.
             Err(error) if error.is_disk_full() => {
-                self.create_staging_dir()?;
+                self.instance.data_directory().create_staging_dir()?;
                 self.tablespace_mappings(&tablespaces)?;
             }
             Err(error) if may_persist(error) => {
-                self.refused_resumes().fetch_add(1, Ordering::Relaxed);
+                self.attempts.refused_resumes.fetch_add(1, Ordering::Relaxed);
             }
             Err(_) => {}
         }
         let dir = copied?;
-        self.refused_resumes().store(0, Ordering::Relaxed);
+        self.attempts.refused_resumes.store(0, Ordering::Relaxed);
         control_file::check_copy(&dir)?;
         if from.outside {
             self.complete_configuration(&dir)?;
         }
-        self.restore_node_files(&dir)?;
-        self.install_data_dir(&dir)
+        self.instance.data_directory().restore_node_files(&dir)?;
+        self.instance.data_directory().install_data_dir(&dir)
     }
 
     /// Transfers only the differences if this node has much of the data. Returns the directory of the copy.
     async fn copy_by_best_method(
-        &self,
+        self,
         from: &Upstream,
         tablespaces: &[String],
         progress: impl Fn(u64, Option<u64>) + Send + Sync,
     ) -> Result<PathBuf, PgError> {
-        if self.refused_resumes().load(Ordering::Relaxed) >= RESUME_TRIES {
+        if self.attempts.refused_resumes.load(Ordering::Relaxed) >= RESUME_TRIES {
             return self.full_copy(from, tablespaces, progress).await;
         }
-        self.finish_deletion()?;
+        self.instance.data_directory().finish_deletion()?;
         let previous = self.reusable_data().await;
         if let Some(dir) = self.interrupted_copy(tablespaces.to_vec()).await {
             self.resume_copy(from, &dir, previous, &progress).await?;
             return Ok(dir);
         }
         if previous.is_some() {
-            let dir = self.create_staging_dir()?;
+            let dir = self.instance.data_directory().create_staging_dir()?;
             match self.resume_copy(from, &dir, previous, &progress).await {
                 Err(error) if may_persist(&error) => {
                     tracing::warn!(%error, "could not reuse the old data directory; copying everything");
@@ -101,21 +112,23 @@ impl Instance {
 
     /// Runs `pg_basebackup` into an empty directory, and returns that directory.
     async fn full_copy(
-        &self,
+        self,
         from: &Upstream,
         tablespaces: &[String],
         progress: impl Fn(u64, Option<u64>) + Send,
     ) -> Result<PathBuf, PgError> {
-        self.refused_resumes().store(0, Ordering::Relaxed);
-        let dir = self.create_staging_dir()?;
+        self.attempts.refused_resumes.store(0, Ordering::Relaxed);
+        let dir = self.instance.data_directory().create_staging_dir()?;
         let tablespace_mappings = self.tablespace_mappings(tablespaces)?;
-        let credentials = self.credentials();
+        let credentials = self.instance.credentials();
         let program = Program::new("pg_basebackup")
             .arg("--pgdata")
             .arg(&dir)
             .arg(format!(
                 "--dbname={}",
-                self.source_conninfo(from, &credentials.replication_user, None)?
+                self.instance
+                    .remote_servers()
+                    .source_conninfo(from, &credentials.replication_user, None)?
             ))
             .arg("--wal-method=stream")
             .arg("--checkpoint=fast")
@@ -131,6 +144,8 @@ impl Instance {
             false => program,
         };
         let copied = self
+            .instance
+            .programs()
             .run(program, move |line| match parse_progress(line) {
                 Some((done, total)) => {
                     progress(done, total);
@@ -140,13 +155,13 @@ impl Instance {
             })
             .await;
         if matches!(&copied, Err(PgError::Program { output: said, .. }) if said.contains(CHECKSUM_FAILURE)) {
-            self.last_copy_was_damaged().store(true, Ordering::Relaxed);
+            self.attempts.found_damage.store(true, Ordering::Relaxed);
         }
         copied.map(|_| dir)
     }
 
     /// Creates missing configuration files. Debian keeps them outside the data directory, so a copy has none.
-    fn complete_configuration(&self, dir: &Path) -> Result<(), PgError> {
+    fn complete_configuration(self, dir: &Path) -> Result<(), PgError> {
         for name in ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"] {
             let file = dir.join(name);
             if !file.exists() {
@@ -156,14 +171,15 @@ impl Instance {
         }
         Ok(())
     }
-}
 
-impl Instance {
     /// Empties the directories for the source's `tablespaces`, and returns the options of `pg_basebackup` for them.
-    fn tablespace_mappings(&self, tablespaces: &[String]) -> Result<Vec<String>, PgError> {
+    fn tablespace_mappings(self, tablespaces: &[String]) -> Result<Vec<String>, PgError> {
         let mut tablespace_mappings = Vec::new();
         for location in tablespaces {
-            let dir = self.stage_tablespace(Path::new(location), false)?;
+            let dir = self
+                .instance
+                .tablespaces()
+                .stage_tablespace(Path::new(location), false)?;
             let escaped = |path: &str| path.replace('=', r"\=");
             tablespace_mappings.push(format!(
                 "--tablespace-mapping={}={}",
@@ -175,16 +191,16 @@ impl Instance {
     }
 }
 
-impl Instance {
+impl RemoteServers<'_> {
     /// Builds the connection string for a program that copies from `from`.
     pub(crate) fn source_conninfo(
-        &self,
+        self,
         from: &Upstream,
         user: &str,
         dbname: Option<&str>,
     ) -> Result<String, PgError> {
         // A node without data may not have written its certificate files yet.
-        self.write_certificates()?;
+        self.instance.certificate_files().write_certificates()?;
         let port = from.port.to_string();
         let mut pairs = vec![
             ("host", from.host.as_str()),
@@ -198,7 +214,7 @@ impl Instance {
             ("tcp_user_timeout", "15000"),
         ];
         pairs.extend(dbname.map(|dbname| ("dbname", dbname)));
-        let rest = conninfo_pairs(self.config(), &self.credentials(), from);
+        let rest = conninfo_pairs(self.config, &self.instance.credentials(), from);
         pairs.extend(rest.iter().map(|(name, value)| (name.as_str(), value.as_str())));
         Ok(write_conninfo(&pairs))
     }

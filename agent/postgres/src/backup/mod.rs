@@ -6,3 +6,20 @@ pub(crate) mod base_backup_stream;
 pub(crate) mod merged_archive;
 pub(crate) mod pg_basebackup;
 mod resume;
+
+use crate::{Instance, InstanceConfig};
+use base_backup::CopyAttempts;
+
+/// Creates the data directory as a copy of a running server, and resumes an interrupted copy.
+#[derive(Clone, Copy)]
+pub struct DataCopy<'a> {
+    pub(crate) instance: &'a Instance,
+    pub(crate) attempts: &'a CopyAttempts,
+}
+
+/// Reads base backups of this server for a repository.
+#[derive(Clone, Copy)]
+pub(crate) struct Backups<'a> {
+    pub(crate) instance: &'a Instance,
+    pub(crate) config: &'a InstanceConfig,
+}

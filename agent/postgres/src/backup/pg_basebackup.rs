@@ -1,7 +1,7 @@
 //! Backs up servers older than version 15 with `pg_basebackup`. They send each tablespace in a separate stream, which
 //! [`crate::backup::base_backup_stream`] does not support.
 
-use crate::{Instance, PgError};
+use crate::{PgError, Programs};
 use agent_ports::{ArchiveStream, PortError};
 use futures::future::{BoxFuture, OptionFuture};
 use std::process::{ExitStatus, Stdio};
@@ -15,20 +15,20 @@ const MAX_STDERR_LINES: usize = 8;
 /// The last message of `pg_basebackup` if a page checksum is incorrect.
 pub(super) const CHECKSUM_FAILURE: &str = "checksum error occurred";
 
-impl Instance {
+impl Programs<'_> {
     /// Streams an archive of the data directory, which must have no external tablespaces. `resource` is dropped with the
     /// stream. This also works for newer servers, but is slower.
     pub fn stream_with_pg_basebackup<K: Send + 'static>(
-        &self,
+        self,
         max_rate_kb: Option<u32>,
         resource: K,
     ) -> Result<Box<dyn ArchiveStream>, PgError> {
-        let path = self.binaries().program("pg_basebackup");
+        let path = self.binaries.program("pg_basebackup");
         let process_error = |action: &str| {
             let action = format!("{action} {}", path.display());
             move |source| PgError::Process { action, source }
         };
-        let mut command = self.account().command(&path, |_| {});
+        let mut command = self.account.command(&path, |_| {});
         command
             .args([
                 "--pgdata=-",
@@ -37,9 +37,9 @@ impl Instance {
                 "--checkpoint=fast",
             ])
             .args(["--no-password", "--label=pgctl"])
-            .arg(format!("--host={}", self.config().socket_dir.display()))
-            .arg(format!("--port={}", self.config().port))
-            .arg(format!("--username={}", self.config().superuser));
+            .arg(format!("--host={}", self.config.socket_dir.display()))
+            .arg(format!("--port={}", self.config.port))
+            .arg(format!("--username={}", self.config.superuser));
         if let Some(rate) = max_rate_kb {
             command.arg(format!("--max-rate={rate}k"));
         }

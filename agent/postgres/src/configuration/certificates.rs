@@ -3,7 +3,7 @@
 //! The files are stored next to the data directory, so that no copy, rewind or backup includes the private key.
 
 use crate::configuration::ManagedSetting;
-use crate::{Credentials, Instance, InstanceConfig, PgError, data_directory::durable_file};
+use crate::{CertificateFiles, Credentials, InstanceConfig, PgError, data_directory::durable_file};
 use agent_core::view::Upstream;
 use pg_client::tls::Tls;
 use std::collections::BTreeMap;
@@ -52,13 +52,13 @@ fn key_path(config: &InstanceConfig) -> PathBuf {
     config.sibling_path(TLS_DIR_SUFFIX).join("server.key")
 }
 
-impl Instance {
+impl CertificateFiles<'_> {
     /// Sets the server certificate. It takes effect when the configuration is next written.
     ///
     /// # Errors
     ///
     /// Fails if its CA certificates are invalid.
-    pub fn set_certificate(&self, certificate: Option<ServerCertificate>) -> Result<(), PgError> {
+    pub fn set_certificate(self, certificate: Option<ServerCertificate>) -> Result<(), PgError> {
         let loaded = certificate.map(|certificate| {
             let tls = Tls::verifying(&certificate.authorities).map_err(|error| PgError::Setting {
                 name: "security.secret_file".to_owned(),
@@ -66,24 +66,20 @@ impl Instance {
             })?;
             Ok(LoadedCertificate { certificate, tls })
         });
-        *self
-            .certificates()
-            .0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = loaded.transpose()?;
-        self.set_confirmed(None);
+        *self.certificates.0.lock().unwrap_or_else(PoisonError::into_inner) = loaded.transpose()?;
+        self.conf_state.set_confirmed(None);
         Ok(())
     }
 
-    fn loaded_certificate(&self) -> Option<LoadedCertificate> {
-        let loaded = self.certificates().0.lock();
+    fn loaded_certificate(self) -> Option<LoadedCertificate> {
+        let loaded = self.certificates.0.lock();
         loaded.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Writes the certificate files, or removes them if there is no certificate. Returns whether a file was written
     /// with new contents.
-    pub(crate) fn write_certificates(&self) -> Result<bool, PgError> {
-        let config = self.config();
+    pub(crate) fn write_certificates(self) -> Result<bool, PgError> {
+        let config = self.config;
         let Some(LoadedCertificate { certificate, .. }) = self.loaded_certificate() else {
             // Without a secret, the node verifies no other server.
             for file in [ca_path(config), chain_path(config), key_path(config)] {
@@ -102,7 +98,7 @@ impl Instance {
 
     /// Returns the settings that enable the certificate, unless the operator's settings in `user_settings` configure TLS.
     pub(crate) fn certificate_settings(
-        &self,
+        self,
         user_settings: &BTreeMap<String, String>,
     ) -> Vec<ManagedSetting> {
         let is_user_configured = TLS_PARAMETERS
@@ -111,7 +107,7 @@ impl Instance {
         if is_user_configured || self.loaded_certificate().is_none() {
             return Vec::new();
         }
-        let config = self.config();
+        let config = self.config;
         let setting = |name, value: String| ManagedSetting {
             name,
             value,
@@ -125,12 +121,12 @@ impl Instance {
     }
 
     /// Returns whether a server with this effective `ssl_cert_file` presents the cluster's certificate.
-    pub(crate) fn is_certified(&self, file: Option<&str>) -> bool {
-        file.is_some_and(|file| chain_path(self.config()) == Path::new(file))
+    pub(crate) fn is_certified(self, file: Option<&str>) -> bool {
+        file.is_some_and(|file| chain_path(self.config) == Path::new(file))
     }
 
     /// Returns the TLS verifier for `server`. `None` if it has no cluster certificate, or this agent has no secret.
-    pub(crate) fn verifier_for(&self, server: &Upstream) -> Option<Tls> {
+    pub(crate) fn verifier_for(self, server: &Upstream) -> Option<Tls> {
         self.loaded_certificate()
             .filter(|_| server.certified)
             .map(|loaded| loaded.tls)

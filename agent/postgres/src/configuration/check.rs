@@ -7,7 +7,7 @@ use crate::configuration::owned_settings::{managed_settings, same_value};
 use crate::configuration::rejected_settings::{config_check_output, with_suggestion};
 use crate::processes::account::Account;
 use crate::processes::binaries::Binaries;
-use crate::{Instance, InstanceConfig, PgError, ServerConf};
+use crate::{ConfigFiles, InstanceConfig, PgError, ServerConf};
 use agent_core::cluster::ServerSettings;
 use agent_core::redact;
 use std::io::Write;
@@ -33,30 +33,30 @@ pub fn rejected_settings(config: &InstanceConfig) -> Result<Vec<String>, PgError
     Ok(rejected)
 }
 
-impl Instance {
+impl ConfigFiles<'_> {
     /// Returns a message for each of the cluster-wide `settings` that this server would reject or the agent would
     /// override.
-    pub fn validate_settings(&self, settings: &ServerSettings) -> Result<Vec<String>, PgError> {
+    pub fn validate_settings(self, settings: &ServerSettings) -> Result<Vec<String>, PgError> {
         let config = InstanceConfig {
             parameters: settings.parameters.clone(),
             hba: settings.hba.clone(),
             environment_file: None,
             initdb_options: Vec::new(),
-            ..self.config().clone()
+            ..self.config.clone()
         };
         let mut rejected = rejected_settings(&config)?;
         let conf = ServerConf {
             settings: settings.clone(),
             ..ServerConf::standalone()
         };
-        let credentials = self.credentials();
+        let credentials = self.instance.credentials();
         let owned_setting = managed_settings(
             &config,
             &settings.parameters,
             &conf,
             None,
             &credentials,
-            self.major(),
+            self.instance.major(),
         );
         // If the agent does not manage archiving, the operator's `restore_command` applies whenever the server has an
         // upstream.

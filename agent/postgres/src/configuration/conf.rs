@@ -11,7 +11,7 @@ use crate::configuration::owned_settings::{
 };
 use crate::replication::logical_slots::any_logical;
 use crate::{
-    Instance, OverriddenSetting, PgError, ServerConf, configuration::hba, data_directory::durable_file,
+    ConfigFiles, OverriddenSetting, PgError, ServerConf, configuration::hba, data_directory::durable_file,
 };
 use agent_core::redact;
 use std::collections::BTreeMap;
@@ -26,21 +26,21 @@ const INCLUDE_LINE: &str =
 /// Only the owner may access configuration files.
 const FILE_MODE: u32 = 0o600;
 
-impl Instance {
+impl ConfigFiles<'_> {
     /// Returns the operator's settings, from pgctl's configuration or `ALTER SYSTEM`, that the agent overrides. Empty
     /// until a configuration has been written.
     #[must_use]
-    pub fn overridden(&self) -> Vec<OverriddenSetting> {
-        let Some(conf) = self.last_conf() else {
+    pub fn overridden(self) -> Vec<OverriddenSetting> {
+        let Some(conf) = self.instance.conf_state().last_conf() else {
             return Vec::new();
         };
-        let auto_conf = settings_in(&self.config().data_dir.join("postgresql.auto.conf"));
+        let auto_conf = settings_in(&self.config.data_dir.join("postgresql.auto.conf"));
         let user_settings = self.settings(&conf);
-        let operator_settings = self.operator_settings(&conf).parameters;
+        let operator_settings = self.instance.user_settings().operator_settings(&conf).parameters;
         let mut all = Vec::new();
         // If the agent does not manage archiving, the operator's `restore_command` applies whenever the server has an
         // upstream.
-        let is_delegated = |name: &str| name == "restore_command" && self.config().wal_commands.is_none();
+        let is_delegated = |name: &str| name == "restore_command" && self.config.wal_commands.is_none();
         for managed in self
             .owned_settings(&conf)
             .into_iter()
@@ -70,7 +70,7 @@ impl Instance {
 
     /// Describes the operator's settings that have no effect, because the agent overrides them or PostgreSQL rejects
     /// them.
-    fn ineffective_settings(&self) -> Vec<String> {
+    fn ineffective_settings(self) -> Vec<String> {
         let overridden = self.overridden().into_iter().map(|setting| {
             format!(
                 "{} = {}: the value in effect is {}, because {}",
@@ -85,25 +85,25 @@ impl Instance {
             )
         });
         overridden
-            .chain(self.rejected().messages())
-            .chain(self.withheld_settings())
+            .chain(self.rejected.messages())
+            .chain(self.instance.user_settings().withheld_settings())
             .collect()
     }
 
     /// Durably writes every file that the server reads at a start or reload. Returns whether its settings changed.
-    pub(crate) fn write_configuration(&self, conf: &ServerConf) -> Result<bool, PgError> {
+    pub(crate) fn write_configuration(self, conf: &ServerConf) -> Result<bool, PgError> {
         let changed = self.write_configuration_unsynced(conf)?;
         self.flush_configuration()?;
         Ok(changed)
     }
 
-    /// Like [`Instance::write_configuration`], but does not fsync the files that change with every primary and are
-    /// rewritten at each start. [`flush_configuration`](Instance::flush_configuration) does that.
-    pub(crate) fn write_configuration_unsynced(&self, conf: &ServerConf) -> Result<bool, PgError> {
-        let data_dir = &self.config().data_dir;
+    /// Like [`ConfigFiles::write_configuration`], but does not fsync the files that change with every primary and are
+    /// rewritten at each start. [`flush_configuration`](ConfigFiles::flush_configuration) does that.
+    pub(crate) fn write_configuration_unsynced(self, conf: &ServerConf) -> Result<bool, PgError> {
+        let data_dir = &self.config.data_dir;
         crate::configuration::hba_repair::restore_ownership(data_dir);
         let password = self.passfile_content(conf);
-        durable_file::replace_unsynced(&passfile(self.config()), &password, FILE_MODE)?;
+        durable_file::replace_unsynced(&passfile(self.config), &password, FILE_MODE)?;
         self.import_external_configuration()?;
         // During a major upgrade, copy the old server's configuration. The cutover compares both configurations later,
         // so a failure here need not keep the server from running.
@@ -111,7 +111,7 @@ impl Instance {
             tracing::warn!(%error, "could not copy the old server's configuration");
             true
         });
-        changed |= self.write_certificates()?;
+        changed |= self.instance.certificate_files().write_certificates()?;
         changed |= self.write_admission_files(conf)?;
         changed |= self.write_hba_files(conf)?;
         if !data_dir.join(INCLUDE_FILE).exists() {
@@ -122,21 +122,21 @@ impl Instance {
         let text = self.render(conf);
         changed |= durable_file::replace_unsynced(&data_dir.join(INCLUDE_FILE), &text, FILE_MODE)?;
         changed |= self.write_include_line()?;
-        self.remember_conf(conf);
+        self.instance.conf_state().remember_conf(conf);
         self.refresh_ineffective_settings();
         Ok(changed)
     }
 
     /// Makes the agent's include line the last line of `postgresql.conf`. Returns whether the file changed.
-    pub(crate) fn write_include_line(&self) -> Result<bool, PgError> {
-        let main = self.config().data_dir.join("postgresql.conf");
+    pub(crate) fn write_include_line(self) -> Result<bool, PgError> {
+        let main = self.config.data_dir.join("postgresql.conf");
         let content = os_account::read(&main).map_err(PgError::file("read", &main))?;
         durable_file::replace(&main, with_include_last(&content), FILE_MODE)
     }
 
-    pub(crate) fn flush_configuration(&self) -> Result<(), PgError> {
-        let include = self.config().data_dir.join(INCLUDE_FILE);
-        for path in [&passfile(self.config()), &include] {
+    pub(crate) fn flush_configuration(self) -> Result<(), PgError> {
+        let include = self.config.data_dir.join(INCLUDE_FILE);
+        for path in [&passfile(self.config), &include] {
             let flushed = os_account::open(path).and_then(|file| file.sync_all());
             flushed.map_err(PgError::file("flush", path))?;
         }
@@ -144,10 +144,14 @@ impl Instance {
     }
 
     /// Caches which of the operator's settings have no effect, for later observations.
-    pub(crate) fn refresh_ineffective_settings(&self) {
-        let control = self.control_data().ok().flatten();
-        self.memory().set_limits(control.map(|control| control.limits));
+    pub(crate) fn refresh_ineffective_settings(self) {
+        let control = self.instance.data_directory().control_data().ok().flatten();
+        self.instance
+            .memory()
+            .set_limits(control.map(|control| control.limits));
         let user_settings = self
+            .instance
+            .conf_state()
             .last_conf()
             .map(|conf| self.settings(&conf))
             .unwrap_or_default();
@@ -156,14 +160,15 @@ impl Instance {
                 .map(|(name, _)| name.to_owned())
                 .collect()
         });
-        self.memory()
+        self.instance
+            .memory()
             .set_without_effect(self.ineffective_settings(), names.unwrap_or_default());
     }
 
     /// Returns the operator's settings. In ascending precedence, they come from the server's own files, the
     /// cluster-wide settings and `node.toml`.
-    pub(crate) fn settings(&self, conf: &ServerConf) -> BTreeMap<String, String> {
-        let data_dir = &self.config().data_dir;
+    pub(crate) fn settings(self, conf: &ServerConf) -> BTreeMap<String, String> {
+        let data_dir = &self.config.data_dir;
         let agent_files = [data_dir.join(INCLUDE_FILE), data_dir.join(CLIENTS_FILE)];
         let lines = setting_lines(&data_dir.join("postgresql.conf")).into_iter();
         let user_lines = lines.filter(|line| {
@@ -171,7 +176,12 @@ impl Instance {
         });
         let mut settings: BTreeMap<String, String> = user_lines.map(|line| (line.name, line.value)).collect();
         remove_snakeoil(&mut settings);
-        let configured = self.operator_settings(conf).parameters.into_iter();
+        let configured = self
+            .instance
+            .user_settings()
+            .operator_settings(conf)
+            .parameters
+            .into_iter();
         settings.extend(configured.map(|(name, value)| (name.to_ascii_lowercase(), value)));
         settings
     }
@@ -181,8 +191,8 @@ impl Instance {
     ///
     /// `ALTER SYSTEM` also rewrites that file, so call this only while no server runs, or before the server has first
     /// read the agent's settings.
-    pub(crate) fn clean_auto_conf(&self, conf: &ServerConf) -> Result<(), PgError> {
-        let path = self.config().data_dir.join("postgresql.auto.conf");
+    pub(crate) fn clean_auto_conf(self, conf: &ServerConf) -> Result<(), PgError> {
+        let path = self.config.data_dir.join("postgresql.auto.conf");
         let Ok(content) = os_account::read(&path) else {
             return Ok(());
         };
@@ -203,7 +213,7 @@ impl Instance {
             .map(|(name, value)| format!("{name} = {} # was set with ALTER SYSTEM\n", quote_setting(&value)))
             .collect();
         if !moved.is_empty() {
-            let main = self.config().data_dir.join("postgresql.conf");
+            let main = self.config.data_dir.join("postgresql.conf");
             let mut text = os_account::read(&main).map_err(PgError::file("read", &main))?;
             if !text.ends_with(b"\n") {
                 text.push(b'\n');
@@ -215,29 +225,33 @@ impl Instance {
         Ok(())
     }
 
-    pub(crate) fn owned_settings(&self, conf: &ServerConf) -> Vec<ManagedSetting> {
-        let control = self.control_data().ok().flatten();
-        let credentials = self.credentials();
+    pub(crate) fn owned_settings(self, conf: &ServerConf) -> Vec<ManagedSetting> {
+        let control = self.instance.data_directory().control_data().ok().flatten();
+        let credentials = self.instance.credentials();
         let user_settings = self.settings(conf);
         let mut owned = managed_settings(
-            self.config(),
+            self.config,
             &user_settings,
             conf,
             control.as_ref(),
             &credentials,
-            self.major(),
+            self.instance.major(),
         );
-        owned.extend(self.certificate_settings(&user_settings));
+        owned.extend(
+            self.instance
+                .certificate_files()
+                .certificate_settings(&user_settings),
+        );
         let needed = logical_slot_feedback();
-        if any_logical(&self.config().data_dir) && owned.iter().all(|owned| owned.name != needed.name) {
+        if any_logical(&self.config.data_dir) && owned.iter().all(|owned| owned.name != needed.name) {
             owned.push(needed);
         }
         owned
     }
 
-    fn render(&self, conf: &ServerConf) -> String {
-        let parameters = &self.operator_settings(conf).parameters;
-        let main = settings_in(&self.config().data_dir.join("postgresql.conf"));
+    fn render(self, conf: &ServerConf) -> String {
+        let parameters = &self.instance.user_settings().operator_settings(conf).parameters;
+        let main = settings_in(&self.config.data_dir.join("postgresql.conf"));
         let mut text = String::from(
             "# Written by pgctl-agent. Do not edit: changes are overwritten. Use pgctl config set \
              postgres.NAME=VALUE, or `parameters` in node.toml.\n",
@@ -247,20 +261,22 @@ impl Instance {
             "user settings",
             parameters
                 .iter()
-                .filter(|(name, value)| !self.rejected().has_parameter(name, value))
+                .filter(|(name, value)| !self.rejected.has_parameter(name, value))
                 .map(|(name, value)| (name.as_str(), value)),
         );
-        let defaults = log_defaults(self.config());
+        let defaults = log_defaults(self.config);
         let unset_defaults = defaults
             .iter()
             .filter(|(name, _)| !parameters.contains_key(**name) && !main.contains_key(**name))
             .map(|(name, value)| (*name, value));
         section(&mut text, "logging defaults", unset_defaults);
-        if let Some(command) = self.standby_restore_command(conf) {
+        if let Some(command) = self.instance.wal_files().standby_restore_command(conf) {
             let setting = std::iter::once(("restore_command", &command));
             section(&mut text, "timeline history comes from the upstream", setting);
         }
-        if conf.upstream.is_some() && crate::wal::wal_backlog::has_unprotected_backlog(self.data_dir()) {
+        if conf.upstream.is_some()
+            && crate::wal::wal_backlog::has_unprotected_backlog(self.config.data_dir.as_path())
+        {
             text.push_str("\n# the agent archives this former primary's WAL\nwal_recycle = off\n");
         }
         let managed = self.owned_settings(conf);
@@ -278,12 +294,12 @@ impl Instance {
 
     /// Returns the password file for the WAL receiver. It is empty without an upstream, so that a WAL receiver with an
     /// older configuration cannot log in again.
-    fn passfile_content(&self, conf: &ServerConf) -> String {
+    fn passfile_content(self, conf: &ServerConf) -> String {
         if conf.upstream.is_none() {
             return String::new();
         }
         let escape = |text: &str| text.replace('\\', "\\\\").replace(':', "\\:");
-        let credentials = self.credentials();
+        let credentials = self.instance.credentials();
         format!(
             "*:*:*:{}:{}\n",
             escape(&credentials.replication_user),
@@ -293,8 +309,8 @@ impl Instance {
 
     /// Writes the two small included files that decide whether clients are accepted. They are not fsynced, because they
     /// are rewritten at each start.
-    pub(crate) fn write_admission_files(&self, conf: &ServerConf) -> Result<bool, PgError> {
-        let data_dir = &self.config().data_dir;
+    pub(crate) fn write_admission_files(self, conf: &ServerConf) -> Result<bool, PgError> {
+        let data_dir = &self.config.data_dir;
         let setting = format!("{CLIENTS_PARAMETER} = '{}'\n", clients_value(conf));
         let mut changed = false;
         for (name, text) in [
@@ -306,25 +322,26 @@ impl Instance {
         Ok(changed)
     }
 
-    pub(crate) fn write_hba_files(&self, conf: &ServerConf) -> Result<bool, PgError> {
-        let (data_dir, account) = (&self.config().data_dir, self.account());
-        let rollout = self.config().rollout_role.as_deref();
-        let superuser = &self.config().superuser;
-        let operator_settings = self.operator_settings(conf);
+    pub(crate) fn write_hba_files(self, conf: &ServerConf) -> Result<bool, PgError> {
+        let (data_dir, account) = (&self.config.data_dir, self.instance.account());
+        let rollout = self.config.rollout_role.as_deref();
+        let superuser = &self.config.superuser;
+        let operator_settings = self.instance.user_settings().operator_settings(conf);
         // The preview role may query the new cluster of a major upgrade before the cutover. Allow it only on a standby,
         // which is read-only whatever the role does.
         let old = self
+            .instance
             .old_server()
             .filter(|_| conf.refuse_clients && conf.upstream.is_some());
         let preview = old.and_then(|old| old.preview_role.as_deref());
         let mut operator_entries = operator_settings.hba;
-        operator_entries.retain(|line| !self.rejected().has_hba_entry(line));
+        operator_entries.retain(|line| !self.rejected.has_hba_entry(line));
         let mut changed = false;
         for (name, block) in [
             (
                 "pg_hba.conf",
                 hba::hba_entries(
-                    &self.credentials(),
+                    &self.instance.credentials(),
                     superuser,
                     rollout,
                     preview,

@@ -7,7 +7,7 @@ use crate::configuration::conf::{CLIENTS_FILE, INCLUDE_FILE, SettingLine, settin
 use crate::configuration::conf_text::quote_setting;
 use crate::configuration::operator_files::{operator_files, write_operator_file};
 use crate::processes::proc_table::find_postmaster;
-use crate::{Instance, PgError, data_directory::durable_file};
+use crate::{ConfigFiles, PgError, data_directory::durable_file};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -22,14 +22,14 @@ const LOCATION_PARAMETERS: [&str; 5] = [
 ];
 const FILE_MODE: u32 = 0o600;
 
-impl Instance {
+impl ConfigFiles<'_> {
     /// Copies the external configuration into a data directory that has none. The original files are not changed.
     ///
     /// # Errors
     ///
     /// Fails if no configuration refers to this data directory, or on an I/O error.
-    pub(crate) fn import_external_configuration(&self) -> Result<(), PgError> {
-        let data_dir = &self.config().data_dir;
+    pub(crate) fn import_external_configuration(self) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
         let main = data_dir.join("postgresql.conf");
         if main.exists() {
             return Ok(());
@@ -59,8 +59,8 @@ impl Instance {
 
     /// Copies the operator's configuration to the data directory `new`. Settings that the new server rejects are
     /// disabled when that server starts.
-    pub(crate) fn copy_configuration_to(&self, new: &Path) -> Result<(), PgError> {
-        let data_dir = &self.config().data_dir;
+    pub(crate) fn copy_configuration_to(self, new: &Path) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
         let main = data_dir.join("postgresql.conf");
         let text = render_imported(&main, &portable_settings(&main));
         durable_file::replace(&new.join("postgresql.conf"), text, FILE_MODE)?;
@@ -77,13 +77,17 @@ impl Instance {
 
     /// Returns an explanation if the running server was started with an external configuration. Such a server reads
     /// nothing that the agent writes, so it cannot be managed.
-    pub(crate) fn foreign_server_reason(&self) -> Option<String> {
-        let exists = |name: &str| self.config().data_dir.join(name).exists();
+    pub(crate) fn foreign_server_reason(self) -> Option<String> {
+        let exists = |name: &str| self.config.data_dir.join(name).exists();
         // Without `PG_VERSION`, the server is the agent's own and has lost its files.
         if exists("postgresql.conf") || !exists("PG_VERSION") {
             return None;
         }
-        let process = self.target().refresh_dir_id().and_then(find_postmaster)?;
+        let process = self
+            .instance
+            .target()
+            .refresh_dir_id()
+            .and_then(find_postmaster)?;
         Some(format!(
             "a server that pgctl did not start is using the data directory (process {}: {}); stop it \
              and disable its start at boot, for example with \"systemctl disable --now postgresql\"; \

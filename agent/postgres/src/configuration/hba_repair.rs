@@ -1,7 +1,7 @@
 //! Restores the agent's entries after configuration management has replaced the server's configuration files.
 
 use crate::configuration::conf::INCLUDE_FILE;
-use crate::{Instance, PgError, ServerConf, configuration::hba, data_directory::durable_file};
+use crate::{ConfigFiles, PgError, ServerConf, configuration::hba, data_directory::durable_file};
 use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
@@ -31,11 +31,11 @@ pub(crate) fn restore_ownership(data_dir: &Path) {
     }
 }
 
-impl Instance {
+impl ConfigFiles<'_> {
     /// The first configuration file of the running server that has lost the agent's lines.
-    pub async fn overwritten_file(&self) -> Option<&'static str> {
-        self.process().pid()?;
-        let data_dir = self.data_dir().to_owned();
+    pub async fn overwritten_file(self) -> Option<&'static str> {
+        self.instance.process().pid()?;
+        let data_dir = self.config.data_dir.as_path().to_owned();
         let check = move || {
             let lacks_agent_lines = |name: &&str| {
                 let path = data_dir.join(name);
@@ -63,15 +63,16 @@ impl Instance {
     ///
     /// # Errors
     /// Fails if the files cannot be written, or if no server is running.
-    pub async fn restore_agent_lines(&self, conf: ServerConf) -> Result<(), PgError> {
-        self.run_blocking(move |instance| {
-            restore_ownership(instance.data_dir());
-            // Without the include line, the reload would reset `synchronous_standby_names`.
-            instance.write_include_line()?;
-            instance.write_hba_files(&conf)
-        })
-        .await?;
-        self.set_confirmed(None);
-        self.signal_reload()
+    pub async fn restore_agent_lines(self, conf: ServerConf) -> Result<(), PgError> {
+        self.instance
+            .run_blocking(move |instance| {
+                restore_ownership(instance.data_dir());
+                // Without the include line, the reload would reset `synchronous_standby_names`.
+                instance.config_files().write_include_line()?;
+                instance.config_files().write_hba_files(&conf)
+            })
+            .await?;
+        self.instance.conf_state().set_confirmed(None);
+        self.instance.reloader().signal_reload()
     }
 }

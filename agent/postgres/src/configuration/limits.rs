@@ -6,7 +6,7 @@
 
 use crate::data_directory::control_file::ControlData;
 use crate::processes::program::Program;
-use crate::{Instance, PgError, ServerConf};
+use crate::{ConfigFiles, PgError, ServerConf};
 use agent_core::pg::ControlState;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -76,10 +76,10 @@ pub(crate) fn lowered_limits<'a>(
         .map(|(limit, recorded)| (limit.name, recorded))
 }
 
-impl Instance {
+impl ConfigFiles<'_> {
     /// Records the wanted limits in the control file, by running the server in single-user mode.
     pub(crate) async fn record_limits(
-        &self,
+        self,
         data_dir: &Path,
         user_settings: &BTreeMap<String, String>,
     ) -> Result<(), PgError> {
@@ -89,13 +89,17 @@ impl Instance {
                 .arg("-c")
                 .arg(format!("{}={}", limit.name, limit.wanted(user_settings)))
         });
-        self.run(program.arg("template1"), |_| false).await.map(drop)
+        self.instance
+            .programs()
+            .run(program.arg("template1"), |_| false)
+            .await
+            .map(drop)
     }
 
     /// Applies lowered limits, if the data directory is that of a cleanly shut down primary.
-    pub(crate) async fn lower_limits(&self, conf: &ServerConf) -> Result<(), PgError> {
+    pub(crate) async fn lower_limits(self, conf: &ServerConf) -> Result<(), PgError> {
         let user_settings = self.settings(conf);
-        let Some(control) = self.control_data()? else {
+        let Some(control) = self.instance.data_directory().control_data()? else {
             return Ok(());
         };
         let names: Vec<&str> = lowered_limits(&user_settings, &control)
@@ -104,7 +108,7 @@ impl Instance {
         if control.file.state != ControlState::ShutDown || names.is_empty() {
             return Ok(());
         }
-        let data_dir = self.config().data_dir.clone();
+        let data_dir = self.config.data_dir.clone();
         self.record_limits(&data_dir, &user_settings).await?;
         tracing::info!(
             settings = names.join(", "),

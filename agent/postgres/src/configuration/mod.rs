@@ -3,6 +3,7 @@
 pub(crate) mod certificates;
 pub(crate) mod check;
 pub(crate) mod conf;
+pub(crate) mod conf_state;
 pub(crate) mod conf_text;
 pub(crate) mod config_errors;
 pub(crate) mod environment;
@@ -18,6 +19,44 @@ pub(crate) mod pending_restart;
 pub(crate) mod rejected_settings;
 pub(crate) mod reload;
 pub(crate) mod user_settings;
+
+use crate::{Instance, InstanceConfig};
+use certificates::Certificates;
+use conf_state::ConfState;
+use rejected_settings::RejectedSettings;
+use user_settings::StartAttempts;
+
+/// Writes, imports and repairs the server's configuration files.
+#[derive(Clone, Copy)]
+pub struct ConfigFiles<'a> {
+    pub(crate) instance: &'a Instance,
+    pub(crate) config: &'a InstanceConfig,
+    pub(crate) rejected: &'a RejectedSettings,
+}
+
+/// Chooses which of the operator's settings apply, and disables those that PostgreSQL rejects.
+#[derive(Clone, Copy)]
+pub struct UserSettings<'a> {
+    pub(crate) instance: &'a Instance,
+    pub(crate) config: &'a InstanceConfig,
+    pub(crate) rejected: &'a RejectedSettings,
+    pub(crate) start_attempts: &'a StartAttempts,
+}
+
+/// Applies a configuration to the running server and confirms that it is in effect.
+#[derive(Clone, Copy)]
+pub struct Reloader<'a> {
+    pub(crate) instance: &'a Instance,
+    pub(crate) config: &'a InstanceConfig,
+}
+
+/// Stores the server's certificate and the CAs that verify other servers.
+#[derive(Clone, Copy)]
+pub struct CertificateFiles<'a> {
+    pub(crate) config: &'a InstanceConfig,
+    pub(crate) certificates: &'a Certificates,
+    pub(crate) conf_state: &'a ConfState,
+}
 
 /// A setting that the agent manages, and the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@
 //! replacement can be started. The saved copy therefore survives an interruption at any point.
 
 use crate::configuration::conf_text::parse_setting;
-use crate::{Instance, PgError, data_directory::durable_file};
+use crate::{DataDirectory, PgError, data_directory::durable_file};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -319,16 +319,16 @@ impl NodeFiles {
     }
 }
 
-impl Instance {
+impl DataDirectory<'_> {
     /// Saves the node's files from `root`, which is the data directory or the location that it was moved to.
-    pub(crate) fn save_node_files(&self, root: &Path) -> Result<(), PgError> {
+    pub(crate) fn save_node_files(self, root: &Path) -> Result<(), PgError> {
         // After an interrupted rewind, the directory may contain the source's files.
-        if self.half_rewound() || !root.exists() {
+        if self.instance.rewinder().half_rewound() || !root.exists() {
             return Ok(());
         }
-        let path = self.config().state_dir.join(SAVED_FILE);
+        let path = self.config.state_dir.join(SAVED_FILE);
         crate::configuration::hba_repair::restore_ownership(root);
-        let files = os_account::scope(|| Ok(NodeFiles::collect(self.data_dir(), root)))
+        let files = os_account::scope(|| Ok(NodeFiles::collect(self.config.data_dir.as_path(), root)))
             .map_err(PgError::file("read", root))??;
         let text = serde_json::to_string(&files)
             .map_err(io::Error::from)
@@ -340,8 +340,8 @@ impl Instance {
     }
 
     /// Writes the saved files, if any, into a directory that cannot be started yet.
-    pub(crate) fn restore_node_files(&self, root: &Path) -> Result<(), PgError> {
-        let path = self.config().state_dir.join(SAVED_FILE);
+    pub(crate) fn restore_node_files(self, root: &Path) -> Result<(), PgError> {
+        let path = self.config.state_dir.join(SAVED_FILE);
         let read = || -> io::Result<NodeFiles> { Ok(serde_json::from_slice(&fs::read(&path)?)?) };
         match read() {
             Ok(files) => {
@@ -353,11 +353,11 @@ impl Instance {
     }
 
     /// Deletes the saved copy once the data directory contains the node's files again.
-    pub(crate) fn discard_saved_node_files(&self) -> Result<(), PgError> {
-        if self.half_rewound() {
+    pub(crate) fn discard_saved_node_files(self) -> Result<(), PgError> {
+        if self.instance.rewinder().half_rewound() {
             return Ok(());
         }
-        durable_file::remove_private(&self.config().state_dir.join(SAVED_FILE))
+        durable_file::remove_private(&self.config.state_dir.join(SAVED_FILE))
     }
 }
 

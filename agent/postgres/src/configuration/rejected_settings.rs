@@ -7,7 +7,7 @@
 
 use crate::configuration::conf::{INCLUDE_FILE, setting_lines};
 use crate::configuration::config_errors::{ConfigProblem, parse_problems};
-use crate::{Instance, PgError, ServerConf, configuration::hba, data_directory::durable_file};
+use crate::{PgError, ServerConf, UserSettings, configuration::hba, data_directory::durable_file};
 use agent_core::redact;
 use agent_ports::suggest::closest_match;
 use std::collections::BTreeMap;
@@ -74,9 +74,9 @@ impl RejectedSettings {
     }
 }
 
-impl Instance {
+impl UserSettings<'_> {
     /// Disables the settings in the configuration files that PostgreSQL rejects. Returns whether there were any.
-    pub(crate) fn disable_rejected_settings(&self, conf: &ServerConf) -> Result<bool, PgError> {
+    pub(crate) fn disable_rejected_settings(self, conf: &ServerConf) -> Result<bool, PgError> {
         let mut any_disabled = false;
         for _ in 0..MAX_ROUNDS {
             let mut found = false;
@@ -88,18 +88,19 @@ impl Instance {
             }
             any_disabled = true;
             self.forget_failed_attempt();
-            self.write_configuration(conf)?;
+            self.instance.config_files().write_configuration(conf)?;
         }
         Ok(any_disabled)
     }
 
     /// Runs `postgres` to check the configuration, without starting a server.
-    fn find_config_problems(&self) -> Result<Vec<ConfigProblem>, PgError> {
-        let data_dir = &self.config().data_dir;
+    fn find_config_problems(self) -> Result<Vec<ConfigProblem>, PgError> {
+        let data_dir = &self.config.data_dir;
         let main = data_dir.join("postgresql.conf");
         let mut command = self
+            .instance
             .account()
-            .command(&self.binaries().program("postgres"), |_| {});
+            .command(&self.instance.binaries().program("postgres"), |_| {});
         command.arg("-D").arg(data_dir);
         command.args(["-c", &format!("config_file={}", main.display())]);
         Ok(parse_problems(&config_check_output(command)?))
@@ -107,8 +108,8 @@ impl Instance {
 
     /// Disables the setting that `problem` refers to. Returns false if it cannot be located, or is managed by the
     /// agent.
-    fn disable_setting(&self, problem: &ConfigProblem, conf: &ServerConf) -> Result<bool, PgError> {
-        let agent_file = self.config().data_dir.join(INCLUDE_FILE);
+    fn disable_setting(self, problem: &ConfigProblem, conf: &ServerConf) -> Result<bool, PgError> {
+        let agent_file = self.config.data_dir.join(INCLUDE_FILE);
         let location = problem.location.clone().or_else(|| {
             let name = problem.setting.as_deref()?;
             self.last_line_that_sets(name)
@@ -129,8 +130,8 @@ impl Instance {
                     );
                     return Ok(false);
                 };
-                let postgres = self.binaries().program("postgres");
-                let postgres = self.account().command(&postgres, |_| {});
+                let postgres = self.instance.binaries().program("postgres");
+                let postgres = self.instance.account().command(&postgres, |_| {});
                 let why = with_suggestion(postgres, setting, &problem.message);
                 let why = redact::setting_error(name, value, &why);
                 tracing::error!(
@@ -139,7 +140,7 @@ impl Instance {
                     "PostgreSQL rejected a setting in postgres.parameters"
                 );
                 let rejection = (value.clone(), why);
-                let before = self.rejected().lock().parameters.insert(name.clone(), rejection);
+                let before = self.rejected.lock().parameters.insert(name.clone(), rejection);
                 Ok(before.is_none_or(|(before, _)| before != *value))
             }
             (_, None) => {
@@ -150,8 +151,8 @@ impl Instance {
     }
 
     /// Returns the file and line from which a setting gets its value.
-    fn last_line_that_sets(&self, setting: &str) -> Option<(PathBuf, usize)> {
-        let data_dir = &self.config().data_dir;
+    fn last_line_that_sets(self, setting: &str) -> Option<(PathBuf, usize)> {
+        let data_dir = &self.config.data_dir;
         // `postgresql.auto.conf` is read after all other files.
         let files = ["postgresql.conf", "postgresql.auto.conf"];
         let mut lines = files
@@ -162,7 +163,7 @@ impl Instance {
     }
 
     /// Comments out a rejected line and adds the reason, so that the operator can still see it.
-    fn comment_out(&self, file: &Path, number: usize, why: &str) -> Result<(), PgError> {
+    fn comment_out(self, file: &Path, number: usize, why: &str) -> Result<(), PgError> {
         let content = os_account::read(file).map_err(PgError::file("read", file))?;
         let mut lines: Vec<Vec<u8>> = content.split(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
         let Some(line) = number.checked_sub(1).and_then(|at| lines.get_mut(at)) else {
@@ -185,18 +186,18 @@ impl Instance {
             why,
             "commented out a configuration line that PostgreSQL rejected"
         );
-        self.rejected().lock().lines.push(message);
+        self.rejected.lock().lines.push(message);
         Ok(())
     }
 
     /// Disables the `pg_hba.conf` entry on line `number`. If `included` is set, the line is in that file.
     pub(crate) fn disable_hba_entry(
-        &self,
+        self,
         included: Option<&Path>,
         number: usize,
         why: &str,
     ) -> Result<(), PgError> {
-        let file = self.config().data_dir.join("pg_hba.conf");
+        let file = self.config.data_dir.join("pg_hba.conf");
         if let Some(included) = included.filter(|included| *included != file) {
             return self.comment_out(included, number, why);
         }
@@ -213,7 +214,7 @@ impl Instance {
                     why,
                     "PostgreSQL rejected an entry in postgres.hba"
                 );
-                self.rejected().lock().hba_entries.insert(line, why);
+                self.rejected.lock().hba_entries.insert(line, why);
                 Ok(())
             }
             _ => self.comment_out(&file, number, why),
@@ -221,12 +222,15 @@ impl Instance {
     }
 
     /// After a failed start, disables the `pg_hba.conf` entries that the server log reports as invalid.
-    pub(crate) fn disable_hba_entries_of_failed_start(&self) -> Result<(), PgError> {
-        if self.process().last_unexpected_exit().is_none() {
+    pub(crate) fn disable_hba_entries_of_failed_start(self) -> Result<(), PgError> {
+        if self.instance.process().last_unexpected_exit().is_none() {
             return Ok(());
         }
-        let file = self.config().data_dir.join("pg_hba.conf");
-        for (number, why) in rejected_hba_lines(&self.log_of_last_start(), &file.display().to_string()) {
+        let file = self.config.data_dir.join("pg_hba.conf");
+        for (number, why) in rejected_hba_lines(
+            &self.instance.server_logs().log_of_last_start(),
+            &file.display().to_string(),
+        ) {
             self.disable_hba_entry(None, number, &why)?;
             self.forget_failed_attempt();
         }

@@ -4,12 +4,12 @@
 //! `docs/safety.md`.
 
 use crate::configuration::ManagedSetting;
+use crate::configuration::conf_state::ConfirmedConf;
 use crate::configuration::conf_text::{quote_name, sql_literal};
 use crate::configuration::owned_settings::{CLIENTS_PARAMETER, same_value};
-use crate::instance::ConfirmedConf;
 use crate::processes::postmaster::Postmaster;
 use crate::sql::session::Session;
-use crate::{Instance, PgError, SLOT_PREFIX, ServerConf};
+use crate::{Instance, PgError, Reloader, SLOT_PREFIX, ServerConf};
 use agent_core::cluster::SyncRule;
 use agent_core::pg::Lsn;
 use nix::sys::signal::Signal;
@@ -42,7 +42,7 @@ const DYNAMIC_PARAMETERS: [&str; 7] = [
     "restart_after_crash",
 ];
 
-impl Instance {
+impl Reloader<'_> {
     /// Writes the configuration, reloads the server, and waits until the change is in effect. Returns whether anything
     /// changed. Without a running server, it only writes the files.
     ///
@@ -53,20 +53,24 @@ impl Instance {
     ///
     /// Fails if that takes more than a few seconds. The files are written and the server is signaled, so another call
     /// can confirm the change.
-    pub async fn reconfigure(&self, conf: &ServerConf) -> Result<bool, PgError> {
-        let Some(postmaster) = self.process().current() else {
+    pub async fn reconfigure(self, conf: &ServerConf) -> Result<bool, PgError> {
+        let Some(postmaster) = self.instance.process().current() else {
             let conf = conf.clone();
             return self
-                .run_blocking(move |instance| instance.write_configuration(&conf))
+                .instance
+                .run_blocking(move |instance| instance.config_files().write_configuration(&conf))
                 .await;
         };
         let admitted = self.admit_waiting_clients(conf, &postmaster).await?;
         let begun = Instant::now();
         let wanted = conf.clone();
         let changed = self
-            .run_blocking(move |instance| instance.write_configuration_unsynced(&wanted))
+            .instance
+            .run_blocking(move |instance| instance.config_files().write_configuration_unsynced(&wanted))
             .await?;
         let confirmed = self
+            .instance
+            .conf_state()
             .confirmed()
             .filter(|confirmed| confirmed.postmaster == postmaster.pid);
         if !changed
@@ -78,7 +82,8 @@ impl Instance {
         }
         tracing::debug!(after = ?begun.elapsed(), "wrote the new server configuration");
         let (flushed, applied) = tokio::join!(
-            self.run_blocking(|instance| instance.flush_configuration()),
+            self.instance
+                .run_blocking(|instance| instance.config_files().flush_configuration()),
             self.reload_and_confirm(conf, &postmaster, changed, confirmed)
         );
         applied?;
@@ -90,7 +95,7 @@ impl Instance {
     /// are compared, and returns whether it applied. Rejecting clients has no such fast path, because it depends on the
     /// entries in `pg_hba.conf`.
     async fn admit_waiting_clients(
-        &self,
+        self,
         conf: &ServerConf,
         postmaster: &Postmaster,
     ) -> Result<bool, PgError> {
@@ -99,13 +104,16 @@ impl Instance {
             ..conf.clone()
         };
         let confirmed = self
+            .instance
+            .conf_state()
             .confirmed()
             .filter(|confirmed| confirmed.postmaster == postmaster.pid && confirmed.conf == refusing);
         if conf.refuse_clients || conf.upstream.is_some() || confirmed.is_none() {
             return Ok(false);
         }
         let wanted = conf.clone();
-        self.run_blocking(move |instance| instance.write_admission_files(&wanted))
+        self.instance
+            .run_blocking(move |instance| instance.config_files().write_admission_files(&wanted))
             .await?;
         self.reload_and_confirm(conf, postmaster, true, confirmed).await?;
         Ok(true)
@@ -113,15 +121,17 @@ impl Instance {
 
     /// Reloads the server and confirms that `conf` is in effect. `confirmed` is the previously confirmed configuration.
     async fn reload_and_confirm(
-        &self,
+        self,
         conf: &ServerConf,
         postmaster: &Postmaster,
         changed: bool,
         confirmed: Option<ConfirmedConf>,
     ) -> Result<(), PgError> {
-        self.set_confirmed(None);
+        self.instance.conf_state().set_confirmed(None);
         postmaster.signal(Signal::SIGHUP)?;
         let priority_pids = self
+            .instance
+            .control_queries()
             .control_values("reload the configuration", RELOAD_FIRST, SQL_TIMEOUT)
             .await?;
         let names_before = confirmed.map(|confirmed| confirmed.conf.synchronous_standby_names);
@@ -131,20 +141,22 @@ impl Instance {
         if acknowledges || conf.refuse_clients {
             self.wait_for_postmaster().await?;
         } else {
-            self.signal_children(&priority_pids, Signal::SIGHUP);
+            self.instance
+                .process()
+                .signal_children(&priority_pids, Signal::SIGHUP);
         }
         self.wait_until_in_effect(conf).await?;
-        self.memory().settings_changed();
+        self.instance.memory().settings_changed();
         if changed {
             self.check_hba_entries(conf).await?;
         }
         if conf.refuse_clients {
-            self.terminate_clients().await?;
+            self.instance.clients().terminate_clients().await?;
         }
         if acknowledges && names_before.as_ref() != Some(&conf.synchronous_standby_names) {
-            confirm_wal_senders(self).await?;
+            confirm_wal_senders(self.instance).await?;
         }
-        self.set_confirmed(Some(ConfirmedConf {
+        self.instance.conf_state().set_confirmed(Some(ConfirmedConf {
             postmaster: postmaster.pid,
             conf: conf.clone(),
         }));
@@ -153,11 +165,11 @@ impl Instance {
 
     /// Returns once the postmaster has handled the signals sent so far and passed them on, which it does before it accepts
     /// another connection. An SSL request is answered without authentication or catalog access.
-    async fn wait_for_postmaster(&self) -> Result<(), PgError> {
+    async fn wait_for_postmaster(self) -> Result<(), PgError> {
         let path = self
-            .config()
+            .config
             .socket_dir
-            .join(format!(".s.PGSQL.{}", self.config().port));
+            .join(format!(".s.PGSQL.{}", self.config.port));
         let handshake = async {
             let mut request = bytes::BytesMut::new();
             postgres_protocol::message::frontend::ssl_request(&mut request);
@@ -176,22 +188,12 @@ impl Instance {
             })
     }
 
-    pub(crate) async fn run_blocking<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Instance) -> Result<T, PgError> + Send + 'static,
-    ) -> Result<T, PgError> {
-        let instance = self.clone();
-        let task = tokio::task::spawn_blocking(move || work(&instance));
-        task.await.map_err(|error| PgError::Process {
-            action: "access the data directory".to_owned(),
-            source: std::io::Error::other(error),
-        })?
-    }
-
     /// Waits until the control session sees the wanted values of all dynamic settings.
-    async fn wait_until_in_effect(&self, conf: &ServerConf) -> Result<(), PgError> {
+    async fn wait_until_in_effect(self, conf: &ServerConf) -> Result<(), PgError> {
         let begun = Instant::now();
         let wanted: Vec<ManagedSetting> = self
+            .instance
+            .config_files()
             .owned_settings(conf)
             .into_iter()
             .filter(|owned| DYNAMIC_PARAMETERS.contains(&owned.name))
@@ -223,7 +225,12 @@ impl Instance {
             };
             if begun.elapsed() >= CHECK_CONFIG_AFTER && !config_checked {
                 config_checked = true;
-                if self.disable_rejected_settings_async(conf).await? {
+                if self
+                    .instance
+                    .lifecycle()
+                    .disable_rejected_settings_async(conf)
+                    .await?
+                {
                     reloaded = true;
                     self.signal_reload()?;
                 }
@@ -240,7 +247,7 @@ impl Instance {
         }
     }
 
-    async fn find_differences(&self, wanted: &[ManagedSetting]) -> Result<Vec<Difference>, PgError> {
+    async fn find_differences(self, wanted: &[ManagedSetting]) -> Result<Vec<Difference>, PgError> {
         let names: Vec<String> = wanted.iter().map(|owned| sql_literal(owned.name)).collect();
         let sql = format!(
             "SELECT name, current_setting(name), sourcefile LIKE '%/postgresql.auto.conf' \
@@ -249,6 +256,8 @@ impl Instance {
             names.join(", ")
         );
         let rows = self
+            .instance
+            .control_queries()
             .control_rows("read the current settings", &sql, SQL_TIMEOUT)
             .await?;
         let found: BTreeMap<String, (String, bool)> = rows
@@ -272,7 +281,7 @@ impl Instance {
     }
 
     /// Reverts `ALTER SYSTEM` changes to managed settings. They cannot be forbidden before version 17.
-    async fn reset_altered(&self, altered: &[&Difference]) -> Result<(), PgError> {
+    async fn reset_altered(self, altered: &[&Difference]) -> Result<(), PgError> {
         for difference in altered {
             tracing::warn!(
                 name = difference.name,
@@ -280,7 +289,9 @@ impl Instance {
                 "reverted an ALTER SYSTEM change to a setting managed by the agent"
             );
             let sql = format!("ALTER SYSTEM RESET {}", quote_name(difference.name));
-            self.control_rows("revert an ALTER SYSTEM change", &sql, SQL_TIMEOUT)
+            self.instance
+                .control_queries()
+                .control_rows("revert an ALTER SYSTEM change", &sql, SQL_TIMEOUT)
                 .await?;
         }
         self.signal_reload()
@@ -291,7 +302,7 @@ impl Instance {
     /// # Errors
     ///
     /// Fails without reloading if the files contain errors.
-    pub async fn reload_configuration(&self) -> Result<(), PgError> {
+    pub async fn reload_configuration(self) -> Result<(), PgError> {
         const ACTION: &str = "read the configuration files";
         // Both views read the files when they are queried. A setting that only needs a restart is not an error.
         let sql = "SELECT format('%s, line %s: %s %s', f.sourcefile, f.sourceline, f.name, f.error) FROM pg_file_settings f \
@@ -299,19 +310,23 @@ impl Instance {
              WHERE f.error IS NOT NULL AND s.context IS DISTINCT FROM 'postmaster' \
              UNION ALL SELECT format('pg_hba.conf, line %s: %s', line_number, error) FROM pg_hba_file_rules \
              WHERE error IS NOT NULL AND type IS NULL";
-        let rejected = self.control_rows(ACTION, sql, SQL_TIMEOUT).await?;
+        let rejected = self
+            .instance
+            .control_queries()
+            .control_rows(ACTION, sql, SQL_TIMEOUT)
+            .await?;
         let rejected: Vec<String> = rejected.into_iter().flatten().flatten().collect();
         if !rejected.is_empty() {
             return Err(PgError::unexpected(ACTION, rejected.join("; ")));
         }
         self.signal_reload()?;
         self.wait_for_postmaster().await?;
-        self.memory().settings_changed();
+        self.instance.memory().settings_changed();
         Ok(())
     }
 
-    pub(crate) fn signal_reload(&self) -> Result<(), PgError> {
-        match self.process().current() {
+    pub(crate) fn signal_reload(self) -> Result<(), PgError> {
+        match self.instance.process().current() {
             Some(postmaster) => postmaster.signal(Signal::SIGHUP),
             None => Err(PgError::NotRunning {
                 action: "reload the configuration",
@@ -321,31 +336,41 @@ impl Instance {
 
     /// Disables invalid `pg_hba.conf` entries and reloads. A single invalid entry makes the server keep all old
     /// entries, and prevents its next start.
-    async fn check_hba_entries(&self, conf: &ServerConf) -> Result<(), PgError> {
+    async fn check_hba_entries(self, conf: &ServerConf) -> Result<(), PgError> {
         // Includes exist from version 16 on. An entry with a type was accepted, and its error is only a warning, such
         // as for `hostssl` while `ssl` is off.
-        let file = if self.major() >= 16 { "file_name" } else { "NULL" };
+        let file = if self.instance.major() >= 16 {
+            "file_name"
+        } else {
+            "NULL"
+        };
         let sql = format!(
             "SELECT {file}, line_number, error FROM pg_hba_file_rules WHERE error IS NOT NULL AND type IS NULL \
              ORDER BY line_number"
         );
         let rejected = self
+            .instance
+            .control_queries()
             .control_rows("read the pg_hba.conf entries", &sql, SQL_TIMEOUT)
             .await?;
         if rejected.is_empty() {
             return Ok(());
         }
-        let (instance, conf) = (self.clone(), conf.clone());
+        let (instance, conf) = (self.instance.clone(), conf.clone());
         let task = tokio::task::spawn_blocking(move || {
             for row in rejected {
                 if let [file, Some(line), why] = row.as_slice()
                     && let Ok(line) = line.parse()
                 {
                     let file = file.as_deref().map(Path::new);
-                    instance.disable_hba_entry(file, line, why.as_deref().unwrap_or_default())?;
+                    instance.user_settings().disable_hba_entry(
+                        file,
+                        line,
+                        why.as_deref().unwrap_or_default(),
+                    )?;
                 }
             }
-            instance.write_configuration(&conf)
+            instance.config_files().write_configuration(&conf)
         });
         task.await.map_err(|error| PgError::Process {
             action: "disable the rejected pg_hba.conf entries".to_owned(),
@@ -382,11 +407,14 @@ async fn confirm_wal_senders(instance: &Instance) -> Result<(), PgError> {
          AND (sync_priority > 0 OR EXISTS (SELECT FROM pg_get_replication_slots() \
          WHERE active_pid = sender.pid AND slot_type = 'physical' AND starts_with(slot_name, '{SLOT_PREFIX}')))"
     );
-    let pids = instance.control_values(action, &present, SQL_TIMEOUT).await?;
+    let pids = instance
+        .control_queries()
+        .control_values(action, &present, SQL_TIMEOUT)
+        .await?;
     if pids.is_empty() {
         return Ok(());
     }
-    let marker_lsn = instance.current_wal_flush().await?;
+    let marker_lsn = instance.checkpoints().current_wal_flush().await?;
     let unproven = format!(
         "SELECT pid FROM pg_stat_get_wal_senders() WHERE pid IN ({}) AND (flush_lsn IS NULL OR flush_lsn < '{marker_lsn}')",
         pids.join(", ")
@@ -394,13 +422,16 @@ async fn confirm_wal_senders(instance: &Instance) -> Result<(), PgError> {
     let begun = Instant::now();
     let mut terminated = false;
     loop {
-        let remaining = instance.control_values(action, &unproven, SQL_TIMEOUT).await?;
+        let remaining = instance
+            .control_queries()
+            .control_values(action, &unproven, SQL_TIMEOUT)
+            .await?;
         if remaining.is_empty() {
             return Ok(());
         }
         if begun.elapsed() >= WAL_SENDER_TIMEOUT && !terminated {
             terminated = true;
-            instance.signal_children(&remaining, Signal::SIGTERM);
+            instance.process().signal_children(&remaining, Signal::SIGTERM);
         }
         if begun.elapsed() >= RELOAD_TIMEOUT {
             let why = format!("WAL senders {} neither respond nor exit", remaining.join(", "));

@@ -4,7 +4,7 @@
 //! memory. So the last working settings are saved, and used if a server exits on its own before accepting connections.
 //! The wanted settings are retried when they change, and at each agent start.
 
-use crate::{Instance, ServerConf};
+use crate::{ServerConf, UserSettings};
 use agent_core::cluster::ServerSettings;
 use agent_core::pg::relevant_lines;
 use agent_core::redact;
@@ -90,38 +90,38 @@ impl StartAttempts {
     }
 }
 
-impl Instance {
+impl UserSettings<'_> {
     /// Returns the operator's settings to apply: the wanted ones, or the last working ones if the server failed to
     /// start with those.
-    pub(crate) fn operator_settings(&self, conf: &ServerConf) -> OperatorSettings {
+    pub(crate) fn operator_settings(self, conf: &ServerConf) -> OperatorSettings {
         let wanted = self.wanted_settings(conf);
-        let attempts = self.start_attempts().lock();
+        let attempts = self.start_attempts.lock();
         match (&attempts.withheld, &attempts.good) {
             (Some((withheld, _)), Some(Some(good))) if *withheld == wanted => good.clone(),
             _ => wanted,
         }
     }
 
-    fn wanted_settings(&self, conf: &ServerConf) -> OperatorSettings {
-        let config = self.config();
+    fn wanted_settings(self, conf: &ServerConf) -> OperatorSettings {
+        let config = self.config;
         OperatorSettings::merged(&conf.settings, &config.parameters, &config.hba)
     }
 
-    /// Like [`Instance::operator_settings`], for the configuration that was written last.
-    pub(crate) fn last_operator_settings(&self) -> OperatorSettings {
-        let config = self.config();
-        match self.last_conf() {
+    /// Like [`UserSettings::operator_settings`], for the configuration that was written last.
+    pub(crate) fn last_operator_settings(self) -> OperatorSettings {
+        let config = self.config;
+        match self.instance.conf_state().last_conf() {
             Some(conf) => self.operator_settings(&conf),
             None => OperatorSettings::merged(&ServerSettings::default(), &config.parameters, &config.hba),
         }
     }
 
     /// The names of the cluster's settings for which `node.toml` has another value.
-    pub(crate) fn overridden_by_node_file(&self) -> Vec<String> {
-        let Some(conf) = self.last_conf() else {
+    pub(crate) fn overridden_by_node_file(self) -> Vec<String> {
+        let Some(conf) = self.instance.conf_state().last_conf() else {
             return Vec::new();
         };
-        let differing = self.config().parameters.iter().filter_map(|(name, node_value)| {
+        let differing = self.config.parameters.iter().filter_map(|(name, node_value)| {
             let (name, cluster_value) = conf
                 .settings
                 .parameters
@@ -134,15 +134,15 @@ impl Instance {
 
     /// Records that the cause of the last failed start was found and disabled, so that the other settings are not
     /// blamed.
-    pub(crate) fn forget_failed_attempt(&self) {
-        self.start_attempts().lock().tried = None;
+    pub(crate) fn forget_failed_attempt(self) {
+        self.start_attempts.lock().tried = None;
     }
 
     /// Chooses the settings for the next start, based on the outcome of the last one.
-    pub(crate) fn choose_settings(&self, conf: &ServerConf) {
+    pub(crate) fn choose_settings(self, conf: &ServerConf) {
         let wanted = self.wanted_settings(conf);
-        let path = self.config().state_dir.join(LAST_GOOD_FILE);
-        let mut attempts = self.start_attempts().lock();
+        let path = self.config.state_dir.join(LAST_GOOD_FILE);
+        let mut attempts = self.start_attempts.lock();
         let inner = &mut *attempts;
         let good = inner.good.get_or_insert_with(|| {
             let text = std::fs::read(&path).ok()?;
@@ -152,10 +152,10 @@ impl Instance {
         let failed = inner
             .tried
             .take()
-            .filter(|_| self.process().last_unexpected_exit().is_some());
+            .filter(|_| self.instance.process().last_unexpected_exit().is_some());
         match (failed, good) {
             (Some(tried), Some(good)) if tried == wanted && *good != wanted => {
-                let why = exit_reason(&self.log_of_last_start());
+                let why = exit_reason(&self.instance.server_logs().log_of_last_start());
                 tracing::error!(
                     settings = wanted.describe_differences(good),
                     why,
@@ -179,16 +179,16 @@ impl Instance {
     }
 
     /// Records that the latest server accepts connections, so its settings work.
-    pub(crate) fn record_successful_start(&self) {
-        let Some(tried) = self.start_attempts().lock().tried.take() else {
+    pub(crate) fn record_successful_start(self) {
+        let Some(tried) = self.start_attempts.lock().tried.take() else {
             return;
         };
-        if self.start_attempts().lock().good.as_ref() == Some(&Some(tried.clone())) {
+        if self.start_attempts.lock().good.as_ref() == Some(&Some(tried.clone())) {
             return;
         }
-        let path = self.config().state_dir.join(LAST_GOOD_FILE);
+        let path = self.config.state_dir.join(LAST_GOOD_FILE);
         let text = serde_json::to_vec(&tried).unwrap_or_default();
-        self.start_attempts().lock().good = Some(Some(tried));
+        self.start_attempts.lock().good = Some(Some(tried));
         // Write in the background. If this fails, the next agent merely has no settings to fall back on.
         std::thread::spawn(move || {
             if let Err(error) = durable::replace(&path, &text) {
@@ -199,9 +199,9 @@ impl Instance {
 
     /// Describes the settings that are withheld because the server failed to start with them.
     #[must_use]
-    pub fn withheld_settings(&self) -> Option<String> {
-        let wanted = self.wanted_settings(&self.last_conf()?);
-        let attempts = self.start_attempts().lock();
+    pub fn withheld_settings(self) -> Option<String> {
+        let wanted = self.wanted_settings(&self.instance.conf_state().last_conf()?);
+        let attempts = self.start_attempts.lock();
         let (withheld, why) = attempts
             .withheld
             .as_ref()

@@ -2,7 +2,7 @@
 
 use crate::data_directory::data_dir::DataDirCondition;
 use crate::processes::program::Program;
-use crate::{Instance, PgError, data_directory::durable_file, data_directory::rewind};
+use crate::{DataDirectory, PgError, data_directory::durable_file, data_directory::rewind};
 use agent_core::pg::SystemId;
 use std::path::{Path, PathBuf};
 
@@ -12,19 +12,19 @@ pub(crate) const STAGING_SUFFIX: &str = ".pgctl-new";
 /// The preferred locale, which sorts the same on every machine and supports Unicode, and a fallback that always exists.
 const LOCALES: [&str; 2] = ["C.UTF-8", "C"];
 
-impl Instance {
+impl DataDirectory<'_> {
     /// Initializes a database cluster with data checksums, SCRAM and UTF-8. It becomes the data directory only when it
     /// is complete and durable, so a crash leaves no partial one.
     ///
     /// # Errors
     ///
     /// Fails if the data directory is not empty, if a server or job is using it, or if `initdb` fails.
-    pub async fn initdb(&self) -> Result<SystemId, PgError> {
+    pub async fn initdb(self) -> Result<SystemId, PgError> {
         let result = self.initdb_inner().await;
         self.record_result(result)
     }
 
-    async fn initdb_inner(&self) -> Result<SystemId, PgError> {
+    async fn initdb_inner(self) -> Result<SystemId, PgError> {
         let _claim = self.claim("initialize the data directory", "initdb")?;
         self.require_absent()?;
         let mut locales = LOCALES.into_iter();
@@ -39,25 +39,28 @@ impl Instance {
             let program = Program::new("initdb")
                 .arg("--pgdata")
                 .arg(&staging_dir)
-                .arg(format!("--username={}", self.config().superuser))
+                .arg(format!("--username={}", self.config.superuser))
                 .arg("--data-checksums")
                 .arg("--encoding=UTF8")
                 .arg(format!("--locale={locale}"))
                 .arg("--auth-local=peer")
                 .arg("--auth-host=scram-sha-256");
             let old_server_options = self
+                .instance
                 .old_server()
                 .map(|old| old.initdb.as_slice())
                 .unwrap_or_default();
-            let options = &self.config().initdb_options;
+            let options = &self.config.initdb_options;
             let program = old_server_options
                 .iter()
                 .chain(options)
                 .fold(program, Program::arg);
-            match self.run(program, |_| false).await {
+            match self.instance.programs().run(program, |_| false).await {
                 Ok(_) => {
                     // Record the operator's limits in the control file instead of the defaults.
-                    self.record_limits(&staging_dir, &self.config().parameters)
+                    self.instance
+                        .config_files()
+                        .record_limits(&staging_dir, &self.config.parameters)
                         .await?;
                     self.install_data_dir(&staging_dir)?;
                 }
@@ -73,12 +76,12 @@ impl Instance {
     }
 
     /// Fails unless the data directory is missing or empty.
-    pub(crate) fn require_absent(&self) -> Result<(), PgError> {
-        match self.condition() {
+    pub(crate) fn require_absent(self) -> Result<(), PgError> {
+        match self.instance.observer().condition() {
             DataDirCondition::Absent => Ok(()),
             DataDirCondition::Usable | DataDirCondition::HalfRewound(_) | DataDirCondition::Unusable(_) => {
                 Err(PgError::Unusable {
-                    path: self.config().data_dir.clone(),
+                    path: self.config.data_dir.clone(),
                     why: "the directory is not empty and will not be overwritten; move it away first"
                         .to_owned(),
                 })
@@ -87,12 +90,14 @@ impl Instance {
     }
 
     /// Creates an empty staging directory next to the data directory, owned by the server's user.
-    pub(crate) fn create_staging_dir(&self) -> Result<PathBuf, PgError> {
-        let staging_dir = self.config().sibling_path(STAGING_SUFFIX);
+    pub(crate) fn create_staging_dir(self) -> Result<PathBuf, PgError> {
+        let staging_dir = self.config.sibling_path(STAGING_SUFFIX);
         self.check_movable()?;
-        self.finish_setting_aside()?;
+        self.instance.tablespaces().finish_setting_aside()?;
         self.finish_deletion()?;
-        self.remove_unfinished_tablespaces(&staging_dir)?;
+        self.instance
+            .tablespaces()
+            .remove_unfinished_tablespaces(&staging_dir)?;
         match os_account::managed::remove_dir_all(&staging_dir) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(PgError::file("remove", &staging_dir)(error));
@@ -103,7 +108,7 @@ impl Instance {
             os_account::managed::create_parents(&staging_dir).map_err(PgError::file("create", parent))?;
         }
         if let Some(why) =
-            crate::data_directory::data_dir::inaccessible_ancestor(&staging_dir, self.account())
+            crate::data_directory::data_dir::inaccessible_ancestor(&staging_dir, self.instance.account())
         {
             return Err(PgError::Unusable {
                 path: staging_dir,
@@ -115,10 +120,10 @@ impl Instance {
     }
 
     /// Renames a complete staging directory to the data directory, replacing an empty directory of that name.
-    pub(crate) fn install_data_dir(&self, staging_dir: &Path) -> Result<(), PgError> {
-        let data_dir = &self.config().data_dir;
-        self.relocate_wal(staging_dir)?;
-        let leftover_dirs = self.install_tablespaces(staging_dir)?;
+    pub(crate) fn install_data_dir(self, staging_dir: &Path) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
+        self.instance.wal_files().relocate_wal(staging_dir)?;
+        let leftover_dirs = self.instance.tablespaces().install_tablespaces(staging_dir)?;
         os_account::managed::rename(staging_dir, data_dir).map_err(PgError::file("install", data_dir))?;
         durable_file::sync_parent(data_dir)?;
         for dir in leftover_dirs {
@@ -127,7 +132,7 @@ impl Instance {
             }
         }
         // The directory that a rewind may have left inconsistent no longer exists.
-        rewind::clear_rewind_marker(&self.config().state_dir)?;
+        rewind::clear_rewind_marker(&self.config.state_dir)?;
         self.data_dir_replaced();
         self.discard_saved_node_files()
     }

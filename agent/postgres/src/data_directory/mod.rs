@@ -10,5 +10,35 @@ pub(crate) mod initdb;
 pub(crate) mod restored;
 pub(crate) mod rewind;
 pub(crate) mod set_aside;
+pub(crate) mod state;
 pub(crate) mod tablespaces;
 pub(crate) mod volumes;
+
+use crate::processes::account::Account;
+use crate::processes::binaries::Binaries;
+use crate::{Instance, InstanceConfig};
+use state::DataDirState;
+use std::sync::Arc;
+
+/// Creates, restores and sets aside the data directory, and lets one job at a time use it.
+#[derive(Clone, Copy)]
+pub struct DataDirectory<'a> {
+    pub(crate) instance: &'a Instance,
+    pub(crate) config: &'a InstanceConfig,
+    pub(crate) state: &'a Arc<DataDirState>,
+}
+
+/// Rewinds a diverged data directory with `pg_rewind`.
+#[derive(Clone, Copy)]
+pub struct Rewinder<'a> {
+    pub(crate) instance: &'a Instance,
+    pub(crate) config: &'a InstanceConfig,
+}
+
+/// Stages, installs and sets aside external tablespaces together with their data directory.
+#[derive(Clone, Copy)]
+pub struct Tablespaces<'a> {
+    pub(crate) config: &'a InstanceConfig,
+    pub(crate) binaries: &'a Binaries,
+    pub(crate) account: &'a Account,
+}

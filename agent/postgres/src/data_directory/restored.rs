@@ -1,7 +1,7 @@
 //! Creates the data directory from a backup in a repository.
 
 use crate::data_directory::initdb::STAGING_SUFFIX;
-use crate::{Instance, PgError};
+use crate::{DataDirectory, PgError};
 use agent_ports::{PortError, RestoreDestination, TablespaceDirFactory};
 use std::future::Future;
 use std::path::PathBuf;
@@ -17,20 +17,18 @@ const REMOVED_FILES: [&str; 4] = [
 /// The `repository` crate keeps this file in the directory until the restore is complete.
 const RESTORING_FILE: &str = "pgctl.restoring";
 
-impl Instance {
-    fn interrupted_restore(&self) -> Option<PathBuf> {
-        let staging_dir = self.config().sibling_path(STAGING_SUFFIX);
+impl DataDirectory<'_> {
+    fn interrupted_restore(self) -> Option<PathBuf> {
+        let staging_dir = self.config.sibling_path(STAGING_SUFFIX);
         (staging_dir.join(RESTORING_FILE).is_file() && !staging_dir.join("global/pg_control").exists())
             .then_some(staging_dir)
     }
 
     /// Returns the old data directory that was most recently set aside (renamed), and the suffix of its name.
-    pub(crate) fn newest_aside(&self) -> Option<(PathBuf, String)> {
-        let siblings = std::fs::read_dir(self.config().data_dir.parent()?)
-            .ok()?
-            .flatten();
+    pub(crate) fn newest_aside(self) -> Option<(PathBuf, String)> {
+        let siblings = std::fs::read_dir(self.config.data_dir.parent()?).ok()?.flatten();
         let aside = siblings.filter_map(|entry| {
-            let suffix = self.suffix_of(&entry.path())?;
+            let suffix = self.instance.tablespaces().suffix_of(&entry.path())?;
             let time = [".diverged-", ".before-restore-"]
                 .iter()
                 .find_map(|kind| suffix.strip_prefix(kind))?;
@@ -46,7 +44,7 @@ impl Instance {
     ///
     /// Fails if the data directory is not empty, if a server or job is using it, or if `fill` fails.
     pub async fn restore_with<F>(
-        &self,
+        self,
         fill: impl FnOnce(RestoreDestination) -> F + Send,
     ) -> Result<(), PgError>
     where
@@ -57,7 +55,7 @@ impl Instance {
     }
 
     async fn restore_with_inner<F>(
-        &self,
+        self,
         fill: impl FnOnce(RestoreDestination) -> F + Send,
     ) -> Result<(), PgError>
     where
@@ -71,9 +69,10 @@ impl Instance {
             Some(staging_dir) => staging_dir,
             None => self.create_staging_dir()?,
         };
-        let instance = self.clone();
+        let instance = self.instance.clone();
         let place_tablespace: TablespaceDirFactory = Box::new(move |location| {
             instance
+                .tablespaces()
                 .stage_tablespace(location, resumes)
                 .map_err(PortError::retry)
         });
@@ -87,16 +86,16 @@ impl Instance {
             path: staging_dir.clone(),
             why: format!("could not restore the backup: {why}"),
         })?;
-        let instance = self.clone();
+        let instance = self.instance.clone();
         let task = tokio::task::spawn_blocking(move || {
             crate::data_directory::control_file::check_copy(&staging_dir)?;
             for name in REMOVED_FILES {
                 crate::data_directory::durable_file::remove(&staging_dir.join(name))?;
             }
-            instance.restore_node_files(&staging_dir)?;
+            instance.data_directory().restore_node_files(&staging_dir)?;
             // The files need no fsync here. The server flushes them at its start, because it finds that it was not shut
             // down cleanly.
-            instance.install_data_dir(&staging_dir)
+            instance.data_directory().install_data_dir(&staging_dir)
         });
         task.await.map_err(|error| PgError::Process {
             action: "move the restored backup into place".to_owned(),

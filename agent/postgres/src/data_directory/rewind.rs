@@ -10,7 +10,7 @@ use crate::data_directory::fork_point::fork_point;
 use crate::processes::program::Program;
 use crate::server::lifecycle::{STANDBY_SIGNAL, records_shutdown};
 use crate::{
-    Instance, PgError, RewindReport, ServerConf, StopMode, data_directory::durable_file, wal::wal_files,
+    PgError, RewindReport, Rewinder, ServerConf, StopMode, data_directory::durable_file, wal::wal_files,
 };
 use agent_core::pg::{ControlState, Lsn, Position, TimelineHistory, TimelineId};
 use agent_core::view::Upstream;
@@ -27,7 +27,7 @@ const MARKER_FILE: &str = "rewind.unfinished";
 /// The message that `pg_rewind` prints just before it changes the first file.
 const FIRST_CHANGE_MESSAGE: &str = "need to copy";
 
-impl Instance {
+impl Rewinder<'_> {
     /// Makes this stopped data directory able to follow the server at `from`. Saves the WAL after the fork in
     /// `<data_dir>.diverged/<UTC time>/`, and runs `pg_rewind`. Changes nothing if the histories have not diverged.
     ///
@@ -39,39 +39,46 @@ impl Instance {
     ///
     /// Fails if the source is unreachable or belongs to another cluster, or if `pg_rewind` fails. If it had begun to
     /// change files, the data directory is unusable and must be set aside.
-    pub async fn rewind(&self, from: &Upstream) -> Result<RewindReport, PgError> {
+    pub async fn rewind(self, from: &Upstream) -> Result<RewindReport, PgError> {
         let result = self.rewind_inner(from).await;
-        self.record_result(result)
+        self.instance.data_directory().record_result(result)
     }
 
     /// Returns whether an interrupted rewind has left the data directory inconsistent. It is then not started until it
     /// has been replaced.
     #[must_use]
-    pub fn half_rewound(&self) -> bool {
-        interrupted_rewind(&self.config().state_dir).is_some()
+    pub fn half_rewound(self) -> bool {
+        interrupted_rewind(&self.config.state_dir).is_some()
     }
 
-    async fn rewind_inner(&self, from: &Upstream) -> Result<RewindReport, PgError> {
-        if let Some(why) = interrupted_rewind(&self.config().state_dir) {
+    async fn rewind_inner(self, from: &Upstream) -> Result<RewindReport, PgError> {
+        if let Some(why) = interrupted_rewind(&self.config.state_dir) {
             return Err(PgError::Unusable {
-                path: self.config().data_dir.clone(),
+                path: self.config.data_dir.clone(),
                 why,
             });
         }
-        if !records_shutdown(&self.existing_control()?) {
+        if !records_shutdown(&self.instance.data_directory().existing_control()?) {
             self.recover_and_stop().await?;
         }
-        if self.process().pid().is_none() {
+        if self.instance.process().pid().is_none() {
             // The logging collector may outlive a server that has just stopped.
-            self.wait_exit(SQL_TIMEOUT).await?;
+            self.instance.lifecycle().wait_exit(SQL_TIMEOUT).await?;
         }
-        let _claim = self.claim(ACTION, "rewind")?;
-        let control = self.existing_control()?;
-        let source = self.inspect_rewind_source(from, control.file.system_id).await?;
-        let local_history = self.history(control.file.newest_timeline())?;
+        let _claim = self.instance.data_directory().claim(ACTION, "rewind")?;
+        let control = self.instance.data_directory().existing_control()?;
+        let source = self
+            .instance
+            .remote_servers()
+            .inspect_rewind_source(from, control.file.system_id)
+            .await?;
+        let local_history = self
+            .instance
+            .wal_files()
+            .history(control.file.newest_timeline())?;
         let end = self.end_of_wal(&control)?;
         let fork = fork_point(&local_history, &source.history).ok_or_else(|| PgError::Unrelated {
-            path: self.config().data_dir.clone(),
+            path: self.config.data_dir.clone(),
         })?;
         if end <= fork.lsn {
             return Ok(RewindReport {
@@ -80,9 +87,11 @@ impl Instance {
                 diverged_wal: None,
             });
         }
-        let instance = self.clone();
+        let instance = self.instance.clone();
         let task = tokio::task::spawn_blocking(move || {
-            instance.save_diverged_wal(&local_history, fork, end, control.segment_size)
+            instance
+                .rewinder()
+                .save_diverged_wal(&local_history, fork, end, control.segment_size)
         });
         let diverged_wal = task.await.map_err(|error| PgError::Process {
             action: "copy the diverged WAL".to_owned(),
@@ -96,13 +105,17 @@ impl Instance {
         })
     }
 
-    async fn run_rewind(&self, from: &Upstream) -> Result<(), PgError> {
-        let data_dir = &self.config().data_dir;
-        self.save_node_files(data_dir)?;
-        let credentials = self.credentials();
+    async fn run_rewind(self, from: &Upstream) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
+        self.instance.data_directory().save_node_files(data_dir)?;
+        let credentials = self.instance.credentials();
         // This writes files and can fail, so it precedes the marker.
-        let source = self.source_conninfo(from, &credentials.rewind_user, Some(&self.database()))?;
-        let marker = self.config().state_dir.join(MARKER_FILE);
+        let source = self.instance.remote_servers().source_conninfo(
+            from,
+            &credentials.rewind_user,
+            Some(&self.instance.sessions().database()),
+        )?;
+        let marker = self.config.state_dir.join(MARKER_FILE);
         let note = format!("{}\n", data_dir.display());
         durable_file::write_private(&marker, &note)?;
         let mut program = Program::new("pg_rewind")
@@ -116,6 +129,8 @@ impl Instance {
         }
         let mut changing = false;
         let result = self
+            .instance
+            .programs()
             .run(program, |line| {
                 changing |= line.contains(FIRST_CHANGE_MESSAGE);
                 line.contains(" kB (")
@@ -126,32 +141,37 @@ impl Instance {
                 return Err(error);
             }
             durable_file::remove_private(&marker)?;
-            self.discard_saved_node_files()?;
+            self.instance.data_directory().discard_saved_node_files()?;
             // The message of `pg_rewind` is in the source's locale and cannot be parsed. So connect to the source to
             // find out whether it caused the failure.
-            return Err(match self.open_source(from).await {
+            return Err(match self.instance.remote_servers().open_source(from).await {
                 Ok(_) => error,
                 Err(unreachable) => unreachable,
             });
         }
-        self.restore_node_files(data_dir)?;
+        self.instance.data_directory().restore_node_files(data_dir)?;
         durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", 0o600)?;
         durable_file::remove_private(&marker)?;
-        self.data_dir_replaced();
-        self.discard_saved_node_files()
+        self.instance.data_directory().data_dir_replaced();
+        self.instance.data_directory().discard_saved_node_files()
     }
 
     /// Adds a `restore_command`, if there is one, so that `pg_rewind` can fetch WAL that this server has recycled.
     /// Returns whether it did. `pg_rewind` reads it from the stopped server's configuration, which the next start
     /// rewrites.
-    fn configure_wal_fetching(&self) -> Result<bool, PgError> {
-        let operator_command = self.last_operator_settings().parameters.remove("restore_command");
-        let command = match (&self.config().wal_commands, &operator_command) {
+    fn configure_wal_fetching(self) -> Result<bool, PgError> {
+        let operator_command = self
+            .instance
+            .user_settings()
+            .last_operator_settings()
+            .parameters
+            .remove("restore_command");
+        let command = match (&self.config.wal_commands, &operator_command) {
             (Some(commands), _) => &commands.exact,
             (None, Some(command)) if !command.trim().is_empty() => command,
             (None, _) => return Ok(false),
         };
-        let path = self.config().data_dir.join(INCLUDE_FILE);
+        let path = self.config.data_dir.join(INCLUDE_FILE);
         let mut text = os_account::read_to_string(&path).map_err(PgError::file("read", &path))?;
         text.push_str(&format!(
             "# for a rewind\nrestore_command = {}\n",
@@ -162,19 +182,23 @@ impl Instance {
     }
 
     /// Starts the server as a standby without an upstream, lets it replay all its WAL, and shuts it down cleanly.
-    async fn recover_and_stop(&self) -> Result<(), PgError> {
+    async fn recover_and_stop(self) -> Result<(), PgError> {
         let standalone = ServerConf::standalone();
-        let conf = self.last_conf().map_or(standalone, |conf| ServerConf {
-            upstream: None,
-            slot: None,
-            recovery: None,
-            ..conf
-        });
-        self.start(&conf).await?;
+        let conf = self
+            .instance
+            .conf_state()
+            .last_conf()
+            .map_or(standalone, |conf| ServerConf {
+                upstream: None,
+                slot: None,
+                recovery: None,
+                ..conf
+            });
+        self.instance.lifecycle().start(&conf).await?;
         let recovery = async {
-            while self.standby_wal_end().await.is_err() {
-                if self.process().pid().is_none() {
-                    let (log_excerpt, log) = self.log_tail();
+            while self.instance.observer().standby_wal_end().await.is_err() {
+                if self.instance.process().pid().is_none() {
+                    let (log_excerpt, log) = self.instance.server_logs().log_tail();
                     return Err(PgError::StartFailed {
                         output: log_excerpt,
                         log,
@@ -185,40 +209,45 @@ impl Instance {
             Ok(())
         };
         let recovered = self
+            .instance
+            .lifecycle()
             .while_writing("complete crash recovery", RECOVERY_STALL, Box::pin(recovery))
             .await;
         if matches!(recovered, Err(PgError::StartFailed { .. })) {
             return recovered;
         }
-        self.stop(StopMode::Fast, SQL_TIMEOUT * 12).await?;
-        self.wait_exit(SQL_TIMEOUT * 12).await?;
+        self.instance
+            .lifecycle()
+            .stop(StopMode::Fast, SQL_TIMEOUT * 12)
+            .await?;
+        self.instance.lifecycle().wait_exit(SQL_TIMEOUT * 12).await?;
         recovered
     }
 
     /// Returns the end of this stopped server's WAL.
-    fn end_of_wal(&self, control: &ControlData) -> Result<Lsn, PgError> {
+    fn end_of_wal(self, control: &ControlData) -> Result<Lsn, PgError> {
         if control.file.state == ControlState::ShutDown {
-            return Ok(wal_files::end_of_checkpoint(&self.config().data_dir, control)?.lsn);
+            return Ok(wal_files::end_of_checkpoint(&self.config.data_dir, control)?.lsn);
         }
         Ok(control.file.min_recovery.max(control.file.checkpoint))
     }
 
     /// Copies the segments with WAL after the fork, and the history files. Returns the directory of the copies.
     fn save_diverged_wal(
-        &self,
+        self,
         local_history: &TimelineHistory,
         fork: Position,
         end: Lsn,
         segment_size: u64,
     ) -> Result<PathBuf, PgError> {
-        let root = self.config().sibling_path(".diverged");
+        let root = self.config.sibling_path(".diverged");
         durable_file::ensure_dir(&root, 0o700)?;
-        if let Some(why) = inaccessible_ancestor(&root, self.account()) {
+        if let Some(why) = inaccessible_ancestor(&root, self.instance.account()) {
             return Err(PgError::Unusable { path: root, why });
         }
         let target_dir = unused_path(&root.join(utc_stamp(agent_ports::wall_time::now())));
         durable_file::ensure_dir(&target_dir, 0o700)?;
-        let wal_dir = wal_files::pg_wal_dir(&self.config().data_dir);
+        let wal_dir = wal_files::pg_wal_dir(&self.config.data_dir);
         let first = fork.lsn.0 - fork.lsn.0 % segment_size;
         let belongs =
             |timeline: TimelineId| timeline >= fork.timeline && local_history.end_of(timeline).is_some();

@@ -7,7 +7,7 @@
 //! Invariant: only directories that a data directory of this instance links to are renamed or removed.
 
 use crate::data_directory::directories::remove_tree;
-use crate::{Instance, PgError, data_directory::durable_file};
+use crate::{PgError, Tablespaces, data_directory::durable_file};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -202,11 +202,11 @@ fn occupied(path: &Path) -> PgError {
     }
 }
 
-impl Instance {
+impl Tablespaces<'_> {
     /// Returns the name of the staging directory in each tablespace location. It depends on the data directory's path,
     /// so that two nodes on one host never share it.
-    fn staging_name(&self) -> String {
-        let path = self.config().data_dir.as_os_str().as_encoded_bytes();
+    fn staging_name(self) -> String {
+        let path = self.config.data_dir.as_os_str().as_encoded_bytes();
         format!("pgctl-new-{:08x}", crc32c::crc32c(path))
     }
 
@@ -217,13 +217,13 @@ impl Instance {
     /// # Errors
     ///
     /// Fails if the location already contains a server's data, or the directory cannot be created.
-    pub(crate) fn stage_tablespace(&self, location: &Path, resume: bool) -> Result<PathBuf, PgError> {
+    pub(crate) fn stage_tablespace(self, location: &Path, resume: bool) -> Result<PathBuf, PgError> {
         let location: PathBuf = location.components().collect();
-        let location_dir = self.config().tablespace_map.get(&location).unwrap_or(&location);
-        if let Some(dir) = version_dir(location_dir, self.major())? {
+        let location_dir = self.config.tablespace_map.get(&location).unwrap_or(&location);
+        if let Some(dir) = version_dir(location_dir, self.binaries.major())? {
             return Err(occupied(&dir));
         }
-        let data_dir = &self.config().data_dir;
+        let data_dir = &self.config.data_dir;
         if location_dir.starts_with(data_dir) || data_dir.starts_with(location_dir) {
             return Err(PgError::Unusable {
                 path: location_dir.clone(),
@@ -236,7 +236,7 @@ impl Instance {
             true => Ok(()),
             false => os_account::managed::provide_dir(location_dir),
         };
-        let provided = if self.config().tablespace_map.contains_key(&location) {
+        let provided = if self.config.tablespace_map.contains_key(&location) {
             provide()
         } else {
             os_account::managed::at_untrusted_location(location_dir, provide)
@@ -244,7 +244,7 @@ impl Instance {
         provided.map_err(PgError::file("create", location_dir))?;
         if let Some(why) = crate::data_directory::data_dir::inaccessible_ancestor(
             &location_dir.join(LINKS_DIR),
-            self.account(),
+            self.account,
         ) {
             return Err(PgError::Unusable {
                 path: location_dir.clone(),
@@ -264,7 +264,7 @@ impl Instance {
     /// Links the unfinished copy `staging_dir` to its own copies of the source's `tablespaces`, given as OID and
     /// location. Removes all other links and staged tablespaces.
     pub(crate) fn link_tablespaces(
-        &self,
+        self,
         staging_dir: &Path,
         tablespaces: &[(u32, String)],
     ) -> Result<(), PgError> {
@@ -287,20 +287,20 @@ impl Instance {
         Ok(())
     }
 
-    pub(crate) fn remove_unfinished_tablespaces(&self, staging_dir: &Path) -> Result<(), PgError> {
-        remove_unfinished(staging_dir, &self.staging_name(), self.major())
+    pub(crate) fn remove_unfinished_tablespaces(self, staging_dir: &Path) -> Result<(), PgError> {
+        remove_unfinished(staging_dir, &self.staging_name(), self.binaries.major())
     }
 
     /// See [`install_staged`].
-    pub(crate) fn install_tablespaces(&self, staging_dir: &Path) -> Result<Vec<PathBuf>, PgError> {
-        install_staged(staging_dir, &self.staging_name(), self.major())
+    pub(crate) fn install_tablespaces(self, staging_dir: &Path) -> Result<Vec<PathBuf>, PgError> {
+        install_staged(staging_dir, &self.staging_name(), self.binaries.major())
     }
 
     /// Renames the data directory to `aside`, and its version directories with the same suffix. After a crash,
-    /// [`Instance::finish_setting_aside`] completes this.
-    pub(crate) fn move_aside(&self, aside: &Path) -> Result<(), PgError> {
-        let data_dir = &self.config().data_dir;
-        let marker = self.config().state_dir.join(SET_ASIDE_MARKER);
+    /// [`Tablespaces::finish_setting_aside`] completes this.
+    pub(crate) fn move_aside(self, aside: &Path) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
+        let marker = self.config.state_dir.join(SET_ASIDE_MARKER);
         durable_file::write_private(&marker, &aside.display().to_string())?;
         rename(data_dir, aside)?;
         self.finish_setting_aside()
@@ -308,42 +308,42 @@ impl Instance {
 
     /// Renames the remaining version directories of a data directory that was set aside, for example just before a
     /// crash.
-    pub(crate) fn finish_setting_aside(&self) -> Result<(), PgError> {
-        let marker = self.config().state_dir.join(SET_ASIDE_MARKER);
+    pub(crate) fn finish_setting_aside(self) -> Result<(), PgError> {
+        let marker = self.config.state_dir.join(SET_ASIDE_MARKER);
         let aside = match fs::read_to_string(&marker) {
             Ok(text) => PathBuf::from(text),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
             Err(error) => return Err(PgError::file("read", &marker)(error)),
         };
         if let Some(suffix) = self.suffix_of(&aside) {
-            set_aside(&aside, &suffix, self.major())?;
+            set_aside(&aside, &suffix, self.binaries.major())?;
         }
         durable_file::remove_private(&marker)
     }
 
     /// Returns the suffix that `aside` adds to the data directory's name.
-    pub(crate) fn suffix_of(&self, aside: &Path) -> Option<String> {
-        let data_dir_name = self.config().data_dir.file_name()?.to_str()?;
+    pub(crate) fn suffix_of(self, aside: &Path) -> Option<String> {
+        let data_dir_name = self.config.data_dir.file_name()?.to_str()?;
         let suffix = aside.file_name()?.to_str()?.strip_prefix(data_dir_name)?;
         (!suffix.is_empty()).then(|| suffix.to_owned())
     }
 
     /// Removes the restored data directory's version directories.
-    pub(crate) fn remove_restored_tablespaces(&self, aside: Option<&Path>) -> Result<(), PgError> {
+    pub(crate) fn remove_restored_tablespaces(self, aside: Option<&Path>) -> Result<(), PgError> {
         let suffix = aside.and_then(|aside| self.suffix_of(aside));
         let aside = aside.zip(suffix.as_deref());
-        remove_restored(&self.config().data_dir, aside, self.major())
+        remove_restored(&self.config.data_dir, aside, self.binaries.major())
     }
 
     /// Removes the version directories of a data directory of major version `major`.
-    pub fn remove_tablespaces_of(&self, data_dir: &Path, major: u32) -> Result<(), PgError> {
+    pub fn remove_tablespaces_of(self, data_dir: &Path, major: u32) -> Result<(), PgError> {
         remove_restored(data_dir, None, major)
     }
 
     /// Reverts the renaming of the version directories of `aside`.
-    pub(crate) fn move_tablespaces_back(&self, aside: &Path) -> Result<(), PgError> {
+    pub(crate) fn move_tablespaces_back(self, aside: &Path) -> Result<(), PgError> {
         match self.suffix_of(aside) {
-            Some(suffix) => move_back(aside, &suffix, self.major()),
+            Some(suffix) => move_back(aside, &suffix, self.binaries.major()),
             None => Ok(()),
         }
     }

@@ -1,7 +1,7 @@
 //! Checks that the file systems allow a data directory to be created or replaced.
 
 use crate::data_directory::tablespaces::{list_tablespaces, version_dir};
-use crate::{Instance, PgError};
+use crate::{DataDirectory, PgError};
 use agent_core::units::Size;
 use std::collections::BTreeMap;
 use std::fs;
@@ -85,21 +85,21 @@ fn require_space(path: PathBuf, used: u64, free: u64) -> Result<(), PgError> {
     })
 }
 
-impl Instance {
+impl DataDirectory<'_> {
     /// Checks that the data directory can be moved aside.
     ///
     /// # Errors
     /// [`PgError::Unusable`] if it is a mount point.
-    pub fn check_movable(&self) -> Result<(), PgError> {
-        reject_mount_point(self.data_dir())
+    pub fn check_movable(self) -> Result<(), PgError> {
+        reject_mount_point(self.config.data_dir.as_path())
     }
 
     /// Checks that each volume can hold a second copy of this node's data. Blocks while it measures every file.
     ///
     /// # Errors
     /// [`PgError::NoSpaceForCopy`], or a file error if the size or the free space is unknown.
-    pub fn check_space_for_copy(&self) -> Result<(), PgError> {
-        let data_dir = self.data_dir();
+    pub fn check_space_for_copy(self) -> Result<(), PgError> {
+        let data_dir = self.config.data_dir.as_path();
         let usage = |path: &Path| disk_usage(path).map_err(PgError::file("determine the size of", path));
         let mut volumes: BTreeMap<u64, (PathBuf, u64)> = BTreeMap::new();
         let mut add = |path: &Path, bytes: u64| -> Result<(), PgError> {
@@ -113,7 +113,7 @@ impl Instance {
             add(parent, usage(&data_dir.join(name))?)?;
         }
         for tablespace in list_tablespaces(data_dir)? {
-            if let Some(directory) = version_dir(&tablespace.location, self.major())? {
+            if let Some(directory) = version_dir(&tablespace.location, self.instance.major())? {
                 add(&tablespace.location, usage(&directory)?)?;
             }
         }

@@ -5,7 +5,7 @@
 
 use crate::data_directory::directories::{remove_tree, unused_path};
 use crate::data_directory::tablespaces::{Tablespace, list_tablespaces, rename, version_dir, with_suffix};
-use crate::{Instance, PgError};
+use crate::{PgError, Tablespaces};
 use std::path::{Path, PathBuf};
 
 /// The copy's subdirectory in each tablespace location.
@@ -25,12 +25,12 @@ fn newer_tablespace(data_dir: &Path, copy: &Path) -> Result<Option<PathBuf>, PgE
     Ok(newer.map(|tablespace| tablespace.location))
 }
 
-impl Instance {
+impl Tablespaces<'_> {
     /// Returns the `pg_basebackup` arguments that put a local copy's tablespaces in subdirectories of this server's.
-    pub(crate) fn map_tablespaces_of_copy(&self) -> Result<Vec<String>, PgError> {
+    pub(crate) fn map_tablespaces_of_copy(self) -> Result<Vec<String>, PgError> {
         // An unescaped `=` would end the first path.
         let text = |path: &Path| path.display().to_string().replace('=', "\\=");
-        let tablespaces = list_tablespaces(&self.config().data_dir)?;
+        let tablespaces = list_tablespaces(&self.config.data_dir)?;
         let mapped = tablespaces.iter().map(|tablespace| {
             let copy = tablespace.location.join(COPY_SUBDIR);
             format!(
@@ -46,8 +46,8 @@ impl Instance {
     ///
     /// The copy must not replay `CREATE TABLESPACE`, because it would use the named directory, which holds this
     /// server's files.
-    pub(crate) fn require_no_newer_tablespace(&self, copy: &Path) -> Result<(), PgError> {
-        match newer_tablespace(&self.config().data_dir, copy)? {
+    pub(crate) fn require_no_newer_tablespace(self, copy: &Path) -> Result<(), PgError> {
+        match newer_tablespace(&self.config.data_dir, copy)? {
             None => Ok(()),
             Some(newer) => Err(PgError::Unusable {
                 path: copy.to_owned(),
@@ -63,9 +63,9 @@ impl Instance {
     /// Moves the tablespaces of `data_path`, which `pg_upgrade` converted from a copy, to this server's tablespace
     /// locations.
     ///
-    /// Each link is updated before its files move, so that [`Instance::remove_tablespaces_of`] finds them after an
+    /// Each link is updated before its files move, so that [`Tablespaces::remove_tablespaces_of`] finds them after an
     /// interruption.
-    pub(crate) fn install_converted_tablespaces(&self, data_path: &Path, major: u32) -> Result<(), PgError> {
+    pub(crate) fn install_converted_tablespaces(self, data_path: &Path, major: u32) -> Result<(), PgError> {
         for tablespace in list_tablespaces(data_path)? {
             let Some(location) = tablespace
                 .location
@@ -85,8 +85,8 @@ impl Instance {
     }
 
     /// Removes the copy's subdirectories from this server's tablespace locations.
-    pub(crate) fn remove_tablespaces_of_copy(&self) -> Result<(), PgError> {
-        let tablespaces = list_tablespaces(&self.config().data_dir)?;
+    pub(crate) fn remove_tablespaces_of_copy(self) -> Result<(), PgError> {
+        let tablespaces = list_tablespaces(&self.config.data_dir)?;
         tablespaces
             .iter()
             .try_for_each(|tablespace| remove_tree(&tablespace.location.join(COPY_SUBDIR)))
@@ -94,8 +94,8 @@ impl Instance {
 
     /// Renames the version directories of `major` in this server's tablespaces, so that they are kept but block
     /// nothing.
-    pub(crate) fn set_aside_tablespaces_of(&self, major: u32, suffix: &str) -> Result<(), PgError> {
-        for tablespace in list_tablespaces(&self.config().data_dir)? {
+    pub(crate) fn set_aside_tablespaces_of(self, major: u32, suffix: &str) -> Result<(), PgError> {
+        for tablespace in list_tablespaces(&self.config.data_dir)? {
             if let Some(dir) = version_dir(&tablespace.location, major)? {
                 rename(&dir, &unused_path(&with_suffix(&dir, suffix)))?;
             }

@@ -4,7 +4,7 @@ use crate::major_upgrade::pg_upgrade::Successor;
 use crate::processes::program::Program;
 use crate::replication::slots::UPGRADE_SLOT_PREFIX;
 use crate::sql::session::{Session, TEMPLATE_DATABASE};
-use crate::{Instance, PgError, data_directory::durable_file};
+use crate::{PgError, PgUpgrade, data_directory::durable_file};
 use agent_core::pg::Lsn;
 use pg_temp_server::TempServer;
 use std::ffi::OsString;
@@ -19,12 +19,12 @@ fn copy_slot_name() -> String {
     format!("{UPGRADE_SLOT_PREFIX}copy")
 }
 
-impl Instance {
+impl PgUpgrade<'_> {
     /// Takes a base backup of the running server, which `pg_upgrade` will later convert into `successor`.
-    pub async fn take_upgrade_copy(&self, successor: &Successor) -> Result<(), PgError> {
+    pub async fn take_upgrade_copy(self, successor: &Successor) -> Result<(), PgError> {
         self.drop_copy_slot().await?;
         let mut copy = self.with_local_connection(Program::new("pg_basebackup"));
-        for argument in self.map_tablespaces_of_copy()? {
+        for argument in self.instance.tablespaces().map_tablespaces_of_copy()? {
             copy = copy.arg(argument);
         }
         let copy = copy
@@ -34,14 +34,14 @@ impl Instance {
             .arg("--checkpoint=fast")
             .arg("--create-slot")
             .arg(format!("--slot={}", copy_slot_name()));
-        self.run(copy, |_| false).await.map(drop)
+        self.instance.programs().run(copy, |_| false).await.map(drop)
     }
 
     /// Replays exactly the commits before `end` on the copy, promotes it, and shuts it down.
-    pub async fn recover_copy_to(&self, successor: &Successor, end: Lsn) -> Result<(), PgError> {
+    pub async fn recover_copy_to(self, successor: &Successor, end: Lsn) -> Result<(), PgError> {
         let copy = successor.copy_dir();
-        self.require_no_newer_tablespace(&copy)?;
-        let config = self.config();
+        self.instance.tablespaces().require_no_newer_tablespace(&copy)?;
+        let config = self.config;
         let port = config.port;
         let upstream = crate::write_conninfo(&[
             ("host", &config.socket_dir.to_string_lossy()),
@@ -68,7 +68,9 @@ impl Instance {
         durable_file::replace(&copy.join("standby.signal"), "", 0o600)?;
         let server = TempServer::new(copy.clone(), copy.join("copy.log"));
         let pg_ctl = |args: Vec<OsString>| args.into_iter().fold(Program::new("pg_ctl"), Program::arg);
-        self.run(pg_ctl(server.pg_ctl_start_args()).arg("--no-wait"), |_| false)
+        self.instance
+            .programs()
+            .run(pg_ctl(server.pg_ctl_start_args()).arg("--no-wait"), |_| false)
             .await?;
         let begun = Instant::now();
         let target =
@@ -89,14 +91,17 @@ impl Instance {
             }
             tokio::time::sleep(POLL).await;
         }
-        self.run(pg_ctl(server.pg_ctl_stop_args()), |_| false).await?;
+        self.instance
+            .programs()
+            .run(pg_ctl(server.pg_ctl_stop_args()), |_| false)
+            .await?;
         self.drop_copy_slot().await
     }
 
     /// Drops the slot that retained WAL for the copy.
-    pub async fn drop_copy_slot(&self) -> Result<(), PgError> {
+    pub async fn drop_copy_slot(self) -> Result<(), PgError> {
         const ACTION: &str = "drop the replication slot used for the copy";
-        let session = self.session(&[], START_TIMEOUT).await?;
+        let session = self.instance.sessions().session(&[], START_TIMEOUT).await?;
         let sql = format!(
             "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = '{}' AND NOT active",
             copy_slot_name()
@@ -105,8 +110,8 @@ impl Instance {
     }
 
     /// Adds the arguments that connect `program` to this server over its Unix socket.
-    fn with_local_connection(&self, program: Program) -> Program {
-        let config = self.config();
+    fn with_local_connection(self, program: Program) -> Program {
+        let config = self.config;
         program
             .arg(format!("--host={}", config.socket_dir.display()))
             .arg(format!("--port={}", config.port))

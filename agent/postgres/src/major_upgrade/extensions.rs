@@ -1,20 +1,20 @@
 //! Lists the extensions that are installed for a PostgreSQL version, without running its server.
 
 use crate::processes::program::Program;
-use crate::{Instance, PgError};
+use crate::{PgError, PgUpgrade};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-impl Instance {
+impl PgUpgrade<'_> {
     /// Returns the names of the extensions that are installed for the binaries in `bin_dir`.
-    pub async fn installed_extensions(&self, bin_dir: &Path) -> Result<BTreeSet<String>, PgError> {
+    pub async fn installed_extensions(self, bin_dir: &Path) -> Result<BTreeSet<String>, PgError> {
         // `initdb --show` creates nothing, but requires a data directory argument.
         let show = Program::new("initdb")
             .with_bin_dir(bin_dir)
             .arg("--show")
             .arg("--pgdata")
             .arg(bin_dir);
-        let output = self.run(show, |_| false).await?;
+        let output = self.instance.programs().run(show, |_| false).await?;
         let share = output.lines().find_map(|line| line.strip_prefix("share_path="));
         let extension_dir = PathBuf::from(share.unwrap_or_default()).join("extension");
         let read = PgError::file("read", &extension_dir);

@@ -7,7 +7,7 @@ use crate::configuration::external_config::{portable_settings, render_imported};
 use crate::configuration::hba;
 use crate::configuration::operator_files::{Files, operator_files, write_operator_file};
 use crate::data_directory::durable_file;
-use crate::{Instance, PgError, ServerConf};
+use crate::{ConfigFiles, PgError, ServerConf};
 use agent_core::cluster::ARCHIVE_PARAMETERS;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -58,14 +58,14 @@ fn digest(content: &[u8]) -> String {
         .collect()
 }
 
-impl Instance {
-    fn imported_digests(&self) -> BTreeMap<String, String> {
-        let content = os_account::read(self.config().data_dir.join(DIGESTS_FILE)).unwrap_or_default();
+impl ConfigFiles<'_> {
+    fn imported_digests(self) -> BTreeMap<String, String> {
+        let content = os_account::read(self.config.data_dir.join(DIGESTS_FILE)).unwrap_or_default();
         serde_json::from_slice(&content).unwrap_or_default()
     }
 
-    fn changed_files(&self) -> Result<Files, PgError> {
-        let Some(old) = self.old_server() else {
+    fn changed_files(self) -> Result<Files, PgError> {
+        let Some(old) = self.instance.old_server() else {
             return Ok(Files::new());
         };
         let imported = self.imported_digests();
@@ -78,20 +78,21 @@ impl Instance {
     ///
     /// # Errors
     /// Fails if those files cannot be read.
-    pub async fn has_configuration_to_import(&self) -> Result<bool, PgError> {
-        self.run_blocking(|instance| Ok(!instance.changed_files()?.is_empty()))
+    pub async fn has_configuration_to_import(self) -> Result<bool, PgError> {
+        self.instance
+            .run_blocking(|instance| Ok(!instance.config_files().changed_files()?.is_empty()))
             .await
     }
 
     /// Copies the files that have changed; true if there were any.
-    pub(crate) fn import_configuration(&self, conf: &ServerConf) -> Result<bool, PgError> {
-        let (Some(old), files) = (self.old_server(), self.changed_files()?) else {
+    pub(crate) fn import_configuration(self, conf: &ServerConf) -> Result<bool, PgError> {
+        let (Some(old), files) = (self.instance.old_server(), self.changed_files()?) else {
             return Ok(false);
         };
         if files.is_empty() {
             return Ok(false);
         }
-        let data_dir = &self.config().data_dir;
+        let data_dir = &self.config.data_dir;
         let mut digests = self.imported_digests();
         for (name, content) in files {
             digests.insert(name.to_string_lossy().into_owned(), digest(&content));
@@ -117,13 +118,13 @@ impl Instance {
 
     /// Removes from `postgresql.auto.conf` the settings that the agent manages and the limits that the upgrade has
     /// raised. That file is read last, so it would override them.
-    fn without_owned_settings(&self, content: &[u8], conf: &ServerConf) -> Vec<u8> {
+    fn without_owned_settings(self, content: &[u8], conf: &ServerConf) -> Vec<u8> {
         let owned = self.owned_settings(conf);
         let text = String::from_utf8_lossy(content);
         let is_owned = |line: &&str| {
             let name = line.split_once(" = ").map(|(name, _)| name);
             let is_raised =
-                |name: &str| name.starts_with("max_") && self.config().parameters.contains_key(name);
+                |name: &str| name.starts_with("max_") && self.config.parameters.contains_key(name);
             name.is_some_and(is_raised) || owned.iter().any(|owned| Some(owned.name) == name)
         };
         let lines = text.split_inclusive('\n').filter(|line| !is_owned(line));

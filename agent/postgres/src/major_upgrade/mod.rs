@@ -6,3 +6,12 @@ pub(crate) mod extensions;
 pub(crate) mod inherit_config;
 pub(crate) mod pg_upgrade;
 pub(crate) mod rehearsal;
+
+use crate::{Instance, InstanceConfig};
+
+/// Rehearses and runs the conversion of the data directory to another major version.
+#[derive(Clone, Copy)]
+pub struct PgUpgrade<'a> {
+    pub(crate) instance: &'a Instance,
+    pub(crate) config: &'a InstanceConfig,
+}

@@ -6,7 +6,7 @@
 
 use crate::data_directory::directories::remove_tree;
 use crate::processes::program::Program;
-use crate::{Instance, PgError, TreeKiller, data_directory::durable_file};
+use crate::{PgError, PgUpgrade, TreeKiller, data_directory::durable_file};
 use agent_core::cluster::TransferMode;
 use agent_core::pg::ControlState;
 use std::path::{Path, PathBuf};
@@ -117,27 +117,27 @@ impl Successor {
     }
 }
 
-impl Instance {
+impl PgUpgrade<'_> {
     /// Initializes an empty data directory of the new version that is compatible with this server, which must be
     /// running.
-    pub async fn begin_successor(&self, successor: &Successor) -> Result<(), PgError> {
+    pub async fn begin_successor(self, successor: &Successor) -> Result<(), PgError> {
         self.clear_successor(successor).await?;
         let dir = successor.initdb_dir();
         let mut initdb = Program::new("initdb")
             .with_bin_dir(&successor.bin_dir)
             .arg("--pgdata")
             .arg(&dir)
-            .arg(format!("--username={}", self.config().superuser))
+            .arg(format!("--username={}", self.config.superuser))
             // Only `pg_upgrade` uses this `trust` authentication, through a private socket directory. The old server's
             // `pg_hba.conf` replaces it afterward.
             .arg("--auth=trust");
         for argument in self.matching_initdb_options(successor.major).await? {
             initdb = initdb.arg(argument);
         }
-        self.run(initdb, |_| false).await?;
-        let (instance, empty) = (self.clone(), successor.empty_dir());
+        self.instance.programs().run(initdb, |_| false).await?;
+        let (instance, empty) = (self.instance.clone(), successor.empty_dir());
         let task = tokio::task::spawn_blocking(move || {
-            instance.relocate_wal(&dir)?;
+            instance.wal_files().relocate_wal(&dir)?;
             rename(&dir, &empty)
         });
         task.await.map_err(|error| PgError::Process {
@@ -148,8 +148,8 @@ impl Instance {
 
     /// Returns the `initdb` options that match this server's encoding, locale, checksums and segment size, as
     /// `pg_upgrade` requires.
-    pub async fn matching_initdb_options(&self, major: u32) -> Result<Vec<String>, PgError> {
-        let session = self.session(&[], SQL_TIMEOUT).await?;
+    pub async fn matching_initdb_options(self, major: u32) -> Result<Vec<String>, PgError> {
+        let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
         // The name of the locale column differs between versions.
         let sql = "SELECT pg_encoding_to_char(encoding), datcollate, datctype, to_jsonb(d) ->> 'datlocprovider', \
                    coalesce(to_jsonb(d) ->> 'datlocale', to_jsonb(d) ->> 'daticulocale') \
@@ -179,7 +179,7 @@ impl Instance {
                     .map(|locale| format!("--{option}={locale}")),
             );
         }
-        let control = self.existing_control()?;
+        let control = self.instance.data_directory().existing_control()?;
         match control.file.checksums {
             true => options.push("--data-checksums".to_owned()),
             false if major >= DEFAULT_CHECKSUMS_VERSION => options.push("--no-data-checksums".to_owned()),
@@ -194,28 +194,30 @@ impl Instance {
     /// # Errors
     ///
     /// Returns [`PgError::Program`] with the problems that it found.
-    pub async fn check_successor(&self, successor: &Successor) -> Result<(), PgError> {
-        let data_dir = &self.config().data_dir;
-        self.pg_upgrade(successor, data_dir, &successor.empty_dir(), &["--check"])
+    pub async fn check_successor(self, successor: &Successor) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
+        self.run_pg_upgrade(successor, data_dir, &successor.empty_dir(), &["--check"])
             .await
     }
 
     /// Converts the copy of this server's data, while this server keeps running.
-    pub async fn convert_copy(&self, successor: &Successor) -> Result<(), PgError> {
+    pub async fn convert_copy(self, successor: &Successor) -> Result<(), PgError> {
         let dir = successor.converting_dir();
         rename(&successor.empty_dir(), &dir)?;
-        self.pg_upgrade(successor, &successor.copy_dir(), &dir, &[])
+        self.run_pg_upgrade(successor, &successor.copy_dir(), &dir, &[])
             .await?;
-        self.install_converted_tablespaces(&dir, successor.major)?;
+        self.instance
+            .tablespaces()
+            .install_converted_tablespaces(&dir, successor.major)?;
         self.finish_conversion(successor)?;
         // The copy is no longer needed.
-        self.remove_tablespaces_of_copy()?;
+        self.instance.tablespaces().remove_tablespaces_of_copy()?;
         remove_tree(&successor.copy_dir())
     }
 
-    fn finish_conversion(&self, successor: &Successor) -> Result<(), PgError> {
+    fn finish_conversion(self, successor: &Successor) -> Result<(), PgError> {
         let dir = successor.converting_dir();
-        self.copy_configuration_to(&dir)?;
+        self.instance.config_files().copy_configuration_to(&dir)?;
         durable_file::remove(&dir.join(DELETE_OLD_SCRIPT))?;
         rename(&dir, &successor.converted_dir())
     }
@@ -225,17 +227,20 @@ impl Instance {
     /// # Errors
     ///
     /// After a failure, this server's data directory is unchanged, or set aside if files were already moved.
-    pub async fn convert(&self, successor: &Successor) -> Result<(), PgError> {
-        self.wait_exit(EXIT_TIMEOUT).await?;
-        let claim = self.claim("upgrade the database", "pg_upgrade")?;
-        let state = self.existing_control()?.file.state;
+    pub async fn convert(self, successor: &Successor) -> Result<(), PgError> {
+        self.instance.lifecycle().wait_exit(EXIT_TIMEOUT).await?;
+        let claim = self
+            .instance
+            .data_directory()
+            .claim("upgrade the database", "pg_upgrade")?;
+        let state = self.instance.data_directory().existing_control()?.file.state;
         if state != ControlState::ShutDown {
             return Err(PgError::Unusable {
-                path: self.config().data_dir.clone(),
+                path: self.config.data_dir.clone(),
                 why: "the server was not shut down cleanly and must be started again first".to_owned(),
             });
         }
-        let data_dir = &self.config().data_dir;
+        let data_dir = &self.config.data_dir;
         // A postmaster that is killed after its shutdown checkpoint leaves this file. pg_upgrade would then test the
         // server through libpq's default socket directory, and fail.
         durable_file::remove(&data_dir.join("postmaster.pid"))?;
@@ -244,10 +249,10 @@ impl Instance {
         if successor.transfer == TransferMode::Swap {
             durable_file::replace(&data_dir.join(SWAP_MARKER), "", 0o600)?;
         }
-        let done = self.pg_upgrade(successor, data_dir, &dir, &[]).await;
+        let done = self.run_pg_upgrade(successor, data_dir, &dir, &[]).await;
         if let Err(error) = done {
             // `pg_upgrade` may have been killed while it was running this server.
-            self.kill_leftover_processes()?;
+            self.instance.lifecycle().kill_leftover_processes()?;
             drop(claim);
             self.recover_old_data_dir(successor)?;
             return Err(error);
@@ -257,8 +262,8 @@ impl Instance {
 
     /// Moves the converted directory to its final path. From then on this server must not start on shared files, so its
     /// control file is renamed permanently.
-    pub fn install_successor(&self, successor: &Successor) -> Result<(), PgError> {
-        let data_dir = &self.config().data_dir;
+    pub fn install_successor(self, successor: &Successor) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
         let control = data_dir.join(RENAMED_CONTROL_FILE);
         if control.exists() {
             rename(&control, &data_dir.join(SHARED_CONTROL_FILE))?;
@@ -271,8 +276,8 @@ impl Instance {
     /// # Errors
     ///
     /// Fails if processes that an earlier agent started do not exit, or on an I/O error.
-    pub async fn clear_successor(&self, successor: &Successor) -> Result<(), PgError> {
-        let (instance, successor) = (self.clone(), successor.clone());
+    pub async fn clear_successor(self, successor: &Successor) -> Result<(), PgError> {
+        let (instance, successor) = (self.instance.clone(), successor.clone());
         let task = tokio::task::spawn_blocking(move || {
             let dirs = [
                 successor.initdb_dir(),
@@ -290,12 +295,14 @@ impl Instance {
                     why: failed.to_string(),
                 })?;
             }
-            instance.recover_old_data_dir(&successor)?;
+            instance.pg_upgrade().recover_old_data_dir(&successor)?;
             for dir in dirs.iter().filter(|dir| dir.exists()) {
-                instance.remove_tablespaces_of(dir, successor.major)?;
+                instance
+                    .tablespaces()
+                    .remove_tablespaces_of(dir, successor.major)?;
                 remove_tree(dir)?;
             }
-            instance.remove_tablespaces_of_copy()
+            instance.tablespaces().remove_tablespaces_of_copy()
         });
         task.await.map_err(|error| PgError::Process {
             action: "remove leftover upgrade files".to_owned(),
@@ -305,15 +312,17 @@ impl Instance {
 
     /// Removes the files of an aborted upgrade. If the old data directory shared files with the new server, it is
     /// unusable and is set aside.
-    pub async fn discard_successor(&self, successor: &Successor) -> Result<(), PgError> {
+    pub async fn discard_successor(self, successor: &Successor) -> Result<(), PgError> {
         self.clear_successor(successor).await?;
-        self.remove_tablespaces_of(&successor.data_dir, successor.major)?;
-        if self.config().data_dir.join(SHARED_CONTROL_FILE).exists() {
+        self.instance
+            .tablespaces()
+            .remove_tablespaces_of(&successor.data_dir, successor.major)?;
+        if self.config.data_dir.join(SHARED_CONTROL_FILE).exists() {
             let why = format!(
                 "PostgreSQL {} has modified files that pg_upgrade linked or moved from this data directory",
                 successor.major
             );
-            let dir = self.set_data_aside(&why)?;
+            let dir = self.instance.data_directory().set_data_aside(&why)?;
             tracing::info!(place = %dir.display(), why, "the old data directory was set aside; this node will be reinitialized");
         }
         Ok(())
@@ -324,8 +333,8 @@ impl Instance {
     ///
     /// If `--swap` has moved files, the old data directory is incomplete and is set aside instead. The node then counts
     /// as having an empty disk, and another one takes over.
-    fn recover_old_data_dir(&self, successor: &Successor) -> Result<(), PgError> {
-        let data_dir = &self.config().data_dir;
+    fn recover_old_data_dir(self, successor: &Successor) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
         let (control, renamed_control) = (
             data_dir.join("global/pg_control"),
             data_dir.join(RENAMED_CONTROL_FILE),
@@ -337,12 +346,14 @@ impl Instance {
                 if let Some(partial) = partial.iter().find(|partial| partial.exists()) {
                     rename(partial, &data_dir.join(MOVED_FILES_DIR))?;
                 }
-                self.set_aside_tablespaces_of(successor.major, &format!(".{MOVED_FILES_DIR}"))?;
+                self.instance
+                    .tablespaces()
+                    .set_aside_tablespaces_of(successor.major, &format!(".{MOVED_FILES_DIR}"))?;
                 let why = format!(
                     "pg_upgrade --swap did not finish; the moved files are in {MOVED_FILES_DIR}, and in \
                      tablespace directories with that suffix"
                 );
-                let dir = self.set_data_aside(&why)?;
+                let dir = self.instance.data_directory().set_data_aside(&why)?;
                 tracing::warn!(place = %dir.display(), why, "the old data directory was set aside; a standby will take over");
                 return Ok(());
             }
@@ -354,13 +365,13 @@ impl Instance {
 
     /// Updates the extensions and analyzes the databases, which `pg_upgrade` leaves to be done on the running new
     /// server.
-    pub async fn finish_successor(&self, successor: &Successor, port: u16) -> Result<(), PgError> {
+    pub async fn finish_successor(self, successor: &Successor, port: u16) -> Result<(), PgError> {
         let with_connection = |program: Program| {
             program
                 .with_bin_dir(&successor.bin_dir)
-                .arg(format!("--host={}", self.config().socket_dir.display()))
+                .arg(format!("--host={}", self.config.socket_dir.display()))
                 .arg(format!("--port={port}"))
-                .arg(format!("--username={}", self.config().superuser))
+                .arg(format!("--username={}", self.config.superuser))
                 .arg("--no-password")
                 // This application name is exempt from the event triggers that freeze the schema during the upgrade.
                 .env("PGAPPNAME", "pgctl-upgrade".to_owned())
@@ -370,32 +381,35 @@ impl Instance {
             let psql = with_connection(Program::new("psql"))
                 .arg("--no-psqlrc")
                 .arg("--dbname=template1");
-            self.run(psql.arg("--file").arg(&extensions), |_| false).await?;
+            self.instance
+                .programs()
+                .run(psql.arg("--file").arg(&extensions), |_| false)
+                .await?;
             durable_file::remove(&extensions)?;
         }
         let vacuumdb = with_connection(Program::new("vacuumdb"))
             .arg("--all")
             .arg("--analyze-in-stages");
-        self.run(vacuumdb, |_| false).await.map(drop)
+        self.instance.programs().run(vacuumdb, |_| false).await.map(drop)
     }
 
-    async fn pg_upgrade(
-        &self,
+    async fn run_pg_upgrade(
+        self,
         successor: &Successor,
         old: &Path,
         dir: &Path,
         extra_arguments: &[&str],
     ) -> Result<(), PgError> {
         let jobs = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        let config = self.config();
+        let config = self.config;
         // The new control file records these, and a server that starts in recovery cannot lower them.
-        let limits = self.existing_control()?.limits;
+        let limits = self.instance.data_directory().existing_control()?.limits;
         let limits = format!(
             "-c max_connections={} -c max_worker_processes={} -c max_locks_per_transaction={}",
             limits.max_connections, limits.max_worker_processes, limits.max_locks_per_transaction
         );
         // From version 17, pg_upgrade migrates logical slots, and refuses a new server that could not hold them.
-        let limits = match self.version_num() >= 170_000 {
+        let limits = match self.instance.version_num() >= 170_000 {
             true => format!("{limits} -c wal_level=logical -c max_replication_slots={MAX_SLOTS}"),
             false => limits,
         };
@@ -403,7 +417,7 @@ impl Instance {
             .with_bin_dir(&successor.bin_dir)
             .with_working_dir(dir)
             .arg("--old-bindir")
-            .arg(self.binaries().dir())
+            .arg(self.instance.binaries().dir())
             .arg("--new-bindir")
             .arg(&successor.bin_dir)
             .arg("--old-datadir")
@@ -423,7 +437,7 @@ impl Instance {
         for argument in extra_arguments {
             program = program.arg(*argument);
         }
-        match self.run(program, |_| false).await {
+        match self.instance.programs().run(program, |_| false).await {
             Ok(_) => Ok(()),
             Err(PgError::Program {
                 program,

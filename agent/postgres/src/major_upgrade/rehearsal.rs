@@ -7,7 +7,7 @@ use crate::configuration::operator_files::{operator_files, write_operator_file};
 use crate::data_directory::directories::remove_tree;
 use crate::data_directory::durable_file;
 use crate::processes::program::Program;
-use crate::{Instance, PgError, Successor, TreeKiller};
+use crate::{PgError, PgUpgrade, Successor, TreeKiller};
 use pg_temp_server::TempServer;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -30,13 +30,13 @@ const ISOLATION: [(&str, &str); 12] = [
     ("default_transaction_read_only", "off"),
 ];
 
-impl Instance {
+impl PgUpgrade<'_> {
     /// Returns whether `role` exists, can log in, and has no privilege with which it could change a standby or its
     /// machine.
     ///
     /// # Errors
     /// Fails if the server does not respond.
-    pub async fn is_unprivileged(&self, role: &str) -> Result<bool, PgError> {
+    pub async fn is_unprivileged(self, role: &str) -> Result<bool, PgError> {
         let sql = format!(
             "SELECT count(*) FROM pg_roles r WHERE rolname = {} AND rolcanlogin AND NOT EXISTS (SELECT FROM pg_roles p \
              WHERE (p.rolsuper OR p.rolreplication OR p.rolname ~ '^pg_(execute_server_program|.*_server_files)$') \
@@ -44,14 +44,14 @@ impl Instance {
             sql_literal(role)
         );
         let timeout = std::time::Duration::from_secs(10);
-        let session = self.session(&[], timeout).await?;
+        let session = self.instance.sessions().session(&[], timeout).await?;
         Ok(session.text("check a role", &sql, timeout).await?.as_deref() == Some("1"))
     }
 
     /// Returns the errors that the upgrade would encounter. `minimums` has the minimum values of the parameters that
     /// the upgrade raises.
     pub async fn rehearse(
-        &self,
+        self,
         successor: &Successor,
         minimums: &BTreeMap<String, u64>,
     ) -> Result<Vec<String>, PgError> {
@@ -70,13 +70,13 @@ impl Instance {
     }
 
     async fn rehearse_in(
-        &self,
+        self,
         successor: &Successor,
         server: &TempServer,
         minimums: &BTreeMap<String, u64>,
     ) -> Result<Vec<String>, PgError> {
         let temp_dir = server.data_dir();
-        let config = self.config();
+        let config = self.config;
         let new_program = |name| Program::new(name).with_bin_dir(&successor.bin_dir);
         let user = format!("--username={}", config.superuser);
         let initdb = new_program("initdb")
@@ -86,7 +86,9 @@ impl Instance {
             .arg("--auth=trust")
             .arg("--no-sync");
         let options = self.matching_initdb_options(successor.major).await?;
-        self.run(options.iter().fold(initdb, Program::arg), |_| false)
+        self.instance
+            .programs()
+            .run(options.iter().fold(initdb, Program::arg), |_| false)
             .await?;
 
         let mut known_parameters = BTreeSet::new();
@@ -94,18 +96,26 @@ impl Instance {
             known_parameters.extend(line.split('\t').next().map(str::to_ascii_lowercase));
             true
         };
-        self.run(new_program("postgres").arg("--describe-config"), describe)
+        self.instance
+            .programs()
+            .run(new_program("postgres").arg("--describe-config"), describe)
             .await?;
         let (directory, minimums) = (temp_dir.to_owned(), minimums.clone());
-        self.run_blocking(move |instance| {
-            instance.configure_rehearsal(&directory, &known_parameters, &minimums)
-        })
-        .await?;
+        self.instance
+            .run_blocking(move |instance| {
+                instance
+                    .pg_upgrade()
+                    .configure_rehearsal(&directory, &known_parameters, &minimums)
+            })
+            .await?;
         let start = server
             .pg_ctl_start_args()
             .into_iter()
             .fold(new_program("pg_ctl"), Program::arg);
-        self.run(start.arg("--wait"), |_| false).await?;
+        self.instance
+            .programs()
+            .run(start.arg("--wait"), |_| false)
+            .await?;
 
         let script = temp_dir.join("schema.sql");
         let dump = [
@@ -124,7 +134,7 @@ impl Instance {
             .arg("--host")
             .arg(&config.socket_dir)
             .arg(format!("--port={}", config.port));
-        self.run(dump, |_| false).await?;
+        self.instance.programs().run(dump, |_| false).await?;
         let load = [
             "-X",
             "-q",
@@ -145,27 +155,32 @@ impl Instance {
             errors.extend(error.filter(|error| **error != exists).map(str::to_owned));
             false
         };
-        self.run(load.arg("--host").arg(temp_dir), collect).await?;
+        self.instance
+            .programs()
+            .run(load.arg("--host").arg(temp_dir), collect)
+            .await?;
         Ok(errors)
     }
 
     /// Writes the temporary server's configuration. As in a real upgrade, settings that the new version lacks are
     /// omitted.
     fn configure_rehearsal(
-        &self,
+        self,
         temp_dir: &Path,
         known_parameters: &BTreeSet<String>,
         minimums: &BTreeMap<String, u64>,
     ) -> Result<(), PgError> {
-        let data_dir = &self.config().data_dir;
+        let data_dir = &self.config.data_dir;
         for (name, content) in operator_files(data_dir)? {
             write_operator_file(data_dir, temp_dir, &name, &content)?;
         }
         let main = data_dir.join("postgresql.conf");
         let mut settings = portable_settings(&main);
         let managed = self
+            .instance
+            .conf_state()
             .last_conf()
-            .map(|conf| self.operator_settings(&conf).parameters);
+            .map(|conf| self.instance.user_settings().operator_settings(&conf).parameters);
         settings.extend(
             managed
                 .into_iter()
@@ -189,20 +204,21 @@ impl Instance {
     }
 
     /// Kills the temporary server and removes its directory, including the leftovers of an interrupted rehearsal.
-    async fn remove_rehearsal(&self, temp_dir: &Path) -> Result<(), PgError> {
+    async fn remove_rehearsal(self, temp_dir: &Path) -> Result<(), PgError> {
         let temp_dir = temp_dir.to_owned();
-        self.run_blocking(move |instance| {
-            if !temp_dir.exists() {
-                return Ok(());
-            }
-            let killer =
-                TreeKiller::for_server("rehearsal", &instance.config().node_name, &temp_dir, &temp_dir);
-            killer.kill(KILL_TIMEOUT).map_err(|failed| PgError::Unusable {
-                path: temp_dir.clone(),
-                why: failed.to_string(),
-            })?;
-            remove_tree(&temp_dir)
-        })
-        .await
+        self.instance
+            .run_blocking(move |instance| {
+                if !temp_dir.exists() {
+                    return Ok(());
+                }
+                let killer =
+                    TreeKiller::for_server("rehearsal", &instance.config().node_name, &temp_dir, &temp_dir);
+                killer.kill(KILL_TIMEOUT).map_err(|failed| PgError::Unusable {
+                    path: temp_dir.clone(),
+                    why: failed.to_string(),
+                })?;
+                remove_tree(&temp_dir)
+            })
+            .await
     }
 }

@@ -1,6 +1,6 @@
 //! Detects a minor update of the binaries under a running server, which takes effect at its next start.
 
-use crate::Instance;
+use crate::Observer;
 use crate::processes::binaries::Binaries;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -34,20 +34,21 @@ impl InstalledVersion {
     }
 }
 
-impl Instance {
+impl Observer<'_> {
     /// Describes the version that a server of version `running_version` would have after a restart. Returns `None` if it is the
     /// same.
-    pub(crate) fn pending_binary_version(&self, running_version: u32) -> Option<String> {
-        let instance = self.clone();
+    pub(crate) fn pending_binary_version(self, running_version: u32) -> Option<String> {
+        let instance = self.instance.clone();
         // Refresh in the background for the next observation, so that this one does not wait for a disk.
         tokio::spawn(async move {
             let task_instance = instance.clone();
             let dir = instance.binaries().dir().to_owned();
             instance
+                .observer()
                 .with_disk_timeout(move || task_instance.memory().installed.refresh(&dir))
                 .await;
         });
-        let (_, installed) = (*self.memory().installed.lock())?;
+        let (_, installed) = (*self.memory.installed.lock())?;
         let same_major = installed / 10_000 == running_version / 10_000;
         (same_major && installed != running_version)
             .then(|| format!("PostgreSQL {}.{}", installed / 10_000, installed % 10_000))

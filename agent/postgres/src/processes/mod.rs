@@ -14,3 +14,23 @@ pub(crate) mod proc_table;
 pub(crate) mod program;
 pub(crate) mod program_progress;
 pub(crate) mod write_progress;
+
+use crate::InstanceConfig;
+use crate::sql::observe::ObservationCache;
+use account::Account;
+use binaries::Binaries;
+
+/// Runs PostgreSQL's utility programs as the server's user.
+#[derive(Clone, Copy)]
+pub struct Programs<'a> {
+    pub(crate) config: &'a InstanceConfig,
+    pub(crate) binaries: &'a Binaries,
+    pub(crate) account: &'a Account,
+}
+
+/// Finds and reads the server's log files.
+#[derive(Clone, Copy)]
+pub(crate) struct ServerLogs<'a> {
+    pub(crate) config: &'a InstanceConfig,
+    pub(crate) memory: &'a ObservationCache,
+}

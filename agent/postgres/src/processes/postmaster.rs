@@ -2,7 +2,7 @@
 
 use crate::processes::kill_target::KillTarget;
 use crate::processes::proc_table::{DirId, Process, find_postmaster, is_postmaster};
-use crate::{Instance, PgError, ServerConf, processes::pidfd};
+use crate::{Lifecycle, PgError, ServerConf, ServerLogs, processes::pidfd};
 use agent_core::pg::relevant_lines;
 use agent_core::redact;
 use nix::sys::signal::Signal;
@@ -91,6 +91,25 @@ impl ServerProcess {
         self.current().map(|postmaster| postmaster.pid)
     }
 
+    pub(crate) fn postmaster_process(&self) -> Option<Process> {
+        self.pid().and_then(Process::read)
+    }
+
+    /// The postmaster's children.
+    pub(crate) fn children(&self) -> Vec<Process> {
+        self.postmaster_process()
+            .map(|process| process.children())
+            .unwrap_or_default()
+    }
+
+    /// Signals those of `pids` that are children of the postmaster.
+    pub(crate) fn signal_children(&self, pids: &[String], signal: Signal) {
+        let processes = pids.iter().filter_map(|pid| Process::read(pid.parse().ok()?));
+        for child in processes.filter(|process| Some(process.parent) == self.pid()) {
+            child.signal(signal);
+        }
+    }
+
     /// Describes how the last server exited, if that was unexpected.
     pub fn last_unexpected_exit(&self) -> Option<String> {
         self.last_unexpected_exit
@@ -174,25 +193,25 @@ impl ServerProcess {
     }
 }
 
-impl Instance {
+impl Lifecycle<'_> {
     /// Finds and monitors the running postmaster of this data directory, started by an earlier agent or an operator.
     /// Returns its process ID.
     ///
     /// Zombies, servers of other data directories, and processes that reuse the ID in a stale `postmaster.pid` are
     /// ignored.
-    pub async fn adopt(&self) -> Option<i32> {
-        if let Some(pid) = self.process().pid() {
+    pub async fn adopt(self) -> Option<i32> {
+        if let Some(pid) = self.instance.process().pid() {
             return Some(pid);
         }
-        let dir_id = self.target().refresh_dir_id()?;
-        if self.foreign_server_reason().is_some() {
+        let dir_id = self.instance.target().refresh_dir_id()?;
+        if self.instance.config_files().foreign_server_reason().is_some() {
             return None;
         }
-        let from_pid_file = pid_file(&self.config().data_dir.join("postmaster.pid"))
+        let from_pid_file = pid_file(&self.config.data_dir.join("postmaster.pid"))
             .and_then(|file| Process::read(file.pid))
             .filter(|process| is_postmaster(process, dir_id));
         let process = from_pid_file.or_else(|| find_postmaster(dir_id))?;
-        let watched = self.process().monitor(process.pid, None, || {
+        let watched = self.instance.process().monitor(process.pid, None, || {
             process.still_alive() && process.serves(dir_id)
         });
         match watched {
@@ -213,12 +232,12 @@ impl Instance {
 
     /// Records the server's identity durably, so that later agents can find and kill its processes.
     pub(crate) async fn record_identity(
-        &self,
+        self,
         pid: i32,
         is_only_server: bool,
         within: Duration,
     ) -> std::io::Result<()> {
-        let target = Arc::clone(self.target());
+        let target = Arc::clone(self.instance.target());
         let task = tokio::task::spawn_blocking(move || match Process::read(pid) {
             Some(process) => target.record_server(&process, is_only_server),
             // The process has already exited.
@@ -232,7 +251,7 @@ impl Instance {
 
     /// Records an adopted server's identity, and retries in the background on failure. A full disk is no reason to kill
     /// that server.
-    async fn record_identity_with_retries(&self, pid: i32) {
+    async fn record_identity_with_retries(self, pid: i32) {
         let Err(error) = self.record_identity(pid, false, RECORD_TIMEOUT).await else {
             return;
         };
@@ -240,10 +259,11 @@ impl Instance {
             pid, %error,
             "could not record the running server in the agent's state_dir, retrying; free disk space there"
         );
-        let instance = self.clone();
+        let instance = self.instance.clone();
         tokio::spawn(async move {
             while instance.process().pid() == Some(pid)
                 && instance
+                    .lifecycle()
                     .record_identity(pid, false, RECORD_TIMEOUT)
                     .await
                     .is_err()
@@ -256,12 +276,18 @@ impl Instance {
     /// Starts the postmaster in its own session and control group, so that neither the agent's exit nor a signal to its
     /// process group reaches it.
     #[allow(unsafe_code)]
-    pub(crate) fn spawn_server(&self, conf: &ServerConf) -> Result<i32, PgError> {
-        let log = self.startup_log()?;
-        self.memory().record_log_sizes(self.logs());
-        let clone = || log.try_clone().map_err(PgError::file("open", &self.log_path()));
-        let data_dir = &self.config().data_dir;
+    pub(crate) fn spawn_server(self, conf: &ServerConf) -> Result<i32, PgError> {
+        let log = self.instance.server_logs().startup_log()?;
+        self.instance
+            .memory()
+            .record_log_sizes(self.instance.server_logs().logs());
+        let clone = || {
+            log.try_clone()
+                .map_err(PgError::file("open", &self.instance.server_logs().log_path()))
+        };
+        let data_dir = &self.config.data_dir;
         let procs_file = self
+            .instance
             .target()
             .cgroup()
             .and_then(crate::processes::cgroup::Cgroup::open_procs_file);
@@ -280,9 +306,10 @@ impl Instance {
             }
         };
         let mut command = self
+            .instance
             .account()
-            .command(&self.binaries().program("postgres"), detach);
-        command.envs(self.account().environment.variables());
+            .command(&self.instance.binaries().program("postgres"), detach);
+        command.envs(self.instance.account().environment.variables());
         command.arg("-D").arg(data_dir).arg("-c");
         command.arg(format!(
             "config_file={}",
@@ -303,7 +330,8 @@ impl Instance {
             .map(|to| format!("{}:{}", to.host, to.port));
         tracing::info!(pid, upstream = upstream.as_deref(), "started PostgreSQL");
         // The process is our child and not reaped yet, so its ID cannot have been reused.
-        self.process()
+        self.instance
+            .process()
             .monitor(pid, Some(Instant::now()), || true)
             .map_err(|source| PgError::Process {
                 action: "monitor the server process".to_owned(),
@@ -314,12 +342,12 @@ impl Instance {
 
     /// Removes lock files from a crash that would block the next start. PostgreSQL assumes that any live process with
     /// the recorded ID is a server. Call this only when no process uses the data directory.
-    pub(crate) fn remove_stale_locks(&self) -> Result<(), PgError> {
-        let data_dir = &self.config().data_dir;
+    pub(crate) fn remove_stale_locks(self) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
         let socket = self
-            .config()
+            .config
             .socket_dir
-            .join(format!(".s.PGSQL.{}.lock", self.config().port));
+            .join(format!(".s.PGSQL.{}.lock", self.config.port));
         for path in [data_dir.join("postmaster.pid"), socket] {
             let Some(file) = pid_file(&path) else { continue };
             // Keep the file if its process is dead. It does not block the start, and identifies the old shared memory
@@ -331,71 +359,6 @@ impl Instance {
             }
         }
         Ok(())
-    }
-
-    /// Returns the file that the server logs to until its logging collector starts.
-    pub(crate) fn log_path(&self) -> PathBuf {
-        self.config().sibling_path(".log").join("startup.log")
-    }
-
-    fn startup_log(&self) -> Result<std::fs::File, PgError> {
-        crate::data_directory::durable_file::ensure_dir(&self.config().sibling_path(".log"), 0o750)?;
-        let path = self.log_path();
-        // Keep the previous file, which may explain why this start was necessary.
-        match os_account::managed::rename(&path, path.with_extension("log.1")) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(PgError::file("rename", &path)(error));
-            }
-            _ => {}
-        }
-        let mut options = OpenOptions::new();
-        options.create_new(true).append(true).mode(0o640);
-        os_account::managed::open(&path, &options, 0).map_err(PgError::file("create", &path))
-    }
-
-    /// Returns the server's log files and their sizes, newest first.
-    pub(crate) fn logs(&self) -> Vec<(PathBuf, u64)> {
-        let entries = std::fs::read_dir(self.config().sibling_path(".log"))
-            .into_iter()
-            .flatten()
-            .flatten();
-        let mut logs: Vec<_> = entries
-            .filter_map(|entry| {
-                let metadata = entry.metadata().ok().filter(std::fs::Metadata::is_file)?;
-                Some((metadata.modified().ok()?, entry.path(), metadata.len()))
-            })
-            .collect();
-        logs.sort();
-        logs.into_iter()
-            .rev()
-            .map(|(_, path, length)| (path, length))
-            .collect()
-    }
-
-    /// Returns everything that was logged since the last server start.
-    pub(crate) fn log_of_last_start(&self) -> String {
-        let before = self.memory().log_sizes_at_start();
-        let mut text = String::new();
-        for (path, _) in self.logs() {
-            let from = before
-                .iter()
-                .find(|(earlier, _)| *earlier == path)
-                .map_or(0, |(_, length)| *length);
-            text.push_str(&os_account::read_log(&path, from).unwrap_or_default());
-        }
-        text
-    }
-
-    /// Returns the server's last significant log lines, and the file that contains them.
-    pub(crate) fn log_tail(&self) -> (String, PathBuf) {
-        let newest = self.logs().into_iter().find(|(_, length)| *length > 0);
-        let path = newest.map_or_else(|| self.log_path(), |(path, _)| path);
-        let bytes = os_account::read_log(&path, 0).unwrap_or_default().into_bytes();
-        let tail = String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(TAIL_BYTES)..]).into_owned();
-        (
-            relevant_lines(&redact::server_log(&tail), TAIL_LINES).join(" | "),
-            path,
-        )
     }
 }
 
@@ -430,5 +393,72 @@ pub(crate) fn set_oom_score(score: &'static CStr) {
             libc::write(fd, score.as_ptr().cast(), score.count_bytes());
             libc::close(fd);
         }
+    }
+}
+
+impl ServerLogs<'_> {
+    /// Returns the file that the server logs to until its logging collector starts.
+    pub(crate) fn log_path(self) -> PathBuf {
+        self.config.sibling_path(".log").join("startup.log")
+    }
+
+    fn startup_log(self) -> Result<std::fs::File, PgError> {
+        crate::data_directory::durable_file::ensure_dir(&self.config.sibling_path(".log"), 0o750)?;
+        let path = self.log_path();
+        // Keep the previous file, which may explain why this start was necessary.
+        match os_account::managed::rename(&path, path.with_extension("log.1")) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(PgError::file("rename", &path)(error));
+            }
+            _ => {}
+        }
+        let mut options = OpenOptions::new();
+        options.create_new(true).append(true).mode(0o640);
+        os_account::managed::open(&path, &options, 0).map_err(PgError::file("create", &path))
+    }
+
+    /// Returns the server's log files and their sizes, newest first.
+    pub(crate) fn logs(self) -> Vec<(PathBuf, u64)> {
+        let entries = std::fs::read_dir(self.config.sibling_path(".log"))
+            .into_iter()
+            .flatten()
+            .flatten();
+        let mut logs: Vec<_> = entries
+            .filter_map(|entry| {
+                let metadata = entry.metadata().ok().filter(std::fs::Metadata::is_file)?;
+                Some((metadata.modified().ok()?, entry.path(), metadata.len()))
+            })
+            .collect();
+        logs.sort();
+        logs.into_iter()
+            .rev()
+            .map(|(_, path, length)| (path, length))
+            .collect()
+    }
+
+    /// Returns everything that was logged since the last server start.
+    pub(crate) fn log_of_last_start(self) -> String {
+        let before = self.memory.log_sizes_at_start();
+        let mut text = String::new();
+        for (path, _) in self.logs() {
+            let from = before
+                .iter()
+                .find(|(earlier, _)| *earlier == path)
+                .map_or(0, |(_, length)| *length);
+            text.push_str(&os_account::read_log(&path, from).unwrap_or_default());
+        }
+        text
+    }
+
+    /// Returns the server's last significant log lines, and the file that contains them.
+    pub(crate) fn log_tail(self) -> (String, PathBuf) {
+        let newest = self.logs().into_iter().find(|(_, length)| *length > 0);
+        let path = newest.map_or_else(|| self.log_path(), |(path, _)| path);
+        let bytes = os_account::read_log(&path, 0).unwrap_or_default().into_bytes();
+        let tail = String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(TAIL_BYTES)..]).into_owned();
+        (
+            relevant_lines(&redact::server_log(&tail), TAIL_LINES).join(" | "),
+            path,
+        )
     }
 }

@@ -1,7 +1,7 @@
 //! Runs PostgreSQL's utility programs, such as `initdb`, `pg_basebackup` and `pg_rewind`.
 
 use crate::error::{DISK_FULL_MESSAGE, reports_disk_full};
-use crate::{Instance, PgError};
+use crate::{PgError, Programs};
 use std::ffi::OsString;
 use std::io::Write;
 use std::os::fd::OwnedFd;
@@ -64,7 +64,7 @@ impl Program {
     }
 }
 
-impl Instance {
+impl Programs<'_> {
     /// Runs `program` to completion and returns its output, which is also written to a transcript in the state
     /// directory. Lines for which `progress` returns true are omitted from both.
     ///
@@ -75,13 +75,13 @@ impl Instance {
     ///
     /// Returns [`PgError::Program`] with the last lines of output if the program fails.
     pub(crate) async fn run(
-        &self,
+        self,
         program: Program,
         mut progress: impl FnMut(&str) -> bool + Send,
     ) -> Result<String, PgError> {
         let path = match &program.bin_dir {
             Some(dir) => dir.join(program.name),
-            None => self.binaries().program(program.name),
+            None => self.binaries.program(program.name),
         };
         let process_error = |action: &str| {
             let action = format!("{action} {}", path.display());
@@ -90,11 +90,11 @@ impl Instance {
         let log = self.transcript_path(program.name);
         let mut transcript = std::fs::File::create(&log).map_err(PgError::file("create", &log))?;
         let (reader, writer) = std::io::pipe().map_err(process_error("open a pipe for"))?;
-        let mut command = self.account().command(&path, |_| {});
+        let mut command = self.account.command(&path, |_| {});
         command
             .args(&program.args)
             // pg_rewind runs restore_command.
-            .envs(self.account().environment.variables())
+            .envs(self.account.environment.variables())
             .env("LC_ALL", "C")
             .envs(program.env.iter().map(|(k, v)| (k, v)));
         command
@@ -156,8 +156,8 @@ impl Instance {
         })
     }
 
-    pub(crate) fn transcript_path(&self, program: &str) -> PathBuf {
-        self.config().state_dir.join(format!("{program}.log"))
+    pub(crate) fn transcript_path(self, program: &str) -> PathBuf {
+        self.config.state_dir.join(format!("{program}.log"))
     }
 }
 
@@ -232,6 +232,14 @@ fn advice(output: &str) -> &'static str {
     ];
     let cause = causes.iter().find(|(pattern, _)| output.contains(pattern));
     cause.map_or("check the program's output", |(_, advice)| advice)
+}
+
+impl Programs<'_> {
+    /// Returns a command that runs `path` as the server's user.
+    #[must_use]
+    pub fn program_command(self, path: &Path) -> std::process::Command {
+        self.account.command(path, |_| {})
+    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Distinguishes slow from stalled checkpoints, replay and shutdowns, whose duration grows with the database.
 
 use crate::processes::proc_table::Process;
-use crate::{Instance, PgError};
+use crate::{Instance, Lifecycle, PgError};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -77,7 +77,12 @@ impl WriteProgress {
     pub(crate) fn stalled_for(&mut self, instance: &Instance) -> Duration {
         if self.sampled.elapsed() >= SAMPLE_INTERVAL {
             let roles = self.roles;
-            for process in instance.children().iter().filter(|child| child.is_one_of(roles)) {
+            for process in instance
+                .process()
+                .children()
+                .iter()
+                .filter(|child| child.is_one_of(roles))
+            {
                 let mut sample = Sample::of(process);
                 if let Some(before) = self.samples.remove(&process.pid) {
                     if sample.advanced_since(&before) {
@@ -94,20 +99,20 @@ impl WriteProgress {
     }
 }
 
-impl Instance {
+impl Lifecycle<'_> {
     /// Awaits `work` for as long as the checkpointer or the startup process makes progress.
     ///
     /// # Errors
     /// Fails if `work` fails, or with `PgError::Deadline` after `stall` without progress.
     pub async fn while_writing<T>(
-        &self,
+        self,
         action: &'static str,
         stall: Duration,
         work: impl Future<Output = Result<T, PgError>>,
     ) -> Result<T, PgError> {
         let stalled = async {
             let mut progress = WriteProgress::of(&["checkpointer", "startup"]);
-            while progress.stalled_for(self) < stall {
+            while progress.stalled_for(self.instance) < stall {
                 tokio::time::sleep(SAMPLE_INTERVAL).await;
             }
         };

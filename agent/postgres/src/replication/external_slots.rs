@@ -4,7 +4,7 @@
 use crate::replication::logical_slots::{is_copy, mark_as_copy};
 use crate::replication::slots::{SLOT_PREFIX, call_function};
 use crate::sql::session::Session;
-use crate::{Instance, PgError, SlotView};
+use crate::{PgError, SlotView, Slots};
 use agent_core::pg::Lsn;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
@@ -22,15 +22,15 @@ fn is_external(slot: &SlotView) -> bool {
     !slot.name.starts_with(SLOT_PREFIX)
 }
 
-impl Instance {
+impl Slots<'_> {
     /// Returns the external slots to report to this primary's standbys.
-    pub(crate) fn external_slots(&self) -> Option<BTreeMap<String, Lsn>> {
-        let on_primary = self.memory().external_slots.on_primary.lock();
+    pub(crate) fn external_slots(self) -> Option<BTreeMap<String, Lsn>> {
+        let on_primary = self.external.on_primary.lock();
         on_primary.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Records the external slots. `present` lists this server's slots if it is the primary.
-    pub(crate) fn record_external_slots(&self, present: Option<&[SlotView]>) -> Result<(), PgError> {
+    pub(crate) fn record_external_slots(self, present: Option<&[SlotView]>) -> Result<(), PgError> {
         // Mark the slots as copies now. Once this server is a standby, they become copies of the next primary's slots,
         // and must be dropped when those are.
         for slot in present
@@ -45,13 +45,13 @@ impl Instance {
             let external = present.iter().filter(|slot| is_external(slot) && !slot.lost);
             external.filter_map(restart_lsn).collect()
         });
-        let on_primary = self.memory().external_slots.on_primary.lock();
+        let on_primary = self.external.on_primary.lock();
         *on_primary.unwrap_or_else(PoisonError::into_inner) = found;
         Ok(())
     }
 
-    fn ensure_marked_as_copy(&self, slot: &str) -> Result<(), PgError> {
-        let data_dir = &self.config().data_dir;
+    fn ensure_marked_as_copy(self, slot: &str) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
         match is_copy(data_dir, slot) {
             true => Ok(()),
             false => mark_as_copy(data_dir, slot),
@@ -61,13 +61,13 @@ impl Instance {
     /// On a standby, creates and advances a copy of each of `primary_slots`, never beyond the original, and drops copies of
     /// slots that no longer exist. Active slots are left alone.
     pub(crate) async fn copy_external_slots(
-        &self,
+        self,
         session: &Session,
         present: &[SlotView],
         primary_slots: &BTreeMap<String, Lsn>,
         replayed: Lsn,
     ) -> Result<(), PgError> {
-        let data_dir = &self.config().data_dir;
+        let data_dir = &self.config.data_dir;
         for (name, restart_lsn) in primary_slots {
             let local = present.iter().find(|slot| slot.name == *name);
             let Some(local) = local else {
@@ -100,12 +100,11 @@ impl Instance {
         Ok(())
     }
 
-    async fn create_external_slot_copy(&self, session: &Session, name: &str) {
+    async fn create_external_slot_copy(self, session: &Session, name: &str) {
         let created = call_function(session, "pg_create_physical_replication_slot", &[name], ", true").await;
         let created = created.and_then(|()| self.ensure_marked_as_copy(name));
         let mut failed_copies = self
-            .memory()
-            .external_slots
+            .external
             .failed_copies
             .lock()
             .unwrap_or_else(PoisonError::into_inner);

@@ -9,3 +9,37 @@ pub(crate) mod source;
 pub(crate) mod stream_monitor;
 pub(crate) mod upstream_probe;
 pub(crate) mod walsender;
+
+use crate::{Instance, InstanceConfig};
+use external_slots::ExternalSlots;
+use stream_monitor::StreamMonitor;
+
+/// Maintains the physical replication slots.
+#[derive(Clone, Copy)]
+pub struct Slots<'a> {
+    pub(crate) instance: &'a Instance,
+    pub(crate) config: &'a InstanceConfig,
+    pub(crate) external: &'a ExternalSlots,
+}
+
+/// Maintains a standby's copies of the primary's logical replication slots.
+#[derive(Clone, Copy)]
+pub struct LogicalSlots<'a> {
+    pub(crate) instance: &'a Instance,
+    pub(crate) config: &'a InstanceConfig,
+}
+
+/// Connects to and inspects the servers that this one copies or streams from.
+#[derive(Clone, Copy)]
+pub struct RemoteServers<'a> {
+    pub(crate) instance: &'a Instance,
+    pub(crate) config: &'a InstanceConfig,
+}
+
+/// Finds out why a standby is not streaming.
+#[derive(Clone, Copy)]
+pub(crate) struct StreamDiagnosis<'a> {
+    pub(crate) instance: &'a Instance,
+    pub(crate) config: &'a InstanceConfig,
+    pub(crate) monitor: &'a StreamMonitor,
+}

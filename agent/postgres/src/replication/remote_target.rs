@@ -2,7 +2,7 @@
 //!
 //! The *source cluster* (or *site*) is the cluster from which a standby cluster replicates.
 
-use crate::{Instance, PgError};
+use crate::{PgError, RemoteServers};
 use agent_core::view::Upstream;
 use pg_client::Target;
 use pg_client::conninfo::{ConninfoError, Environment, Options};
@@ -11,17 +11,17 @@ use std::path::Path;
 
 const FILE_OPTIONS: [&str; 5] = ["sslrootcert", "sslcert", "sslkey", "sslcrl", "sslcrldir"];
 
-impl Instance {
+impl RemoteServers<'_> {
     /// Returns the connection target for a member's server, or a server of the source cluster.
-    pub(crate) async fn upstream_target(&self, server: &Upstream, user: &str) -> Result<Target, PgError> {
+    pub(crate) async fn upstream_target(self, server: &Upstream, user: &str) -> Result<Target, PgError> {
         if server.outside {
-            let credentials = self.credentials();
+            let credentials = self.instance.credentials();
             return self
                 .site_target(&server.host, server.port, user, &credentials.source_tls_options)
                 .await;
         }
         let target = Target::tcp(&server.host, server.port, user);
-        Ok(match self.verifier_for(server) {
+        Ok(match self.instance.certificate_files().verifier_for(server) {
             Some(tls) => target.with_tls(tls),
             None => target,
         })
@@ -32,27 +32,28 @@ impl Instance {
     /// TLS files are read with the rights of the server's account. They default to its home directory, and relative
     /// paths start at the data directory.
     pub(crate) async fn site_target(
-        &self,
+        self,
         host: &str,
         port: u16,
         user: &str,
         tls: &BTreeMap<String, String>,
     ) -> Result<Target, PgError> {
-        let options = site_options(host, port, tls, &self.config().data_dir);
-        let environment = Environment::new([], user, &self.account().home);
-        self.run_blocking(move |_| {
-            let target = options
-                .and_then(|given| Target::resolve(&given, &environment))
-                .map_err(|error| PgError::Setting {
-                    name: "cluster.follows".to_owned(),
-                    why: error.to_string(),
-                })?;
-            os_account::scope(|| Ok(target.with_tls_files_loaded())).map_err(|source| PgError::Process {
-                action: "read the TLS files of the source cluster".to_owned(),
-                source,
+        let options = site_options(host, port, tls, &self.config.data_dir);
+        let environment = Environment::new([], user, &self.instance.account().home);
+        self.instance
+            .run_blocking(move |_| {
+                let target = options
+                    .and_then(|given| Target::resolve(&given, &environment))
+                    .map_err(|error| PgError::Setting {
+                        name: "cluster.follows".to_owned(),
+                        why: error.to_string(),
+                    })?;
+                os_account::scope(|| Ok(target.with_tls_files_loaded())).map_err(|source| PgError::Process {
+                    action: "read the TLS files of the source cluster".to_owned(),
+                    source,
+                })
             })
-        })
-        .await
+            .await
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The probe logs in as the WAL receiver does, so it needs no further `pg_hba.conf` entry.
 
-use crate::Instance;
+use crate::RemoteServers;
 use crate::configuration::owned_settings::STANDBY_CLUSTER_PARAMETER;
 use agent_core::cluster::SourceSite;
 use agent_core::pg::{Position, SystemId, TimelineId};
@@ -18,9 +18,9 @@ use tokio_postgres::error::SqlState;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2_500);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Instance {
+impl RemoteServers<'_> {
     /// Probes all servers of `site` concurrently.
-    pub async fn probe_site(&self, site: &SourceSite) -> Vec<RemoteServer> {
+    pub async fn probe_site(self, site: &SourceSite) -> Vec<RemoteServer> {
         join_all(site.servers.iter().map(|(host, port)| async move {
             let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((host.as_str(), *port))).await;
             let state = match connected.map(|stream| stream.map(drop)) {
@@ -36,7 +36,7 @@ impl Instance {
         .await
     }
 
-    async fn identify_remote(&self, site: &SourceSite, host: &str, port: u16) -> RemoteState {
+    async fn identify_remote(self, site: &SourceSite, host: &str, port: u16) -> RemoteState {
         let probe = Box::pin(async {
             let target = self
                 .site_target(host, port, &site.user, &site.tls)

@@ -4,7 +4,7 @@
 use crate::configuration::conf_text::sql_literal;
 use crate::replication::walsender::Walsender;
 use crate::sql::session::Session;
-use crate::{Instance, PgError, SlotView};
+use crate::{PgError, SlotView, Slots};
 use agent_core::pg::Lsn;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,10 +18,10 @@ const NAME_MAX: usize = 63;
 const ACTION: &str = "synchronize the replication slots";
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Instance {
+impl Slots<'_> {
     /// Returns all persistent physical slots of the server.
-    pub async fn slots(&self) -> Result<Vec<SlotView>, PgError> {
-        let session = self.session(&[], SQL_TIMEOUT).await?;
+    pub async fn list(self) -> Result<Vec<SlotView>, PgError> {
+        let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
         read_physical_slots(&session).await
     }
 
@@ -34,21 +34,21 @@ impl Instance {
     ///
     /// Fails for a name that is invalid or lacks the agent's prefix, and if the server refuses, for example because all
     /// `max_replication_slots` are in use.
-    pub async fn ensure_slots(&self, wanted: &BTreeMap<String, Option<Lsn>>) -> Result<(), PgError> {
+    pub async fn ensure_slots(self, wanted: &BTreeMap<String, Option<Lsn>>) -> Result<(), PgError> {
         self.maintain_slots(wanted, None).await
     }
 
-    /// Like [`Instance::ensure_slots`]. On a standby, it also copies `external`, the primary's slots for external
+    /// Like [`Slots::ensure_slots`]. On a standby, it also copies `external`, the primary's slots for external
     /// receivers, if they are known.
     pub async fn maintain_slots(
-        &self,
+        self,
         wanted: &BTreeMap<String, Option<Lsn>>,
         external: Option<&BTreeMap<String, Lsn>>,
     ) -> Result<(), PgError> {
         for name in wanted.keys() {
             check_name(name)?;
         }
-        let session = self.session(&[], SQL_TIMEOUT).await?;
+        let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
         let positions = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() END, \
                     CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() END";
         let positions = session.rows(ACTION, positions, SQL_TIMEOUT).await?;
@@ -104,14 +104,14 @@ impl Instance {
     }
 
     /// Clears the `xmin` of a slot on a former primary. It would otherwise hold back vacuum on the new primary forever.
-    pub(crate) async fn clear_slot_xmin(&self, slot: &str, at: Lsn) -> Result<(), PgError> {
-        let config = self.config();
+    pub(crate) async fn clear_slot_xmin(self, slot: &str, at: Lsn) -> Result<(), PgError> {
+        let config = self.config;
         let host = match config.listen_addresses.as_str() {
             "0.0.0.0" | "*" => "127.0.0.1",
             "::" => "::1",
             address => address,
         };
-        let credentials = self.credentials();
+        let credentials = self.instance.credentials();
         let (user, password) = (
             &credentials.replication_user,
             credentials.replication_password.expose(),

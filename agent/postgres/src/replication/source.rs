@@ -1,7 +1,7 @@
 //! Queries the server that a data directory is rewound or copied from.
 
 use crate::sql::session::Session;
-use crate::{Instance, PgError, sql::status_query, sql_literal};
+use crate::{PgError, RemoteServers, sql::status_query, sql_literal};
 use agent_core::pg::{SystemId, TimelineHistory, TimelineId};
 use agent_core::view::Upstream;
 use std::time::{Duration, Instant};
@@ -12,16 +12,16 @@ const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 
-impl Instance {
+impl RemoteServers<'_> {
     /// Checks that the server at `from` responds, and belongs to the same cluster as the local data. A rejected login
     /// counts as a response, because a base backup uses another role.
-    pub async fn check_source(&self, from: &Upstream) -> Result<(), PgError> {
+    pub async fn check_source(self, from: &Upstream) -> Result<(), PgError> {
         let session = match self.open_source(from).await {
             Ok(session) => session,
             Err(PgError::Connect { answered: true, .. }) => return Ok(()),
             Err(error) => return Err(error),
         };
-        match self.control_data()? {
+        match self.instance.data_directory().control_data()? {
             Some(control) => self.check_system_id(&session, from, control.file.system_id).await,
             None => Ok(()),
         }
@@ -34,7 +34,7 @@ impl Instance {
     /// # Errors
     /// Fails if the source cannot be queried.
     pub async fn source_is_replicated(
-        &self,
+        self,
         from: &Upstream,
         timeline: TimelineId,
         slots: &[String],
@@ -75,7 +75,7 @@ impl Instance {
 
     /// Connects to the source and waits until its control file is on the timeline that it writes.
     pub(crate) async fn inspect_rewind_source(
-        &self,
+        self,
         from: &Upstream,
         ours: SystemId,
     ) -> Result<RewindSource, PgError> {
@@ -102,7 +102,7 @@ impl Instance {
 
     /// Returns the locations of the source's external tablespaces. If the source rejects the login, none are assumed: a
     /// base backup uses another role, and fails if a location is occupied.
-    pub(crate) async fn source_tablespaces(&self, from: &Upstream) -> Result<Vec<String>, PgError> {
+    pub(crate) async fn source_tablespaces(self, from: &Upstream) -> Result<Vec<String>, PgError> {
         let session = match self.open_source(from).await {
             Ok(session) => session,
             Err(PgError::Connect { answered: true, .. }) => return Ok(Vec::new()),
@@ -115,13 +115,13 @@ impl Instance {
         Ok(rows.into_iter().flatten().flatten().collect())
     }
 
-    pub(crate) async fn open_source(&self, from: &Upstream) -> Result<Session, PgError> {
-        let credentials = self.credentials();
+    pub(crate) async fn open_source(self, from: &Upstream) -> Result<Session, PgError> {
+        let credentials = self.instance.credentials();
         let target = self
             .upstream_target(from, &credentials.rewind_user)
             .await?
             .with("password", credentials.rewind_password.expose())
-            .with("dbname", self.database())
+            .with("dbname", self.instance.sessions().database())
             .with("application_name", "pgctl-agent");
         let to = format!("{}:{}", from.host, from.port);
         // A source cluster can use a key type that only OpenSSL supports. pg_basebackup then verifies the server.
@@ -129,7 +129,7 @@ impl Instance {
     }
 
     async fn check_system_id(
-        &self,
+        self,
         session: &Session,
         from: &Upstream,
         ours: SystemId,
@@ -150,7 +150,7 @@ impl Instance {
             return Ok(());
         }
         Err(PgError::Unusable {
-            path: self.config().data_dir.clone(),
+            path: self.config.data_dir.clone(),
             why: format!(
                 "the directory belongs to a different database cluster: its system identifier is \
                  {ours}, but the server at {}:{} has {}; check the addresses of the members",

@@ -6,7 +6,7 @@ use crate::data_directory::control_file::ControlData;
 use crate::processes::proc_table::Process;
 use crate::replication::upstream_probe::{DiagnosisRequest, Findings};
 use crate::sql::status_query::{StatusRow, parse_upstream};
-use crate::{Instance, wal::wal_files};
+use crate::{StreamDiagnosis, wal::wal_files};
 use agent_core::pg::{Position, TimelineId};
 use agent_core::streaming_diagnosis::{
     ReplayProgress, StreamingDiagnosis, UpstreamAnswer, UpstreamSlotState,
@@ -164,14 +164,14 @@ fn limits_below_primary(row: &StatusRow, control: Option<&ControlData>) -> Vec<S
         .collect()
 }
 
-impl Instance {
+impl StreamDiagnosis<'_> {
     /// Returns what is known about why this server is not streaming. `None` if it is streaming, or has no upstream.
     pub(crate) async fn not_streaming(
-        &self,
+        self,
         server: &Server,
         standby_status: Option<StandbyStatus>,
     ) -> Option<StreamingDiagnosis> {
-        let postmaster = self.process().pid()?;
+        let postmaster = self.instance.process().pid()?;
         let from = match server {
             Server::Standby(standby) => Some(standby.position),
             Server::Starting => {
@@ -180,7 +180,7 @@ impl Instance {
             }
             _ => return None,
         };
-        let mut state = self.memory().stream_monitor().lock();
+        let mut state = self.monitor.lock();
         let upstream_config = match &standby_status {
             Some(standby_status) => standby_status.upstream_config.clone(),
             None => state
@@ -222,7 +222,13 @@ impl Instance {
                     .as_ref()
                     .map(|standby_status| standby_status.server_version),
             };
-            tokio::spawn(self.clone().run_diagnosis(postmaster, upstream_config, request));
+            let instance = self.instance.clone();
+            tokio::spawn(async move {
+                instance
+                    .stream_diagnosis()
+                    .run_diagnosis(postmaster, upstream_config, request)
+                    .await
+            });
         }
         let findings = state
             .findings
@@ -252,7 +258,7 @@ impl Instance {
         if let Some(cause) = cause(&found) {
             tracing::info!(upstream = %upstream_config.upstream.host, found = cause, "the standby is not streaming");
         }
-        let mut state = self.memory().stream_monitor().lock();
+        let mut state = self.monitor.lock();
         state.is_diagnosing = false;
         if state.postmaster == postmaster && state.upstream_config.as_ref() == Some(&upstream_config) {
             state.findings = Some((Instant::now(), found));
@@ -261,9 +267,9 @@ impl Instance {
 
     /// Inspects a server that rejects connections. Its replay position comes from the title of its startup process, and
     /// its upstream from its configuration file.
-    async fn inspect_startup_process(&self, postmaster: i32) {
+    async fn inspect_startup_process(self, postmaster: i32) {
         {
-            let mut state = self.memory().stream_monitor().lock();
+            let mut state = self.monitor.lock();
             if state.postmaster == postmaster
                 && state
                     .titles_read_at
@@ -273,21 +279,21 @@ impl Instance {
             }
             state.titles_read_at = Some(Instant::now());
         }
-        let instance = self.clone();
-        let inspection = self.with_disk_timeout(move || {
+        let instance = self.instance.clone();
+        let inspection = self.instance.observer().with_disk_timeout(move || {
             let processes = instance.target().processes().ok()?;
             let titles: Vec<String> = processes.iter().map(Process::title).collect();
             let receiver_is_streaming = titles.iter().any(|title| title.contains("walreceiver streaming"));
             Some((
-                instance.configured_upstream()?,
+                instance.stream_diagnosis().configured_upstream()?,
                 receiver_is_streaming,
-                instance.segment_in(&titles),
+                instance.stream_diagnosis().segment_in(&titles),
             ))
         });
         let Some((upstream_config, receiver_is_streaming, segment)) = inspection.await.flatten() else {
             return;
         };
-        let mut state = self.memory().stream_monitor().lock();
+        let mut state = self.monitor.lock();
         state.reset_unless_same(postmaster, &upstream_config);
         state.titles_read_at = Some(Instant::now());
         state.receiver_is_streaming = receiver_is_streaming;
@@ -298,8 +304,8 @@ impl Instance {
         }
     }
 
-    fn configured_upstream(&self) -> Option<UpstreamConfig> {
-        let text = os_account::read_to_string(self.config().data_dir.join(INCLUDE_FILE)).ok()?;
+    fn configured_upstream(self) -> Option<UpstreamConfig> {
+        let text = os_account::read_to_string(self.config.data_dir.join(INCLUDE_FILE)).ok()?;
         let settings = parse_settings(&text);
         Some(UpstreamConfig {
             upstream: parse_upstream(settings.get("primary_conninfo")?)?,
@@ -310,8 +316,8 @@ impl Instance {
         })
     }
 
-    fn segment_in(&self, titles: &[String]) -> Option<Position> {
-        let control = self.control_data().ok().flatten()?;
+    fn segment_in(self, titles: &[String]) -> Option<Position> {
+        let control = self.instance.data_directory().control_data().ok().flatten()?;
         let title = titles.iter().find(|title| title.contains(" startup "))?;
         replayed_segment(title, control.file.timeline, control.segment_size)
     }

@@ -5,7 +5,7 @@ use crate::configuration::conf_text::sql_literal;
 use crate::configuration::owned_settings::RESTORE_COMMAND_RELOAD_VERSION;
 use crate::processes::binaries::Binaries;
 use crate::replication::walsender::{WalSenderError, Walsender};
-use crate::{Instance, wal::wal_files};
+use crate::{StreamDiagnosis, wal::wal_files};
 use agent_core::pg::{Lsn, Position, SystemId, TimelineHistory, TimelineId};
 use agent_core::streaming_diagnosis::{OutdatedBinaries, UpstreamAnswer, UpstreamSlotState};
 use agent_core::view::Upstream;
@@ -37,9 +37,9 @@ pub(crate) struct Findings {
     pub outdated: Option<OutdatedBinaries>,
 }
 
-impl Instance {
+impl StreamDiagnosis<'_> {
     /// Runs the diagnosis. It takes seconds, or longer if the archive has to be searched.
-    pub(crate) async fn diagnose_streaming(&self, request: DiagnosisRequest) -> Findings {
+    pub(crate) async fn diagnose_streaming(self, request: DiagnosisRequest) -> Findings {
         let answer = match self.probe_upstream(&request).await {
             Ok(answer) | Err(answer) => answer,
         };
@@ -58,9 +58,11 @@ impl Instance {
         findings
     }
 
-    async fn probe_upstream(&self, request: &DiagnosisRequest) -> Result<UpstreamAnswer, UpstreamAnswer> {
-        let credentials = self.credentials();
+    async fn probe_upstream(self, request: &DiagnosisRequest) -> Result<UpstreamAnswer, UpstreamAnswer> {
+        let credentials = self.instance.credentials();
         let target = self
+            .instance
+            .remote_servers()
             .upstream_target(&request.upstream, &credentials.replication_user)
             .await
             .map_err(|error| UpstreamAnswer::Unreachable {
@@ -81,7 +83,14 @@ impl Instance {
         let system_id = SystemId(column(0).parse().map_err(|_| invalid_response())?);
         let timeline = TimelineId(column(1).parse().map_err(|_| invalid_response())?);
         let end: Lsn = column(2).parse().map_err(|_| invalid_response())?;
-        let Some((control, from)) = self.control_data().ok().flatten().zip(request.from) else {
+        let Some((control, from)) = self
+            .instance
+            .data_directory()
+            .control_data()
+            .ok()
+            .flatten()
+            .zip(request.from)
+        else {
             return Ok(UpstreamAnswer::Other);
         };
         if control.file.system_id != system_id {
@@ -123,13 +132,15 @@ impl Instance {
     }
 
     /// Returns whether the server could restore one of `files` from the archive, or `None` if that is unknown.
-    async fn is_in_archive(&self, files: &[String]) -> Option<bool> {
-        let commands = match &self.config().wal_commands {
-            Some(commands) if self.major() >= RESTORE_COMMAND_RELOAD_VERSION => commands,
+    async fn is_in_archive(self, files: &[String]) -> Option<bool> {
+        let commands = match &self.config.wal_commands {
+            Some(commands) if self.instance.major() >= RESTORE_COMMAND_RELOAD_VERSION => commands,
             // On this version, a standby has no `restore_command` while it follows an upstream.
             Some(_) => return Some(false),
             // Only the server runs the operator's command, and its failure does not prove that the file is missing.
             None if self
+                .instance
+                .user_settings()
                 .last_operator_settings()
                 .parameters
                 .contains_key("restore_command") =>
@@ -138,7 +149,7 @@ impl Instance {
             }
             None => return Some(false),
         };
-        let temp_path = self.config().state_dir.join("sought.wal");
+        let temp_path = self.config.state_dir.join("sought.wal");
         let mut available = Some(false);
         for file in files {
             let command_line = expand_placeholders(&commands.exact, file, &temp_path.display().to_string());
@@ -162,8 +173,8 @@ impl Instance {
         available
     }
 
-    async fn upstream_slot_state(&self, upstream: &Upstream, slot: &str) -> Option<UpstreamSlotState> {
-        let session = self.open_source(upstream).await.ok()?;
+    async fn upstream_slot_state(self, upstream: &Upstream, slot: &str) -> Option<UpstreamSlotState> {
+        let session = self.instance.remote_servers().open_source(upstream).await.ok()?;
         let sql = format!(
             "SELECT active, coalesce(wal_status = 'lost', false) FROM pg_replication_slots WHERE slot_name = {}",
             sql_literal(slot)
@@ -182,8 +193,11 @@ impl Instance {
     }
 
     /// Detects replaced binaries. The running server would then load libraries of another version.
-    async fn outdated_binaries(&self, server_version: u32) -> Option<OutdatedBinaries> {
-        let (dir, data_dir) = (self.binaries().dir().to_owned(), self.config().data_dir.clone());
+    async fn outdated_binaries(self, server_version: u32) -> Option<OutdatedBinaries> {
+        let (dir, data_dir) = (
+            self.instance.binaries().dir().to_owned(),
+            self.config.data_dir.clone(),
+        );
         let task = tokio::task::spawn_blocking(move || Binaries::find(Some(&dir), &data_dir));
         let installed = task.await.ok()?.ok()?.version_num();
         (installed != server_version).then_some(OutdatedBinaries {

@@ -4,7 +4,7 @@ use crate::configuration::conf_text::sql_literal;
 use crate::configuration::hba::UPGRADE_ROLE;
 use crate::processes::proc_table::Process;
 use crate::replication::slots::UPGRADE_SLOT_PREFIX;
-use crate::{Instance, PgError};
+use crate::{Clients, PgError};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeSet;
@@ -15,13 +15,15 @@ const ACTION: &str = "terminate client sessions";
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(1);
 
-impl Instance {
+impl Clients<'_> {
     /// Returns whether the running server is confirmed to accept clients. `Some(false)` also means that none remain.
     /// `None` while neither is confirmed.
     #[must_use]
-    pub fn admits_clients(&self) -> Option<bool> {
-        let running = self.process().pid();
+    pub fn admits_clients(self) -> Option<bool> {
+        let running = self.instance.process().pid();
         let confirmed = self
+            .instance
+            .conf_state()
             .confirmed()
             .filter(|confirmed| Some(confirmed.postmaster) == running)?;
         Some(!confirmed.conf.refuse_clients)
@@ -31,14 +33,18 @@ impl Instance {
     ///
     /// A client that connected earlier but has not yet sent its startup packet is subject to the old `pg_hba.conf`, and
     /// appears in no view. It is found among the postmaster's children instead.
-    pub(crate) async fn terminate_clients(&self) -> Result<(), PgError> {
+    pub(crate) async fn terminate_clients(self) -> Result<(), PgError> {
         let begun = Instant::now();
-        let postmaster = self.process().pid().and_then(Process::read);
+        let postmaster = self.instance.process().pid().and_then(Process::read);
         let existing_children: Vec<Process> =
             postmaster.map(|process| process.children()).unwrap_or_default();
         let sql = self.terminate_clients_sql();
         loop {
-            let rows = self.control_rows(ACTION, &sql, TERMINATION_TIMEOUT).await?;
+            let rows = self
+                .instance
+                .control_queries()
+                .control_rows(ACTION, &sql, TERMINATION_TIMEOUT)
+                .await?;
             let clients = rows.iter().filter(|row| row.get(1).is_some_and(Option::is_some));
             let clients = clients.count();
             let listed: BTreeSet<i32> = rows
@@ -73,10 +79,10 @@ impl Instance {
     ///
     /// The query also terminates logical replication consumers, which must continue on the other cluster of a major
     /// upgrade. They write nothing, so their exit is not awaited.
-    fn terminate_clients_sql(&self) -> String {
-        let credentials = self.credentials();
+    fn terminate_clients_sql(self) -> String {
+        let credentials = self.instance.credentials();
         let [agent, upgrade, replication, rewind] = [
-            self.config().superuser.as_str(),
+            self.config.superuser.as_str(),
             UPGRADE_ROLE,
             &credentials.replication_user,
             &credentials.rewind_user,
@@ -91,5 +97,17 @@ impl Instance {
              WHERE slot_type = 'logical' AND slot_name NOT LIKE '{UPGRADE_SLOT_PREFIX}%') \
              THEN pg_terminate_backend(pid) END FROM pg_stat_activity"
         )
+    }
+}
+
+impl Clients<'_> {
+    /// The process IDs of the backends whose clients connected over TCP.
+    #[must_use]
+    pub fn tcp_backends(self) -> std::collections::BTreeSet<i32> {
+        let postmaster = self.instance.process().postmaster_process();
+        let children = postmaster.iter().flat_map(Process::children);
+        // The title of such a backend contains "host(port)".
+        let over_tcp = |child: &Process| child.title().contains('(') && !child.is_one_of(&["walsender"]);
+        children.filter(over_tcp).map(|child| child.pid).collect()
     }
 }

@@ -6,7 +6,7 @@
 
 use crate::processes::proc_table::Process;
 use crate::sql::observe::PLEDGE_QUERY_TIMEOUT;
-use crate::{Instance, PgError, ServerConf};
+use crate::{PgError, ServerConf, Standby};
 use agent_core::pg::Position;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -22,7 +22,7 @@ const RECEIVER_GONE_FOR: Duration = Duration::from_millis(5);
 const RESTORE_SHELL_TIMEOUT: Duration = Duration::from_secs(3);
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Instance {
+impl Standby<'_> {
     /// Applies a configuration without an upstream, waits for the WAL receiver to exit, and returns the end of WAL.
     /// From then on, this standby acknowledges no commit.
     ///
@@ -33,7 +33,7 @@ impl Instance {
     ///
     /// Fails if `conf` has an upstream, the server is not a standby, or the receiver does not exit within a few
     /// seconds. The caller must then report no position.
-    pub async fn disconnect_upstream(&self, conf: &ServerConf) -> Result<Position, PgError> {
+    pub async fn disconnect_upstream(self, conf: &ServerConf) -> Result<Position, PgError> {
         let action = "disconnect the standby from its upstream";
         if conf.upstream.is_some() {
             return Err(PgError::Setting {
@@ -41,16 +41,20 @@ impl Instance {
                 why: "cannot disconnect a standby with a configuration that specifies an upstream".to_owned(),
             });
         }
-        if self.process().pid().is_none() {
+        if self.instance.process().pid().is_none() {
             return Err(PgError::NotRunning { action });
         }
-        self.slot_copies().reset();
-        self.reconfigure(conf).await?;
+        self.instance.slot_copies().reset();
+        self.instance.reloader().reconfigure(conf).await?;
         self.stop_restore_command().await;
         let begun = Instant::now();
         let mut gone_since: Option<Instant> = None;
         loop {
-            let status = self.query_status(PLEDGE_QUERY_TIMEOUT).await?;
+            let status = self
+                .instance
+                .observer()
+                .query_status(PLEDGE_QUERY_TIMEOUT)
+                .await?;
             if !status.standby {
                 return Err(PgError::unexpected(action, "this server is not in recovery"));
             }
@@ -78,18 +82,20 @@ impl Instance {
     }
 
     /// Returns the shells in which the startup process is running the operator's `restore_command`.
-    fn restore_shells(&self) -> Vec<Process> {
+    fn restore_shells(self) -> Vec<Process> {
         let postmaster = self
+            .instance
+            .process()
             .postmaster_process()
-            .filter(|_| self.config().wal_commands.is_none());
+            .filter(|_| self.config.wal_commands.is_none());
         let children = postmaster.iter().flat_map(Process::children);
         let startup = children.filter(|child| child.is_one_of(&["startup"]));
         startup.flat_map(|startup| startup.children()).collect()
     }
 
     /// Kills the operator's `restore_command`, if it is running. Its shell survives and reports a missing file: see
-    /// [`Instance::standby_restore_command`].
-    pub fn interrupt_restore_command(&self) {
+    /// [`WalFiles::standby_restore_command`](crate::WalFiles::standby_restore_command).
+    pub fn interrupt_restore_command(self) {
         for process in self.restore_shells().iter().flat_map(descendants) {
             process.signal(Signal::SIGKILL);
         }
@@ -97,7 +103,7 @@ impl Instance {
 
     /// Stops the operator's `restore_command`, which would delay replay and promotion. If its shell must be killed too,
     /// the server restarts.
-    async fn stop_restore_command(&self) {
+    async fn stop_restore_command(self) {
         let begun = Instant::now();
         while let shells = self.restore_shells()
             && !shells.is_empty()
@@ -113,10 +119,10 @@ impl Instance {
     }
 
     /// Returns the end of WAL, after waiting for the server to read all the WAL on its disk.
-    async fn caught_up_position(&self, deadline: Duration) -> Result<Position, PgError> {
+    async fn caught_up_position(self, deadline: Duration) -> Result<Position, PgError> {
         let begun = Instant::now();
         loop {
-            match self.standby_wal_end().await {
+            match self.instance.observer().standby_wal_end().await {
                 Err(PgError::Deadline { .. }) if begun.elapsed() < deadline => tokio::time::sleep(POLL).await,
                 answer => return answer,
             }
@@ -124,8 +130,9 @@ impl Instance {
     }
 
     /// Sends SIGTERM to `pid`, if it is this server's WAL receiver.
-    fn terminate_receiver(&self, pid: i32) {
+    fn terminate_receiver(self, pid: i32) {
         let receiver_process = self
+            .instance
             .target()
             .processes()
             .unwrap_or_default()

@@ -2,7 +2,7 @@
 
 use crate::data_directory::control_file::ControlData;
 use crate::data_directory::data_dir::DataDirCondition;
-use crate::{Instance, PgError, ServerConf, data_directory::durable_file, processes::postmaster};
+use crate::{Lifecycle, PgError, ServerConf, data_directory::durable_file, processes::postmaster};
 use agent_core::pg::ControlState;
 use std::time::{Duration, Instant};
 
@@ -13,9 +13,9 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The file that makes a server start as a standby.
 pub(crate) const STANDBY_SIGNAL: &str = "standby.signal";
 
-impl Instance {
-    /// Starts the server, always as a standby, and returns once it has locked its data directory. [`Instance::observe`]
-    /// shows when it accepts connections.
+impl Lifecycle<'_> {
+    /// Starts the server, always as a standby, and returns once it has locked its data directory.
+    /// [`Observer::observe`](crate::Observer::observe) shows when it accepts connections.
     ///
     /// Orphaned processes of an earlier server are killed first, because they could still commit.
     ///
@@ -23,31 +23,32 @@ impl Instance {
     ///
     /// Fails if the data directory is unusable, a server is already running, or the server exits immediately. The error
     /// then includes the end of its log.
-    pub async fn start(&self, conf: &ServerConf) -> Result<(), PgError> {
+    pub async fn start(self, conf: &ServerConf) -> Result<(), PgError> {
         let mut result = self.start_inner(conf).await;
         if matches!(result, Err(PgError::StartFailed { .. }))
             && self.disable_rejected_settings_async(conf).await?
         {
             result = self.start_inner(conf).await;
         }
-        self.record_result(result)
+        self.instance.data_directory().record_result(result)
     }
 
     /// Disables the settings that PostgreSQL rejects, on a blocking thread. Returns whether there were any.
-    pub(crate) async fn disable_rejected_settings_async(&self, conf: &ServerConf) -> Result<bool, PgError> {
-        let (instance, conf) = (self.clone(), conf.clone());
-        let task = tokio::task::spawn_blocking(move || instance.disable_rejected_settings(&conf));
+    pub(crate) async fn disable_rejected_settings_async(self, conf: &ServerConf) -> Result<bool, PgError> {
+        let (instance, conf) = (self.instance.clone(), conf.clone());
+        let task =
+            tokio::task::spawn_blocking(move || instance.user_settings().disable_rejected_settings(&conf));
         task.await.map_err(|error| PgError::Process {
             action: "run postgres to check the configuration".to_owned(),
             source: std::io::Error::other(error),
         })?
     }
 
-    async fn start_inner(&self, conf: &ServerConf) -> Result<(), PgError> {
+    async fn start_inner(self, conf: &ServerConf) -> Result<(), PgError> {
         self.adopt().await;
-        if let Some(running) = self.process().current() {
+        if let Some(running) = self.instance.process().current() {
             // A server that was just stopped or killed may still appear to be running.
-            if !running.is_stopping() && !self.target().was_killed(running.pid) {
+            if !running.is_stopping() && !self.instance.target().was_killed(running.pid) {
                 return Err(PgError::StillRunning {
                     action: "start the server",
                     pid: running.pid,
@@ -55,48 +56,49 @@ impl Instance {
             }
             self.wait_exit(STARTUP_TIMEOUT).await?;
         }
-        if let Some(job) = self.job() {
+        if let Some(job) = self.instance.data_directory().job() {
             return Err(PgError::Busy {
                 action: "start the server",
                 job: job.to_owned(),
             });
         }
         if conf.lowers_limits
-            && let Err(error) = self.lower_limits(conf).await
+            && let Err(error) = self.instance.config_files().lower_limits(conf).await
         {
             tracing::warn!(%error, "could not apply the lowered settings; the previous values remain in effect");
         }
         let prepare = async || {
             let conf = conf.clone();
-            self.run_blocking(move |instance| instance.prepare_start(&conf))
+            self.instance
+                .run_blocking(move |instance| instance.lifecycle().prepare_start(&conf))
                 .await
         };
         prepare().await?;
-        if self.stage_missing_slots(conf).await {
+        if self.instance.logical_slots().stage_missing_slots(conf).await {
             prepare().await?;
         }
         let pid = self.spawn_server(conf)?;
         if let Err(source) = self.record_identity(pid, true, STARTUP_TIMEOUT).await {
             // The server is still a standby, and must not survive without a recorded identity.
-            let killer = self.killer();
+            let killer = self.instance.killer();
             let _ = tokio::task::spawn_blocking(move || killer.kill(KILL_TIMEOUT)).await;
             return Err(PgError::Process {
                 action: "record the started server in the agent's state_dir".to_owned(),
                 source,
             });
         }
-        self.set_confirmed(None);
-        self.memory().settings_changed();
+        self.instance.conf_state().set_confirmed(None);
+        self.instance.memory().settings_changed();
         self.wait_for_lock_file(pid).await
     }
 
-    fn prepare_start(&self, conf: &ServerConf) -> Result<(), PgError> {
-        let data_dir = &self.config().data_dir;
+    fn prepare_start(self, conf: &ServerConf) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
         let unusable = |why: String| PgError::Unusable {
             path: data_dir.clone(),
             why,
         };
-        match self.condition() {
+        match self.instance.observer().condition() {
             DataDirCondition::Usable => {}
             DataDirCondition::Absent => {
                 return Err(unusable(crate::data_directory::data_dir::NO_DATA.to_owned()));
@@ -108,14 +110,16 @@ impl Instance {
         self.kill_leftover_processes()?;
         self.remove_stale_locks()?;
         self.prepare_socket_dir()?;
-        self.record_wal_location()?;
+        self.instance.wal_files().record_wal_location()?;
         crate::configuration::hba_repair::restore_ownership(data_dir);
-        self.clean_auto_conf(conf)?;
-        self.disable_hba_entries_of_failed_start()?;
-        self.install_staged_slots()?;
-        self.choose_settings(conf);
-        self.write_configuration(conf)?;
-        let control = self.existing_control()?;
+        self.instance.config_files().clean_auto_conf(conf)?;
+        self.instance
+            .user_settings()
+            .disable_hba_entries_of_failed_start()?;
+        self.instance.logical_slots().install_staged_slots()?;
+        self.instance.user_settings().choose_settings(conf);
+        self.instance.config_files().write_configuration(conf)?;
+        let control = self.instance.data_directory().existing_control()?;
         crate::wal::history_files::remove_trailing_placeholders(data_dir, control.file.newest_timeline())?;
         crate::wal::fork_segments::remove_incomplete(data_dir, &control)?;
         // A leftover `promote` file would promote the server, which must start as a standby.
@@ -126,23 +130,24 @@ impl Instance {
 
     /// Kills the processes of an earlier server whose postmaster has exited or whose data directory was moved. They can
     /// no longer be controlled, but could still commit.
-    pub(crate) fn kill_leftover_processes(&self) -> Result<(), PgError> {
+    pub(crate) fn kill_leftover_processes(self) -> Result<(), PgError> {
         if self
+            .instance
             .target()
             .processes()
             .is_ok_and(|processes| processes.is_empty())
         {
             return Ok(());
         }
-        if let Some(why) = self.foreign_server_reason() {
+        if let Some(why) = self.instance.config_files().foreign_server_reason() {
             return Err(PgError::Unusable {
-                path: self.config().data_dir.clone(),
+                path: self.config.data_dir.clone(),
                 why,
             });
         }
-        let report = self.killer().kill(KILL_TIMEOUT);
+        let report = self.instance.killer().kill(KILL_TIMEOUT);
         let report = report.map_err(|failed| PgError::Unusable {
-            path: self.config().data_dir.clone(),
+            path: self.config.data_dir.clone(),
             why: format!("could not kill the remaining processes of a previous server: {failed}"),
         })?;
         tracing::warn!(
@@ -152,15 +157,15 @@ impl Instance {
         Ok(())
     }
 
-    async fn wait_for_lock_file(&self, pid: i32) -> Result<(), PgError> {
+    async fn wait_for_lock_file(self, pid: i32) -> Result<(), PgError> {
         let begun = Instant::now();
-        let path = self.config().data_dir.join("postmaster.pid");
+        let path = self.config.data_dir.join("postmaster.pid");
         loop {
             if postmaster::pid_file(&path).is_some_and(|file| file.pid == pid) {
                 return Ok(());
             }
-            if self.process().pid() != Some(pid) {
-                let (output, log) = self.log_tail();
+            if self.instance.process().pid() != Some(pid) {
+                let (output, log) = self.instance.server_logs().log_tail();
                 return Err(PgError::StartFailed { output, log });
             }
             if begun.elapsed() > STARTUP_TIMEOUT {

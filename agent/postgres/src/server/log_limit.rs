@@ -1,6 +1,6 @@
 //! Keeps the server's log directory below a size limit, which PostgreSQL cannot do itself.
 
-use crate::Instance;
+use crate::Lifecycle;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -40,19 +40,19 @@ fn plan(logs: &[(PathBuf, u64)], limit: u64) -> TrimPlan<'_> {
     plan
 }
 
-impl Instance {
+impl Lifecycle<'_> {
     /// Enforces `limit` periodically, until the agent exits.
     pub async fn limit_logs(self, limit: u64) {
         let mut must_rotate = false;
         loop {
             tokio::time::sleep(INTERVAL).await;
-            let instance = self.clone();
-            match tokio::task::spawn_blocking(move || instance.trim_logs(limit)).await {
+            let instance = self.instance.clone();
+            match tokio::task::spawn_blocking(move || instance.lifecycle().trim_logs(limit)).await {
                 Ok(Ok(closed)) => must_rotate |= closed,
                 Ok(Err(error)) => tracing::warn!(%error, "could not limit the size of the server's logs"),
                 Err(_) => return,
             }
-            if must_rotate && let Ok(session) = self.session(&[], ROTATE_TIMEOUT).await {
+            if must_rotate && let Ok(session) = self.instance.sessions().session(&[], ROTATE_TIMEOUT).await {
                 let rotated = session.execute("rotate the log", "SELECT pg_rotate_logfile()", ROTATE_TIMEOUT);
                 must_rotate = rotated.await.is_err();
             }
@@ -60,8 +60,8 @@ impl Instance {
     }
 
     /// Deletes and renames logs. Returns whether the server must open a new one.
-    fn trim_logs(&self, limit: u64) -> std::io::Result<bool> {
-        let logs = self.logs();
+    fn trim_logs(self, limit: u64) -> std::io::Result<bool> {
+        let logs = self.instance.server_logs().logs();
         let TrimPlan { delete, close } = plan(&logs, limit);
         delete.into_iter().try_for_each(os_account::remove_file)?;
         if let Some(current) = close {

@@ -9,3 +9,39 @@ pub(crate) mod promote;
 pub(crate) mod replay;
 pub(crate) mod shutdown;
 pub(crate) mod socket_dir;
+
+use crate::{Instance, InstanceConfig};
+
+/// Starts, adopts and stops the server.
+#[derive(Clone, Copy)]
+pub struct Lifecycle<'a> {
+    pub(crate) instance: &'a Instance,
+    pub(crate) config: &'a InstanceConfig,
+}
+
+/// Controls how a standby receives and replays WAL.
+#[derive(Clone, Copy)]
+pub struct Standby<'a> {
+    pub(crate) instance: &'a Instance,
+    pub(crate) config: &'a InstanceConfig,
+}
+
+/// Promotes a standby and makes the first commit on the new primary.
+#[derive(Clone, Copy)]
+pub struct Promotion<'a> {
+    pub(crate) instance: &'a Instance,
+    pub(crate) config: &'a InstanceConfig,
+}
+
+/// Lists and terminates client sessions, and reports whether clients are accepted.
+#[derive(Clone, Copy)]
+pub struct Clients<'a> {
+    pub(crate) instance: &'a Instance,
+    pub(crate) config: &'a InstanceConfig,
+}
+
+/// Runs checkpoints and reports the flushed WAL position.
+#[derive(Clone, Copy)]
+pub struct Checkpoints<'a> {
+    pub(crate) instance: &'a Instance,
+}

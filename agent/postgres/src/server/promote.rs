@@ -6,7 +6,9 @@
 use crate::configuration::reload::current_flush;
 use crate::sql::session::NO_TIMEOUT;
 use crate::sql::status_query::StatusRow;
-use crate::{Instance, PgError, data_directory::durable_file, sql::status_query, wal::wal_files};
+use crate::{
+    Checkpoints, PgError, Promotion, data_directory::durable_file, sql::status_query, wal::wal_files,
+};
 use agent_core::pg::{Lsn, Position, TimelineId};
 use futures::FutureExt;
 use nix::sys::signal::Signal;
@@ -25,7 +27,7 @@ const SUMMARIZER_VERSION: u32 = 17;
 /// How long a checkpoint may make no progress.
 const CHECKPOINT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-impl Instance {
+impl Promotion<'_> {
     /// Promotes this standby to primary on timeline `reserved`, and returns its WAL position. If a promotion is in
     /// progress, waits for that one.
     ///
@@ -38,33 +40,33 @@ impl Instance {
     ///   nothing has changed; after it, the server must be killed.
     /// * [`PgError::Deadline`] if recovery makes no progress for `stall`. It may still end later, so the server must be
     ///   killed too.
-    pub async fn promote(&self, reserved: TimelineId, stall: Duration) -> Result<Position, PgError> {
+    pub async fn promote(self, reserved: TimelineId, stall: Duration) -> Result<Position, PgError> {
         let postmaster = self.begin_promotion(reserved).await?;
         let left_recovery = async {
             loop {
-                match self.query_status(SQL_TIMEOUT).await {
+                match self.instance.observer().query_status(SQL_TIMEOUT).await {
                     Ok(status) if !status.standby => return promoted_position(&status, reserved),
-                    Err(error) if self.process().pid() != Some(postmaster) => return Err(error),
+                    Err(error) if self.instance.process().pid() != Some(postmaster) => return Err(error),
                     // The status query can also fail because recovery ended while it ran.
                     Ok(_) | Err(_) => tokio::time::sleep(POLL).await,
                 }
             }
         };
         tokio::select! {
-            position = self.while_writing(ACTION, stall, left_recovery) => position,
+            position = self.instance.lifecycle().while_writing(ACTION, stall, left_recovery) => position,
             never = self.keep_summarizer_awake() => match never {},
         }
     }
 
     /// Wakes the WAL summarizer periodically. The end of recovery waits for the summarizer but does not wake it, and an
     /// idle one sleeps for up to 30 s. It runs only if the operator has enabled `summarize_wal`.
-    async fn keep_summarizer_awake(&self) -> Infallible {
-        if self.major() < SUMMARIZER_VERSION {
+    async fn keep_summarizer_awake(self) -> Infallible {
+        if self.instance.major() < SUMMARIZER_VERSION {
             return std::future::pending().await;
         }
         loop {
             tokio::time::sleep(SUMMARIZER_WAKE_INTERVAL).await;
-            for child in self.children() {
+            for child in self.instance.process().children() {
                 if child.is_one_of(&["walsummarizer"]) {
                     child.signal(Signal::SIGUSR1);
                 }
@@ -77,25 +79,26 @@ impl Instance {
     ///
     /// # Errors
     ///
-    /// As for [`promote`](Instance::promote).
-    pub async fn begin_promotion(&self, reserved: TimelineId) -> Result<i32, PgError> {
+    /// As for [`promote`](Promotion::promote).
+    pub async fn begin_promotion(self, reserved: TimelineId) -> Result<i32, PgError> {
         let postmaster = self
+            .instance
             .process()
             .current()
             .ok_or(PgError::NotRunning { action: ACTION })?;
-        let is_requested = self.memory().is_promoting(postmaster.pid, reserved);
-        if !is_requested && self.query_status(SQL_TIMEOUT).await?.standby {
+        let is_requested = self.instance.memory().is_promoting(postmaster.pid, reserved);
+        if !is_requested && self.instance.observer().query_status(SQL_TIMEOUT).await?.standby {
             self.request_promotion(reserved).await?;
-            self.memory().set_promoting(postmaster.pid, reserved);
+            self.instance.memory().set_promoting(postmaster.pid, reserved);
             postmaster.signal(Signal::SIGUSR1)?;
         }
         Ok(postmaster.pid)
     }
 
-    async fn request_promotion(&self, reserved: TimelineId) -> Result<(), PgError> {
-        let instance = self.clone();
+    async fn request_promotion(self, reserved: TimelineId) -> Result<(), PgError> {
+        let instance = self.instance.clone();
         let task = tokio::task::spawn_blocking(move || {
-            instance.reserve_timelines(reserved)?;
+            instance.promotion().reserve_timelines(reserved)?;
             agent_ports::failpoint::reach("promotion-timeline-reserved");
             let path = instance.config().data_dir.join(PROMOTE_SIGNAL);
             durable_file::replace_unsynced(&path, "", 0o600)?;
@@ -108,9 +111,9 @@ impl Instance {
     }
 
     /// Writes placeholder history files, so that `reserved` is the next timeline that this server starts.
-    fn reserve_timelines(&self, reserved: TimelineId) -> Result<(), PgError> {
-        let data_dir = &self.config().data_dir;
-        let control = self.existing_control()?;
+    fn reserve_timelines(self, reserved: TimelineId) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
+        let control = self.instance.data_directory().existing_control()?;
         let current = control.file.newest_timeline();
         let refuse = |found, why: &str| {
             Err(PgError::Timeline {
@@ -129,47 +132,9 @@ impl Instance {
             );
         }
         let skipped = (current.0 + 1..reserved.0).map(TimelineId);
-        self.write_placeholders(skipped.filter(|id| !wal_files::history_path(data_dir, *id).exists()))
-    }
-
-    /// Performs a checkpoint, and waits for as long as it makes progress.
-    ///
-    /// # Errors
-    /// Fails if the server rejects the checkpoint, or if it stalls.
-    pub async fn checkpoint(&self) -> Result<(), PgError> {
-        self.timed_checkpoint().await.map(drop)
-    }
-
-    /// Like [`Instance::checkpoint`], and returns how long the checkpoint took, excluding the login.
-    pub async fn timed_checkpoint(&self) -> Result<Duration, PgError> {
-        let action = "perform a checkpoint";
-        let session = self.session(&[], SQL_TIMEOUT).await?;
-        let begun = std::time::Instant::now();
-        self.while_writing(
-            action,
-            CHECKPOINT_STALL_TIMEOUT,
-            session.execute(action, "CHECKPOINT", NO_TIMEOUT),
-        )
-        .await?;
-        Ok(begun.elapsed())
-    }
-
-    /// On a primary, writes and flushes a WAL record. Returns a position after that record and after every earlier
-    /// commit.
-    ///
-    /// # Errors
-    /// Fails on a standby, or if the server does not respond.
-    pub async fn current_wal_flush(&self) -> Result<Lsn, PgError> {
-        let action = "flush the WAL";
-        self.with_control(action, SQL_TIMEOUT, move |control| {
-            async move {
-                let commit = "SELECT pg_logical_emit_message(true, 'pgctl', '')";
-                control.session.execute(action, commit, NO_TIMEOUT).await?;
-                current_flush(&control.session, action).await
-            }
-            .boxed()
-        })
-        .await
+        self.instance
+            .wal_files()
+            .write_placeholders(skipped.filter(|id| !wal_files::history_path(data_dir, *id).exists()))
     }
 }
 
@@ -189,5 +154,51 @@ fn promoted_position(status: &StatusRow, reserved: TimelineId) -> Result<Positio
             ACTION,
             "the server did not report its WAL position",
         )),
+    }
+}
+
+impl Checkpoints<'_> {
+    /// Performs a checkpoint, and waits for as long as it makes progress.
+    ///
+    /// # Errors
+    /// Fails if the server rejects the checkpoint, or if it stalls.
+    pub async fn checkpoint(self) -> Result<(), PgError> {
+        self.timed_checkpoint().await.map(drop)
+    }
+
+    /// Like [`Checkpoints::checkpoint`], and returns how long the checkpoint took, excluding the login.
+    pub async fn timed_checkpoint(self) -> Result<Duration, PgError> {
+        let action = "perform a checkpoint";
+        let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
+        let begun = std::time::Instant::now();
+        self.instance
+            .lifecycle()
+            .while_writing(
+                action,
+                CHECKPOINT_STALL_TIMEOUT,
+                session.execute(action, "CHECKPOINT", NO_TIMEOUT),
+            )
+            .await?;
+        Ok(begun.elapsed())
+    }
+
+    /// On a primary, writes and flushes a WAL record. Returns a position after that record and after every earlier
+    /// commit.
+    ///
+    /// # Errors
+    /// Fails on a standby, or if the server does not respond.
+    pub async fn current_wal_flush(self) -> Result<Lsn, PgError> {
+        let action = "flush the WAL";
+        self.instance
+            .control_queries()
+            .with_control(action, SQL_TIMEOUT, move |control| {
+                async move {
+                    let commit = "SELECT pg_logical_emit_message(true, 'pgctl', '')";
+                    control.session.execute(action, commit, NO_TIMEOUT).await?;
+                    current_flush(&control.session, action).await
+                }
+                .boxed()
+            })
+            .await
     }
 }

@@ -6,7 +6,7 @@
 
 use crate::processes::write_progress::WriteProgress;
 use crate::sql::status_query::StatusRow;
-use crate::{Instance, PgError, ServerConf, wal::wal_files};
+use crate::{PgError, ServerConf, Standby, wal::wal_files};
 use agent_core::pg::{Lsn, Position};
 use nix::sys::signal::Signal;
 use std::sync::PoisonError;
@@ -38,17 +38,17 @@ const TERMINATE_READERS: &str = "SELECT reader.pid \
 /// Replay that pauses for less than this is not blocked.
 const READER_GRACE: Duration = Duration::from_millis(25);
 
-impl Instance {
+impl Standby<'_> {
     /// Waits until this standby has replayed every complete record before `end`, for as long as replay makes progress.
     ///
     /// # Errors
     /// [`PgError::DamagedWal`] if it cannot read them; [`PgError::Deadline`] if replay stalls for `stall_timeout`.
-    pub async fn replay_to(&self, end: Position, stall_timeout: Duration) -> Result<(), PgError> {
+    pub async fn replay_to(self, end: Position, stall_timeout: Duration) -> Result<(), PgError> {
         let (mut replayed, mut polls_without_wal) = (None, 0);
         // One record can take long: CREATE DATABASE copies a whole directory.
         let mut progress = WriteProgress::of(&["startup"]);
         loop {
-            match self.query_status(SQL_TIMEOUT).await {
+            match self.instance.observer().query_status(SQL_TIMEOUT).await {
                 Ok(status) if status.replay >= Some(end.lsn) => return Ok(()),
                 Ok(status) if status.replay > replayed => {
                     (replayed, polls_without_wal) = (status.replay, 0);
@@ -56,7 +56,8 @@ impl Instance {
                 }
                 Ok(StatusRow { replay: Some(at), .. })
                     if self
-                        .run_blocking(move |this| Ok(this.is_partial_record(at, end)))
+                        .instance
+                        .run_blocking(move |this| Ok(this.standby().is_partial_record(at, end)))
                         .await? =>
                 {
                     return Ok(());
@@ -64,12 +65,14 @@ impl Instance {
                 Ok(status) if status.startup_waits.as_deref() == Some("RecoveryApplyDelay") => {
                     // The operator's own `recovery_min_apply_delay` is holding up replay. The agent overrides that
                     // setting only with a nonzero delay, so use 1 ms.
-                    if let Some(conf) = self.last_conf() {
-                        self.reconfigure(&ServerConf {
-                            apply_delay_ms: 1,
-                            ..conf
-                        })
-                        .await?;
+                    if let Some(conf) = self.instance.conf_state().last_conf() {
+                        self.instance
+                            .reloader()
+                            .reconfigure(&ServerConf {
+                                apply_delay_ms: 1,
+                                ..conf
+                            })
+                            .await?;
                     }
                 }
                 Ok(status @ StatusRow { replay: Some(at), .. }) if status.waits_for_wal() => {
@@ -81,10 +84,10 @@ impl Instance {
                         });
                     }
                 }
-                Err(error) if self.process().pid().is_none() => return Err(error),
+                Err(error) if self.instance.process().pid().is_none() => return Err(error),
                 Ok(_) | Err(_) => {}
             }
-            if progress.stalled_for(self) >= stall_timeout {
+            if progress.stalled_for(self.instance) >= stall_timeout {
                 let why = format!("replay made no progress toward {end}");
                 return Err(PgError::Deadline {
                     action: ACTION,
@@ -96,22 +99,26 @@ impl Instance {
         }
     }
 
-    fn is_partial_record(&self, start: Lsn, end: Position) -> bool {
-        self.existing_control().is_ok_and(|control| {
-            wal_files::is_partial_record(
-                &self.config().data_dir,
-                start,
-                end,
-                control.segment_size,
-                control.page_size,
-            )
-        })
+    fn is_partial_record(self, start: Lsn, end: Position) -> bool {
+        self.instance
+            .data_directory()
+            .existing_control()
+            .is_ok_and(|control| {
+                wal_files::is_partial_record(
+                    &self.config.data_dir,
+                    start,
+                    end,
+                    control.segment_size,
+                    control.page_size,
+                )
+            })
     }
 
     /// Records this node's WAL position at the time when it was granted the primary role. `None` if another node has
     /// the role.
-    pub fn set_granted(&self, granted: Option<Position>) {
+    pub fn set_granted(self, granted: Option<Position>) {
         *self
+            .instance
             .memory()
             .granted
             .lock()
@@ -121,8 +128,9 @@ impl Instance {
     /// Returns the position recorded by `set_granted` if `position` falls short of it only by an incomplete record, and
     /// otherwise `position`. A restarted standby no longer counts an incomplete last record, and that must not look
     /// like a loss of WAL.
-    pub(crate) fn with_partial_record(&self, position: Position) -> Position {
+    pub(crate) fn with_partial_record(self, position: Position) -> Position {
         let granted = *self
+            .instance
             .memory()
             .granted
             .lock()
@@ -137,27 +145,35 @@ impl Instance {
     ///
     /// # Errors
     /// Fails if the server does not respond.
-    pub async fn unblock_replay(&self, resume: bool) -> Result<Vec<String>, PgError> {
-        let status = self.query_status(SQL_TIMEOUT).await?;
+    pub async fn unblock_replay(self, resume: bool) -> Result<Vec<String>, PgError> {
+        let status = self.instance.observer().query_status(SQL_TIMEOUT).await?;
         if !status.standby || status.waits_for_wal() {
             return Ok(Vec::new());
         }
         // At a recovery target, resuming would end recovery.
         if resume && status.paused == Some(true) && status.has_target == Some(false) {
-            self.control_rows(ACTION, "SELECT pg_wal_replay_resume()", SQL_TIMEOUT)
+            self.instance
+                .control_queries()
+                .control_rows(ACTION, "SELECT pg_wal_replay_resume()", SQL_TIMEOUT)
                 .await?;
         }
         tokio::time::sleep(READER_GRACE).await;
-        if self.query_status(SQL_TIMEOUT).await?.replay != status.replay {
+        if self.instance.observer().query_status(SQL_TIMEOUT).await?.replay != status.replay {
             return Ok(Vec::new());
         }
         let terminated = self
+            .instance
+            .control_queries()
             .control_values(ACTION, TERMINATE_READERS, SQL_TIMEOUT)
             .await?;
         let waiting = "SELECT pid FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup' AND wait_event LIKE 'RecoveryConflict%'";
         // The startup process sleeps for up to a second between its checks, unless a signal wakes it.
-        self.signal_children(
-            &self.control_values(ACTION, waiting, SQL_TIMEOUT).await?,
+        self.instance.process().signal_children(
+            &self
+                .instance
+                .control_queries()
+                .control_values(ACTION, waiting, SQL_TIMEOUT)
+                .await?,
             Signal::SIGUSR1,
         );
         Ok(terminated)

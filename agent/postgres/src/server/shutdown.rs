@@ -6,7 +6,7 @@
 use crate::processes::proc_table::Process;
 use crate::processes::write_progress::WriteProgress;
 use crate::server::lifecycle::records_shutdown;
-use crate::{Instance, PgError, StopMode, Stopped, processes::pidfd, wal::wal_files};
+use crate::{Lifecycle, PgError, StopMode, Stopped, processes::pidfd, wal::wal_files};
 use agent_core::pg::ControlState;
 use nix::sys::signal::Signal;
 use std::time::{Duration, Instant};
@@ -25,16 +25,16 @@ const SESSION_GRACE: Duration = Duration::from_secs(2);
 /// How long the processes may take to exit after each of SIGQUIT and SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Instance {
+impl Lifecycle<'_> {
     /// Stops the server, and succeeds if none is running.
     ///
     /// With [`StopMode::Fast`], this returns as soon as the control file records the shutdown, because no WAL can
-    /// follow. The processes exit a little later ([`Instance::wait_exit`]).
+    /// follow. The processes exit a little later ([`Lifecycle::wait_exit`]).
     ///
     /// # Errors
     ///
     /// Fails after `stall` without progress, and names the remaining processes. The shutdown continues.
-    pub async fn stop(&self, mode: StopMode, stall: Duration) -> Result<Stopped, PgError> {
+    pub async fn stop(self, mode: StopMode, stall: Duration) -> Result<Stopped, PgError> {
         self.stop_with(mode, stall, None).await
     }
 
@@ -42,10 +42,12 @@ impl Instance {
     ///
     /// # Errors
     ///
-    /// As for [`Instance::stop`], but sooner if a client's backend does not exit.
-    pub async fn stop_for_switchover(&self, stall: Duration) -> Result<Stopped, PgError> {
+    /// As for [`Lifecycle::stop`], but sooner if a client's backend does not exit.
+    pub async fn stop_for_switchover(self, stall: Duration) -> Result<Stopped, PgError> {
         // Consumers that are missed here are disconnected once the shutdown stalls.
         let consumers = self
+            .instance
+            .control_queries()
             .control_values(ACTION, CONSUMER_PIDS_SQL, CONSUMER_GRACE)
             .await;
         self.stop_with(StopMode::Fast, stall, Some(consumers.unwrap_or_default()))
@@ -54,18 +56,20 @@ impl Instance {
 
     /// Stops the server. In a switchover, `consumers` has the process IDs of the logical WAL senders to disconnect.
     async fn stop_with(
-        &self,
+        self,
         mode: StopMode,
         stall: Duration,
         mut consumers: Option<Vec<String>>,
     ) -> Result<Stopped, PgError> {
         let (begun, switchover) = (Instant::now(), consumers.is_some());
-        let Some(postmaster) = self.process().current() else {
+        let Some(postmaster) = self.instance.process().current() else {
             return self.stopped();
         };
         let shutdown_is_recorded = || {
             Ok::<bool, PgError>(
-                self.control_data()?
+                self.instance
+                    .data_directory()
+                    .control_data()?
                     .is_some_and(|control| records_shutdown(&control)),
             )
         };
@@ -82,13 +86,17 @@ impl Instance {
         }
         let mut progress = WriteProgress::of(&["checkpointer", "startup"]);
         let mut clients = usize::MAX;
-        while self.process().pid() == Some(postmaster.pid) && !(can_return_early && shutdown_is_recorded()?) {
+        while self.instance.process().pid() == Some(postmaster.pid)
+            && !(can_return_early && shutdown_is_recorded()?)
+        {
             if let Some(pids) = consumers.take_if(|_| begun.elapsed() >= CONSUMER_GRACE) {
-                self.signal_children(&pids, Signal::SIGTERM);
+                self.instance.process().signal_children(&pids, Signal::SIGTERM);
             }
             let slow = begun.elapsed() >= SESSION_GRACE / 2;
             if slow {
                 let remaining = self
+                    .instance
+                    .process()
                     .children()
                     .into_iter()
                     .filter(Process::answers_clients)
@@ -98,7 +106,7 @@ impl Instance {
                     progress.advance();
                 }
             }
-            let stalled = progress.stalled_for(self);
+            let stalled = progress.stalled_for(self.instance);
             let limit = if switchover && clients > 0 {
                 stall.min(SESSION_GRACE)
             } else {
@@ -121,9 +129,9 @@ impl Instance {
 
     /// Terminates the WAL senders of external receivers. Members keep theirs, because they need the shutdown
     /// checkpoint.
-    fn disconnect_external_senders(&self) {
-        let member = format!("walsender {} ", self.credentials().replication_user);
-        for child in self.children() {
+    fn disconnect_external_senders(self) {
+        let member = format!("walsender {} ", self.instance.credentials().replication_user);
+        for child in self.instance.process().children() {
             if child.is_one_of(&["walsender "]) && !child.is_one_of(&[&member]) {
                 child.signal(Signal::SIGTERM);
             }
@@ -133,8 +141,8 @@ impl Instance {
     /// Terminates backends that are still waiting for their client's startup packet, which pgctl's packet filter may
     /// have dropped. The postmaster does not signal a child that it started during the shutdown, and would wait up to
     /// `authentication_timeout` for it. Such a child has not set its process title yet.
-    fn disconnect_silent_clients(&self) {
-        for child in self.children() {
+    fn disconnect_silent_clients(self) {
+        for child in self.instance.process().children() {
             let title = child.title();
             if !title.is_empty() && !title.starts_with("postgres: ") {
                 child.signal(Signal::SIGTERM);
@@ -148,17 +156,17 @@ impl Instance {
     /// # Errors
     ///
     /// Fails after `stall` without progress, and names the remaining processes.
-    pub async fn wait_exit(&self, stall: Duration) -> Result<(), PgError> {
+    pub async fn wait_exit(self, stall: Duration) -> Result<(), PgError> {
         let mut progress = WriteProgress::of(&["checkpointer", "startup", "archiver"]);
-        let mut postmaster = self.postmaster();
+        let mut postmaster = self.instance.postmaster();
         loop {
-            if let Some(running) = self.process().current() {
+            if let Some(running) = self.instance.process().current() {
                 let waited = tokio::time::timeout(SLOW_POLL, postmaster.changed()).await;
                 if waited.is_err() && running.is_stopping() {
                     self.disconnect_silent_clients();
                 }
             } else {
-                let remaining = self.target().processes();
+                let remaining = self.instance.target().processes();
                 if remaining.as_ref().is_ok_and(Vec::is_empty) {
                     return Ok(());
                 }
@@ -171,7 +179,7 @@ impl Instance {
                     None => tokio::time::sleep(POLL).await,
                 }
             }
-            if progress.stalled_for(self) >= stall {
+            if progress.stalled_for(self.instance) >= stall {
                 return Err(PgError::Deadline {
                     action: "wait for the server to exit",
                     after: stall,
@@ -186,8 +194,10 @@ impl Instance {
     ///
     /// # Errors
     /// Fails if processes survive SIGKILL.
-    pub async fn abort_shutdown(&self) -> Result<(), PgError> {
+    pub async fn abort_shutdown(self) -> Result<(), PgError> {
         for archiver in self
+            .instance
+            .process()
             .children()
             .iter()
             .filter(|child| child.is_one_of(&["archiver"]))
@@ -201,25 +211,28 @@ impl Instance {
         {
             return Ok(());
         }
-        let killer = self.killer();
+        let killer = self.instance.killer();
         // The wait below reports what survives.
         let _ = tokio::task::spawn_blocking(move || killer.kill(KILL_TIMEOUT)).await;
         self.wait_exit(KILL_TIMEOUT).await
     }
 
-    fn stopped(&self) -> Result<Stopped, PgError> {
+    fn stopped(self) -> Result<Stopped, PgError> {
         let control = self
+            .instance
+            .data_directory()
             .control_data()?
             .filter(|control| control.file.state == ControlState::ShutDown);
-        let end = control.map(|control| wal_files::end_of_checkpoint(&self.config().data_dir, &control));
+        let end = control.map(|control| wal_files::end_of_checkpoint(&self.config.data_dir, &control));
         Ok(Stopped {
             clean_end: end.transpose()?,
         })
     }
 
     /// Lists the remaining processes with their titles, which show each session's user and activity.
-    fn blockers(&self) -> String {
+    fn blockers(self) -> String {
         let titles: Vec<String> = self
+            .instance
             .target()
             .processes()
             .iter()

@@ -1,6 +1,6 @@
 //! Prepares the directory for the server's Unix sockets.
 
-use crate::{Instance, PgError};
+use crate::{Lifecycle, PgError};
 use agent_ports::service_manager;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::Path;
@@ -8,13 +8,13 @@ use std::path::Path;
 /// The name prefix of the server's sockets and their lock files.
 const SOCKET_PREFIX: &str = ".s.PGSQL.";
 
-impl Instance {
+impl Lifecycle<'_> {
     /// Ensures that the server's user can create files in the socket directory.
-    pub(crate) fn prepare_socket_dir(&self) -> Result<(), PgError> {
-        let dir = &self.config().socket_dir;
+    pub(crate) fn prepare_socket_dir(self) -> Result<(), PgError> {
+        let dir = &self.config.socket_dir;
         crate::data_directory::durable_file::ensure_dir(dir, 0o755)?;
         let metadata = std::fs::metadata(dir).map_err(PgError::file("read", dir))?;
-        if self.account().may_enter(&metadata, true) {
+        if self.instance.account().may_enter(&metadata, true) {
             return Ok(());
         }
         if service_manager::runtime_dirs().contains(dir) {
@@ -26,7 +26,7 @@ impl Instance {
             name: "socket_dir".to_owned(),
             why: format!(
                 "the server's user \"{name}\" may not create files in {shown}; run: chown {name}: {shown}",
-                name = self.account().name,
+                name = self.instance.account().name,
                 shown = dir.display()
             ),
         })
@@ -35,8 +35,8 @@ impl Instance {
     /// Gives the directory and its socket files to the server's user.
     ///
     /// systemd creates the unit's runtime directory for root, and resets the owner of its contents at each agent start.
-    fn chown_to_server(&self, dir: &Path) -> std::io::Result<()> {
-        let (uid, gid) = self.server_account();
+    fn chown_to_server(self, dir: &Path) -> std::io::Result<()> {
+        let (uid, gid) = self.instance.server_account();
         for entry in std::fs::read_dir(dir)? {
             let entry = entry?;
             let is_socket_file = entry.file_name().to_string_lossy().starts_with(SOCKET_PREFIX);

@@ -4,7 +4,7 @@
 //! so abandoned backends do not accumulate on a slow server.
 
 use crate::sql::session::{NO_TIMEOUT, Session, TEMPLATE_DATABASE};
-use crate::{Instance, PgError};
+use crate::{ControlQueries, Instance, PgError};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use std::sync::atomic::{AtomicI32, Ordering};
@@ -99,11 +99,13 @@ impl PersistentSession {
         let session = match self.database {
             Some(database) => {
                 instance
+                    .sessions()
                     .agent_session(database, &SESSION_SETTINGS, NO_TIMEOUT)
                     .await?
             }
             None => {
                 instance
+                    .sessions()
                     .session_with_default_access(&SESSION_SETTINGS, NO_TIMEOUT)
                     .await?
             }
@@ -206,11 +208,11 @@ pub(crate) fn is_lock_timeout(error: &PgError) -> bool {
     error.has_sqlstate(&[SqlState::LOCK_NOT_AVAILABLE])
 }
 
-impl Instance {
+impl ControlQueries<'_> {
     /// Runs an idempotent `operation` that works in any database. It should avoid the views that join shared catalogs,
     /// such as `pg_stat_activity`, because a lock on those blocks every database.
     pub(crate) async fn with_control<T, F>(
-        &self,
+        self,
         action: &'static str,
         timeout: Duration,
         operation: F,
@@ -219,13 +221,13 @@ impl Instance {
         T: Send + 'static,
         F: for<'a> FnOnce(&'a mut Connected) -> BoxFuture<'a, Result<T, PgError>> + Clone + Send + 'static,
     {
-        let sessions = self.control();
+        let sessions = self.instance.control();
         let silent_for = sessions
             .main_silent_since()
             .get_or_insert_with(Instant::now)
             .elapsed();
-        let (instance, on_main) = (self.clone(), operation.clone());
-        let main = sessions.main.run(self, move |open| {
+        let (instance, on_main) = (self.instance.clone(), operation.clone());
+        let main = sessions.main.run(self.instance, move |open| {
             async move {
                 let answer = on_main(open).await?;
                 // Reset this here, so that it also happens if the fallback session was faster.
@@ -242,7 +244,7 @@ impl Instance {
         };
         let fallback = async move {
             tokio::time::sleep(FALLBACK_AFTER.saturating_sub(silent_for)).await;
-            sessions.fallback.run(self, operation).await
+            sessions.fallback.run(self.instance, operation).await
         };
         tokio::select! {
             biased;
@@ -260,9 +262,9 @@ impl Instance {
         }
     }
 
-    /// Runs `sql` through [`Instance::with_control`] and returns its rows.
+    /// Runs `sql` through [`ControlQueries::with_control`] and returns its rows.
     pub(crate) async fn control_rows(
-        &self,
+        self,
         action: &'static str,
         sql: &str,
         timeout: Duration,
@@ -274,9 +276,9 @@ impl Instance {
         .await
     }
 
-    /// Runs `sql` through [`Instance::with_control`] and returns its non-null values.
+    /// Runs `sql` through [`ControlQueries::with_control`] and returns its non-null values.
     pub(crate) async fn control_values(
-        &self,
+        self,
         action: &'static str,
         sql: &str,
         timeout: Duration,

@@ -6,7 +6,7 @@ use crate::configuration::reload::current_flush;
 use crate::sql::control::{FALLBACK_AFTER, is_lock_timeout};
 use crate::sql::heartbeat::{self, NOW_MICROS_SQL};
 use crate::sql::session::{NO_TIMEOUT, Session};
-use crate::{Instance, PgError};
+use crate::{PgError, Promotion};
 use agent_core::ids::Epoch;
 use agent_core::pg::Lsn;
 use futures::FutureExt;
@@ -14,10 +14,10 @@ use std::time::Duration;
 
 const ACTION: &str = "make the first commit of the epoch";
 
-impl Instance {
-    /// On a standby: opens the session for [`Instance::write_epoch_row`] in advance.
-    pub fn prepare_first_commit(&self) {
-        self.control().first_commit.preconnect(self);
+impl Promotion<'_> {
+    /// On a standby: opens the session for [`Promotion::write_epoch_row`] in advance.
+    pub fn prepare_first_commit(self) {
+        self.instance.control().first_commit.preconnect(self.instance);
     }
 
     /// Commits a transaction and waits until it is acknowledged as `synchronous_standby_names` demands. Returns a
@@ -27,11 +27,11 @@ impl Instance {
     /// Fails with `PgError::Deadline` or `PgError::NotAcknowledged` if the commit is not acknowledged. PostgreSQL
     /// reports a canceled wait as a success with a warning, so the wait is never canceled, and any warning counts as
     /// failure.
-    pub async fn write_epoch_row(&self, epoch: Epoch, deadline: Duration) -> Result<Lsn, PgError> {
-        let session = &self.control().first_commit;
+    pub async fn write_epoch_row(self, epoch: Epoch, deadline: Duration) -> Result<Lsn, PgError> {
+        let session = &self.instance.control().first_commit;
         let usual = async {
             match session
-                .run(self, move |open| {
+                .run(self.instance, move |open| {
                     record_and_commit(&mut open.session, epoch).boxed()
                 })
                 .await
@@ -43,7 +43,12 @@ impl Instance {
         let fallback = async {
             tokio::time::sleep(FALLBACK_AFTER).await;
             // If the session is open, the commit is waiting for a standby, and another database would not help.
-            if self.process().pid().is_some_and(|pid| session.is_open_to(pid)) {
+            if self
+                .instance
+                .process()
+                .pid()
+                .is_some_and(|pid| session.is_open_to(pid))
+            {
                 return None;
             }
             self.commit_in_template().await.ok()
@@ -67,9 +72,11 @@ impl Instance {
 
     /// Commits in `template1`, to avoid a catalog lock in the usual database. It creates no objects there, because new
     /// databases would inherit them.
-    async fn commit_in_template(&self) -> Result<Lsn, PgError> {
-        let session = &self.control().first_commit_fallback;
-        session.run(self, |open| commit(&mut open.session).boxed()).await
+    async fn commit_in_template(self) -> Result<Lsn, PgError> {
+        let session = &self.instance.control().first_commit_fallback;
+        session
+            .run(self.instance, |open| commit(&mut open.session).boxed())
+            .await
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::sql::heartbeat::{self, NOW_MICROS_SQL};
 use crate::sql::session::{Session, is_too_many_connections};
-use crate::{Instance, PgError};
+use crate::{HealthProbes, Instance, PgError};
 use agent_core::probe_results::Connections;
 use std::time::{Duration, Instant};
 
@@ -66,7 +66,10 @@ impl SessionProbe {
         let Some(pid) = instance.process().pid() else {
             return ProbeOutcome::NotApplicable;
         };
-        let result = instance.control_values(ACTION, CLIENTS_SQL, deadline).await;
+        let result = instance
+            .control_queries()
+            .control_values(ACTION, CLIENTS_SQL, deadline)
+            .await;
         if let Ok([used, limit, serves, waits]) = result.as_deref() {
             let numbers = used.parse().ok().zip(limit.parse().ok());
             self.connections = numbers.map(|(used, limit)| Connections { used, limit });
@@ -76,7 +79,7 @@ impl SessionProbe {
             // A failed login does not show whether open sessions still work.
             return ProbeOutcome::NotApplicable;
         }
-        instance.classify_probe(pid, result.map(drop))
+        instance.health_probes().classify_probe(pid, result.map(drop))
     }
 }
 
@@ -94,7 +97,7 @@ impl CommitProbe {
         match result {
             Ok(false) => ProbeOutcome::NotApplicable,
             Ok(true) => ProbeOutcome::Answered,
-            Err(error) => instance.classify_probe(pid, Err(error)),
+            Err(error) => instance.health_probes().classify_probe(pid, Err(error)),
         }
     }
 
@@ -134,14 +137,14 @@ impl CommitProbe {
     }
 }
 
-impl Instance {
+impl HealthProbes<'_> {
     /// Opens a new session and runs one query, within `deadline`.
-    pub async fn probe_new_session(&self, deadline: Duration) -> ProbeOutcome {
-        let Some(pid) = self.process().pid() else {
+    pub async fn probe_new_session(self, deadline: Duration) -> ProbeOutcome {
+        let Some(pid) = self.instance.process().pid() else {
             return ProbeOutcome::NotApplicable;
         };
         let query = async {
-            let session = self.session(&[], deadline).await?;
+            let session = self.instance.sessions().session(&[], deadline).await?;
             session.text(ACTION, "SELECT 1", deadline).await.map(drop)
         };
         let result = match tokio::time::timeout(deadline, query).await {
@@ -157,8 +160,8 @@ impl Instance {
 
     /// Checks that the postmaster can run. If it cannot, open sessions continue but no connection is accepted.
     #[must_use]
-    pub fn probe_postmaster(&self) -> ProbeOutcome {
-        match self.postmaster_process() {
+    pub fn probe_postmaster(self) -> ProbeOutcome {
+        match self.instance.process().postmaster_process() {
             None => ProbeOutcome::NotApplicable,
             Some(process) if process.is_stopped() => {
                 ProbeOutcome::NoResponse("the postmaster is stopped by a signal".to_owned())
@@ -172,12 +175,12 @@ impl Instance {
 
     /// Returns how often the server has exited unexpectedly within 30 s of its start, since this agent started.
     #[must_use]
-    pub fn crashes(&self) -> u64 {
-        self.process().crashes()
+    pub fn crashes(self) -> u64 {
+        self.instance.process().crashes()
     }
 
-    fn classify_probe(&self, pid: i32, result: Result<(), PgError>) -> ProbeOutcome {
-        if self.process().pid() != Some(pid) {
+    fn classify_probe(self, pid: i32, result: Result<(), PgError>) -> ProbeOutcome {
+        if self.instance.process().pid() != Some(pid) {
             return ProbeOutcome::NotApplicable;
         }
         match result {
@@ -185,7 +188,7 @@ impl Instance {
             Err(PgError::NotReady { .. }) => ProbeOutcome::NotApplicable,
             Err(error) if is_too_many_connections(&error) => ProbeOutcome::Answered,
             // A server that has not served its first session may still be starting.
-            Err(PgError::Connect { answered: false, .. }) if !self.has_served(pid) => {
+            Err(PgError::Connect { answered: false, .. }) if !self.instance.observer().has_served(pid) => {
                 ProbeOutcome::NotApplicable
             }
             Err(error) => ProbeOutcome::NoResponse(error.to_string()),
@@ -206,7 +209,7 @@ async fn cached_session<'a>(
         .is_some_and(|(postmaster, session)| *postmaster == pid && !session.is_closed());
     if !is_usable {
         *cached = None;
-        let session = instance.session(settings, deadline).await?;
+        let session = instance.sessions().session(settings, deadline).await?;
         *cached = Some((pid, session));
     }
     match cached {

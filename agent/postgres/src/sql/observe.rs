@@ -11,16 +11,14 @@ use crate::data_directory::data_id::{self, DataIdentity};
 use crate::data_directory::rewind;
 use crate::processes::binary_updates::InstalledVersion;
 use crate::processes::proc_table::Process;
-use crate::replication::external_slots::ExternalSlots;
-use crate::replication::stream_monitor::{StandbyStatus, StreamMonitor};
+use crate::replication::stream_monitor::StandbyStatus;
 use crate::sql::session::{NO_TIMEOUT, is_too_many_connections};
 use crate::sql::status_query::{STATUS_SQL, StatusRow};
-use crate::{Instance, PgError};
+use crate::{Observer, PgError};
 use agent_core::ids::DataId;
 use agent_core::pg::{Position, TimelineId};
 use agent_core::view::{MissingSlots, PgObservation, Server};
 use futures::FutureExt;
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -41,8 +39,6 @@ pub(crate) struct ObservationCache {
     caught_up: AtomicI32,
     /// The postmaster to which a session has been opened.
     connected: AtomicI32,
-    /// Limits the pending logins in each database.
-    pub(crate) logins: Mutex<BTreeMap<String, Arc<tokio::sync::Semaphore>>>,
     pending: PendingRestart,
     pub(crate) installed: InstalledVersion,
     control: Mutex<Option<ControlData>>,
@@ -51,18 +47,14 @@ pub(crate) struct ObservationCache {
     pub(crate) granted: Mutex<Option<Position>>,
     /// The postmaster and timeline of a requested promotion.
     promoting: Mutex<Option<(i32, TimelineId)>>,
-    stream_monitor: StreamMonitor,
     /// The operator's settings that have no effect, each with the reason.
     without_effect: Mutex<Vec<String>>,
     /// The parameters whose lowered value takes effect only when the primary is restarted in place.
     lowered: Mutex<Vec<String>>,
-    pub(crate) external_slots: ExternalSlots,
     /// The standby limits in the control file when the configuration was last written.
     limits: Mutex<Option<StandbyLimits>>,
     /// The error with which the server has rejected the agent's sessions since it started.
     pub(crate) denied: Mutex<Option<String>>,
-    /// The database to connect to if `postgres` is unavailable.
-    pub(crate) database: Mutex<Option<String>>,
     /// The server's log files and their sizes when it was started.
     logs: Mutex<Vec<(PathBuf, u64)>>,
     /// Allows one disk access at a time, so that a hung disk does not exhaust the blocking threads.
@@ -86,10 +78,6 @@ struct DiskObservation {
 }
 
 impl ObservationCache {
-    pub(crate) fn stream_monitor(&self) -> &StreamMonitor {
-        &self.stream_monitor
-    }
-
     pub(crate) fn is_promoting(&self, postmaster: i32, timeline: TimelineId) -> bool {
         *self.promoting.lock().unwrap_or_else(PoisonError::into_inner) == Some((postmaster, timeline))
     }
@@ -123,38 +111,30 @@ impl ObservationCache {
     }
 }
 
-impl Instance {
+impl Observer<'_> {
     /// Returns whether the primary has changed a standby limit, such as `max_connections`, since this standby's
     /// configuration was written. The operator's value may now apply, or need a restart.
     #[must_use]
-    pub fn limits_have_changed(&self) -> bool {
-        let control = self
-            .memory()
-            .control
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let written = self
-            .memory()
-            .limits
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+    pub fn limits_have_changed(self) -> bool {
+        let control = self.memory.control.lock().unwrap_or_else(PoisonError::into_inner);
+        let written = self.memory.limits.lock().unwrap_or_else(PoisonError::into_inner);
         written.is_some_and(|written| control.is_some_and(|control| control.limits != written))
     }
 
     /// Observes the server, in at most about a second.
-    pub async fn observe(&self) -> PgObservation {
+    pub async fn observe(self) -> PgObservation {
         self.observe_within(SERVER_TIMEOUT).await
     }
 
-    /// Like `Instance::observe`, but waits longer for a slow server. Use it during a change of primary, which needs the
+    /// Like `Observer::observe`, but waits longer for a slow server. Use it during a change of primary, which needs the
     /// answer.
-    pub async fn observe_with_long_timeout(&self) -> PgObservation {
+    pub async fn observe_with_long_timeout(self) -> PgObservation {
         self.observe_within(PLEDGE_QUERY_TIMEOUT).await
     }
 
-    async fn observe_within(&self, timeout: Duration) -> PgObservation {
-        if self.job().is_none() && self.process().pid().is_none() {
-            self.adopt().await;
+    async fn observe_within(self, timeout: Duration) -> PgObservation {
+        if self.instance.data_directory().job().is_none() && self.instance.process().pid().is_none() {
+            self.instance.lifecycle().adopt().await;
         }
         let (disk, server) = tokio::join!(self.observe_disk(), self.observe_server(timeout));
         let DiskObservation {
@@ -171,10 +151,14 @@ impl Instance {
             _ => None,
         };
         let certified = match &server {
-            Some(Ok(status)) => Some(self.is_certified(status.certificate.as_deref())),
+            Some(Ok(status)) => Some(
+                self.instance
+                    .certificate_files()
+                    .is_certified(status.certificate.as_deref()),
+            ),
             _ => None,
         };
-        let server = match (self.job(), server) {
+        let server = match (self.instance.data_directory().job(), server) {
             (Some(job), _) => Server::Busy { job: job.to_owned() },
             (None, Some(Ok(status))) => self.interpret(status).await,
             (None, Some(Err(condition))) => condition,
@@ -187,14 +171,18 @@ impl Instance {
                 },
             },
         };
-        let not_streaming = self.not_streaming(&server, standby_status).await;
+        let not_streaming = self
+            .instance
+            .stream_diagnosis()
+            .not_streaming(&server, standby_status)
+            .await;
         let missing_slots = match &server {
-            Server::Standby(_) => self.slot_copies().missing(self.process().pid()),
+            Server::Standby(_) => self.instance.slot_copies().missing(self.instance.process().pid()),
             _ => MissingSlots::default(),
         };
         let lowered = match &server {
             Server::Primary(_) => self
-                .memory()
+                .memory
                 .lowered
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
@@ -212,15 +200,17 @@ impl Instance {
         PgObservation {
             server,
             control: control.map(|control| control.file),
-            version_num: self.version_num(),
-            postmaster_pid: self.process().pid(),
+            version_num: self.instance.version_num(),
+            postmaster_pid: self.instance.process().pid(),
             trouble: self
+                .instance
+                .data_directory()
                 .last_error()
                 .or(unexpected_exit)
                 .or_else(|| self.login_error()),
             pending_restart,
             without_effect: self
-                .memory()
+                .memory
                 .without_effect
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
@@ -233,8 +223,8 @@ impl Instance {
             slot_names,
             not_streaming,
             missing_slots,
-            overridden_settings: self.overridden_by_node_file(),
-            outside_slots: self.external_slots(),
+            overridden_settings: self.instance.user_settings().overridden_by_node_file(),
+            outside_slots: self.instance.slots().external_slots(),
             lowered,
             certified,
             wal_scan: None,
@@ -243,8 +233,8 @@ impl Instance {
 
     /// Returns the data directory's ID. `None` if it is missing, has no ID or has diverged, or if the disk does not
     /// respond.
-    pub async fn data_id(&self) -> Option<DataId> {
-        let instance = self.clone();
+    pub async fn data_id(self) -> Option<DataId> {
+        let instance = self.instance.clone();
         let data_identity = self
             .with_disk_timeout(move || data_id::read(&instance.config().data_dir))
             .await;
@@ -254,12 +244,14 @@ impl Instance {
     }
 
     /// Marks the data directory as diverged until it is rewound or replaced.
-    pub async fn mark_diverged(&self, why: &str) -> Result<(), PgError> {
-        let instance = self.clone();
+    pub async fn mark_diverged(self, why: &str) -> Result<(), PgError> {
+        let instance = self.instance.clone();
         let why = why.to_owned();
         let task = tokio::task::spawn_blocking(move || {
             let data_dir = &instance.config().data_dir;
-            instance.record_diverged_timeline(data_id::newest_timeline(data_dir));
+            instance
+                .wal_files()
+                .record_diverged_timeline(data_id::newest_timeline(data_dir));
             data_id::mark_diverged(data_dir, &why)
         });
         task.await.map_err(|error| PgError::Process {
@@ -269,12 +261,14 @@ impl Instance {
     }
 
     /// Returns the highest timeline that this node has or had, whichever server created it.
-    pub async fn newest_timeline(&self) -> Option<TimelineId> {
-        let instance = self.clone();
+    pub async fn newest_timeline(self) -> Option<TimelineId> {
+        let instance = self.instance.clone();
         let from_disk = self
             .with_disk_timeout(move || data_id::newest_timeline(&instance.config().data_dir))
             .await;
-        from_disk.flatten().max(self.diverged_timeline())
+        from_disk
+            .flatten()
+            .max(self.instance.wal_files().diverged_timeline())
     }
 
     /// Returns the end of this standby's durable WAL, with its timeline.
@@ -283,15 +277,15 @@ impl Instance {
     ///
     /// Fails if no standby responds. Also fails until it has read all WAL that was on disk at its start, because the
     /// end is unknown before that.
-    pub async fn standby_wal_end(&self) -> Result<Position, PgError> {
+    pub async fn standby_wal_end(self) -> Result<Position, PgError> {
         let status = self.query_status(PLEDGE_QUERY_TIMEOUT).await?;
         let action = "determine the standby's WAL position";
         if !status.standby {
             return Err(PgError::unexpected(action, "this server is not in recovery"));
         }
-        let instance = self.clone();
+        let instance = self.instance.clone();
         let position = self
-            .with_disk_timeout(move || instance.position_of(&status))
+            .with_disk_timeout(move || instance.observer().position_of(&status))
             .await
             .flatten();
         position.ok_or_else(|| PgError::Deadline {
@@ -302,7 +296,7 @@ impl Instance {
     }
 
     /// Runs the status query on the control session. Retries once if the connection was lost.
-    pub(crate) async fn query_status(&self, deadline: Duration) -> Result<StatusRow, PgError> {
+    pub(crate) async fn query_status(self, deadline: Duration) -> Result<StatusRow, PgError> {
         let begun = Instant::now();
         match self.query_status_once(deadline).await {
             Err(PgError::Connect { .. }) => {
@@ -313,11 +307,13 @@ impl Instance {
         }
     }
 
-    async fn query_status_once(&self, deadline: Duration) -> Result<StatusRow, PgError> {
+    async fn query_status_once(self, deadline: Duration) -> Result<StatusRow, PgError> {
         let begun = Instant::now();
         let action = "query the server status";
-        let with_pending = self.memory().pending.is_due();
+        let with_pending = self.memory.pending.is_due();
         let (postmaster, row) = self
+            .instance
+            .control_queries()
             .with_control(action, deadline, move |open| {
                 async move {
                     let status = match &mut open.status {
@@ -335,29 +331,31 @@ impl Instance {
             .await?;
         let status: StatusRow = serde_json::from_str(row.get(0))
             .map_err(|error| PgError::unexpected(action, format!("could not parse the response: {error}")))?;
-        self.memory().connected.store(postmaster, Ordering::SeqCst);
-        self.record_successful_start();
+        self.memory.connected.store(postmaster, Ordering::SeqCst);
+        self.instance.user_settings().record_successful_start();
         if !status.standby {
-            self.control().vacate_template();
+            self.instance.control().vacate_template();
         }
         // A restored server is caught up at its target, although it has later WAL on disk.
         let at_target = status.paused == Some(true) && status.has_target == Some(true);
         if status.standby && (status.receive.is_some() || status.waits_for_wal() || at_target) {
-            self.memory().caught_up.store(postmaster, Ordering::SeqCst);
+            self.memory.caught_up.store(postmaster, Ordering::SeqCst);
         }
         if with_pending {
             let mut pending = status.pending_restart.clone().unwrap_or_default();
             pending.extend(self.pending_binary_version(status.version));
-            self.memory().pending.store(begun, pending);
+            self.memory.pending.store(begun, pending);
         }
         Ok(status)
     }
 
     /// Queries the server's status. An `Err` holds the server's state if the query got no answer. Returns `None` if no
     /// server is running.
-    async fn observe_server(&self, timeout: Duration) -> Option<Result<StatusRow, Server>> {
-        let pid = self.process().pid()?;
+    async fn observe_server(self, timeout: Duration) -> Option<Result<StatusRow, Server>> {
+        let pid = self.instance.process().pid()?;
         if self
+            .instance
+            .process()
             .postmaster_process()
             .as_ref()
             .is_some_and(Process::is_stopped)
@@ -367,7 +365,7 @@ impl Instance {
         }
         let status = self.query_status(timeout).await;
         // Discard the result if the server died during the query.
-        self.process().pid()?;
+        self.instance.process().pid()?;
         Some(status.map_err(|error| match error {
             PgError::NotReady { .. } => Server::Starting,
             error => self.classify_failure(pid, &error),
@@ -376,7 +374,7 @@ impl Instance {
 
     /// Classifies a server whose status query failed. If it has never served a session and the connection failed, it
     /// counts as starting. Otherwise it is unresponsive.
-    fn classify_failure(&self, pid: i32, error: &PgError) -> Server {
+    fn classify_failure(self, pid: i32, error: &PgError) -> Server {
         let never_answered = !self.has_served(pid);
         match error {
             PgError::Connect { answered, .. } if never_answered && !is_too_many_connections(error) => {
@@ -384,14 +382,10 @@ impl Instance {
                     format!(
                         "{error}; the agent connects as superuser \"{}\"; set postgres.superuser if the \
                          superuser has another name",
-                        self.config().superuser
+                        self.config.superuser
                     )
                 });
-                *self
-                    .memory()
-                    .denied
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner) = denied;
+                *self.memory.denied.lock().unwrap_or_else(PoisonError::into_inner) = denied;
                 Server::Starting
             }
             error => Server::Unresponsive {
@@ -401,28 +395,23 @@ impl Instance {
     }
 
     /// Returns the running server's login error, if it has never accepted the agent.
-    fn login_error(&self) -> Option<String> {
-        let pid = self.process().pid()?;
-        let denied = self
-            .memory()
-            .denied
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+    fn login_error(self) -> Option<String> {
+        let pid = self.instance.process().pid()?;
+        let denied = self.memory.denied.lock().unwrap_or_else(PoisonError::into_inner);
         denied.clone().filter(|_| !self.has_served(pid))
     }
 
     /// Returns whether postmaster `pid` has ever served a session of the agent.
-    pub(crate) fn has_served(&self, pid: i32) -> bool {
-        self.memory().connected.load(Ordering::SeqCst) == pid
+    pub(crate) fn has_served(self, pid: i32) -> bool {
+        self.memory.connected.load(Ordering::SeqCst) == pid
     }
 
     /// Reads the data directory. If the disk does not respond, returns the last known control file and identity.
-    async fn observe_disk(&self) -> DiskObservation {
-        let instance = self.clone();
-        let running = self.process().pid().is_some();
-        let observed = self
-            .with_disk_timeout(move || {
-                let control = instance.control_data().ok().flatten();
+    async fn observe_disk(self) -> DiskObservation {
+        let instance = self.instance.clone();
+        let running = self.instance.process().pid().is_some();
+        let observed = self.with_disk_timeout(move || {
+                let control = instance.data_directory().control_data().ok().flatten();
                 let data_dir = &instance.config().data_dir;
                 let external_standby = crate::server::adopt::is_external_standby(data_dir);
                 let slot_names = crate::replication::logical_slots::slot_names(data_dir);
@@ -441,12 +430,12 @@ impl Instance {
                     };
                 }
                 let unexpected_exit = instance.process().last_unexpected_exit().map(|how| {
-                    let (output, log) = instance.log_tail();
+                    let (output, log) = instance.server_logs().log_tail();
                     format!("{how}; the last lines of {}: {output}", log.display())
                 });
                 DiskObservation {
                     control,
-                    condition: Some(instance.condition()),
+                    condition: Some(instance.observer().condition()),
                     unexpected_exit,
                     data_identity: data_id::read(data_dir),
                     unrecovered: data_id::is_unrecovered(data_dir),
@@ -455,13 +444,9 @@ impl Instance {
                 }
             })
             .await;
-        let mut last = self
-            .memory()
-            .control
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.memory.control.lock().unwrap_or_else(PoisonError::into_inner);
         let mut last_identity = self
-            .memory()
+            .memory
             .data_identity
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
@@ -481,12 +466,16 @@ impl Instance {
         }
     }
 
-    pub(crate) fn condition(&self) -> DataDirCondition {
-        if let Some(why) = self.foreign_server_reason() {
+    pub(crate) fn condition(self) -> DataDirCondition {
+        if let Some(why) = self.instance.config_files().foreign_server_reason() {
             return DataDirCondition::Unusable(why);
         }
-        let condition = inspect(&self.config().data_dir, self.account(), self.binaries());
-        match rewind::interrupted_rewind(&self.config().state_dir) {
+        let condition = inspect(
+            &self.config.data_dir,
+            self.instance.account(),
+            self.instance.binaries(),
+        );
+        match rewind::interrupted_rewind(&self.config.state_dir) {
             Some(why) if condition != DataDirCondition::Absent => DataDirCondition::HalfRewound(why),
             _ => condition,
         }
@@ -494,10 +483,10 @@ impl Instance {
 
     /// Runs `work` on a blocking thread. Returns `None` if it takes too long.
     pub(crate) async fn with_disk_timeout<T: Send + 'static>(
-        &self,
+        self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        let permit = Arc::clone(&self.memory().disk);
+        let permit = Arc::clone(&self.memory.disk);
         let waiting = async move {
             let permit = permit.lock_owned().await;
             let task = tokio::task::spawn_blocking(move || {
@@ -509,9 +498,9 @@ impl Instance {
         tokio::time::timeout(DISK_TIMEOUT, waiting).await.ok().flatten()
     }
 
-    fn pending_restart(&self) -> Vec<String> {
-        match self.process().pid() {
-            Some(pid) if self.has_served(pid) => self.memory().pending.names(),
+    fn pending_restart(self) -> Vec<String> {
+        match self.instance.process().pid() {
+            Some(pid) if self.has_served(pid) => self.memory.pending.names(),
             _ => Vec::new(),
         }
     }

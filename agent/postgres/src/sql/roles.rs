@@ -3,7 +3,7 @@
 use crate::configuration::conf_text::{quote_name, sql_literal};
 use crate::configuration::hba::UPGRADE_ROLE;
 use crate::sql::session::Session;
-use crate::{Instance, PgError};
+use crate::{PgError, Roles};
 use std::time::Duration;
 
 const ACTION: &str = "create the roles for replication and rewind";
@@ -16,39 +16,39 @@ const REWIND_FUNCTIONS: [&str; 4] = [
     "pg_read_binary_file(text, bigint, bigint, boolean)",
 ];
 
-impl Instance {
+impl Roles<'_> {
     /// On a primary, ensures that the replication and rewind roles exist with their passwords and privileges.
     /// Idempotent. Only the SCRAM verifiers are sent, so the passwords never reach the server or its log.
     ///
     /// # Errors
     ///
     /// Returns [`PgError::RoleIsSuperuser`] if a superuser has one of the names.
-    pub async fn ensure_roles(&self) -> Result<(), PgError> {
-        let credentials = self.credentials();
+    pub async fn ensure_roles(self) -> Result<(), PgError> {
+        let credentials = self.instance.credentials();
         // Commit locally, because no standby may be able to connect until its role exists.
         let settings = ["synchronous_commit=local"];
-        let session = self.session(&settings, SQL_TIMEOUT).await?;
+        let session = self.instance.sessions().session(&settings, SQL_TIMEOUT).await?;
         let (replication, rewind) = (&credentials.replication_user, &credentials.rewind_user);
         ensure_role(
             &session,
             replication,
             "REPLICATION",
             credentials.replication_password.expose(),
-            &self.config().superuser,
+            &self.config.superuser,
         )
         .await?;
         if rewind != replication {
             let password = credentials.rewind_password.expose();
-            ensure_role(&session, rewind, "", password, &self.config().superuser).await?;
+            ensure_role(&session, rewind, "", password, &self.config.superuser).await?;
         }
         let mut grants: Vec<String> = REWIND_FUNCTIONS
             .iter()
             .map(|function| format!("GRANT EXECUTE ON FUNCTION {function} TO {}", quote_name(rewind)))
             .collect();
-        if self.major() >= 15 {
+        if self.instance.major() >= 15 {
             grants.push(format!("GRANT pg_checkpoint TO {}", quote_name(rewind)));
         }
-        if self.major() >= 16 {
+        if self.instance.major() >= 16 {
             // This lets a node rejoin even if clients have taken all other connections.
             grants.push(format!(
                 "GRANT pg_use_reserved_connections TO {}",
@@ -60,12 +60,17 @@ impl Instance {
 
     /// Applies the latest passwords to the WAL receiver's password file and, on a primary, to the roles. A stopped
     /// server gets them at its start.
-    pub async fn apply_credentials(&self) -> Result<(), PgError> {
-        let Some(conf) = self.last_conf().filter(|_| self.process().current().is_some()) else {
+    pub async fn apply_credentials(self) -> Result<(), PgError> {
+        let Some(conf) = self
+            .instance
+            .conf_state()
+            .last_conf()
+            .filter(|_| self.instance.process().current().is_some())
+        else {
             return Ok(());
         };
-        self.reconfigure(&conf).await?;
-        let session = self.session(&[], SQL_TIMEOUT).await?;
+        self.instance.reloader().reconfigure(&conf).await?;
+        let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
         let standby = session
             .text(ACTION, "SELECT pg_is_in_recovery()", SQL_TIMEOUT)
             .await?;

@@ -78,7 +78,7 @@ impl SchemaServer for Instance {
         settings: &'a [&'a str],
     ) -> BoxFuture<'a, Result<Box<dyn SqlSession>, SqlError>> {
         Box::pin(async move {
-            let mut startup = self.neutral_settings();
+            let mut startup = self.sessions().neutral_settings();
             startup.push("default_transaction_read_only=off");
             let (name, application) = match role {
                 SqlRole::Agent => {
@@ -99,6 +99,7 @@ impl SchemaServer for Instance {
             };
             startup.extend(settings);
             let session = self
+                .sessions()
                 .session_as(name, database, application, &startup, CONNECT_TIMEOUT)
                 .await
                 .map_err(|error| login_sql_error(&error))?;

@@ -1,9 +1,10 @@
 //! SQL sessions with a client-side timeout on every step, so that a hung server never hangs the agent.
 
-use crate::{Instance, PgError, ServerCause};
+use crate::{PgError, ServerCause, Sessions};
 use pg_client::{Target, text_rows};
+use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::AbortHandle;
@@ -256,9 +257,18 @@ fn is_database_unavailable(error: &PgError) -> bool {
     matches!(error, PgError::Connect { answered: true, .. }) && error.has_sqlstate(&codes)
 }
 
-impl Instance {
+/// What the logins to one server share.
+#[derive(Default)]
+pub(crate) struct LoginState {
+    /// Limits the pending logins in each database.
+    pending: Mutex<BTreeMap<String, Arc<Semaphore>>>,
+    /// The database to connect to if `postgres` is unavailable.
+    database: Mutex<Option<String>>,
+}
+
+impl Sessions<'_> {
     /// Runs statements on a new connection and returns the rows as text, for diagnostics. Times out after one minute.
-    pub async fn run_sql(&self, sql: &str) -> Result<Vec<Vec<Option<String>>>, PgError> {
+    pub async fn run_sql(self, sql: &str) -> Result<Vec<Vec<Option<String>>>, PgError> {
         let session = self.session(&[], Duration::from_secs(2)).await?;
         session
             .rows("run a statement", sql, Duration::from_secs(60))
@@ -267,7 +277,7 @@ impl Instance {
 
     /// Returns startup options that disable settings that would terminate, delay or alter the agent's sessions. They
     /// override values set for the role, the database or the server.
-    pub(crate) fn neutral_settings(&self) -> Vec<&'static str> {
+    pub(crate) fn neutral_settings(self) -> Vec<&'static str> {
         let mut startup = vec![
             "statement_timeout=0",
             "lock_timeout=0",
@@ -278,17 +288,17 @@ impl Instance {
             "default_transaction_deferrable=off",
             "local_preload_libraries=",
         ];
-        if self.major() >= 14 {
+        if self.binaries.major() >= 14 {
             startup.push("idle_session_timeout=0");
         }
-        if self.major() >= 17 {
+        if self.binaries.major() >= 17 {
             startup.push("transaction_timeout=0");
         }
         startup
     }
 
     /// Opens a read-write superuser session over the Unix socket, with additional `settings` in its startup packet.
-    pub(crate) async fn session(&self, settings: &[&str], deadline: Duration) -> Result<Session, PgError> {
+    pub(crate) async fn session(self, settings: &[&str], deadline: Duration) -> Result<Session, PgError> {
         // Without a lock timeout, each statement that timed out here would leave its backend waiting.
         let settings = [
             &["default_transaction_read_only=off", "lock_timeout=4s"],
@@ -299,21 +309,21 @@ impl Instance {
     }
 
     /// Opens a read-write superuser session in `database`.
-    pub(crate) async fn session_in(&self, database: &str, deadline: Duration) -> Result<Session, PgError> {
+    pub(crate) async fn session_in(self, database: &str, deadline: Duration) -> Result<Session, PgError> {
         self.agent_session(database, &["default_transaction_read_only=off"], deadline)
             .await
     }
 
     /// Opens a superuser session in `database`, with additional `settings` in its startup packet.
     pub(crate) async fn agent_session(
-        &self,
+        self,
         database: &str,
         settings: &[&str],
         deadline: Duration,
     ) -> Result<Session, PgError> {
         let startup = [&self.startup_settings(), settings].concat();
         self.session_as(
-            &self.config().superuser,
+            &self.config.superuser,
             database,
             APPLICATION_NAME,
             &startup,
@@ -322,7 +332,7 @@ impl Instance {
         .await
     }
 
-    fn startup_settings(&self) -> Vec<&'static str> {
+    fn startup_settings(self) -> Vec<&'static str> {
         let mut startup = vec![
             "role=none",
             "session_preload_libraries=",
@@ -331,22 +341,22 @@ impl Instance {
             "log_min_duration_statement=-1",
         ];
         startup.extend(self.neutral_settings());
-        if self.major() >= 17 {
+        if self.binaries.major() >= 17 {
             // A login event trigger could reject the session.
             startup.push("event_triggers=off");
         }
         startup
     }
 
-    /// Like [`Instance::session`], but does not override `default_transaction_read_only` or set a lock timeout.
+    /// Like [`Sessions::session`], but does not override `default_transaction_read_only` or set a lock timeout.
     pub(crate) async fn session_with_default_access(
-        &self,
+        self,
         settings: &[&str],
         deadline: Duration,
     ) -> Result<Session, PgError> {
         let startup = [&self.startup_settings(), settings].concat();
         let begun = Instant::now();
-        let superuser = &self.config().superuser;
+        let superuser = &self.config.superuser;
         let (database, remaining) = (self.database(), || deadline.saturating_sub(begun.elapsed()));
         match self
             .session_as(superuser, &database, APPLICATION_NAME, &startup, remaining())
@@ -362,9 +372,9 @@ impl Instance {
     }
 
     /// Returns the database that holds the agents' few objects.
-    pub(crate) fn database(&self) -> String {
+    pub(crate) fn database(self) -> String {
         let cached = self
-            .memory()
+            .logins
             .database
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
@@ -372,9 +382,9 @@ impl Instance {
     }
 
     /// Chooses the oldest database that is not a template. It is either the renamed `postgres` or the best substitute.
-    async fn find_database(&self, startup: &[&str], deadline: Duration) -> Result<String, PgError> {
+    async fn find_database(self, startup: &[&str], deadline: Duration) -> Result<String, PgError> {
         let action = "find a database to use instead of \"postgres\"";
-        let superuser = &self.config().superuser;
+        let superuser = &self.config.superuser;
         let session = self
             .session_as(superuser, TEMPLATE_DATABASE, APPLICATION_NAME, startup, deadline)
             .await?;
@@ -391,7 +401,7 @@ impl Instance {
             "cannot connect to database \"postgres\"; using another database"
         );
         *self
-            .memory()
+            .logins
             .database
             .lock()
             .unwrap_or_else(PoisonError::into_inner) = Some(found.clone());
@@ -400,14 +410,14 @@ impl Instance {
 
     /// Opens a session as `role` in `database`, with `settings` in its startup packet.
     pub(crate) async fn session_as(
-        &self,
+        self,
         role: &str,
         database: &str,
         application: &str,
         settings: &[&str],
         deadline: Duration,
     ) -> Result<Session, PgError> {
-        let config = self.config();
+        let config = self.config;
         // Rollouts keep their role's `search_path`. All other callers set it in `settings`.
         let target = Target::socket(&config.socket_dir, config.port, role)
             .with("dbname", database)
@@ -423,11 +433,7 @@ impl Instance {
             "no response from {to}; the server may be overloaded or hung, or a system catalog may be locked"
         );
         let permits = {
-            let mut logins = self
-                .memory()
-                .logins
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut logins = self.logins.pending.lock().unwrap_or_else(PoisonError::into_inner);
             let permits = logins.entry(database.to_owned());
             Arc::clone(permits.or_insert_with(|| Arc::new(Semaphore::new(MAX_PENDING_LOGINS))))
         };

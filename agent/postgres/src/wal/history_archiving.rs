@@ -12,7 +12,7 @@
 use crate::configuration::conf_text::{quote_name, sql_literal};
 use crate::sql::session::Session;
 use crate::wal::history_files::{is_placeholder, status_path};
-use crate::{Instance, PgError, data_directory::durable_file, wal::wal_files};
+use crate::{PgError, WalArchiver, data_directory::durable_file, wal::wal_files};
 use agent_core::pg::TimelineId;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -92,18 +92,22 @@ impl HistoryFileState {
     }
 }
 
-impl Instance {
+impl WalArchiver<'_> {
     /// On the primary of timeline `current`, waits until the external archive has a history file for every lower ID.
     /// `first` is the first timeline whose ID pgctl chose.
     ///
     /// # Errors
     ///
     /// Fails if the server stops or does not respond, or if `pg_wal` cannot be written. The call can be repeated.
-    pub async fn archive_history_files(&self, first: TimelineId, current: TimelineId) -> Result<(), PgError> {
-        if self.config().wal_commands.is_some() {
+    pub async fn archive_history_files(self, first: TimelineId, current: TimelineId) -> Result<(), PgError> {
+        if self.config.wal_commands.is_some() {
             return Ok(());
         }
-        let session = self.session(&["synchronous_commit=local"], SQL_TIMEOUT).await?;
+        let session = self
+            .instance
+            .sessions()
+            .session(&["synchronous_commit=local"], SQL_TIMEOUT)
+            .await?;
         if session
             .text(ACTION, "SHOW archive_mode", SQL_TIMEOUT)
             .await?
@@ -113,11 +117,12 @@ impl Instance {
             return Ok(());
         }
         let system = self
-            .run_blocking(Instance::existing_control)
+            .instance
+            .run_blocking(|instance| instance.data_directory().existing_control())
             .await?
             .file
             .system_id;
-        let role = self.credentials().replication_user;
+        let role = self.instance.credentials().replication_user;
         let sql = format!(
             "SELECT split_part(setting, '/', 2) FROM pg_roles, unnest(rolconfig) setting \
              WHERE rolname = {} AND starts_with(setting, '{RECORD_PARAMETER}={system}/')",
@@ -126,7 +131,8 @@ impl Instance {
         let recorded = session.text(ACTION, &sql, SQL_TIMEOUT).await?;
         let recorded = recorded.and_then(|id| id.parse().ok()).map(TimelineId);
         let mut offers = self
-            .run_blocking(move |this| this.prepare_offers(first, recorded, current))
+            .instance
+            .run_blocking(move |this| this.wal_archiver().prepare_offers(first, recorded, current))
             .await?;
         let mut pause = FIRST_POLL;
         while !offers.is_empty() {
@@ -134,7 +140,8 @@ impl Instance {
             pause = (pause + FIRST_POLL).min(LONGEST_POLL);
             let archiver = read_archiver(&session).await?;
             offers = self
-                .run_blocking(move |this| this.advance_offers(offers, current, archiver))
+                .instance
+                .run_blocking(move |this| this.wal_archiver().advance_offers(offers, current, archiver))
                 .await?;
         }
         let sql = format!(
@@ -146,12 +153,12 @@ impl Instance {
 
     /// Lists the history files that the archive may lack, and writes the placeholders among them.
     fn prepare_offers(
-        &self,
+        self,
         first: TimelineId,
         recorded: Option<TimelineId>,
         current: TimelineId,
     ) -> Result<BTreeMap<TimelineId, HistoryFileState>, PgError> {
-        let data_dir = &self.config().data_dir;
+        let data_dir = &self.config.data_dir;
         let history = wal_files::history(data_dir, current)?;
         let (mut offers, mut placeholders) = (BTreeMap::new(), Vec::new());
         for timeline in (2..current.0).map(TimelineId) {
@@ -171,18 +178,20 @@ impl Instance {
                 offers.insert(timeline, HistoryFileState::default());
             }
         }
-        self.write_placeholders(placeholders.into_iter())?;
+        self.instance
+            .wal_files()
+            .write_placeholders(placeholders.into_iter())?;
         Ok(offers)
     }
 
     /// Takes the next step for each file, and returns those that are not archived yet.
     fn advance_offers(
-        &self,
+        self,
         offers: BTreeMap<TimelineId, HistoryFileState>,
         current: TimelineId,
         archiver: ArchiverStats,
     ) -> Result<BTreeMap<TimelineId, HistoryFileState>, PgError> {
-        let status = |timeline, status| status_path(&self.config().data_dir, timeline, status);
+        let status = |timeline, status| status_path(&self.config.data_dir, timeline, status);
         if status(current, "ready").exists() {
             return Ok(offers);
         }
@@ -214,9 +223,9 @@ impl Instance {
     }
 
     /// Takes a history file out of the archiver's queue; true if it was queued.
-    fn withdraw(&self, timeline: TimelineId) -> Result<bool, PgError> {
+    fn withdraw(self, timeline: TimelineId) -> Result<bool, PgError> {
         let [ready, done] =
-            ["ready", "done"].map(|status| status_path(&self.config().data_dir, timeline, status));
+            ["ready", "done"].map(|status| status_path(&self.config.data_dir, timeline, status));
         match os_account::rename(&ready, done) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
@@ -225,8 +234,8 @@ impl Instance {
     }
 
     /// Without a signal, the archiver scans its queue once a minute.
-    fn wake_archiver(&self) {
-        for process in self.target().processes().unwrap_or_default() {
+    fn wake_archiver(self) {
+        for process in self.instance.target().processes().unwrap_or_default() {
             if process.is_auxiliary() && process.title().contains(": archiver") {
                 // An archiver that has just exited is restarted and scans the queue anyway.
                 let _ = kill(Pid::from_raw(process.pid), Signal::SIGUSR1);

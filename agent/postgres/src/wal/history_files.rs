@@ -5,7 +5,7 @@
 //! below the current timeline needs a file, and the highest file must describe a real timeline.
 
 use crate::{
-    Instance, PgError, ServerConf, data_directory::control_file, data_directory::data_id,
+    PgError, ServerConf, WalFiles, data_directory::control_file, data_directory::data_id,
     data_directory::durable_file, wal::wal_files,
 };
 use agent_core::pg::{TimelineHistory, TimelineId};
@@ -70,7 +70,7 @@ pub(crate) fn remove_trailing_placeholders(data_dir: &Path, current: TimelineId)
     Ok(())
 }
 
-impl Instance {
+impl WalFiles<'_> {
     /// Returns the operator's `restore_command`, restricted to WAL segments. Any promoted copy of the cluster can add a
     /// timeline to a shared archive, and a standby would follow it. The WAL receiver fetches the upstream's history
     /// files instead.
@@ -79,8 +79,12 @@ impl Instance {
     ///
     /// PostgreSQL shuts down if the command dies of a signal. The outer shell reports SIGKILL as a missing file
     /// instead, so that the agent can interrupt a slow command during a failover.
-    pub(crate) fn standby_restore_command(&self, conf: &ServerConf) -> Option<String> {
-        let command = self.settings(conf).remove("restore_command")?;
+    pub(crate) fn standby_restore_command(self, conf: &ServerConf) -> Option<String> {
+        let command = self
+            .instance
+            .config_files()
+            .settings(conf)
+            .remove("restore_command")?;
         let filter = match &conf.upstream {
             Some(upstream) if upstream.outside => "",
             _ => "case %f in *.history) exit 1;; esac; ",
@@ -93,16 +97,16 @@ impl Instance {
 
     /// Durably writes a placeholder for each of `timelines`.
     pub(crate) fn write_placeholders(
-        &self,
+        self,
         timelines: impl Iterator<Item = TimelineId>,
     ) -> Result<(), PgError> {
-        let content = match self.config().wal_commands {
+        let content = match self.config.wal_commands {
             // Agents of earlier releases recognize only this form as a placeholder, and keep it out of their
             // repositories.
             Some(_) => TimelineHistory::PLACEHOLDER,
             None => TimelineHistory::PORTABLE_PLACEHOLDER,
         };
-        let path = |timeline| wal_files::history_path(&self.config().data_dir, timeline);
+        let path = |timeline| wal_files::history_path(&self.config.data_dir, timeline);
         durable_file::replace_all(&timelines.map(path).collect::<Vec<_>>(), content, 0o600)
     }
 }

@@ -3,8 +3,27 @@
 pub(crate) mod fork_segments;
 pub(crate) mod history_archiving;
 pub(crate) mod history_files;
+pub(crate) mod timelines;
 pub(crate) mod wal_backlog;
 pub(crate) mod wal_cleanup;
 pub(crate) mod wal_files;
 pub(crate) mod wal_location;
 mod wal_scan;
+
+use crate::{Instance, InstanceConfig};
+use timelines::Timelines;
+
+/// Reads and writes the WAL and the timeline history files in `pg_wal`.
+#[derive(Clone, Copy)]
+pub struct WalFiles<'a> {
+    pub(crate) instance: &'a Instance,
+    pub(crate) config: &'a InstanceConfig,
+    pub(crate) timelines: &'a Timelines,
+}
+
+/// Archives WAL and history files that the server has not archived, and removes archived WAL.
+#[derive(Clone, Copy)]
+pub struct WalArchiver<'a> {
+    pub(crate) instance: &'a Instance,
+    pub(crate) config: &'a InstanceConfig,
+}

@@ -3,7 +3,7 @@
 
 use crate::configuration::conf::setting_lines;
 use crate::server::lifecycle::STANDBY_SIGNAL;
-use crate::{Instance, PgError, wal::wal_files};
+use crate::{PgError, WalArchiver, wal::wal_files};
 use agent_core::pg::{Lsn, TimelineHistory, TimelineId};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
@@ -138,19 +138,27 @@ fn expand(command: &str, name: &str) -> String {
     parts.collect::<Vec<_>>().join("%")
 }
 
-impl Instance {
+impl WalArchiver<'_> {
     /// Archives the waiting segments that `backlog` includes, unless the server's archiver is responsible for them.
     ///
     /// # Errors
     /// Fails if `archive_command` fails, or if `pg_wal` is inaccessible. The call can be repeated.
-    pub async fn archive_backlog(&self, backlog: &Backlog) -> Result<(), PgError> {
+    pub async fn archive_backlog(self, backlog: &Backlog) -> Result<(), PgError> {
         let waiting = self
-            .run_blocking(|this| segments(this.data_dir(), ".ready", this.existing_control()?.segment_size))
+            .instance
+            .run_blocking(|this| {
+                segments(
+                    this.data_dir(),
+                    ".ready",
+                    this.data_directory().existing_control()?.segment_size,
+                )
+            })
             .await?;
         if waiting.is_empty() {
             return Ok(());
         }
         let settings = self
+            .instance
             .run_blocking(|this| Ok(file_settings(this.data_dir())))
             .await?;
         let setting = |name: &str| settings.get(name).map_or("", |value| value.trim());
@@ -180,26 +188,30 @@ impl Instance {
         failures.into_iter().next().map_or(Ok(()), Err)
     }
 
-    async fn archive_segment(&self, command: &str, segment: &Segment, always: bool) -> Result<(), PgError> {
-        let [ready, done] = [".ready", ".done"].map(|suffix| segment.status_path(self.data_dir(), suffix));
+    async fn archive_segment(self, command: &str, segment: &Segment, always: bool) -> Result<(), PgError> {
+        let [ready, done] =
+            [".ready", ".done"].map(|suffix| segment.status_path(self.config.data_dir.as_path(), suffix));
         let required = [
             ready.clone(),
-            wal_files::pg_wal_dir(self.data_dir()).join(&segment.name),
+            wal_files::pg_wal_dir(self.config.data_dir.as_path()).join(&segment.name),
         ];
-        let due = self.run_blocking(move |this| {
+        let due = self.instance.run_blocking(move |this| {
             let has_archiver =
                 this.process().pid().is_some() && (always || !this.data_dir().join(STANDBY_SIGNAL).exists());
-            Ok(!has_archiver && this.job().is_none() && required.iter().all(|path| path.exists()))
+            Ok(!has_archiver
+                && this.data_directory().job().is_none()
+                && required.iter().all(|path| path.exists()))
         });
         if !due.await? {
             return Ok(());
         }
         self.run_archive_command(command, &segment.name).await?;
-        self.run_blocking(move |_| match os_account::rename(&ready, &done) {
-            Err(error) if !done.exists() => Err(PgError::file("rename", &ready)(error)),
-            _ => crate::data_directory::durable_file::sync_parent(&done),
-        })
-        .await?;
+        self.instance
+            .run_blocking(move |_| match os_account::rename(&ready, &done) {
+                Err(error) if !done.exists() => Err(PgError::file("rename", &ready)(error)),
+                _ => crate::data_directory::durable_file::sync_parent(&done),
+            })
+            .await?;
         tracing::info!(
             file = segment.name,
             "archived a WAL segment on behalf of the server"
@@ -207,31 +219,33 @@ impl Instance {
         Ok(())
     }
 
-    async fn run_archive_command(&self, template: &str, name: &str) -> Result<(), PgError> {
+    async fn run_archive_command(self, template: &str, name: &str) -> Result<(), PgError> {
         let failed = |source: io::Error| PgError::Process {
             action: format!("run archive_command for WAL segment \"{name}\""),
             source,
         };
-        let mut command = tokio::process::Command::from(self.account().command(Path::new("/bin/sh"), |_| {}));
+        let mut command =
+            tokio::process::Command::from(self.instance.account().command(Path::new("/bin/sh"), |_| {}));
         command
             .arg("-c")
             .arg(expand(template, name))
-            .current_dir(self.data_dir())
-            .envs(self.account().environment.variables())
-            .env("PGDATA", self.data_dir())
+            .current_dir(self.config.data_dir.as_path())
+            .envs(self.instance.account().environment.variables())
+            .env("PGDATA", self.config.data_dir.as_path())
             .process_group(0)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
         // Changing into the data directory blocks on a stalled disk.
         let child = self
+            .instance
             .run_blocking(move |_| Ok(command.spawn()))
             .await?
             .map_err(failed)?;
         let mut group = KillOnDrop(child.id());
         // pg_rewind truncates and rewrites segments in place.
         let rewinding = async {
-            while self.job() != Some("rewind") {
+            while self.instance.data_directory().job() != Some("rewind") {
                 tokio::time::sleep(POLL).await;
             }
         };

@@ -3,7 +3,9 @@
 
 use crate::configuration::owned_settings::{RESTORE_COMMAND_RELOAD_VERSION, same_value};
 use crate::wal::wal_backlog::{file_names, file_settings, segments};
-use crate::{Instance, PgError, data_directory::control_file, data_directory::durable_file, wal::wal_files};
+use crate::{
+    PgError, WalArchiver, data_directory::control_file, data_directory::durable_file, wal::wal_files,
+};
 use agent_core::pg::{ControlFile, Lsn};
 use std::collections::BTreeMap;
 
@@ -24,29 +26,34 @@ fn summary_end(name: &str) -> Option<Lsn> {
         .map(Lsn)
 }
 
-impl Instance {
+impl WalArchiver<'_> {
     /// Returns whether standbys that are configured like this node can restore the segments that it has marked as
     /// archived. Unless `archive_mode` is `always`, a standby marks segments without archiving them.
     ///
     /// # Errors
     /// Fails if the data directory is inaccessible.
-    pub async fn archive_serves_standbys(&self, was_primary: bool) -> Result<bool, PgError> {
-        self.run_blocking(move |this| {
-            if this.config().wal_commands.is_some() {
-                return Ok(this.major() >= RESTORE_COMMAND_RELOAD_VERSION);
-            }
-            let archives = file_settings(this.data_dir())
-                .get("archive_mode")
-                .is_some_and(|mode| {
-                    mode.eq_ignore_ascii_case("always") || (was_primary && same_value("on", mode))
-                });
-            let restore = match this.last_conf() {
-                Some(conf) => this.settings(&conf).remove("restore_command"),
-                None => this.last_operator_settings().parameters.remove("restore_command"),
-            };
-            Ok(archives && restore.is_some_and(|command| !command.trim().is_empty()))
-        })
-        .await
+    pub async fn archive_serves_standbys(self, was_primary: bool) -> Result<bool, PgError> {
+        self.instance
+            .run_blocking(move |this| {
+                if this.config().wal_commands.is_some() {
+                    return Ok(this.major() >= RESTORE_COMMAND_RELOAD_VERSION);
+                }
+                let archives = file_settings(this.data_dir())
+                    .get("archive_mode")
+                    .is_some_and(|mode| {
+                        mode.eq_ignore_ascii_case("always") || (was_primary && same_value("on", mode))
+                    });
+                let restore = match this.conf_state().last_conf() {
+                    Some(conf) => this.config_files().settings(&conf).remove("restore_command"),
+                    None => this
+                        .user_settings()
+                        .last_operator_settings()
+                        .parameters
+                        .remove("restore_command"),
+                };
+                Ok(archives && restore.is_some_and(|command| !command.trim().is_empty()))
+            })
+            .await
     }
 
     /// Returns the position before which neither recovery, `wal_keep_size`, a replication slot nor the WAL summarizer
@@ -55,26 +62,27 @@ impl Instance {
     /// `members` has the other members' control files by slot name, because a stopped server's slots do not advance.
     /// The slots in `ignored` retain nothing.
     pub async fn wal_horizon(
-        &self,
+        self,
         members: BTreeMap<String, ControlFile>,
         ignored: Vec<String>,
     ) -> Result<Option<Lsn>, PgError> {
-        self.run_blocking(move |this| this.read_wal_horizon(&members, &ignored))
+        self.instance
+            .run_blocking(move |this| this.wal_archiver().read_wal_horizon(&members, &ignored))
             .await
     }
 
     fn read_wal_horizon(
-        &self,
+        self,
         members: &BTreeMap<String, ControlFile>,
         ignored: &[String],
     ) -> Result<Option<Lsn>, PgError> {
-        let data_dir = self.data_dir();
+        let data_dir = self.config.data_dir.as_path();
         // With a backup label, recovery starts at the label's checkpoint, not at the control file's.
         let label = data_dir.join("backup_label");
         if label.try_exists().map_err(PgError::file("access", &label))? {
             return Ok(None);
         }
-        let control = self.existing_control()?;
+        let control = self.instance.data_directory().existing_control()?;
         // A power failure must not bring back an earlier redo position.
         let path = control_file::path_in(data_dir);
         os_account::open(&path)
@@ -95,7 +103,7 @@ impl Instance {
             .map(|mib| Lsn(end.0.saturating_sub(mib.saturating_mul(1 << 20))))
             .min(Some(control.file.redo));
 
-        if self.major() >= 17
+        if self.instance.major() >= 17
             && settings
                 .get("summarize_wal")
                 .is_some_and(|value| !same_value("off", value))
@@ -127,33 +135,38 @@ impl Instance {
         Ok(horizon)
     }
 
-    /// Removes the archived segments before `Instance::wal_horizon`, and returns their number. The server may be
+    /// Removes the archived segments before `WalArchiver::wal_horizon`, and returns their number. The server may be
     /// running.
     ///
     /// # Errors
     /// Fails if the data directory is inaccessible.
     pub async fn remove_archived_wal(
-        &self,
+        self,
         members: BTreeMap<String, ControlFile>,
         ignored: Vec<String>,
     ) -> Result<usize, PgError> {
-        self.run_blocking(move |this| {
-            let data_dir = this.data_dir();
-            let horizon = this.read_wal_horizon(&members, &ignored)?;
-            let mut removed = 0;
-            for segment in segments(data_dir, ".done", this.existing_control()?.segment_size)? {
-                if this.job().is_some() {
-                    break;
+        self.instance
+            .run_blocking(move |this| {
+                let data_dir = this.data_dir();
+                let horizon = this.wal_archiver().read_wal_horizon(&members, &ignored)?;
+                let mut removed = 0;
+                for segment in segments(
+                    data_dir,
+                    ".done",
+                    this.data_directory().existing_control()?.segment_size,
+                )? {
+                    if this.data_directory().job().is_some() {
+                        break;
+                    }
+                    // Strictly before: a reader that starts at a segment boundary may open the preceding segment.
+                    if Some(segment.end) < horizon {
+                        durable_file::remove(&wal_files::pg_wal_dir(data_dir).join(&segment.name))?;
+                        durable_file::remove(&segment.status_path(data_dir, ".done"))?;
+                        removed += 1;
+                    }
                 }
-                // Strictly before: a reader that starts at a segment boundary may open the preceding segment.
-                if Some(segment.end) < horizon {
-                    durable_file::remove(&wal_files::pg_wal_dir(data_dir).join(&segment.name))?;
-                    durable_file::remove(&segment.status_path(data_dir, ".done"))?;
-                    removed += 1;
-                }
-            }
-            Ok(removed)
-        })
-        .await
+                Ok(removed)
+            })
+            .await
     }
 }

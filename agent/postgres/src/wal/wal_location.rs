@@ -4,7 +4,7 @@
 //! again, after a copy, a restore or `initdb`.
 
 use crate::data_directory::directories::{WAL_DIR_PREFIX, unused_path, utc_stamp};
-use crate::{Instance, PgError, data_directory::durable_file};
+use crate::{PgError, WalFiles, data_directory::durable_file};
 use std::path::{Path, PathBuf};
 
 /// The file in the agent's state directory that records the WAL location.
@@ -18,11 +18,11 @@ pub fn recorded_wal_location(state_dir: &Path) -> Option<PathBuf> {
         .map(PathBuf::from)
 }
 
-impl Instance {
+impl WalFiles<'_> {
     /// Records the parent of the current data directory's `pg_wal`, if that is external.
-    pub(crate) fn record_wal_location(&self) -> Result<(), PgError> {
-        let wal = self.config().data_dir.join("pg_wal");
-        let location_file = self.config().state_dir.join(LOCATION_FILE);
+    pub(crate) fn record_wal_location(self) -> Result<(), PgError> {
+        let wal = self.config.data_dir.join("pg_wal");
+        let location_file = self.config.state_dir.join(LOCATION_FILE);
         let location = std::fs::read_link(&wal).ok();
         let location = location.as_deref().and_then(Path::parent).and_then(Path::to_str);
         match location {
@@ -39,9 +39,9 @@ impl Instance {
 
     /// Moves the WAL of a new, unused data directory to the WAL location. Each data directory gets its own subdirectory
     /// there, so one that was set aside keeps its WAL.
-    pub(crate) fn relocate_wal(&self, new: &Path) -> Result<(), PgError> {
-        let recorded = || recorded_wal_location(&self.config().state_dir);
-        let Some(location) = self.config().wal_dir.clone().or_else(recorded) else {
+    pub(crate) fn relocate_wal(self, new: &Path) -> Result<(), PgError> {
+        let recorded = || recorded_wal_location(&self.config.state_dir);
+        let Some(location) = self.config.wal_dir.clone().or_else(recorded) else {
             return Ok(());
         };
         let wal = new.join("pg_wal");
@@ -59,7 +59,7 @@ impl Instance {
         let stamp = utc_stamp(agent_ports::wall_time::now());
         let wal_path = unused_path(&location.join(format!("{WAL_DIR_PREFIX}{stamp}")));
         let create = || os_account::managed::create_dir(&wal_path, 0o700);
-        let created = match self.config().wal_dir {
+        let created = match self.config.wal_dir {
             Some(_) => create(),
             None => os_account::managed::at_untrusted_location(&wal_path, create),
         };

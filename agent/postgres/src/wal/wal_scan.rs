@@ -2,7 +2,7 @@
 
 use super::wal_files;
 use crate::data_directory::control_file::ControlData;
-use crate::{Instance, PgError};
+use crate::{PgError, WalFiles};
 use agent_core::pg::{Lsn, TimelineHistory, TimelineId, WalEnd};
 use std::fs::File;
 use std::io::ErrorKind;
@@ -18,23 +18,24 @@ const FIRST_IS_CONTRECORD: u16 = 1;
 const FIRST_IS_OVERWRITE_CONTRECORD: u16 = 8;
 const XLOG_SWITCH: u8 = 0x40;
 
-impl Instance {
+impl WalFiles<'_> {
     /// Reads the WAL from the last checkpoint to the last valid record. A server may be running.
     ///
     /// # Errors
     /// Fails if a file cannot be read, or if the WAL ends before the data directory is consistent.
-    pub async fn scan_wal(&self) -> Result<WalEnd, PgError> {
-        self.run_blocking(|this| {
-            loop {
-                let control = this.existing_control()?;
-                let end = scan(&this.config().data_dir, &control);
-                // A checkpoint recycles segments, which would look like the end of WAL.
-                if this.existing_control()?.file.checkpoint == control.file.checkpoint {
-                    return end;
+    pub async fn scan_wal(self) -> Result<WalEnd, PgError> {
+        self.instance
+            .run_blocking(|this| {
+                loop {
+                    let control = this.data_directory().existing_control()?;
+                    let end = scan(&this.config().data_dir, &control);
+                    // A checkpoint recycles segments, which would look like the end of WAL.
+                    if this.data_directory().existing_control()?.file.checkpoint == control.file.checkpoint {
+                        return end;
+                    }
                 }
-            }
-        })
-        .await
+            })
+            .await
     }
 }
 

@@ -23,9 +23,14 @@ pub(super) const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
 pub async fn stop(server: &ManagedServer) -> Result<(), PerformError> {
     let mut applied = server.operation_lock.lock().await;
     applied.conf = None;
-    if let Err(error) = server.instance.stop(StopMode::Fast, STOP_STALL_TIMEOUT).await {
+    if let Err(error) = server
+        .instance
+        .lifecycle()
+        .stop(StopMode::Fast, STOP_STALL_TIMEOUT)
+        .await
+    {
         tracing::warn!(%error, "could not stop the server; killing its processes");
-        server.instance.abort_shutdown().await?;
+        server.instance.lifecycle().abort_shutdown().await?;
         return Err(error.into());
     }
     finish_shutdown(server, std::future::pending()).await
@@ -52,7 +57,7 @@ async fn finish_shutdown(
     urgent: impl Future<Output = ()>,
 ) -> Result<(), PerformError> {
     let why = tokio::select! {
-        exited = server.instance.wait_exit(EXIT_STALL_TIMEOUT) => match exited {
+        exited = server.instance.lifecycle().wait_exit(EXIT_STALL_TIMEOUT) => match exited {
             Ok(()) => return Ok(()),
             Err(error) => error.to_string(),
         },
@@ -62,7 +67,7 @@ async fn finish_shutdown(
         why,
         "terminating the archiver and WAL senders of the stopped server"
     );
-    Ok(server.instance.abort_shutdown().await?)
+    Ok(server.instance.lifecycle().abort_shutdown().await?)
 }
 
 /// Shuts down the primary of `epoch`, and has the fencer confirm that it has stopped.
@@ -75,7 +80,7 @@ pub async fn stop_primary(
     node.set_write_gate(None);
     let deadline = Duration::from_millis(node.consensus.state().settings.switchover_deadline_ms);
     let applied = server.operation_lock.lock().await;
-    let data = server.instance.data_id().await;
+    let data = server.instance.observer().data_id().await;
     let switchover = node.consensus.state().switchover.is_some();
     let changes_primary = node
         .consensus
@@ -84,9 +89,9 @@ pub async fn stop_primary(
         .as_ref()
         .is_some_and(|running| running.to != running.from);
     let stopped = if changes_primary {
-        server.instance.stop_for_switchover(deadline).await
+        server.instance.lifecycle().stop_for_switchover(deadline).await
     } else {
-        server.instance.stop(StopMode::Fast, deadline).await
+        server.instance.lifecycle().stop(StopMode::Fast, deadline).await
     };
     match stopped {
         Ok(stopped) => {

@@ -81,7 +81,7 @@ async fn pledged_position(node: &Arc<Node>, epoch: Epoch) -> Release {
     };
     let disconnect_standby = disconnect_standby(node, server, epoch).await;
     Release {
-        newest_timeline: server.instance.newest_timeline().await,
+        newest_timeline: server.instance.observer().newest_timeline().await,
         ..disconnect_standby
     }
 }
@@ -90,7 +90,7 @@ async fn pledged_position(node: &Arc<Node>, epoch: Epoch) -> Release {
 async fn wait_for_wal(server: &ManagedServer, lsn: Lsn) {
     let started = Instant::now();
     while started.elapsed() < WAL_WAIT_TIMEOUT {
-        match server.instance.observe().await.server {
+        match server.instance.observer().observe().await.server {
             Server::Standby(standby) if standby.position.lsn < lsn => {}
             _ => return,
         }
@@ -116,7 +116,7 @@ async fn disconnect_standby(node: &Arc<Node>, server: &ManagedServer, epoch: Epo
         // set aside.
         .filter(|receipt| !restored && receipt.data.is_some());
     if let Some(receipt) = stopped
-        && server.instance.data_id().await == receipt.data
+        && server.instance.observer().data_id().await == receipt.data
     {
         return Release {
             data: receipt.data,
@@ -127,7 +127,7 @@ async fn disconnect_standby(node: &Arc<Node>, server: &ManagedServer, epoch: Epo
         tracing::warn!("could not disconnect the standby from its upstream: another action is in progress");
         return Release::default();
     };
-    let observation = server.instance.observe_with_long_timeout().await;
+    let observation = server.instance.observer().observe_with_long_timeout().await;
     let release_at = |position: Option<Position>| Release {
         data: observation.data,
         ..Release::at(position.filter(|_| observation.strayed.is_none()))
@@ -144,7 +144,12 @@ async fn disconnect_standby(node: &Arc<Node>, server: &ManagedServer, epoch: Epo
     }
     let conf = Conf::without_upstream(&node.consensus.state(), node.id());
     applied.conf = None;
-    match server.instance.disconnect_upstream(&server_conf(&conf)).await {
+    match server
+        .instance
+        .standby()
+        .disconnect_upstream(&server_conf(&conf))
+        .await
+    {
         Ok(position) => {
             applied.conf = Some(conf);
             release_at(Some(position))

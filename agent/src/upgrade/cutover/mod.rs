@@ -80,7 +80,7 @@ impl UpgradeExecutor<'_> {
         };
         let turn = self.wait_for_phase(UpgradePhase::CuttingOver).await?;
         let work = async {
-            while self.server.admits_clients() != Some(false) {
+            while self.server.clients().admits_clients() != Some(false) {
                 tokio::time::sleep(POLL).await;
             }
             tracing::info!(after = %HumanDuration(begun.elapsed()), "all client sessions have ended");
@@ -149,7 +149,7 @@ impl UpgradeExecutor<'_> {
         self.record_outcome(begun, turn, work, UpgradePhase::Following, UpgradePhase::Switched)
             .await?;
         if self.current_phase() == Some(UpgradePhase::Following) {
-            while self.server.admits_clients() != Some(true) && begun.elapsed() < CUTOVER_TIMEOUT {
+            while self.server.clients().admits_clients() != Some(true) && begun.elapsed() < CUTOVER_TIMEOUT {
                 tokio::time::sleep(POLL).await;
             }
             self.report_pause(begun, &ready.remarks(snapshot.remarks)).await;

@@ -209,7 +209,7 @@ impl Upgrades {
         let successor = self.successor(upgrade.to);
         match (&self.server, successor) {
             (Some(server), Some(successor)) if is_reverted && successor.is_begun() => {
-                Ok(server.clear_successor(&successor).await?)
+                Ok(server.pg_upgrade().clear_successor(&successor).await?)
             }
             _ => Ok(()),
         }
@@ -338,7 +338,7 @@ impl Upgrades {
                 self.kill_new_server(state, to, &data_dir, &paths.state_dir)
                     .await?;
                 if let (Some(server), Some(successor)) = (&self.server, self.successor(to)) {
-                    server.discard_successor(&successor).await?;
+                    server.pg_upgrade().discard_successor(&successor).await?;
                 }
                 if remove_with_siblings(&data_dir).await? {
                     clean = false;

@@ -116,7 +116,7 @@ pub(in crate::upgrade) async fn plan(
         let parameters = Parameters::read(cluster.as_ref()).await?;
         results.extend(capacity::checks(cluster.as_ref(), &parameters, scale, copies_files).await?);
         reply.parameters = parameters.for_new_servers(scale, to)?.into_iter().collect();
-        reply.initdb_options = server.matching_initdb_options(to).await?;
+        reply.initdb_options = server.pg_upgrade().matching_initdb_options(to).await?;
         // Drop the old cluster's checksum option, because copying rows is an opportunity to enable data checksums.
         reply
             .initdb_options
@@ -169,7 +169,7 @@ async fn check_extensions(
     databases: &[String],
 ) -> Result<Found, UpgradeError> {
     let (id, title) = ("extensions", "the new version has the extensions that are in use");
-    let available = match server.installed_extensions(new_bin_dir).await {
+    let available = match server.pg_upgrade().installed_extensions(new_bin_dir).await {
         Ok(available) => available,
         Err(error) => {
             let hint = "Check manually that the extension packages are installed for the new version.";

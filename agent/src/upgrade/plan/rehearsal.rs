@@ -37,7 +37,7 @@ impl Upgrades {
                 state_dir: paths.state_dir,
                 transfer: TransferMode::Copy,
             };
-            Ok::<_, UpgradeError>(server.rehearse(&successor, &minimums).await?)
+            Ok::<_, UpgradeError>(server.pg_upgrade().rehearse(&successor, &minimums).await?)
         });
         let found = task.await.unwrap_or_else(|error| Err(error.into()));
         let found = found.unwrap_or_else(|error| vec![error.to_string()]);

@@ -22,7 +22,7 @@ impl UpgradeExecutor<'_> {
             match successor.progress() {
                 ConversionProgress::Installed => return Ok(()),
                 ConversionProgress::Converted => {
-                    self.server.install_successor(&successor)?;
+                    self.server.pg_upgrade().install_successor(&successor)?;
                 }
                 ConversionProgress::NotStarted | ConversionProgress::Initialized => {
                     let new = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
@@ -46,11 +46,11 @@ impl UpgradeExecutor<'_> {
         for database in &self.databases(&old).await? {
             schema::require_replica_identities(&old.open(&database.name).await?, self.upgrade.to).await?;
         }
-        self.server.begin_successor(successor).await?;
-        let checked = self.server.check_successor(successor).await;
+        self.server.pg_upgrade().begin_successor(successor).await?;
+        let checked = self.server.pg_upgrade().check_successor(successor).await;
         checked.map_err(UpgradeError::Preparation)?;
         self.set_status("copying the data files", false, None).await;
-        self.server.take_upgrade_copy(successor).await?;
+        self.server.pg_upgrade().take_upgrade_copy(successor).await?;
         let databases = self.databases(&old).await?;
         let end = self.begin_replication(&old, &databases).await?;
         self.set_status("converting the copy with pg_upgrade", false, None)
@@ -60,10 +60,15 @@ impl UpgradeExecutor<'_> {
             error => UpgradeError::Postgres(error),
         };
         self.server
+            .pg_upgrade()
             .recover_copy_to(successor, end)
             .await
             .map_err(classify)?;
-        self.server.convert_copy(successor).await.map_err(classify)
+        self.server
+            .pg_upgrade()
+            .convert_copy(successor)
+            .await
+            .map_err(classify)
     }
 
     /// Freezes the schema and creates the slots that retain every later row change for the new cluster. Returns the LSN

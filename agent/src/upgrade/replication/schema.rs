@@ -263,7 +263,7 @@ impl ClientPrograms<'_> {
     ) -> Result<ProgramOutput, UpgradeError> {
         let path = self.bin_dir.join(program);
         let (conninfo, password) = server.program_conninfo(database, self.server.superuser());
-        let mut command = self.server.program_command(&path);
+        let mut command = self.server.programs().program_command(&path);
         command
             .args(arguments)
             .arg("--no-password")

@@ -95,7 +95,7 @@ impl Clients for UpgradeService {
         let proposed = self.upgrades.consensus.propose(command, PROPOSAL_TIMEOUT).await;
         proposed.map_err(propose_error_status)?;
         let in_effect = async {
-            while server.admits_clients() != Some(!refuses) {
+            while server.clients().admits_clients() != Some(!refuses) {
                 tokio::time::sleep(POLL).await;
             }
         };

@@ -72,7 +72,7 @@ impl RolloutHarness {
         let mut config = fixture.config("n1");
         config.rollout_role = Some(OWNER.to_owned());
         let node = Node::open(config);
-        node.pg.initdb().await.unwrap();
+        node.pg.data_directory().initdb().await.unwrap();
         let mut harness = RolloutHarness {
             node,
             group: SharedState {
@@ -83,23 +83,24 @@ impl RolloutHarness {
         };
         harness.begin_epoch();
         harness.start().await;
-        harness.node.pg.ensure_roles().await.unwrap();
+        harness.node.pg.roles().ensure_roles().await.unwrap();
         for sql in [
             "CREATE ROLE app LOGIN".to_owned(),
             format!("CREATE DATABASE {DATABASE} OWNER app"),
         ] {
-            harness.node.pg.run_sql(&sql).await.unwrap();
+            harness.node.pg.sessions().run_sql(&sql).await.unwrap();
         }
         harness
     }
 
     /// Starts the server and promotes it to a new timeline.
     async fn start(&mut self) {
-        self.node.pg.start(&conf(None)).await.unwrap();
+        self.node.pg.lifecycle().start(&conf(None)).await.unwrap();
         self.node.until_standby(|_| true).await;
         self.timeline += 1;
         self.node
             .pg
+            .promotion()
             .promote(TimelineId(self.timeline), TIMEOUT)
             .await
             .unwrap();
@@ -285,7 +286,7 @@ impl RolloutHarness {
         };
         if outcome == RunOutcome::Crashed && crash_plan.kind == CrashKind::WithServer {
             self.node.pg.killer().kill(TIMEOUT).unwrap();
-            self.node.pg.wait_exit(TIMEOUT).await.unwrap();
+            self.node.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
             self.start().await;
             self.begin_epoch();
         }

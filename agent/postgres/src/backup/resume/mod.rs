@@ -17,7 +17,7 @@ use crate::data_directory::initdb::STAGING_SUFFIX;
 use crate::data_directory::tablespaces::{list_tablespaces, set_aside_version_dir};
 use crate::data_directory::volumes::disk_usage;
 use crate::wal::wal_files::{parse_segment_name, segment_name};
-use crate::{Instance, PgError};
+use crate::{DataCopy, Instance, PgError};
 use agent_core::pg::page::{PAGE_SIZE, first_page, is_intact};
 use agent_core::pg::{Lsn, TimelineId};
 use agent_core::view::Upstream;
@@ -69,11 +69,11 @@ const OMITTED_PREFIXES: [&str; 10] = [
 ];
 
 /// Resuming an interrupted copy.
-impl Instance {
+impl DataCopy<'_> {
     /// Returns the directory of an interrupted copy, if it has enough data to resume. `tablespaces` are the source's
     /// locations.
-    pub(super) async fn interrupted_copy(&self, tablespaces: Vec<String>) -> Option<PathBuf> {
-        let measured = self.run_blocking(move |instance| {
+    pub(super) async fn interrupted_copy(self, tablespaces: Vec<String>) -> Option<PathBuf> {
+        let measured = self.instance.run_blocking(move |instance| {
             let dir = instance.config().sibling_path(STAGING_SUFFIX);
             // A symbolic link means that the finished copy was already being moved into place.
             if !dir.is_dir() || dir.is_symlink() || dir.join("pg_wal").is_symlink() {
@@ -81,7 +81,11 @@ impl Instance {
             }
             let mut directories = vec![dir.join("base")];
             for location in &tablespaces {
-                directories.push(instance.stage_tablespace(Path::new(location), true)?);
+                directories.push(
+                    instance
+                        .tablespaces()
+                        .stage_tablespace(Path::new(location), true)?,
+                );
             }
             let bytes: u64 = directories.iter().filter_map(|path| disk_usage(path).ok()).sum();
             Ok((bytes >= MIN_RESUME_BYTES).then_some(dir))
@@ -92,9 +96,9 @@ impl Instance {
 
     /// Returns the old data directory that was most recently set aside (renamed instead of deleted), unless it is too
     /// small to be worth reusing.
-    pub(super) async fn reusable_data(&self) -> Option<OldData> {
-        let measured = self.run_blocking(|instance| {
-            let Some((root, suffix)) = instance.newest_aside() else {
+    pub(super) async fn reusable_data(self) -> Option<OldData> {
+        let measured = self.instance.run_blocking(|instance| {
+            let Some((root, suffix)) = instance.data_directory().newest_aside() else {
                 return Ok(None);
             };
             let mut directories = vec![root.join("base")];
@@ -113,13 +117,13 @@ impl Instance {
 
     /// Turns `dir` into a durable base backup of `from`, including its WAL.
     pub(super) async fn resume_copy(
-        &self,
+        self,
         from: &Upstream,
         dir: &Path,
         old: Option<OldData>,
         progress: &(impl Fn(u64, Option<u64>) + Sync),
     ) -> Result<(), PgError> {
-        let source = Source::open(self.open_source(from).await?).await?;
+        let source = Source::open(self.instance.remote_servers().open_source(from).await?).await?;
         source.request_checkpoint().await?;
         let start = source.checkpoint().await?;
         let copy = Transfer {
@@ -134,7 +138,7 @@ impl Instance {
         copy.local.mirror("pg_wal".to_owned(), Vec::new()).await?;
         let mut next = Lsn(start.redo.0 - start.redo.0 % start.segment_size);
         let files = async {
-            let files = copy.mirror_directories(self, dir).await?;
+            let files = copy.mirror_directories(self.instance, dir).await?;
             let total = files.iter().map(|file| file.size).sum();
             copy.sync_files(&files, |done| progress(done, Some(total)))
                 .await?;
@@ -189,7 +193,7 @@ impl Transfer {
             .collect();
         let (dir, linked) = (dir.to_owned(), tablespaces.clone());
         instance
-            .run_blocking(move |instance| instance.link_tablespaces(&dir, &linked))
+            .run_blocking(move |instance| instance.tablespaces().link_tablespaces(&dir, &linked))
             .await?;
         let (mut files, mut directories) = (Vec::new(), vec![String::new()]);
         while let Some(directory) = directories.pop() {

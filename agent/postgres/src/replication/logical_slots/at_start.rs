@@ -2,7 +2,7 @@
 //! standby would need an extra restart to get them, and could be promoted before that.
 
 use super::{SlotSettings, plan, state_file};
-use crate::{Instance, PgError, ServerConf};
+use crate::{LogicalSlots, PgError, ServerConf};
 use agent_core::view::Upstream;
 use std::collections::BTreeSet;
 use std::process::Stdio;
@@ -14,12 +14,12 @@ const STAGING_TIMEOUT: Duration = Duration::from_secs(3);
 /// server.
 const CONSISTENT_STAGING_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Instance {
+impl LogicalSlots<'_> {
     /// Stages the missing slots, and returns whether there are any to install. The configuration must have been
     /// written.
-    pub(crate) async fn stage_missing_slots(&self, conf: &ServerConf) -> bool {
+    pub(crate) async fn stage_missing_slots(self, conf: &ServerConf) -> bool {
         // Nothing would advance a copy in a standby cluster.
-        let is_staged = !self.slot_copies().lock().staged.is_empty();
+        let is_staged = !self.instance.slot_copies().lock().staged.is_empty();
         let Some(upstream) = conf
             .upstream
             .as_ref()
@@ -27,7 +27,7 @@ impl Instance {
         else {
             return false;
         };
-        let is_new = self.data_dir().join("backup_label").exists();
+        let is_new = self.config.data_dir.join("backup_label").exists();
         let timeout = if is_new {
             STAGING_TIMEOUT
         } else {
@@ -36,26 +36,27 @@ impl Instance {
         if let Ok(Err(error)) = tokio::time::timeout(timeout, self.stage_all(upstream)).await {
             tracing::debug!(%error, "could not copy the logical replication slots before the start");
         }
-        !self.slot_copies().lock().staged.is_empty()
+        !self.instance.slot_copies().lock().staged.is_empty()
     }
 
-    async fn stage_all(&self, upstream: &Upstream) -> Result<(), PgError> {
-        let source = self.open_source(upstream).await?;
-        let primary_slots = self.logical_slots(&source).await?;
-        let local_names = state_file::slot_names(self.data_dir()).unwrap_or_default();
+    async fn stage_all(self, upstream: &Upstream) -> Result<(), PgError> {
+        let source = self.instance.remote_servers().open_source(upstream).await?;
+        let primary_slots = self.list(&source).await?;
+        let local_names = state_file::slot_names(self.config.data_dir.as_path()).unwrap_or_default();
         let mut missing = plan(&[], &primary_slots, false, &BTreeSet::new()).missing;
         missing.retain(|slot| !local_names.contains(&slot.name));
         if missing.is_empty() {
             return Ok(());
         }
         let Some(slot_settings) = self
-            .run_blocking(|instance| Ok(instance.configured_slot_settings()))
+            .instance
+            .run_blocking(|instance| Ok(instance.logical_slots().configured_slot_settings()))
             .await?
         else {
             return Ok(());
         };
         // Recovery passes through all WAL from the checkpoint on.
-        let redo = self.existing_control()?.file.redo;
+        let redo = self.instance.data_directory().existing_control()?.file.redo;
         let oldest_wal_lsn = self.oldest_wal()?.map_or(redo, |oldest| oldest.min(redo));
         self.stage_files(
             &source,
@@ -68,14 +69,15 @@ impl Instance {
     }
 
     /// Reads the stopped server's slot settings. Returns `None` unless it is known to accept logical slots.
-    fn configured_slot_settings(&self) -> Option<SlotSettings> {
+    fn configured_slot_settings(self) -> Option<SlotSettings> {
         let setting = |name: &str| {
             let mut command = self
+                .instance
                 .account()
-                .command(&self.binaries().program("postgres"), |_| {});
+                .command(&self.instance.binaries().program("postgres"), |_| {});
             command
                 .arg("-D")
-                .arg(self.data_dir())
+                .arg(self.config.data_dir.as_path())
                 .args(["-C", name])
                 .stdin(Stdio::null());
             let output = command.output().ok().filter(|output| output.status.success())?;

@@ -16,7 +16,7 @@ use crate::configuration::conf_text::sql_literal;
 use crate::configuration::owned_settings::SLOT_SYNC_VERSION;
 use crate::data_directory::data_id;
 use crate::sql::session::Session;
-use crate::{Instance, PgError, data_directory::durable_file, wal::wal_files};
+use crate::{LogicalSlots, PgError, data_directory::durable_file, wal::wal_files};
 use agent_core::ids::DataId;
 use agent_core::pg::Lsn;
 use agent_core::view::{MissingSlots, Upstream};
@@ -132,12 +132,12 @@ struct SlotSettings {
     max_slots: usize,
 }
 
-impl Instance {
+impl LogicalSlots<'_> {
     /// On a standby of `primary`, advances or drops the copies of its logical slots, and stages the missing ones for
     /// the next start.
-    pub async fn synchronize_logical_slots(&self, primary: &Upstream) -> Result<(), PgError> {
+    pub async fn synchronize_logical_slots(self, primary: &Upstream) -> Result<(), PgError> {
         {
-            let mut inner = self.slot_copies().lock();
+            let mut inner = self.instance.slot_copies().lock();
             if inner
                 .last_sync
                 .is_some_and(|last_sync| last_sync.elapsed() < SYNC_INTERVAL)
@@ -146,18 +146,18 @@ impl Instance {
             }
             inner.last_sync = Some(Instant::now());
         }
-        let postmaster = self.process().pid();
-        let session = self.session(&[], SQL_TIMEOUT).await?;
+        let postmaster = self.instance.process().pid();
+        let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
         let Some(slot_settings) = read_slot_settings(&session).await? else {
-            self.slot_copies().reset();
-            self.slot_copies().lock().compared = postmaster;
+            self.instance.slot_copies().reset();
+            self.instance.slot_copies().lock().compared = postmaster;
             return Ok(());
         };
-        let source = self.open_source(primary).await?;
-        let local_slots = self.logical_slots(&session).await?;
-        let primary_slots = self.logical_slots(&source).await?;
+        let source = self.instance.remote_servers().open_source(primary).await?;
+        let local_slots = self.list(&session).await?;
+        let primary_slots = self.list(&source).await?;
         let sync_plan = {
-            let mut inner = self.slot_copies().lock();
+            let mut inner = self.instance.slot_copies().lock();
             if inner.seen_on_primary.0.as_ref() != Some(primary) {
                 inner.seen_on_primary = (Some(primary.clone()), BTreeSet::new());
             }
@@ -171,9 +171,9 @@ impl Instance {
                 .retain(|name, _| primary_slots.iter().any(|slot| slot.name == *name));
             // The primary may have dropped a slot while this node was down. A leftover copy would hold back vacuum
             // forever.
-            let data_dir = &self.config().data_dir;
+            let data_dir = &self.config.data_dir;
             let copies = local_slots.iter().filter(|slot| {
-                self.major() < STANDBY_DECODING_VERSION || state_file::is_copy(data_dir, &slot.name)
+                self.instance.major() < STANDBY_DECODING_VERSION || state_file::is_copy(data_dir, &slot.name)
             });
             inner
                 .seen_on_primary
@@ -229,13 +229,14 @@ impl Instance {
     ///
     /// The periodic comparison may not have noticed yet that a slot was dropped, and on a primary its copy would retain
     /// WAL forever.
-    pub async fn drop_slot_copies_except(&self, names: &[String], age: Duration) -> Result<(), PgError> {
-        let data_dir = &self.config().data_dir;
+    pub async fn drop_slot_copies_except(self, names: &[String], age: Duration) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
         // Older versions have no logical slots of their own on a standby.
-        let all_are_copies = self.major() < STANDBY_DECODING_VERSION;
+        let all_are_copies = self.instance.major() < STANDBY_DECODING_VERSION;
         // A copy that was made after the list may be of a newer slot.
         let is_newer = |name: &String| {
-            self.slot_copies()
+            self.instance
+                .slot_copies()
                 .lock()
                 .installed
                 .get(name)
@@ -256,11 +257,15 @@ impl Instance {
              WHERE slot_type = 'logical' AND NOT active AND slot_name IN ({})",
             deleted.join(", ")
         );
-        self.control_rows(ACTION, &sql, SQL_TIMEOUT).await.map(drop)
+        self.instance
+            .control_queries()
+            .control_rows(ACTION, &sql, SQL_TIMEOUT)
+            .await
+            .map(drop)
     }
 
-    async fn logical_slots(&self, session: &Session) -> Result<Vec<LogicalSlot>, PgError> {
-        let failover_columns = match self.major() >= SLOT_SYNC_VERSION {
+    async fn list(self, session: &Session) -> Result<Vec<LogicalSlot>, PgError> {
+        let failover_columns = match self.instance.major() >= SLOT_SYNC_VERSION {
             true => "failover, synced",
             false => "false, false",
         };
@@ -275,15 +280,15 @@ impl Instance {
 
     /// Stages the missing slots that have existed for long enough.
     async fn stage(
-        &self,
+        self,
         source: &Session,
         missing: &[LogicalSlot],
         syncs_natively: bool,
         free_slots: usize,
     ) -> Result<(), PgError> {
-        let data = data_id::read(&self.config().data_dir).id;
+        let data = data_id::read(&self.config.data_dir).id;
         let eligible = {
-            let inner = self.slot_copies().lock();
+            let inner = self.instance.slot_copies().lock();
             let is_eligible = |slot: &&LogicalSlot| {
                 let since = inner.missing.get(&slot.name);
                 // PostgreSQL persists its own copy as soon as the active consumer passes the copy's start.
@@ -301,7 +306,7 @@ impl Instance {
 
     /// Stages the state files of at most `free_slots` slots whose WAL is not older than `oldest_wal_lsn`.
     async fn stage_files(
-        &self,
+        self,
         source: &Session,
         slots: Vec<LogicalSlot>,
         syncs_natively: bool,
@@ -342,14 +347,14 @@ impl Instance {
                 ),
             }
         }
-        self.slot_copies().lock().staged = staged;
+        self.instance.slot_copies().lock().staged = staged;
         Ok(())
     }
 
     /// Returns the start of the oldest segment in `pg_wal`, if there is one.
-    fn oldest_wal(&self) -> Result<Option<Lsn>, PgError> {
-        let segment_size = self.existing_control()?.segment_size;
-        let dir = wal_files::pg_wal_dir(&self.config().data_dir);
+    fn oldest_wal(self) -> Result<Option<Lsn>, PgError> {
+        let segment_size = self.instance.data_directory().existing_control()?.segment_size;
+        let dir = wal_files::pg_wal_dir(&self.config.data_dir);
         let files = std::fs::read_dir(&dir).map_err(PgError::file("read", &dir))?;
         let segment_starts = files.flatten().filter_map(|file| {
             let name = file.file_name();
@@ -359,9 +364,13 @@ impl Instance {
     }
 
     /// Advances a copy to the position that the consumer has confirmed on the primary.
-    async fn advance(&self, slot: &LogicalSlot) -> Result<(), PgError> {
+    async fn advance(self, slot: &LogicalSlot) -> Result<(), PgError> {
         // Up to version 15, this works only from the slot's own database.
-        let session = self.session_in(&slot.database, SQL_TIMEOUT).await?;
+        let session = self
+            .instance
+            .sessions()
+            .session_in(&slot.database, SQL_TIMEOUT)
+            .await?;
         let sql = format!(
             "SELECT pg_replication_slot_advance(slot_name, least('{}', pg_last_wal_replay_lsn())) \
              FROM pg_replication_slots WHERE slot_name = {} AND confirmed_flush_lsn < pg_last_wal_replay_lsn()",
@@ -372,10 +381,10 @@ impl Instance {
     }
 
     /// Writes the staged slots to `pg_replslot`, before a server start.
-    pub(crate) fn install_staged_slots(&self) -> Result<(), PgError> {
-        let staged = std::mem::take(&mut self.slot_copies().lock().staged);
-        let dir = state_file::slots_dir(&self.config().data_dir);
-        let data = data_id::read(&self.config().data_dir).id;
+    pub(crate) fn install_staged_slots(self) -> Result<(), PgError> {
+        let staged = std::mem::take(&mut self.instance.slot_copies().lock().staged);
+        let dir = state_file::slots_dir(&self.config.data_dir);
+        let data = data_id::read(&self.config.data_dir).id;
         for (name, file) in staged {
             let slot = dir.join(&name);
             if !slot.exists() {
@@ -384,13 +393,13 @@ impl Instance {
                     .map_err(PgError::file("create", &slot))?;
                 durable_file::sync_parent(&slot)?;
             }
-            mark_as_copy(&self.config().data_dir, &name)?;
+            mark_as_copy(&self.config.data_dir, &name)?;
             durable_file::replace(&slot.join("state"), file, 0o600)?;
             tracing::info!(
                 slot = name,
                 "starting the server with a copy of the primary's logical replication slot"
             );
-            let mut inner = self.slot_copies().lock();
+            let mut inner = self.instance.slot_copies().lock();
             inner.missing.remove(&name);
             let installed = SlotCopy::after(inner.installed.get(&name), data, Instant::now());
             inner.installed.insert(name, installed);

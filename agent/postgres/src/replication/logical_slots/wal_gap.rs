@@ -4,7 +4,7 @@
 //! switch, and the server omits every commit before that position. Leaving that range of WAL unused prevents this.
 
 use super::state_file::any_logical;
-use crate::{Instance, PgError};
+use crate::{LogicalSlots, PgError};
 use agent_core::pg::Lsn;
 use std::time::Duration;
 
@@ -13,11 +13,12 @@ const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum distance between the timeline switch and the first commit.
 const MIN_GAP_BYTES: u64 = 8 << 20;
 
-impl Instance {
+impl LogicalSlots<'_> {
     /// Switches WAL segments until the gap is large enough, if the server has a logical slot. Call this right after a
     /// promotion at `fork`.
-    pub async fn leave_wal_gap(&self, fork: Lsn) -> Result<(), PgError> {
+    pub async fn leave_wal_gap(self, fork: Lsn) -> Result<(), PgError> {
         if !self
+            .instance
             .run_blocking(|instance| Ok(any_logical(instance.data_dir())))
             .await?
         {
@@ -30,7 +31,12 @@ impl Instance {
             "SELECT slot_name, pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
              WHERE slot_type = 'logical' AND NOT active AND (restart_lsn > '{fork}' OR confirmed_flush_lsn > '{end}')"
         );
-        for row in self.control_rows(ACTION, &sql, SQL_TIMEOUT).await? {
+        for row in self
+            .instance
+            .control_queries()
+            .control_rows(ACTION, &sql, SQL_TIMEOUT)
+            .await?
+        {
             let slot = row.into_iter().next().flatten();
             tracing::warn!(
                 slot,
@@ -41,7 +47,13 @@ impl Instance {
         let sql = format!(
             "SELECT pg_create_restore_point('pgctl_promotion'), pg_switch_wal() WHERE pg_current_wal_insert_lsn() < '{end}'"
         );
-        while !self.control_rows(ACTION, &sql, SQL_TIMEOUT).await?.is_empty() {}
+        while !self
+            .instance
+            .control_queries()
+            .control_rows(ACTION, &sql, SQL_TIMEOUT)
+            .await?
+            .is_empty()
+        {}
         Ok(())
     }
 }

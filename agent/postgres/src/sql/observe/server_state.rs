@@ -1,24 +1,24 @@
 //! Converts the result of the status query into the state of a primary or a standby.
 
-use crate::Instance;
-use crate::instance::ConfirmedConf;
+use crate::Observer;
+use crate::configuration::conf_state::ConfirmedConf;
 use crate::sql::status_query::{StatusRow, parse_upstream, timeline_of_walfile};
 use crate::wal::wal_files;
 use agent_core::pg::{Position, TimelineHistory};
 use agent_core::view::{PrimaryView, Receiver, Server, StandbyConnection, StandbyView};
 use std::sync::atomic::Ordering;
 
-impl Instance {
-    pub(super) async fn interpret(&self, status: StatusRow) -> Server {
-        let instance = self.clone();
+impl Observer<'_> {
+    pub(super) async fn interpret(self, status: StatusRow) -> Server {
+        let instance = self.instance.clone();
         let unknown = Server::Unresponsive {
             why: "the disk of the data directory is not responding".to_owned(),
         };
         self.with_disk_timeout(move || {
             if status.standby {
-                instance.as_standby(status)
+                instance.observer().as_standby(status)
             } else {
-                instance.as_primary(status)
+                instance.observer().as_primary(status)
             }
         })
         .await
@@ -27,7 +27,7 @@ impl Instance {
 
     /// A standby whose end of WAL is not known yet counts as starting. Reporting too low a position could lose an
     /// acknowledged commit beyond it.
-    fn as_standby(&self, status: StatusRow) -> Server {
+    fn as_standby(self, status: StatusRow) -> Server {
         let Some(position) = self.position_of(&status) else {
             return Server::Starting;
         };
@@ -44,26 +44,36 @@ impl Instance {
         })
     }
 
-    fn as_primary(&self, status: StatusRow) -> Server {
+    fn as_primary(self, status: StatusRow) -> Server {
         let changed = |confirmed: &ConfirmedConf| {
             confirmed.conf.synchronous_standby_names != status.synchronous_standby_names
         };
-        if self.confirmed().as_ref().is_some_and(changed) {
+        if self
+            .instance
+            .conf_state()
+            .confirmed()
+            .as_ref()
+            .is_some_and(changed)
+        {
             // The setting was changed externally. Force a reload, although the agent has nothing new to write.
-            self.set_confirmed(None);
+            self.instance.conf_state().set_confirmed(None);
         }
         let timeline = status
             .walfile
             .as_deref()
             .and_then(timeline_of_walfile)
             .unwrap_or_default();
-        let history = self.history(timeline).unwrap_or_else(|error| {
-            tracing::warn!(%timeline, %error, "could not read the primary's timeline history");
-            TimelineHistory {
-                timeline,
-                switches: Vec::new(),
-            }
-        });
+        let history = self
+            .instance
+            .wal_files()
+            .history(timeline)
+            .unwrap_or_else(|error| {
+                tracing::warn!(%timeline, %error, "could not read the primary's timeline history");
+                TimelineHistory {
+                    timeline,
+                    switches: Vec::new(),
+                }
+            });
         Server::Primary(PrimaryView {
             position: Position {
                 timeline,
@@ -82,26 +92,32 @@ impl Instance {
     }
 
     /// Returns the end of a standby's durable WAL, or `None` until it has read all WAL that was on disk at its start.
-    pub(super) fn position_of(&self, status: &StatusRow) -> Option<Position> {
-        let pid = self.process().pid()?;
-        if self.memory().caught_up.load(Ordering::SeqCst) != pid {
+    pub(super) fn position_of(self, status: &StatusRow) -> Option<Position> {
+        let pid = self.instance.process().pid()?;
+        if self.memory.caught_up.load(Ordering::SeqCst) != pid {
             return None;
         }
         let lsn = status.receive.max(status.replay)?;
-        let data_dir = &self.config().data_dir;
+        let data_dir = &self.config.data_dir;
         let received = status.receiver.as_ref().and_then(|receiver| receiver.timeline);
         let timeline = match received {
             Some(timeline) => timeline,
             None => {
-                let control = self.control_data().ok().flatten()?;
+                let control = self.instance.data_directory().control_data().ok().flatten()?;
                 wal_files::newest_timeline_at(data_dir, lsn, control.segment_size)
                     .unwrap_or(control.file.timeline)
             }
         };
         // A copy that was started on this timeline may lack its history file. All its WAL is then on this timeline.
         let owner = self
+            .instance
+            .wal_files()
             .history(timeline)
             .map_or(timeline, |history| wal_files::timeline_of_end(&history, lsn));
-        Some(self.with_partial_record(Position { timeline: owner, lsn }))
+        Some(
+            self.instance
+                .standby()
+                .with_partial_record(Position { timeline: owner, lsn }),
+        )
     }
 }

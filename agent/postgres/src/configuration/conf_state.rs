@@ -1,0 +1,36 @@
+//! Remembers the configuration that was written last, and the one that is known to be in effect.
+
+use crate::{ServerConf, lock};
+use std::sync::Mutex;
+
+/// The configuration that a running server was confirmed to have in effect.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ConfirmedConf {
+    pub postmaster: i32,
+    pub conf: ServerConf,
+}
+
+#[derive(Default)]
+pub(crate) struct ConfState {
+    /// The configuration that was written last.
+    last_conf: Mutex<Option<ServerConf>>,
+    confirmed: Mutex<Option<ConfirmedConf>>,
+}
+
+impl ConfState {
+    pub(crate) fn last_conf(&self) -> Option<ServerConf> {
+        lock(&self.last_conf).clone()
+    }
+
+    pub(crate) fn remember_conf(&self, conf: &ServerConf) {
+        *lock(&self.last_conf) = Some(conf.clone());
+    }
+
+    pub(crate) fn confirmed(&self) -> Option<ConfirmedConf> {
+        lock(&self.confirmed).clone()
+    }
+
+    pub(crate) fn set_confirmed(&self, confirmed: Option<ConfirmedConf>) {
+        *lock(&self.confirmed) = confirmed;
+    }
+}

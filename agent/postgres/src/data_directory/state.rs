@@ -1,0 +1,102 @@
+//! Reads the control file, and tracks the job that uses the data directory.
+//!
+//! Invariant: a job can claim the data directory only while neither a server nor another job is using it.
+
+use crate::data_directory::control_file::{self, ControlData};
+use crate::data_directory::data_dir;
+use crate::processes::proc_table::find_postmaster;
+use crate::{DataDirectory, PgError, lock};
+use agent_core::pg::ControlFile;
+use std::sync::{Arc, Mutex};
+
+#[derive(Default)]
+pub(crate) struct DataDirState {
+    /// The name of the job that has claimed the data directory.
+    job: Mutex<Option<&'static str>>,
+    last_error: Mutex<Option<String>>,
+}
+
+impl DataDirectory<'_> {
+    /// Reads the control file without asking the server. Returns `None` if there is no data directory.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`PgError::ControlFile`] if it is damaged or has an unknown layout.
+    pub fn control_file(self) -> Result<Option<ControlFile>, PgError> {
+        Ok(self.control_data()?.map(|control| control.file))
+    }
+
+    pub(crate) fn control_data(self) -> Result<Option<ControlData>, PgError> {
+        control_file::read(&self.config.data_dir)
+    }
+
+    /// Reads the control file, and fails if there is no data directory.
+    pub(crate) fn existing_control(self) -> Result<ControlData, PgError> {
+        self.control_data()?.ok_or_else(|| PgError::Unusable {
+            path: self.config.data_dir.clone(),
+            why: data_dir::NO_DATA.to_owned(),
+        })
+    }
+
+    pub(crate) fn last_error(self) -> Option<String> {
+        lock(&self.state.last_error).clone()
+    }
+
+    /// Stores the error of a data directory operation for later observations, or clears it on success. Returns
+    /// `result`.
+    pub(crate) fn record_result<T>(self, result: Result<T, PgError>) -> Result<T, PgError> {
+        *lock(&self.state.last_error) = result.as_ref().err().map(ToString::to_string);
+        result
+    }
+
+    /// Returns the name of the job that is using the data directory.
+    pub(crate) fn job(self) -> Option<&'static str> {
+        *lock(&self.state.job)
+    }
+
+    /// Claims the data directory for a job, until the claim is dropped. Fails if a server or another job is using it.
+    /// `action` describes the operation in error messages, and `job` names it while it runs.
+    pub(crate) fn claim(self, action: &'static str, job: &'static str) -> Result<DataDirClaim, PgError> {
+        if let Some(pid) = self.instance.process().pid() {
+            return Err(PgError::StillRunning { action, pid });
+        }
+        let running = self.instance.target().refresh_dir_id().and_then(find_postmaster);
+        if let Some(process) = running {
+            return Err(PgError::StillRunning {
+                action,
+                pid: process.pid,
+            });
+        }
+        self.instance.lifecycle().kill_leftover_processes()?;
+        let mut current = lock(&self.state.job);
+        if let Some(other) = *current {
+            return Err(PgError::Busy {
+                action,
+                job: other.to_owned(),
+            });
+        }
+        *current = Some(job);
+        Ok(DataDirClaim {
+            state: Arc::clone(self.state),
+        })
+    }
+
+    /// Clears the cached state after the data directory was replaced.
+    pub(crate) fn data_dir_replaced(self) {
+        self.instance.wal_files().forget_histories();
+        self.instance.conf_state().set_confirmed(None);
+        self.instance.target().forget_servers();
+        self.instance.target().refresh_dir_id();
+    }
+}
+
+/// A job's exclusive claim on the data directory. It is released on drop.
+pub(crate) struct DataDirClaim {
+    state: Arc<DataDirState>,
+}
+
+impl Drop for DataDirClaim {
+    fn drop(&mut self) {
+        *lock(&self.state.job) = None;
+    }
+}
