@@ -3,17 +3,11 @@
 //! The output has a link for each tablespace, then each tablespace's files under `pg_tblspc/OID/` (as the manifest
 //! names them), then the data directory, and finally the manifest.
 
-/// The size of a tar header. File contents are padded to a multiple of it.
-const BLOCK_SIZE: usize = 512;
-/// The longest name or link target that fits in a header.
-const NAME_MAX: usize = 99;
+use agent_core::pg::tar_header::{BLOCK_BYTES, FILE, LINK, NAME_MAX, NameTooLong, TarHeader};
+
 /// The two empty blocks that end an archive.
-const END_MARKER_BYTES: usize = 2 * BLOCK_SIZE;
+const END_MARKER_BYTES: usize = 2 * BLOCK_BYTES;
 const MANIFEST: &str = "backup_manifest";
-/// The tar type flag of a regular file.
-const FILE: u8 = b'0';
-/// The tar type flag of a symbolic link.
-const LINK: u8 = b'2';
 
 /// Why the server's archives could not be merged.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -60,8 +54,12 @@ impl Merger {
                 location: location.to_owned(),
             });
         }
-        self.out
-            .extend(header(&format!("pg_tblspc/{oid}"), LINK, location, 0)?);
+        let mut link = new_header(&format!("pg_tblspc/{oid}"), LINK, 0)?;
+        link.set_link_target(location)
+            .map_err(|NameTooLong| MergeError::LocationTooLong {
+                location: location.to_owned(),
+            })?;
+        self.out.extend(link.0);
         Ok(())
     }
 
@@ -92,38 +90,41 @@ impl Merger {
                 bytes = &bytes[count..];
                 continue;
             }
-            let count = (BLOCK_SIZE - self.header.len()).min(bytes.len());
+            let count = (BLOCK_BYTES - self.header.len()).min(bytes.len());
             self.header.extend_from_slice(&bytes[..count]);
             bytes = &bytes[count..];
-            if self.header.len() == BLOCK_SIZE {
-                let header = std::mem::take(&mut self.header);
-                self.process_header(header)?;
+            if let Ok(block) = self.header.as_slice().try_into() {
+                self.header.clear();
+                self.process_header(TarHeader(block))?;
             }
         }
         Ok(())
     }
 
-    fn process_header(&mut self, mut header: Vec<u8>) -> Result<(), MergeError> {
-        if header.iter().all(|byte| *byte == 0) {
+    fn process_header(&mut self, mut header: TarHeader) -> Result<(), MergeError> {
+        if header.is_end_marker() {
             self.ended = true;
             return Ok(());
         }
         if self.ended {
             return Err(MergeError::DataAfterEnd);
         }
-        let name = parse_text(&header[..100]);
+        let name = String::from_utf8_lossy(header.name()).into_owned();
         // The links to tablespaces were already written.
-        if header[156] == LINK && name.trim_start_matches("./").starts_with("pg_tblspc/") {
+        if header.type_flag() == LINK && name.trim_start_matches("./").starts_with("pg_tblspc/") {
             return Ok(());
         }
-        let bytes =
-            parse_number(&header[124..136]).ok_or_else(|| MergeError::InvalidSize { name: name.clone() })?;
-        self.remaining = bytes.next_multiple_of(BLOCK_SIZE as u64);
+        let bytes = header
+            .size()
+            .ok_or_else(|| MergeError::InvalidSize { name: name.clone() })?;
+        self.remaining = bytes.next_multiple_of(BLOCK_BYTES as u64);
         if !self.prefix.is_empty() {
-            put_name(&mut header, &format!("{}{name}", self.prefix))?;
-            write_checksum(&mut header);
+            let name = format!("{}{name}", self.prefix);
+            header
+                .set_name(&name)
+                .map_err(|NameTooLong| MergeError::NameTooLong { name })?;
         }
-        self.out.extend(header);
+        self.out.extend(header.0);
         Ok(())
     }
 
@@ -140,8 +141,8 @@ impl Merger {
         }
         let manifest = std::mem::take(&mut self.manifest);
         self.out
-            .extend(header(MANIFEST, FILE, "", manifest.len() as u64)?);
-        let padding = manifest.len().next_multiple_of(BLOCK_SIZE) - manifest.len();
+            .extend(new_header(MANIFEST, FILE, manifest.len() as u64)?.0);
+        let padding = manifest.len().next_multiple_of(BLOCK_BYTES) - manifest.len();
         self.out.extend(manifest);
         self.out.resize(self.out.len() + padding + END_MARKER_BYTES, 0);
         Ok(())
@@ -159,58 +160,10 @@ impl Merger {
     }
 }
 
-/// Builds a ustar header. `kind` is the type flag, `target` is the target of a link, and `bytes` is the file size.
-fn header(name: &str, kind: u8, target: &str, bytes: u64) -> Result<Vec<u8>, MergeError> {
-    let mut header = vec![0; BLOCK_SIZE];
-    put_name(&mut header, name)?;
-    if target.len() > NAME_MAX {
-        return Err(MergeError::LocationTooLong {
-            location: target.to_owned(),
-        });
-    }
-    header[100..108].copy_from_slice(b"0000600\0");
-    header[108..116].copy_from_slice(b"0000000\0");
-    header[116..124].copy_from_slice(b"0000000\0");
-    header[124..136].copy_from_slice(format!("{bytes:011o}\0").as_bytes());
-    header[136..148].copy_from_slice(b"00000000000\0");
-    header[156] = kind;
-    header[157..157 + target.len()].copy_from_slice(target.as_bytes());
-    header[257..265].copy_from_slice(b"ustar\x0000");
-    write_checksum(&mut header);
-    Ok(header)
-}
-
-fn put_name(header: &mut [u8], name: &str) -> Result<(), MergeError> {
-    if name.len() > NAME_MAX {
-        return Err(MergeError::NameTooLong {
-            name: name.to_owned(),
-        });
-    }
-    header[..100].fill(0);
-    header[..name.len()].copy_from_slice(name.as_bytes());
-    Ok(())
-}
-
-fn write_checksum(header: &mut [u8]) {
-    header[148..156].fill(b' ');
-    let sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
-    header[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
-}
-
-fn parse_text(field: &[u8]) -> String {
-    let end = field.iter().position(|byte| *byte == 0).unwrap_or(field.len());
-    String::from_utf8_lossy(&field[..end]).into_owned()
-}
-
-/// Parses a numeric tar field: octal digits or, if the highest bit is set, a big-endian binary number.
-fn parse_number(field: &[u8]) -> Option<u64> {
-    let (first, rest) = field.split_first()?;
-    if first & 0x80 != 0 {
-        return rest.iter().try_fold(u64::from(first & 0x7f), |number, byte| {
-            Some(number.checked_mul(256)? + u64::from(*byte))
-        });
-    }
-    u64::from_str_radix(parse_text(field).trim(), 8).ok()
+fn new_header(name: &str, type_flag: u8, size: u64) -> Result<TarHeader, MergeError> {
+    TarHeader::new(name, type_flag, size).map_err(|NameTooLong| MergeError::NameTooLong {
+        name: name.to_owned(),
+    })
 }
 
 #[cfg(test)]
@@ -218,9 +171,11 @@ mod tests {
     use super::*;
 
     fn entry(name: &str, kind: u8, target: &str, content: &[u8]) -> Vec<u8> {
-        let mut entry = header(name, kind, target, content.len() as u64).expect("a header");
+        let mut header = TarHeader::new(name, kind, content.len() as u64).expect("the name should fit");
+        header.set_link_target(target).expect("the target should fit");
+        let mut entry = header.0.to_vec();
         entry.extend_from_slice(content);
-        entry.resize(entry.len().next_multiple_of(BLOCK_SIZE), 0);
+        entry.resize(entry.len().next_multiple_of(BLOCK_BYTES), 0);
         entry
     }
 
