@@ -69,12 +69,14 @@ impl ClusterState {
         {
             return outcome.clone();
         }
+        // A grant clears the pending manual failover, whose target determines how its record ends.
+        let failover_target = self.failover_order.as_ref().map(|pending| pending.to);
         let outcome = self.execute(command);
         if !matches!(outcome, Err(_) | Ok(Applied::Unchanged)) {
             if command.affects_promotion_gate() {
                 self.bump_revision();
             }
-            self.track_procedures(command);
+            self.track_procedures(command, failover_target);
         }
         if let Some(id) = request {
             self.requests.push_back((id, outcome.clone()));

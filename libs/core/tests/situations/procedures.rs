@@ -270,6 +270,23 @@ fn assert_records_match(state: &ClusterState, context: &str) {
 }
 
 #[test]
+fn manual_failover_succeeds_only_if_its_target_is_promoted() {
+    for level in [agent_core::cluster::PROCEDURE_LEVEL, FEATURE_LEVEL] {
+        for (promoted, expected) in [(N2, Succeeded), (N3, Failed)] {
+            for subject in ["to n2", "to n3", "reworded"] {
+                let mut state = started("manual-failover");
+                state.level = level;
+                assert_eq!(state.failover_order.as_ref().map(|pending| pending.to), Some(N2));
+                state.procedures.records[0].subject = subject.to_owned();
+                grant(&mut state, Cause::ManualFailover, promoted);
+                open_gate(&mut state);
+                assert_eq!(first_state(&state), expected, "level {level}, {subject}");
+            }
+        }
+    }
+}
+
+#[test]
 fn every_kind_supports_or_rejects_pause_and_cancel() {
     for (kind, pauses, cancels) in KINDS {
         let mut state = started(kind);

@@ -6,6 +6,10 @@ use crate::cluster::{ClusterState, RestorePhase, RolloutPhase, SitePhase, Switch
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;
 
+/// Separates the node names in the subject of a rolling restart's record. This is a stored format: released agents keep
+/// the original number of nodes nowhere else.
+const RESTART_SUBJECT_SEPARATOR: &str = ", ";
+
 /// The current status of a procedure.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProcedureStatus {
@@ -142,8 +146,14 @@ impl ClusterState {
         let key = ProcedureKey::new(ProcedureKind::Restart, &restart.request);
         let remaining: Vec<String> = restart.left.iter().map(|node| self.name_of(*node)).collect();
         let record = self.procedures.find(&key);
-        let subject = record.map_or_else(|| remaining.join(", "), |record| record.subject.clone());
-        let total = subject.split(", ").count().max(remaining.len());
+        let subject = record.map_or_else(
+            || remaining.join(RESTART_SUBJECT_SEPARATOR),
+            |record| record.subject.clone(),
+        );
+        let total = subject
+            .split(RESTART_SUBJECT_SEPARATOR)
+            .count()
+            .max(remaining.len());
         let scheduled = restart.due.is_some() && restart.turn.is_none() && remaining.len() == total;
         let (step, state) = match restart.turn {
             Some(node) => (

@@ -6,6 +6,7 @@ use super::{
     ProcedureStatus,
 };
 use crate::cluster::{Cause, ClusterState, Command, JobOutcome, RolloutPhase};
+use crate::ids::NodeId;
 use crate::time::WallTime;
 use std::borrow::Cow;
 
@@ -67,8 +68,13 @@ impl ClusterState {
             .collect()
     }
 
-    /// Updates the records. Call this after `command` has changed the state.
-    pub(in crate::cluster) fn track_procedures(&mut self, command: &Command) {
+    /// Updates the records. Call this after `command` has changed the state. `failover_target` is the target of the
+    /// manual failover that was pending before the command.
+    pub(in crate::cluster) fn track_procedures(
+        &mut self,
+        command: &Command,
+        failover_target: Option<NodeId>,
+    ) {
         let Some(at) = command.time().filter(|_| self.level >= PROCEDURE_LEVEL) else {
             return;
         };
@@ -88,7 +94,7 @@ impl ClusterState {
             if record.outcome.is_some() || active.iter().any(|status| status.key == record.key) {
                 continue;
             }
-            let Some(ending) = self.ending(record, command, &event) else {
+            let Some(ending) = self.ending(record, command, failover_target, &event) else {
                 continue;
             };
             let record = &mut self.procedures.records[index];
@@ -153,7 +159,13 @@ impl ClusterState {
     }
 
     /// Determines how a procedure ended. Returns `None` while it waits for its promotion.
-    fn ending(&self, record: &ProcedureRecord, command: &Command, event: &str) -> Option<Ending> {
+    fn ending(
+        &self,
+        record: &ProcedureRecord,
+        command: &Command,
+        failover_target: Option<NodeId>,
+        event: &str,
+    ) -> Option<Ending> {
         let granted = match command {
             Command::ChangeEpoch(change) => Some(change),
             _ => None,
@@ -191,9 +203,7 @@ impl ClusterState {
                 None => ended(unsuccessful, event),
             },
             ProcedureKind::ManualFailover => match granted {
-                Some(change) if record.subject == format!("to {}", self.name_of(change.to)) => {
-                    Ending::Promotion
-                }
+                Some(change) if failover_target == Some(change.to) => Ending::Promotion,
                 _ => ended(unsuccessful, event),
             },
             ProcedureKind::Restart => match self
