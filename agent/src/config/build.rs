@@ -473,7 +473,7 @@ fn bootstrap(reader: &mut Reader) -> Settings {
         // Validate each value against the defaults, so that every invalid value is reported and not just the first.
         let mut isolated = Settings::default();
         match isolated.assign(setting.name, &text).map(|()| isolated.validate()) {
-            Err(AssignError::BadValue { reason, .. }) => reader.add_problem(&key, reason),
+            Err(AssignError::BadValue { reason, .. }) => reader.add_problem(&key, reason.to_string()),
             Err(_) => reader.reject_value(&key),
             Ok(Err(SettingsError::OutOfRange {
                 key: range_key,

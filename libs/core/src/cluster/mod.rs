@@ -80,7 +80,7 @@ pub use scheduled_switchover::PlannedSwitchover;
 pub use server_settings::{ServerSettings, SettingChange};
 pub use settings::{BackupSourceRule, Settings, SettingsError, SyncMode, SyncSite};
 pub use settings_history::SettingsVersion;
-pub use settings_keys::{AssignError, SETTING_KEYS, SettingKey, sync_mode_name};
+pub use settings_keys::{AssignError, BadValueReason, SETTING_KEYS, SettingKey, sync_mode_name};
 pub use site::{SiteCommand, SitePhase, SourceSite, StandbyClusterState};
 pub use state::{
     ClusterState, EpochRecord, Event, ManualFailoverRequest, Member, MemberKind, Pause, Promotion, Secrets,

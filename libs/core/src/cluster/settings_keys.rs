@@ -4,9 +4,9 @@
 use super::{
     AUTO, BackupSourceRule, ServerSettings, Settings, SettingsError, StonithMode, SyncMode, SyncSite,
 };
-use crate::schedule::Schedule;
+use crate::schedule::{Schedule, ScheduleError};
 use crate::timing::TimingProfile;
-use crate::units::Unit;
+use crate::units::{Unit, ValueError};
 use std::collections::BTreeMap;
 
 /// The definition of one cluster setting.
@@ -33,11 +33,25 @@ pub enum AssignError {
     BadValue {
         key: String,
         value: String,
-        reason: String,
+        reason: BadValueReason,
     },
     /// The value is well formed but out of range.
     #[error(transparent)]
     Invalid(#[from] SettingsError),
+}
+
+/// The reason why a setting's value is malformed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BadValueReason {
+    /// The value is not a schedule.
+    #[error(transparent)]
+    Schedule(#[from] ScheduleError),
+    /// The value is not a duration, size or rate.
+    #[error(transparent)]
+    Quantity(#[from] ValueError),
+    /// The value is not among those that `allowed` describes.
+    #[error("must be {allowed}")]
+    NotAllowed { allowed: &'static str },
 }
 
 macro_rules! number {
@@ -422,18 +436,16 @@ fn set_schedule(schedule: &mut String, normalized: &str) -> bool {
 }
 
 /// Converts user input to the stored form. The last word of a setting's name determines its type and unit.
-fn normalize(key: &str, text: &str) -> Result<String, String> {
+fn normalize(key: &str, text: &str) -> Result<String, BadValueReason> {
     let unit = match key.rsplit('_').next() {
-        Some("schedule") => return Schedule::normalize(text).map_err(|error| error.to_string()),
+        Some("schedule") => return Ok(Schedule::normalize(text)?),
         Some("ms") => Unit::Milliseconds,
         Some("minutes") => Unit::Minutes,
         Some("bytes") => Unit::Bytes,
         Some("mb") => Unit::MegabytesPerSecond,
         _ => return Ok(text.to_owned()),
     };
-    unit.parse(text)
-        .map(|number| number.to_string())
-        .map_err(|error| error.to_string())
+    Ok(unit.parse(text)?.to_string())
 }
 
 /// Returns the name of a mode in settings and on the command line.
@@ -476,7 +488,9 @@ impl Settings {
         if (setting.set)(self, &normalize(key, text).map_err(invalid)?) {
             Ok(())
         } else {
-            Err(invalid(format!("must be {}", setting.allowed)))
+            Err(invalid(BadValueReason::NotAllowed {
+                allowed: setting.allowed,
+            }))
         }
     }
 

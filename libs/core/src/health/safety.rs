@@ -71,11 +71,14 @@ pub fn assess<'a>(state: &'a ClusterState, recent: impl Fn(NodeId) -> Option<&'a
     }
     let available = cluster.is_available();
     let losses = groups.into_iter().filter(|_| available).map(|(lost, nodes)| {
-        let result = cluster.after_losing(&nodes);
+        let (survived, consequence) = match cluster.after_losing(&nodes) {
+            Consequence::Survives(text) => (true, text),
+            Consequence::Outage(text) => (false, text),
+        };
         Loss {
             lost,
-            survived: result.is_ok(),
-            consequence: result.unwrap_or_else(|why| why),
+            survived,
+            consequence,
         }
     });
     let losses: Vec<Loss> = losses.collect();
@@ -107,6 +110,12 @@ pub fn assess<'a>(state: &'a ClusterState, recent: impl Fn(NodeId) -> Option<&'a
     }
 }
 
+/// The predicted effect of losing some nodes, with its description for users.
+enum Consequence {
+    Survives(&'static str),
+    Outage(&'static str),
+}
+
 impl Cluster<'_> {
     fn holder(&self) -> Option<&NodeReport> {
         self.reports.get(&self.state.holder?).copied()
@@ -129,14 +138,14 @@ impl Cluster<'_> {
         matches!(server, Some(Server::Standby(it)) if it.receiver.as_ref().is_some_and(|it| it.streaming))
     }
 
-    /// Predicts the consequence of losing the nodes in `lost`: `Ok` if the cluster survives it, `Err` if not.
-    fn after_losing(&self, lost: &BTreeSet<NodeId>) -> Result<&'static str, &'static str> {
+    /// Predicts the consequence of losing the nodes in `lost`.
+    fn after_losing(&self, lost: &BTreeSet<NodeId>) -> Consequence {
         let state = self.state;
         let remains = |node: &NodeId| self.reports.contains_key(node) && !lost.contains(node);
         let has_majority =
             |voters: &BTreeSet<NodeId>| 2 * voters.iter().filter(|node| remains(node)).count() > voters.len();
         if !state.voters.sets.iter().all(has_majority) {
-            return Err("no majority remains");
+            return Consequence::Outage("no majority remains");
         }
         let standbys = state
             .members
@@ -145,9 +154,9 @@ impl Cluster<'_> {
         let standbys: Vec<NodeId> = standbys.copied().collect();
         let Some(holder) = state.holder.filter(|_| !state.is_standby_cluster()) else {
             return if standbys.is_empty() {
-                Err("no standby remains")
+                Consequence::Outage("no standby remains")
             } else {
-                Ok("replication continues")
+                Consequence::Survives("replication continues")
             };
         };
         let fails_over = lost.contains(&holder);
@@ -159,10 +168,10 @@ impl Cluster<'_> {
                     && !state.fenced.contains_key(node)
             };
             if state.pause.is_some() {
-                return Err("automatic failover is paused");
+                return Consequence::Outage("automatic failover is paused");
             }
             if !standbys.iter().any(is_eligible) {
-                return Err("no standby can be promoted");
+                return Consequence::Outage("no standby can be promoted");
             }
             let is_proven = match rule {
                 Some(rule) => {
@@ -176,7 +185,7 @@ impl Cluster<'_> {
                 None => state.settings.sync_mode == SyncMode::Async,
             };
             if !is_proven {
-                return Err("no remaining standby is known to have every commit");
+                return Consequence::Outage("no remaining standby is known to have every commit");
             }
         }
         let confirming = standbys
@@ -188,14 +197,20 @@ impl Cluster<'_> {
             .count();
         let is_short = confirming < state.required_standbys() as usize + usize::from(fails_over);
         match (state.settings.sync_mode, fails_over, is_short) {
-            (SyncMode::Async, true, _) => Ok("automatic failover, which can lose recent commits"),
-            (SyncMode::Strict, _, true) => Err("too few synchronous standbys remain for strict mode"),
-            (SyncMode::Quorum, true, true) => {
-                Ok("automatic failover without data loss, then fewer copies of each commit")
+            (SyncMode::Async, true, _) => {
+                Consequence::Survives("automatic failover, which can lose recent commits")
             }
-            (SyncMode::Quorum, false, true) => Ok("writes continue, with fewer copies of each commit"),
-            (_, true, _) => Ok("automatic failover without data loss"),
-            (_, false, _) => Ok("writes continue"),
+            (SyncMode::Strict, _, true) => {
+                Consequence::Outage("too few synchronous standbys remain for strict mode")
+            }
+            (SyncMode::Quorum, true, true) => Consequence::Survives(
+                "automatic failover without data loss, then fewer copies of each commit",
+            ),
+            (SyncMode::Quorum, false, true) => {
+                Consequence::Survives("writes continue, with fewer copies of each commit")
+            }
+            (_, true, _) => Consequence::Survives("automatic failover without data loss"),
+            (_, false, _) => Consequence::Survives("writes continue"),
         }
     }
 

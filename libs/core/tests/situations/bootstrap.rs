@@ -5,6 +5,7 @@ use agent_core::cluster::{Command, SyncMode};
 use agent_core::decide::cluster::{ClusterAction, decide};
 use agent_core::ids::NodeId;
 use agent_core::pg::{ControlState, Lsn, TimelineHistory, TimelineId, TimelineSwitch, WalEnd, WalScan};
+use agent_core::reason::Reason;
 use agent_core::view::{PgObservation, Server};
 
 /// Returns a stopped server. `path` lists where its WAL left each timeline, and the last entry is its end of WAL.
@@ -37,15 +38,15 @@ fn empty() -> PgObservation {
     observed(Server::NoData, ControlState::ShutDown, 1)
 }
 
-/// The chosen node, or the ID of the reason that blocks the choice.
-fn choice(directories: [PgObservation; 3]) -> Result<NodeId, String> {
+/// The chosen node, or the reason that blocks the choice.
+fn choice(directories: [PgObservation; 3]) -> Result<NodeId, Reason> {
     let state = bootstrapped(SyncMode::Quorum);
     let reports = [N1, N2, N3].into_iter().zip(directories);
     let reports = reports.map(|(node, pg)| report(node, pg)).collect();
     let decision = decide(&coordinator_view(N1, &state, reports));
     match decision.actions[..] {
         [ClusterAction::Propose(Command::ChooseCreator { node, .. })] => Ok(node),
-        [] => Err(decision.reasons[0].id.to_string()),
+        [] => Err(decision.reasons[0].clone()),
         _ => panic!("{decision:?}"),
     }
 }
@@ -85,9 +86,9 @@ fn directories_that_may_have_diverged_are_refused() {
         (primary(at(2, 400), 300, 0, &[]), primary(at(2, 400), 300, 0, &[])),
     ];
     for (one, other) in cases {
-        let refused = Err("one-timeline-history".to_owned());
-        assert_eq!(choice([one.clone(), other.clone(), empty()]), refused);
-        assert_eq!(choice([empty(), other, one]), refused);
+        for directories in [[one.clone(), other.clone(), empty()], [empty(), other, one]] {
+            assert_eq!(choice(directories).unwrap_err().id, "one-timeline-history");
+        }
     }
 }
 
@@ -107,8 +108,8 @@ fn nothing_is_chosen_until_every_directory_has_been_read() {
         (unreadable.clone(), "data-nodes-reported"),
     ] {
         assert_eq!(
-            choice([writer(&[(1, 300)]), unknown, empty()]),
-            Err(id.to_owned())
+            choice([writer(&[(1, 300)]), unknown, empty()]).unwrap_err().id,
+            id
         );
     }
     assert!(

@@ -1,8 +1,8 @@
 //! Fixtures: a cluster of three data nodes, and observations of it. `docs/glossary.md` defines the protocol terms.
 
 use agent_core::cluster::{
-    Cause, ClusterState, Command, EpochChange, Member, MemberKind, Release, Secrets, Settings, SyncMode,
-    SyncRule,
+    Cause, ClusterState, Command, EpochChange, Member, MemberKind, Rejected, Release, Secrets, Settings,
+    SyncMode, SyncRule,
 };
 use agent_core::decide::cluster::{CoordinatorMemory, CoordinatorView, ReleaseRound};
 use agent_core::decide::node::{Conf, LeaseView, NodeMemory, NodeView};
@@ -50,6 +50,15 @@ pub fn member(name: &str, kind: MemberKind) -> Member {
 
 pub fn request(id: &str) -> RequestId {
     RequestId(id.to_owned())
+}
+
+/// Returns the ID of the conflict for which a request was rejected.
+#[track_caller]
+pub fn conflict_id<T: std::fmt::Debug>(outcome: Result<T, Rejected>) -> String {
+    match outcome {
+        Err(Rejected::Conflict { id, .. }) => id,
+        other => panic!("expected a conflict, got {other:?}"),
+    }
 }
 
 /// Returns a bootstrapped cluster with three voters and no epoch.

@@ -6,7 +6,7 @@
 
 use crate::fixtures::*;
 use agent_core::cluster::{
-    ClusterState, Command, SyncMode, TransferMode, UPGRADE_LEVEL, UpgradeCommand, UpgradePhase,
+    ClusterState, Command, Rejected, SyncMode, TransferMode, UPGRADE_LEVEL, UpgradeCommand, UpgradePhase,
     UpgradeRequest, promotion_gate,
 };
 use agent_core::decide::cluster::{ClusterAction, decide as decide_for_all};
@@ -19,17 +19,17 @@ use std::time::Duration;
 
 const AT: WallTime = WallTime(0);
 
-fn apply_upgrade(state: &mut ClusterState, upgrade_command: UpgradeCommand) -> Result<(), String> {
+fn apply_upgrade(state: &mut ClusterState, upgrade_command: UpgradeCommand) -> Result<(), Rejected> {
     let command = Command::Upgrade {
         request: Some(request("u")).filter(|_| matches!(upgrade_command, UpgradeCommand::Begin { .. })),
         act: Box::new(upgrade_command),
         at: AT,
     };
-    state.apply(&command).map(drop).map_err(|error| error.to_string())
+    state.apply(&command).map(drop)
 }
 
 /// Moves the upgrade to `phase`.
-fn reach(state: &mut ClusterState, phase: UpgradePhase) -> Result<(), String> {
+fn reach(state: &mut ClusterState, phase: UpgradePhase) -> Result<(), Rejected> {
     let upgrade_command = UpgradeCommand::Reach {
         id: request("u"),
         epoch: state.epoch,
@@ -39,12 +39,12 @@ fn reach(state: &mut ClusterState, phase: UpgradePhase) -> Result<(), String> {
     apply_upgrade(state, upgrade_command)
 }
 
-fn request_action(state: &mut ClusterState, action: UpgradeRequest) -> Result<(), String> {
+fn request_action(state: &mut ClusterState, action: UpgradeRequest) -> Result<(), Rejected> {
     apply_upgrade(state, UpgradeCommand::Order { order: action })
 }
 
 /// Reports that the voters `nodes` no longer support the old primary's lease.
-fn report_stopped(state: &mut ClusterState, nodes: &[NodeId]) -> Result<(), String> {
+fn report_stopped(state: &mut ClusterState, nodes: &[NodeId]) -> Result<(), Rejected> {
     let released = crate::fixtures::nodes(nodes);
     let id = request("u");
     apply_upgrade(state, UpgradeCommand::Stopped { id, released })

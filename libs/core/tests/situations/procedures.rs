@@ -4,8 +4,8 @@
 mod reinit;
 
 use crate::fixtures::{
-    N1, N2, N3, at, coordinator_view, healthy_holder, nodes, pledged_at, primary, request, rule, serving,
-    standby,
+    N1, N2, N3, at, conflict_id, coordinator_view, healthy_holder, nodes, pledged_at, primary, request, rule,
+    serving, standby,
 };
 use crate::restore::{reached, target_lsn};
 use agent_core::cluster::ProcedureControl::{Cancel, Pause, Resume};
@@ -184,12 +184,9 @@ fn apply_procedure(state: &mut ClusterState, command: ProcedureCommand) -> Resul
     })
 }
 
-/// Pauses, resumes or cancels the first procedure. An error is the ID of the conflict.
-pub fn control(state: &mut ClusterState, control: ProcedureControl) -> Result<Applied, String> {
-    apply_procedure(state, ProcedureCommand::Control { id: 1, control }).map_err(|rejected| match rejected {
-        Rejected::Conflict { id, .. } => id,
-        Rejected::Gate { .. } => panic!("{rejected}"),
-    })
+/// Pauses, resumes or cancels the first procedure.
+pub fn control(state: &mut ClusterState, control: ProcedureControl) -> Result<Applied, Rejected> {
+    apply_procedure(state, ProcedureCommand::Control { id: 1, control })
 }
 
 pub fn first_state(state: &ClusterState) -> ProcedureState {
@@ -302,11 +299,7 @@ fn every_kind_supports_or_rejects_pause_and_cancel() {
             assert_eq!(proposal(&healthy(&state)), None, "{kind}");
             assert_eq!(control(&mut state, Resume), Ok(Applied::Done), "{kind}");
         } else {
-            assert_eq!(
-                control(&mut state, Pause),
-                Err("cannot-pause".to_owned()),
-                "{kind}"
-            );
+            assert_eq!(conflict_id(control(&mut state, Pause)), "cannot-pause", "{kind}");
         }
         assert_eq!(first_state(&state), initial, "{kind}");
         assert_eq!(control(&mut state, Resume), Ok(Applied::Unchanged), "{kind}");
@@ -320,8 +313,8 @@ fn every_kind_supports_or_rejects_pause_and_cancel() {
         if cancels && !["rollout", "upgrade"].contains(&kind) {
             assert_eq!(first_state(&state), Canceled, "{kind}");
             assert_eq!(
-                control(&mut state, Cancel),
-                Err("procedure-ended".to_owned()),
+                conflict_id(control(&mut state, Cancel)),
+                "procedure-ended",
                 "{kind}"
             );
             assert_eq!(proposal(&healthy(&state)), None, "{kind}");
@@ -368,10 +361,7 @@ fn older_procedure_gets_record_when_level_rises() {
             "{kind}"
         );
         assert_eq!(state.procedure_records().len(), 1, "{kind}");
-        assert_eq!(
-            control(&mut state, Cancel),
-            Err("not-understood-by-all".to_owned())
-        );
+        assert_eq!(conflict_id(control(&mut state, Cancel)), "not-understood-by-all");
         state
             .apply(&Command::RaiseLevel {
                 level: FEATURE_LEVEL,
@@ -398,7 +388,7 @@ fn role_change_succeeds_once_target_accepts_writes() {
         let mut state = started(kind);
         grant(&mut state, cause, N2);
         assert_eq!(first_state(&state), Running);
-        assert_eq!(control(&mut state, Cancel), Err("cannot-cancel".to_owned()));
+        assert_eq!(conflict_id(control(&mut state, Cancel)), "cannot-cancel");
         let mut replaced = state.clone();
         grant(&mut replaced, Cause::Failover, N3);
         assert_eq!(first_state(&replaced), Failed);
@@ -428,11 +418,11 @@ fn cluster_pause_blocks_failover_cancel_and_reinit_resume() {
     };
     let mut state = started("manual-failover");
     state.apply(&pause).unwrap();
-    assert_eq!(control(&mut state, Cancel), Err("cannot-cancel".to_owned()));
+    assert_eq!(conflict_id(control(&mut state, Cancel)), "cannot-cancel");
     let mut state = started("reinit");
     control(&mut state, Pause).unwrap();
     state.apply(&pause).unwrap();
-    assert_eq!(control(&mut state, Resume), Err("paused".to_owned()));
+    assert_eq!(conflict_id(control(&mut state, Resume)), "paused");
 }
 
 #[test]

@@ -5,20 +5,15 @@ use agent_core::cluster::{ClusterState, Rejected, RemovalStep, SyncMode};
 use agent_core::decide::node::{NodeAction, decide};
 use agent_core::ids::NodeId;
 
-/// Returns the next step in removing `node` if the agents in `responding` are reachable, or the ID of the conflict.
-fn step(state: &ClusterState, node: NodeId, responding: &[NodeId]) -> Result<RemovalStep, String> {
-    state
-        .next_removal_step(node, &nodes(responding))
-        .map_err(|rejected| match rejected {
-            Rejected::Conflict { id, .. } => id,
-            other => panic!("{other}"),
-        })
+/// Returns the next step in removing `node` if the agents in `responding` are reachable.
+fn step(state: &ClusterState, node: NodeId, responding: &[NodeId]) -> Result<RemovalStep, Rejected> {
+    state.next_removal_step(node, &nodes(responding))
 }
 
 #[test]
 fn a_running_node_is_deleted_only_after_the_lease_has_dropped_its_vote() {
     let mut state = serving(SyncMode::Quorum);
-    assert_eq!(step(&state, N3, &[N1, N3]), Err("majority-needed".to_owned()));
+    assert_eq!(conflict_id(step(&state, N3, &[N1, N3])), "majority-needed");
     assert_eq!(step(&state, N3, &[N1, N2]), Ok(RemovalStep::RevokeVote));
     state.apply_voters(9, &[nodes(&[N1, N2])]);
     assert_eq!(step(&state, N3, &[N1, N2, N3]), Ok(RemovalStep::AwaitLease));
@@ -33,8 +28,8 @@ fn the_bootstrap_node_cannot_be_removed() {
     let mut state = bootstrapped(SyncMode::Quorum);
     state.creator = Some(N2);
     assert_eq!(
-        step(&state, N2, &[N1, N2, N3]),
-        Err("bootstrap-in-progress".to_owned())
+        conflict_id(step(&state, N2, &[N1, N2, N3])),
+        "bootstrap-in-progress"
     );
 }
 

@@ -4,7 +4,7 @@
 //! `at(timeline, lsn)` is a WAL position.
 
 use crate::fixtures::*;
-use agent_core::cluster::{ClusterState, Command, SiteCommand, SourceSite, SyncMode};
+use agent_core::cluster::{ClusterState, Command, Rejected, SiteCommand, SourceSite, SyncMode};
 use agent_core::decide::cluster::{ClusterAction, decide as decide_for_all};
 use agent_core::decide::node::{NodeAction, decide};
 use agent_core::ids::{Epoch, NodeId};
@@ -24,13 +24,13 @@ fn source_site() -> SourceSite {
     }
 }
 
-fn apply_site(state: &mut ClusterState, site_command: SiteCommand) -> Result<(), String> {
+fn apply_site(state: &mut ClusterState, site_command: SiteCommand) -> Result<(), Rejected> {
     let command = Command::Site {
         request: None,
         act: site_command,
         at: WallTime(0),
     };
-    state.apply(&command).map(drop).map_err(|error| error.to_string())
+    state.apply(&command).map(drop)
 }
 
 fn follow() -> SiteCommand {

@@ -205,13 +205,58 @@ fn job_id(kind: JobKind, due: WallTime, attempt: u32) -> String {
     format!("{}-{:013}-{attempt}", kind.name(), due.0)
 }
 
+/// The reason why no node can run a job.
+#[derive(Debug, thiserror::Error)]
+enum NoJobNode {
+    #[error("there is no standby")]
+    NoStandby,
+    #[error("no node with a repository is reporting")]
+    NoRepository,
+    /// The name of each data node, with the reason why it is ineligible.
+    #[error("{}", describe_ineligible(.0))]
+    Ineligible(Vec<(String, Ineligibility)>),
+}
+
+/// The reason why a node cannot run a job as a standby. The message follows the node's name.
+#[derive(Debug, thiserror::Error)]
+enum Ineligibility {
+    #[error("is the primary")]
+    Primary,
+    #[error("is in maintenance")]
+    InMaintenance,
+    #[error("is fenced")]
+    Fenced,
+    #[error("is not reporting")]
+    NotReporting,
+    #[error("lacks a repository's encryption key")]
+    NoEncryptionKey,
+    #[error("has no repository")]
+    NoRepository,
+    #[error("has an unhealthy server or disk")]
+    Unhealthy,
+    #[error("is not running as a standby")]
+    NotStandby,
+    #[error("is not streaming")]
+    NotStreaming,
+    #[error("is {} behind (limit: {})", Size(*.lag), Size(*.limit))]
+    Lagging { lag: u64, limit: u64 },
+}
+
+fn describe_ineligible(nodes: &[(String, Ineligibility)]) -> String {
+    let reasons: Vec<String> = nodes
+        .iter()
+        .map(|(name, why)| format!("node \"{name}\" {why}"))
+        .collect();
+    reasons.join("; ")
+}
+
 /// Chooses the node for a job: preferably the standby that affects commits least and has the lowest lag.
 fn choose_node<'a>(
     view: &'a CoordinatorView<'_>,
     kind: JobKind,
     due: WallTime,
     late_ms: u64,
-) -> Result<&'a NodeReport, String> {
+) -> Result<&'a NodeReport, NoJobNode> {
     if kind.needs_no_server() {
         return choose_repository_node(view, kind, due);
     }
@@ -235,7 +280,7 @@ fn choose_node<'a>(
     let mut eligible = Vec::new();
     for (id, member) in view.state.data_members() {
         match ineligibility_reason(view, id, end) {
-            Some(why) => rejections.push(format!("node \"{}\" {why}", member.name)),
+            Some(why) => rejections.push((member.name.clone(), why)),
             None => eligible.extend(view.fresh_report(id)),
         }
     }
@@ -273,12 +318,10 @@ fn choose_node<'a>(
         .filter(|_| primary_allowed && kind != JobKind::Drill)
         .and_then(|holder| view.fresh_report(holder))
         .filter(|report| has_repository(report) && is_healthy(report, settings));
-    primary.ok_or_else(|| {
-        if rejections.is_empty() {
-            "there is no standby".to_owned()
-        } else {
-            rejections.join("; ")
-        }
+    primary.ok_or(if rejections.is_empty() {
+        NoJobNode::NoStandby
+    } else {
+        NoJobNode::Ineligible(rejections)
     })
 }
 
@@ -287,7 +330,7 @@ fn choose_repository_node<'a>(
     view: &'a CoordinatorView<'_>,
     kind: JobKind,
     due: WallTime,
-) -> Result<&'a NodeReport, String> {
+) -> Result<&'a NodeReport, NoJobNode> {
     let state = &view.state;
     let tried = |name: &str| {
         state
@@ -311,48 +354,47 @@ fn choose_repository_node<'a>(
             report.node,
         )
     });
-    best.map(|(report, _)| report)
-        .ok_or_else(|| "no node with a repository is reporting".to_owned())
+    best.map(|(report, _)| report).ok_or(NoJobNode::NoRepository)
 }
 
 /// Returns why a node cannot run a job as a standby, or `None` if it can.
-fn ineligibility_reason(view: &CoordinatorView<'_>, node: NodeId, end: Option<Lsn>) -> Option<String> {
+fn ineligibility_reason(view: &CoordinatorView<'_>, node: NodeId, end: Option<Lsn>) -> Option<Ineligibility> {
     let state = &view.state;
     if state.holder == Some(node) {
-        return Some("is the primary".to_owned());
+        return Some(Ineligibility::Primary);
     }
     if state.maintenance.contains(&node) {
-        return Some("is in maintenance".to_owned());
+        return Some(Ineligibility::InMaintenance);
     }
     if state.fenced.contains_key(&node) {
-        return Some("is fenced".to_owned());
+        return Some(Ineligibility::Fenced);
     }
     let Some(report) = view.fresh_report(node) else {
-        return Some("is not reporting".to_owned());
+        return Some(Ineligibility::NotReporting);
     };
     if report.archive.as_ref().is_some_and(|archive| archive.lacks_key) {
-        return Some("lacks a repository's encryption key".to_owned());
+        return Some(Ineligibility::NoEncryptionKey);
     }
     if !has_repository(report) {
-        return Some("has no repository".to_owned());
+        return Some(Ineligibility::NoRepository);
     }
     if !is_healthy(report, &state.settings) {
-        return Some("has an unhealthy server or disk".to_owned());
+        return Some(Ineligibility::Unhealthy);
     }
     let standby = match report.pg.as_ref().map(|pg| &pg.server) {
         Some(Server::Standby(standby)) => standby,
-        _ => return Some("is not running as a standby".to_owned()),
+        _ => return Some(Ineligibility::NotStandby),
     };
     if !standby
         .receiver
         .as_ref()
         .is_some_and(|receiver| receiver.streaming)
     {
-        return Some("is not streaming".to_owned());
+        return Some(Ineligibility::NotStreaming);
     }
     let lag = end.map_or(0, |end| end.bytes_since(standby.replay));
     let limit = state.settings.backup_lag_bytes;
-    (lag > limit).then(|| format!("is {} behind (limit: {})", Size(lag), Size(limit)))
+    (lag > limit).then_some(Ineligibility::Lagging { lag, limit })
 }
 
 fn has_repository(report: &NodeReport) -> bool {

@@ -26,6 +26,32 @@ pub enum CopySource {
     Standby,
 }
 
+/// The reason why no backup is restored.
+#[derive(Debug, thiserror::Error)]
+enum NoBackup {
+    #[error("the last restore from a backup failed")]
+    LastRestoreFailed,
+    #[error("no backup is available")]
+    NotFound,
+    #[error("no backup can be chosen without the primary's WAL position")]
+    PrimaryPositionUnknown,
+    #[error("backup \"{id}\" is not in the primary's timeline history")]
+    NotInHistory { id: String },
+    #[error("backup \"{id}\" needs {} of WAL replay, more than the size of a copy", Size(*.replay_bytes))]
+    TooMuchReplay { id: String, replay_bytes: u64 },
+}
+
+/// The reason why no standby is copied.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+enum NoStandby {
+    #[error("the last copy from a standby failed")]
+    LastCopyFailed,
+    #[error("no eligible standby is streaming")]
+    NoneStreaming,
+    #[error("the address of the standby is unknown")]
+    AddressUnknown,
+}
+
 /// Decides for a node that has no data directory.
 pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
     if let Err(at) = view.may_copy() {
@@ -59,16 +85,10 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
                         ID,
                         format!("copying the data directory from standby \"{name}\": {backup}"),
                     )),
-                None => from_primary(
-                    view,
-                    holder,
-                    primary,
-                    &backup,
-                    "the address of the standby is unknown",
-                ),
+                None => from_primary(view, holder, primary, &backup, NoStandby::AddressUnknown),
             }
         }
-        Err(why) => from_primary(view, holder, primary, &backup, &why),
+        Err(why) => from_primary(view, holder, primary, &backup, why),
     }
 }
 
@@ -76,8 +96,8 @@ fn from_primary(
     view: &NodeView<'_>,
     holder: NodeId,
     from: crate::view::Upstream,
-    backup: &str,
-    standby: &str,
+    backup: &NoBackup,
+    standby: NoStandby,
 ) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
     Decision::execute("copy-from-primary", NodeAction::Copy { from, epoch }).with_reason(Reason::blocked(
@@ -93,14 +113,14 @@ fn from_primary(
 
 /// Returns the backup to restore; `Ok(None)` until the repositories have been searched. The error explains why none is
 /// usable.
-fn from_repository<'a>(view: &'a NodeView<'_>) -> Result<Option<&'a RestorableBackup>, String> {
+fn from_repository<'a>(view: &'a NodeView<'_>) -> Result<Option<&'a RestorableBackup>, NoBackup> {
     if view.memory.failed_rungs.contains(&CopySource::Repository) {
-        return Err("the last restore from a backup failed".to_owned());
+        return Err(NoBackup::LastRestoreFailed);
     }
     let Some(search_result) = &view.backup else {
         return Ok(None);
     };
-    let backup = search_result.as_ref().ok_or("no backup is available")?;
+    let backup = search_result.as_ref().ok_or(NoBackup::NotFound)?;
     let primary = view
         .holder
         .as_ref()
@@ -109,33 +129,31 @@ fn from_repository<'a>(view: &'a NodeView<'_>) -> Result<Option<&'a RestorableBa
             Server::Primary(primary) => Some(primary),
             _ => None,
         })
-        .ok_or("no backup can be chosen without the primary's WAL position")?;
+        .ok_or(NoBackup::PrimaryPositionUnknown)?;
     let in_history = backup.timeline == primary.position.timeline
         || primary
             .history
             .end_of(backup.timeline)
             .is_some_and(|end| backup.stop <= end);
     if !in_history {
-        return Err(format!(
-            "backup \"{}\" is not in the primary's timeline history",
-            backup.id
-        ));
+        return Err(NoBackup::NotInHistory {
+            id: backup.id.clone(),
+        });
     }
     let replay = primary.position.lsn.bytes_since(backup.start);
     if replay > backup.bytes.max(MIN_REPLAY_BUDGET) {
-        return Err(format!(
-            "backup \"{}\" needs {} of WAL replay, more than the size of a copy",
-            backup.id,
-            Size(replay)
-        ));
+        return Err(NoBackup::TooMuchReplay {
+            id: backup.id.clone(),
+            replay_bytes: replay,
+        });
     }
     Ok(Some(backup))
 }
 
 /// Returns the most advanced standby that streams in this epoch.
-fn from_standby(view: &NodeView<'_>, holder: NodeId) -> Result<NodeId, String> {
+fn from_standby(view: &NodeView<'_>, holder: NodeId) -> Result<NodeId, NoStandby> {
     if view.memory.failed_rungs.contains(&CopySource::Standby) {
-        return Err("the last copy from a standby failed".to_owned());
+        return Err(NoStandby::LastCopyFailed);
     }
     let state = &view.state;
     let eligible = view.peers.iter().filter_map(|report| {
@@ -149,7 +167,7 @@ fn from_standby(view: &NodeView<'_>, holder: NodeId) -> Result<NodeId, String> {
     eligible
         .max_by_key(|(position, node)| (*position, std::cmp::Reverse(*node)))
         .map(|(_, node)| node)
-        .ok_or_else(|| "no eligible standby is streaming".to_owned())
+        .ok_or(NoStandby::NoneStreaming)
 }
 
 /// Returns a standby's end of WAL if it is healthy and streams in the current epoch.

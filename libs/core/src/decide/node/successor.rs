@@ -10,11 +10,28 @@ use crate::shared::Shared;
 use crate::units::Size;
 use crate::view::{NodeReport, Server};
 
+/// The reason why no node could take over.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NoSuccessor {
+    #[error("no other node has a running server")]
+    NoRunningServer,
+    #[error("every other node is excluded from failover, low on disk space or unhealthy")]
+    NoneEligible,
+    #[error("the other nodes may lack acknowledged commits")]
+    CommitsMayBeMissing,
+    #[error("the most advanced standby, \"{name}\", is {} behind", describe_lag(*.bytes))]
+    Lagging { name: String, bytes: Option<u64> },
+}
+
+fn describe_lag(bytes: Option<u64>) -> String {
+    bytes.map_or_else(|| "an unknown amount".to_owned(), |bytes| Size(bytes).to_string())
+}
+
 /// Returns the node that would probably take over. The coordinator makes the actual decision.
 ///
 /// # Errors
-/// No node could take over. The message gives the reason.
-pub(super) fn successor(view: &NodeView<'_>) -> Result<NodeId, String> {
+/// No node could take over.
+pub(super) fn successor(view: &NodeView<'_>) -> Result<NodeId, NoSuccessor> {
     let standbys: Vec<(&Shared<NodeReport>, Position)> = view
         .peers
         .iter()
@@ -27,7 +44,7 @@ pub(super) fn successor(view: &NodeView<'_>) -> Result<NodeId, String> {
         })
         .collect();
     if standbys.is_empty() {
-        return Err("no other node has a running server".to_owned());
+        return Err(NoSuccessor::NoRunningServer);
     }
     let reserve = view.state.settings.disk_reserve_bytes;
     let is_eligible =
@@ -49,18 +66,16 @@ pub(super) fn successor(view: &NodeView<'_>) -> Result<NodeId, String> {
         .filter(|(report, _)| !(full && is_filling_up(report)))
         .max_by_key(|(report, position)| (*position, std::cmp::Reverse(report.node)));
     let Some((report, position)) = best else {
-        return Err("every other node is excluded from failover, low on disk space or unhealthy".to_owned());
+        return Err(NoSuccessor::NoneEligible);
     };
     if view.state.settings.sync_mode == SyncMode::Async {
         let end = view.pg.position().unwrap_or(*position);
         let behind = view.state.missing_bytes(*position, end);
         if behind.is_none_or(|behind| behind > view.state.settings.max_lag_bytes) {
-            let behind =
-                behind.map_or_else(|| "an unknown amount".to_owned(), |bytes| Size(bytes).to_string());
-            return Err(format!(
-                "the most advanced standby, \"{}\", is {behind} behind",
-                view.state.name_of(report.node)
-            ));
+            return Err(NoSuccessor::Lagging {
+                name: view.state.name_of(report.node),
+                bytes: behind,
+            });
         }
         return Ok(report.node);
     }
@@ -74,6 +89,6 @@ pub(super) fn successor(view: &NodeView<'_>) -> Result<NodeId, String> {
     if covered {
         Ok(report.node)
     } else {
-        Err("the other nodes may lack acknowledged commits".to_owned())
+        Err(NoSuccessor::CommitsMayBeMissing)
     }
 }
