@@ -3,7 +3,7 @@
 //!
 //! The record includes only the credentials that were reported to the cluster.
 
-use super::apply::{Applied, Outcome, conflict};
+use super::outcome::{Applied, Outcome, conflict};
 use super::state::{ClusterState, Secrets};
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};

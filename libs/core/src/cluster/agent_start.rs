@@ -3,7 +3,7 @@
 //! Entries are applied in order. So once the agent has applied this one, its state includes every epoch that was
 //! granted to its node before the start.
 
-use super::apply::Outcome;
+use super::outcome::Outcome;
 use super::{Applied, ClusterState};
 use crate::ids::NodeId;
 

@@ -1,6 +1,6 @@
 //! Whether the cluster's servers accept client connections.
 
-use super::apply::{Outcome, conflict};
+use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState};
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};

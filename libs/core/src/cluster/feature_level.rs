@@ -4,7 +4,7 @@
 //! names a new primary. It carries the result of its safety checks (the *promotion gate*), so that all versions apply
 //! it alike.
 
-use super::apply::{Outcome, conflict};
+use super::outcome::{Outcome, conflict};
 use super::{
     AUTO, Applied, Cause, ClusterState, Command, EpochChange, ProcedureCommand, Rejected, promotion_gate,
 };

@@ -1,7 +1,7 @@
 //! Fences in the replicated state: manual fences of nodes, and proofs that a lease holder's machine was powered off
 //! (STONITH).
 
-use super::apply::{Outcome, conflict};
+use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, Release};
 use crate::ids::{Epoch, NodeId};
 use crate::time::WallTime;

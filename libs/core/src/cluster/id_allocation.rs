@@ -3,7 +3,7 @@
 //!
 //! A command can contain any number, so an overflow must be rejected instead of causing a panic.
 
-use super::apply::conflict;
+use super::outcome::conflict;
 use super::{ClusterState, EpochChange, Rejected};
 use crate::ids::NodeId;
 use crate::pg::TimelineId;

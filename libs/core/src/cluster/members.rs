@@ -1,7 +1,7 @@
 //! Membership changes and node maintenance.
 
-use super::apply::{Outcome, conflict};
 use super::id_allocation::next_node_id;
+use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, Member, SyncRule};
 use crate::ids::NodeId;
 use crate::time::WallTime;

@@ -4,7 +4,7 @@
 //! leaves no database paused, and no agent resumes a database that an operator paused. If the primary changes first,
 //! another agent resumes them and records that, so that no agent later undoes a newer pause.
 
-use super::apply::Outcome;
+use super::outcome::Outcome;
 use super::{Applied, ClusterState, SwitchoverPhase};
 use crate::ids::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};

@@ -8,7 +8,7 @@
 //! still needs it could never renew or release the lease again. These functions guide the Raft leader; `apply` does not
 //! depend on them.
 
-use super::apply::conflict;
+use super::outcome::conflict;
 use super::{ClusterState, Rejected, SyncMode};
 use crate::ids::NodeId;
 use std::collections::BTreeSet;

@@ -1,6 +1,6 @@
 //! Rolling restarts: servers are restarted one at a time at an operator's request.
 
-use super::apply::{Outcome, conflict};
+use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind, ProcedureKind, Switchover, SwitchoverPhase};
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;

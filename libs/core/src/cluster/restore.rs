@@ -3,7 +3,7 @@
 //! A node becomes the primary through a *grant*: a log entry that starts a new *epoch*. While a restore is in progress,
 //! the only grant allowed is the one that completes it ([`super::Cause::Restore`]).
 
-use super::apply::{Outcome, conflict};
+use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, EpochChange, MemberKind};
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::pg::{Position, TimelineId};

@@ -1,6 +1,6 @@
 //! Requests for a switchover or a manual failover.
 
-use super::apply::{Outcome, conflict};
+use super::outcome::{Outcome, conflict};
 use super::{
     Applied, ClusterState, ManualFailoverRequest, MemberKind, ProcedureKind, Switchover, SwitchoverOutcome,
     SwitchoverPhase,

@@ -1,7 +1,7 @@
 //! Applies the commands that change a rollout (a schema change in resumable steps). They come from operators and from
 //! the *executor*, the task of the primary's agent that runs the steps.
 
-use super::apply::{Outcome, conflict};
+use super::outcome::{Outcome, conflict};
 use super::rollout::{MAX_PAST_ROLLOUTS, MESSAGE_MAX};
 use super::{
     Applied, ClusterState, PROCEDURE_LEVEL, ProcedureKind, Rejected, Rollout, RolloutCommand, RolloutPhase,

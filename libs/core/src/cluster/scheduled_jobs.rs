@@ -4,7 +4,7 @@
 //! result, it must *seal* the claim: commit a command that succeeds only if the claim is still its own. A node whose
 //! run was reassigned meanwhile therefore discards its work.
 
-use super::apply::{Outcome, conflict};
+use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind, Settings};
 use crate::ids::NodeId;
 use crate::time::WallTime;

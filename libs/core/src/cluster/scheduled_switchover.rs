@@ -1,6 +1,6 @@
 //! Switchovers (planned changes of primary) that an operator has scheduled for a later time.
 
-use super::apply::{Outcome, conflict};
+use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind};
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;

@@ -6,7 +6,7 @@
 //! and starts an epoch). The first grant after its promotion is treated like a bootstrap with existing data. Earlier
 //! grants prove nothing about the timelines received from the source.
 
-use super::apply::{Outcome, conflict};
+use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind, PROCEDURE_LEVEL, ProcedureKind, Rejected, UPGRADE_LEVEL};
 use crate::ids::{Epoch, NodeId};
 use crate::redact::Secret;

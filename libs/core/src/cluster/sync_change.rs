@@ -4,7 +4,7 @@
 //! `SyncBegin` adds the new rule before the server uses it. `SyncDone` removes the old rules once their commits also
 //! satisfy the new one. In between, a failover must satisfy both. See "Changing the rule" in `docs/safety.md`.
 
-use super::apply::{Outcome, conflict};
+use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, SyncRule, UPGRADE_LEVEL};
 use crate::time::WallTime;
 

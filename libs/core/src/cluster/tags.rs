@@ -3,7 +3,7 @@
 //! Tags select the nodes that may be promoted and that commits wait for. They express preferences only: protection
 //! against split brain and lost commits does not depend on them.
 
-use super::apply::{Outcome, conflict};
+use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind};
 use crate::ids::NodeId;
 use crate::time::WallTime;

@@ -9,7 +9,7 @@
 //!
 //! If `pg_upgrade` converts this cluster's files instead, this cluster is stopped: see [`super::upgrade_in_place`].
 
-use super::apply::{Outcome, conflict};
+use super::outcome::{Outcome, conflict};
 use super::{
     Applied, ClientAdmission, ClusterState, ProcedureKind, TransferMode, UpgradeHealth, UpgradeOptions,
     UpgradeUpdate,

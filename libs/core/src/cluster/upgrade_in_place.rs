@@ -4,7 +4,7 @@
 //! Only this cluster can serve clients until [`UpgradePhase::Switched`] is in the log, and only the new one afterward.
 //! During the conversion, neither accepts writes. All other nodes keep their old data unchanged, for a rollback.
 
-use super::apply::{Outcome, conflict};
+use super::outcome::{Outcome, conflict};
 use super::upgrade::{no_upgrade_error, wrong_phase_error};
 use super::{Applied, ClusterState, NO_BACKUP, Upgrade, UpgradePhase, UpgradeRequest};
 use crate::ids::{NodeId, RequestId};

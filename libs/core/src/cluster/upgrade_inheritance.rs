@@ -4,7 +4,7 @@
 //! previous one, so a change made directly on the new cluster stays until the old cluster changes the same item. A
 //! rollback merges in the other direction.
 
-use super::apply::{Outcome, conflict};
+use super::outcome::{Outcome, conflict};
 use super::{
     Applied, ClusterState, CredentialRegistry, ManualFence, Pause, PlannedSwitchover, UPGRADE_GATE_LEVEL,
     UpgradeHealth,

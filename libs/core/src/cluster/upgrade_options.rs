@@ -1,7 +1,7 @@
 //! The options, replication health and port forwarding of a major upgrade. All need feature level 3 (the protocol
 //! version that every agent supports).
 
-use super::apply::{Outcome, conflict};
+use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, Inheritance, Upgrade, UpgradePhase};
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;

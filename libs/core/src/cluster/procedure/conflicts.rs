@@ -4,7 +4,7 @@
 //! Automatic failover is not a procedure, and nothing here can block it.
 
 use super::{PROCEDURE_LEVEL, ProcedureKind};
-use crate::cluster::apply::conflict;
+use crate::cluster::outcome::conflict;
 use crate::cluster::{ClusterState, Rejected, SitePhase, UpgradePhase};
 
 /// A condition of the cluster that can block a procedure.

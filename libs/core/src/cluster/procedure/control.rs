@@ -5,7 +5,7 @@ use super::tracking::truncate_text;
 use super::{
     ErrorTimes, PROCEDURE_LEVEL, ProcedureKey, ProcedureKind, ProcedureRecord, Reinit, ReinitPhase, StepError,
 };
-use crate::cluster::apply::{Outcome, conflict};
+use crate::cluster::outcome::{Outcome, conflict};
 use crate::cluster::{
     Applied, ClusterState, JobKind, Rejected, RestartCommand, RestoreCommand, RolloutCommand, RolloutPhase,
     SiteCommand, SwitchoverPhase, UpgradeCommand, UpgradeRequest,

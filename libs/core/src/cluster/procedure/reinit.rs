@@ -4,7 +4,7 @@
 //! request is never executed, and a crash neither loses the request nor replaces the new copy as well.
 
 use super::{ProcedureKey, ProcedureKind};
-use crate::cluster::apply::{Outcome, conflict};
+use crate::cluster::outcome::{Outcome, conflict};
 use crate::cluster::{Applied, ClusterState, MemberKind, SitePhase};
 use crate::ids::{DataId, Epoch, NodeId, RequestId};
 use crate::time::WallTime;

@@ -1,7 +1,6 @@
 //! Chooses the source from which a node without data gets its copy. In order of increasing load on the primary: a
 //! backup from a repository with archived WAL, another standby, or the primary.
 
-use super::standby::{holder_serves, wait_for_source};
 use super::{Decision, NodeAction, NodeView, RestorableBackup};
 use crate::ids::NodeId;
 use crate::pg::Lsn;
@@ -192,4 +191,35 @@ pub(super) fn streaming_position(view: &NodeView<'_>, report: &NodeReport) -> Op
         .is_fit_for_primary(view.state.settings.disk_reserve_bytes);
     let on_timeline = standby.position.timeline == view.state.timeline;
     (follows && streaming && is_healthy && on_timeline).then_some(standby.position.lsn)
+}
+
+/// Returns whether the lease holder's server is writable on the epoch's timeline, and so can be copied.
+///
+/// The copy normally waits for the epoch's first commit, unless that commit itself waits for a standby. In `strict`
+/// mode, no standby exists before the first copy.
+pub(super) fn holder_serves(view: &NodeView<'_>) -> bool {
+    let first_commit_needs_standby = view.state.sync_rule().is_some_and(|rule| rule.k > 0);
+    let promoted = view
+        .holder
+        .as_ref()
+        .and_then(|report| report.pg.as_ref())
+        .is_some_and(|pg| match &pg.server {
+            Server::Primary(primary) => primary.position.timeline >= view.state.timeline,
+            _ => false,
+        });
+    promoted && (view.state.promotion.is_some() || first_commit_needs_standby)
+}
+
+pub(super) fn wait_for_source(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
+    Decision::wait(
+        "wait-for-a-source",
+        Reason::blocked(
+            "primary-serves",
+            format!(
+                "cannot copy the data directory: node \"{}\" is not running as primary yet",
+                view.state.name_of(holder)
+            ),
+            "Wait for a primary. Run \"pgctl explain\" to see what blocks it.",
+        ),
+    )
 }

@@ -496,41 +496,10 @@ fn rewind(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
 
 fn reinitialize(view: &NodeView<'_>, holder: NodeId, why: &str) -> Decision<NodeAction> {
     match view.upstream(holder) {
-        Some(source) if holder_serves(view) => {
+        Some(source) if copy_source::holder_serves(view) => {
             let why = why.to_owned();
             Decision::execute("set-data-aside", NodeAction::SetDataAside { why, source })
         }
-        _ => wait_for_source(view, holder),
+        _ => copy_source::wait_for_source(view, holder),
     }
-}
-
-/// Returns whether the lease holder's server is writable on the epoch's timeline, and so can be copied.
-///
-/// The copy normally waits for the epoch's first commit, unless that commit itself waits for a standby. In `strict`
-/// mode, no standby exists before the first copy.
-pub(super) fn holder_serves(view: &NodeView<'_>) -> bool {
-    let first_commit_needs_standby = view.state.sync_rule().is_some_and(|rule| rule.k > 0);
-    let promoted = view
-        .holder
-        .as_ref()
-        .and_then(|report| report.pg.as_ref())
-        .is_some_and(|pg| match &pg.server {
-            Server::Primary(primary) => primary.position.timeline >= view.state.timeline,
-            _ => false,
-        });
-    promoted && (view.state.promotion.is_some() || first_commit_needs_standby)
-}
-
-pub(super) fn wait_for_source(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
-    Decision::wait(
-        "wait-for-a-source",
-        Reason::blocked(
-            "primary-serves",
-            format!(
-                "cannot copy the data directory: node \"{}\" is not running as primary yet",
-                view.state.name_of(holder)
-            ),
-            "Wait for a primary. Run \"pgctl explain\" to see what blocks it.",
-        ),
-    )
 }
