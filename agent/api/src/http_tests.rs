@@ -55,28 +55,7 @@ pub(super) fn primary_snapshot(at_ms: u64) -> HealthSnapshot {
         standbys: Vec::new(),
         read_only: false,
     };
-    let pg = PgObservation {
-        server: Server::Primary(primary),
-        control: None,
-        version_num: 150_000,
-        postmaster_pid: None,
-        trouble: None,
-        pending_restart: Vec::new(),
-        without_effect: Vec::new(),
-        vitals: Default::default(),
-        data: None,
-        strayed: None,
-        external_standby: false,
-        slot_names: None,
-        overridden_settings: Vec::new(),
-        unrecovered: false,
-        not_streaming: None,
-        missing_slots: Default::default(),
-        lowered: Vec::new(),
-        outside_slots: None,
-        certified: None,
-        wal_scan: None,
-    };
+    let pg = PgObservation::new(Server::Primary(primary), 150_000);
     HealthSnapshot {
         membership: Default::default(),
         patroni_compatible: false,

@@ -444,6 +444,33 @@ impl ClusterView {
 }
 
 impl PgObservation {
+    /// Returns an observation in which only the server's state and version are known.
+    #[must_use]
+    pub fn new(server: Server, version_num: u32) -> PgObservation {
+        PgObservation {
+            server,
+            version_num,
+            control: None,
+            postmaster_pid: None,
+            trouble: None,
+            pending_restart: Vec::new(),
+            without_effect: Vec::new(),
+            vitals: ProbeResults::default(),
+            data: None,
+            strayed: None,
+            unrecovered: false,
+            external_standby: false,
+            slot_names: None,
+            overridden_settings: Vec::new(),
+            not_streaming: None,
+            missing_slots: MissingSlots::default(),
+            outside_slots: None,
+            lowered: Vec::new(),
+            certified: None,
+            wal_scan: None,
+        }
+    }
+
     /// Returns the system identifier, if there is a data directory.
     #[must_use]
     pub fn system_id(&self) -> Option<SystemId> {

@@ -21,6 +21,7 @@ impl Rng {
     }
 
     /// Returns the next number of the sequence.
+    #[inline] // The simulator is optimized, and this crate is not.
     pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
@@ -30,6 +31,7 @@ impl Rng {
     }
 
     /// Returns a number in `0..end`, or 0 if `end` is 0.
+    #[inline]
     pub fn below(&mut self, end: u64) -> u64 {
         self.next_u64() % end.max(1)
     }

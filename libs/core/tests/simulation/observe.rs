@@ -63,7 +63,6 @@ impl World {
             }),
         };
         PgObservation {
-            server: condition,
             control: server.data.map(|data| ControlFile {
                 system_id: SYSTEM,
                 state: data.state,
@@ -74,27 +73,15 @@ impl World {
                 min_recovery_timeline: TimelineId(self.wal.timeline(data.position.branch)),
                 checksums: true,
             }),
-            version_num: 150_018,
-            postmaster_pid: None,
-            trouble: None,
-            pending_restart: Vec::new(),
-            without_effect: Vec::new(),
             vitals: self.probe_results(node),
             data: server.data.map(|data| data.id),
             strayed: server
                 .data
                 .filter(|data| data.diverged)
                 .map(|_| "it was written to without a grant".to_owned()),
-            external_standby: false,
-            slot_names: None,
-            overridden_settings: Vec::new(),
             unrecovered: server.data.is_some_and(|data| data.unrecovered),
             not_streaming: self.divergence_from_source(node),
-            missing_slots: Default::default(),
-            lowered: Vec::new(),
-            outside_slots: None,
-            certified: None,
-            wal_scan: None,
+            ..PgObservation::new(condition, 150_018)
         }
     }
 

@@ -1,25 +1,19 @@
 //! The only source of randomness. Every random choice in a run derives from its seed.
 
-/// SplitMix64: small, fast, and the same on every machine.
+/// The tests' shared generator, with the simulator's seeding and distributions.
 #[derive(Debug, Clone)]
-pub struct Rng(u64);
+pub struct Rng(test_support::Rng);
 
 impl Rng {
     pub fn new(seed: u64) -> Rng {
-        Rng(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ 0xD1B5_4A32_D192_ED03)
+        Rng(test_support::Rng::new(
+            seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ 0xD1B5_4A32_D192_ED03,
+        ))
     }
 
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        z ^ (z >> 31)
-    }
-
-    /// A number below `end`; zero if `end` is zero.
+    /// A number below `end`; zero, without a draw, if `end` is zero.
     pub fn below(&mut self, end: u64) -> u64 {
-        if end == 0 { 0 } else { self.next() % end }
+        if end == 0 { 0 } else { self.0.below(end) }
     }
 
     /// A number from `low` to `high`, both included.

@@ -143,7 +143,6 @@ pub fn pledged_at(timeline: u32, lsn: u64) -> Release {
 pub fn observed(server: Server, control: ControlState, timeline: u32) -> PgObservation {
     let has_data = !matches!(server, Server::NoData);
     PgObservation {
-        server,
         control: has_data.then_some(ControlFile {
             system_id: SYSTEM,
             state: control,
@@ -154,24 +153,7 @@ pub fn observed(server: Server, control: ControlState, timeline: u32) -> PgObser
             min_recovery_timeline: TimelineId(0),
             checksums: true,
         }),
-        version_num: 150_018,
-        postmaster_pid: None,
-        trouble: None,
-        pending_restart: Vec::new(),
-        without_effect: Vec::new(),
-        vitals: Default::default(),
-        data: None,
-        strayed: None,
-        external_standby: false,
-        slot_names: None,
-        overridden_settings: Vec::new(),
-        unrecovered: false,
-        not_streaming: None,
-        missing_slots: Default::default(),
-        lowered: Vec::new(),
-        outside_slots: None,
-        certified: None,
-        wal_scan: None,
+        ..PgObservation::new(server, 150_018)
     }
 }
 

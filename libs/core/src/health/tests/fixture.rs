@@ -68,26 +68,8 @@ pub(super) fn at(lsn: u64) -> Position {
 
 pub(super) fn observed(server: Server) -> Arc<PgObservation> {
     Arc::new(PgObservation {
-        server,
-        control: None,
-        version_num: 150_018,
         postmaster_pid: Some(4242),
-        trouble: None,
-        pending_restart: Vec::new(),
-        without_effect: Vec::new(),
-        vitals: Default::default(),
-        data: None,
-        strayed: None,
-        external_standby: false,
-        slot_names: None,
-        overridden_settings: Vec::new(),
-        unrecovered: false,
-        not_streaming: None,
-        missing_slots: Default::default(),
-        lowered: Vec::new(),
-        outside_slots: None,
-        certified: None,
-        wal_scan: None,
+        ..PgObservation::new(server, 150_018)
     })
 }
 
