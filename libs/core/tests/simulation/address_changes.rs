@@ -12,7 +12,7 @@ const MAX_LOOKUP_TIME: Time = 8_000 * MS;
 
 impl World {
     pub fn change_address(&mut self, node: usize) {
-        self.coverage.count("a node got another address");
+        self.coverage.count("a node's address changed");
         let now = self.now;
         self.net.record_move(node, now);
         for other in 0..self.nodes.len() {

@@ -84,7 +84,7 @@ impl World {
         self.checks.acknowledged += 1;
         if epoch < self.checks.newest_acknowledged && !self.nodes[node].unguarded {
             self.violation(&format!(
-                "two primaries: n{} acknowledges under epoch {epoch} after epoch {} has",
+                "two primaries: n{} acknowledges a commit in epoch {epoch} after one was acknowledged in epoch {}",
                 node + 1,
                 self.checks.newest_acknowledged
             ));
@@ -140,7 +140,7 @@ impl World {
             let newest = self.raft.newest();
             if newest.holder != Some(id(node)) {
                 self.violation(&format!(
-                    "n{} is promoted under epoch {epoch}, which is over",
+                    "n{} is promoted in epoch {epoch}, which has ended",
                     node + 1
                 ));
             }
@@ -151,7 +151,7 @@ impl World {
                 it.server.writable() && it.halted.is_none() && it.server.manually_promoted_at.is_none();
             if other != node && by_grant && !it.unguarded && !unguarded {
                 self.violation(&format!(
-                    "two primaries: n{} while n{} is writable",
+                    "two primaries: n{} is promoted while n{} is writable",
                     node + 1,
                     other + 1
                 ));
@@ -172,7 +172,7 @@ impl World {
         accepted: bool,
     ) {
         if after.epoch < before.epoch || after.epoch > before.epoch.next() {
-            self.violation("the epoch falls or jumps");
+            self.violation("the epoch decreases or skips a number");
         }
         if !accepted {
             return;
@@ -190,7 +190,7 @@ impl World {
                     Cause::PledgeRepair | Cause::Switchover | Cause::ManualFailover | Cause::Restore
                 );
                 if before.pause.is_some() && !operator_initiated {
-                    self.violation("a paused cluster changes its primary by itself");
+                    self.violation("a paused cluster changes its primary automatically");
                 }
                 if change.cause == Cause::Failover && !before.is_auto_promotable(change.to) {
                     self.violation("an automatic failover promotes a node that its tags exclude");
@@ -208,7 +208,7 @@ impl World {
                         .may_lose_bytes
                         .is_some_and(|bytes| bytes > before.settings.max_lag_bytes)
                 {
-                    self.violation("an automatic failover loses more than the bound");
+                    self.violation("an automatic failover loses more than max_lag_bytes");
                 }
             }
             Command::OpenGate { timeline, lsn, .. } => {
@@ -217,7 +217,7 @@ impl World {
                     lsn: *lsn,
                 };
                 if !self.checks.first_commits.contains(&row) {
-                    self.violation("the gate opens before the epoch's first row is acknowledged");
+                    self.violation("the client gate opens before the epoch's first commit is acknowledged");
                 }
             }
             _ => {}
@@ -278,7 +278,10 @@ impl World {
             }
             let since = *self.checks.lease_expired_since.entry(node).or_insert(self.now);
             if self.now.saturating_sub(since) > self.plan.settings.timing.fence_ms * MS + MS {
-                self.violation(&format!("n{} is writable although its lease is over", node + 1));
+                self.violation(&format!(
+                    "n{} is writable although its lease has expired",
+                    node + 1
+                ));
             }
         }
     }
@@ -295,7 +298,10 @@ impl World {
     ) {
         if actions == 0 && !wakes && !reasons.iter().any(|reason| !reason.open) && !IDLE_RULES.contains(&rule)
         {
-            self.violation(&format!("n{} waits ({rule}) and does not say for what", node + 1));
+            self.violation(&format!(
+                "n{} waits ({rule}) without reporting a reason",
+                node + 1
+            ));
         }
     }
 
@@ -303,7 +309,7 @@ impl World {
     pub fn convergence_blocker(&self) -> String {
         let state = self.raft.newest();
         let Some(holder) = state.holder else {
-            return self.with_reasons("there is no holder");
+            return self.with_reasons("there is no lease holder");
         };
         let primary = index(holder);
         let reading = self.reading(primary);
@@ -314,17 +320,17 @@ impl World {
                 .is_some_and(|h| h.epoch() == state.epoch && h.is_valid(reading))
         });
         if !valid {
-            return self.with_reasons("the holder has no lease");
+            return self.with_reasons("the primary has no valid lease");
         }
         if it.server.run != RunState::Primary || state.promotion.is_none() {
-            return self.with_reasons("the holder does not serve");
+            return self.with_reasons("the lease holder does not serve clients");
         }
         if it
             .agent
             .as_ref()
             .is_some_and(|agent| agent.memory.gate != Some(state.epoch))
         {
-            return self.with_reasons("the gate is shut");
+            return self.with_reasons("the client gate is closed");
         }
         let point = it.server.position().expect("a primary has data");
         let mut waited_for = Vec::new();
@@ -335,7 +341,7 @@ impl World {
             .filter(|node| *node != primary)
         {
             if self.nodes[node].disk.pledge > state.epoch {
-                return self.with_reasons("a pledge to an epoch that was not granted");
+                return self.with_reasons("a node has pledged to an epoch that was not granted");
             }
             if self.nodes[node].kind == MemberKind::Witness {
                 continue;
@@ -354,7 +360,7 @@ impl World {
                     .position()
                     .is_some_and(|there| self.wal.contains(point, there))
             {
-                return self.with_reasons(&format!("n{} does not stream", node + 1));
+                return self.with_reasons(&format!("n{} is not streaming", node + 1));
             }
             let directly = server
                 .receiver
@@ -364,9 +370,9 @@ impl World {
                 waited_for.push(id(node));
             }
         }
-        let rule = state.sync_rule().expect("a holder has a rule");
+        let rule = state.sync_rule().expect("a lease holder has a synchronous rule");
         if state.has_multiple_sync_rules() || state.voters.has_old_sets() {
-            return self.with_reasons("a walk is under way");
+            return self.with_reasons("a change of the synchronous set is in progress");
         }
         // A rewound or copied standby counts again once the rule lists its new data ID.
         let counts = |node: usize| {
@@ -399,11 +405,13 @@ impl World {
             return self.with_reasons("the synchronous set is not full");
         }
         if state.level < FEATURE_LEVEL || !state.uses_data_ids() {
-            return self.with_reasons("the feature level is not in use");
+            return self.with_reasons("the feature level has not been raised");
         }
         if state.switchover.is_some() || state.failover_order.is_some() {
-            let orders = format!("{:?} {:?}", state.switchover, state.failover_order);
-            return self.with_reasons(&format!("an order is not carried out: {orders}"));
+            let requests = format!("{:?} {:?}", state.switchover, state.failover_order);
+            return self.with_reasons(&format!(
+                "a switchover or manual failover is still pending: {requests}"
+            ));
         }
         // Runs with a mutant end without this check, so that their known seeds stay valid.
         match self.unfinished_procedure().filter(|_| self.mutant.is_none()) {

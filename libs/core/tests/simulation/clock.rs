@@ -65,7 +65,7 @@ impl Clock {
 
 /// Returns the clock's ticks per million ticks of real time.
 fn rate(ppm: i64) -> u64 {
-    u64::try_from(1_000_000 + ppm).expect("a clock runs forward")
+    u64::try_from(1_000_000 + ppm).expect("clocks never run backward")
 }
 
 /// Returns the nanoseconds by which a clock advances in `passed_us` microseconds of real time.

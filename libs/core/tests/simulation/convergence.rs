@@ -17,7 +17,7 @@ const OPERATOR_DELAY: Time = 20_000 * MS;
 impl World {
     /// Ends all faults. From here on, the cluster must recover automatically.
     pub fn heal_all(&mut self) {
-        self.trace(|| "--- healed".to_owned());
+        self.trace(|| "--- all faults removed".to_owned());
         self.healed = true;
         self.misrouted_until = 0;
         self.net.heal();
@@ -140,11 +140,11 @@ impl World {
         let others = (0..self.nodes.len()).filter(|node| state.holder != Some(id(*node)));
         let Some((_, to)) = others.filter_map(|node| usable(&node)).max() else {
             self.coverage
-                .count("nothing was left but an older copy on the holder");
+                .count("only an older copy on the lease holder remained");
             self.done = true;
             return;
         };
-        self.coverage.count("an operator had to accept a loss");
+        self.coverage.count("an operator had to accept data loss");
         let request = self.next_request_id();
         self.submit_as_operator(Command::OrderFailover {
             request,

@@ -224,8 +224,8 @@ impl World {
     pub fn crash_new_holder(&mut self, node: usize, others: bool) {
         let promoted = self.nodes[node].server.run == RunState::Primary;
         self.coverage.count(match promoted {
-            true => "a new holder died just after its promotion",
-            false => "a new holder died before its promotion",
+            true => "a new lease holder died just after its promotion",
+            false => "a new lease holder died before its promotion",
         });
         let downtime = self.rng.mostly_short(100, 6_000) * MS;
         self.power_cycle(node, downtime);
@@ -239,7 +239,7 @@ impl World {
             return;
         }
         self.coverage
-            .count("a new holder died, and all others lost their disks");
+            .count("a new lease holder died, and all others lost their disks");
         for other in rest {
             self.empty_disk(other);
             self.reset_guard(other);

@@ -1,7 +1,7 @@
 //! Simulates the node loop, in which an agent observes its server, decides and executes. Mirrors the agent's driver.
 //!
 //! An epoch is a numbered period with at most one primary, the lease holder. A pledge is a node's durable commitment
-//! not to support an earlier epoch. To open the gate is to start accepting writes, once the epoch's first commit is
+//! not to support an earlier epoch. To open the client gate is to start accepting writes, once the epoch's first commit is
 //! acknowledged. See `docs/safety.md`, sections 2 and 3.
 
 use crate::clock::MS;
@@ -124,7 +124,7 @@ impl World {
         for event in deferred {
             self.after(0, event);
         }
-        self.trace(|| format!("n{} agent dead", node + 1));
+        self.trace(|| format!("n{} agent exited", node + 1));
     }
 
     pub fn tick(&mut self, node: usize) {
@@ -338,7 +338,7 @@ impl World {
                     let newest = data.newest_timeline;
                     let agent = self.agent(node);
                     agent.diverged_timeline = agent.diverged_timeline.max(newest);
-                    self.coverage.count("a data directory was marked as strayed");
+                    self.coverage.count("a data directory was marked as diverged");
                 }
                 self.wake_node_loop(node);
             }
@@ -413,7 +413,7 @@ impl World {
                 .filter(|restart| restart.turn == Some(id(node)))
             {
                 let restart = restart.request.clone();
-                self.coverage.count("a server was restarted in its turn");
+                self.coverage.count("a rolling restart restarted a server");
                 self.agent(node).memory.restarted_for = Some(restart);
             }
         }

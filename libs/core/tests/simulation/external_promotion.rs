@@ -61,8 +61,8 @@ impl World {
         }
         let agent = self.nodes[node].agent.is_some();
         self.coverage.count(match agent {
-            true => "a standby was promoted by hand",
-            false => "a standby was promoted by hand while its agent was down",
+            true => "a standby was promoted manually",
+            false => "a standby was promoted manually while its agent was down",
         });
         let branch = self.wal.begin_manual(timeline, data.position);
         let position = WalPoint {
@@ -82,7 +82,7 @@ impl World {
             state: ControlState::InProduction,
             ..data
         });
-        self.trace(|| format!("--- n{} is promoted by hand at {position:?}", node + 1));
+        self.trace(|| format!("--- n{} is promoted manually at {position:?}", node + 1));
         let delay = self.draw_duration(5 * MS, 300 * MS);
         self.server_after(node, delay, Step::Checkpointed);
         self.wake_node_loop(node);
@@ -140,7 +140,7 @@ impl World {
         let agent_runs = it.agent.is_some() && !it.frozen;
         if agent_runs && self.now > from + manual_promotion_kill_timeout() {
             self.violation(&format!(
-                "n{} was promoted by hand, and its agent leaves it writable",
+                "n{} was promoted manually, and its agent leaves it writable",
                 node + 1
             ));
         }

@@ -340,7 +340,7 @@ impl World {
         }
         let deferred = std::mem::take(&mut it.deferred_events);
         self.poll_guard(node);
-        self.trace(|| format!("n{} goes on", node + 1));
+        self.trace(|| format!("n{} resumes", node + 1));
         for event in deferred {
             self.after(1, event);
         }
@@ -360,7 +360,8 @@ impl World {
             }
         }
         if state.settings.sync_mode == SyncMode::Async {
-            self.coverage.count("an asynchronous primary died without a word");
+            self.coverage
+                .count("an asynchronous primary died before reporting its WAL position");
         }
         let downtime = self.rng.between(3_000, 12_000) * MS;
         let die = FaultEvent::PowerLoss {

@@ -74,7 +74,7 @@ impl World {
         {
             failure = PrimaryFailure::Isolated;
         }
-        self.trace(|| format!("--- exam: {failure:?} n{}", primary + 1));
+        self.trace(|| format!("--- final check: {failure:?} n{}", primary + 1));
         self.final_check = FinalCheck::Running {
             primary,
             epoch: state.epoch,
@@ -152,9 +152,9 @@ impl World {
             && (unrestricted || (self.mutant.is_none() && self.can_fail_over_from(primary)));
         if serves {
             self.coverage.count(match mode {
-                SyncMode::Async => "the examination ended with a new primary in async mode",
-                SyncMode::Quorum => "the examination ended with a new primary in quorum mode",
-                SyncMode::Strict => "the examination ended with a new primary in strict mode",
+                SyncMode::Async => "the final check ended with a new primary in async mode",
+                SyncMode::Quorum => "the final check ended with a new primary in quorum mode",
+                SyncMode::Strict => "the final check ended with a new primary in strict mode",
             });
         }
         // A standby that was not chosen, or reported its position late, can be ahead of the new primary. It confirms
@@ -173,7 +173,7 @@ impl World {
                     && agent.is_some_and(|agent| agent.coordinator.word.known_end().is_none())
             });
         if !serves && !degraded && !rewinds && !loss_is_unknown && may_act {
-            self.violation(&format!("nobody took over in time: {why}"));
+            self.violation(&format!("no node was promoted in time: {why}"));
         }
         self.convergence_deadline = self.now + crate::world::CONVERGENCE_TIMEOUT;
         self.checks.commits_at_convergence = None;

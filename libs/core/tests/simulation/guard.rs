@@ -42,7 +42,7 @@ impl World {
             Holder::end(holder);
         }
         if ended {
-            self.fence(node, epoch, "the guard has ended the server");
+            self.fence(node, epoch, "the guard killed the server");
         }
     }
 
@@ -83,7 +83,7 @@ impl World {
             return;
         };
         if guard.armed().is_some_and(|(armed, _)| armed == epoch) {
-            self.trace(|| format!("n{} guard ends the server of epoch {epoch}", node + 1));
+            self.trace(|| format!("n{} guard kills the server of epoch {epoch}", node + 1));
             if !self.try_kill_server(node) {
                 self.after(10 * MS, Event::GuardKill { node, epoch });
                 return;

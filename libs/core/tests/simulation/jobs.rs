@@ -47,7 +47,7 @@ impl World {
             NodeAction::Rewind { .. } => Some("rewind"),
             NodeAction::Restore { .. } => Some("restore"),
             NodeAction::RestoreInPlace { .. } => Some("restore in place"),
-            NodeAction::PutBack { .. } => Some("putting the old data back"),
+            NodeAction::PutBack { .. } => Some("reverting the restore"),
             _ => None,
         }
     }
@@ -96,7 +96,7 @@ impl World {
                     .data
                     .map_or(0, |data| data.newest_timeline);
                 if newest >= timeline.0 && self.mutant.is_none() {
-                    self.fence(node, epoch, "the number of its timeline is in use");
+                    self.fence(node, epoch, "the timeline ID is already in use");
                     return;
                 }
                 let delay = self.draw_duration(15 * MS, 160 * MS);
@@ -276,7 +276,7 @@ impl World {
         if ended {
             self.issue_receipt(node, epoch, clean_end);
         } else {
-            self.fence(node, epoch, "its shutdown has left processes behind");
+            self.fence(node, epoch, "processes remain after the shutdown");
         }
     }
 

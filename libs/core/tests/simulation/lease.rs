@@ -256,7 +256,7 @@ impl World {
             }
             _ => {}
         }
-        self.fence(node, epoch, "the lease is over");
+        self.fence(node, epoch, "the lease has expired");
     }
 
     /// Kills the server's processes within the fence time, and then broadcasts a receipt.
@@ -294,7 +294,7 @@ impl World {
     pub fn issue_receipt(&mut self, node: usize, epoch: Epoch, clean_end: Option<Position>) {
         if self.nodes[node].server.run != RunState::Down && self.mutant != Some(Mutant::ReceiptBeforeExit) {
             self.violation(&format!(
-                "n{} gives a receipt for a server that has not ended",
+                "n{} issues a fence receipt for a server that is still running",
                 node + 1
             ));
         }

@@ -102,7 +102,7 @@ impl World {
             };
             if !self.wal.contains(end, point) {
                 self.violation(&format!(
-                    "lost: n{} acknowledges {point:?} under epoch {epoch}, epoch {newest} does not have it",
+                    "lost: n{} acknowledges {point:?} in epoch {epoch}, but epoch {newest} lacks it",
                     node + 1
                 ));
             }
@@ -142,11 +142,11 @@ impl World {
             ),
         };
         let Some(bound) = bound else {
-            self.coverage.count("an operator gave commits up");
+            self.coverage.count("an operator accepted the loss of commits");
             return;
         };
         self.coverage
-            .count("an asynchronous failover lost commits within its bound");
+            .count("an asynchronous failover lost commits within max_lag_bytes");
         let lease = self.nodes.iter().map(|node| node.disk.promise_limit).max();
         let unreported_window =
             MAX_REPORT_AGE + lease.map_or(0, |lease| Time::try_from(lease.as_micros()).unwrap_or(Time::MAX));
@@ -157,7 +157,7 @@ impl World {
         let bytes = last_knowable.map_or(0, |commit| self.wal.missing(point, commit.point));
         if bytes > bound {
             self.violation(&format!(
-                "lost: the new primary at {point:?} lacks {bytes} bytes that the cluster could know of, and {bound} are allowed"
+                "lost: the new primary at {point:?} lacks {bytes} bytes that the cluster could have known about; the limit is {bound}"
             ));
         }
     }

@@ -95,15 +95,21 @@ fn sweep(
                     }
                     let outcome = run(seed, mutant);
                     completed.fetch_add(1, Ordering::Relaxed);
-                    total.lock().expect("no panic holds it").add(&outcome.coverage);
+                    total
+                        .lock()
+                        .expect("the mutex is not poisoned")
+                        .add(&outcome.coverage);
                     if outcome.violation.is_some() {
-                        failures.lock().expect("no panic holds it").push((seed, outcome));
+                        failures
+                            .lock()
+                            .expect("the mutex is not poisoned")
+                            .push((seed, outcome));
                     }
                 }
             });
         }
     });
-    let mut failures = failures.into_inner().expect("no panic holds it");
+    let mut failures = failures.into_inner().expect("the mutex is not poisoned");
     failures.sort_by_key(|(seed, _)| *seed);
     let total = total.into_inner().expect("the mutex is not poisoned");
     (failures, completed.load(Ordering::Relaxed), total)
@@ -222,7 +228,7 @@ fn sweep_with_stonith(seeds: u64, mutant: Option<Mutant>) -> Vec<(u64, String)> 
             });
         }
     });
-    let mut violations = violations.into_inner().expect("no panic holds it");
+    let mut violations = violations.into_inner().expect("the mutex is not poisoned");
     violations.sort();
     violations
 }

@@ -26,10 +26,10 @@ impl World {
             (RunState::Down, _) => Server::Down,
             (RunState::Starting, _) => Server::Starting,
             (RunState::Exiting, _) => Server::Unresponsive {
-                why: "some of its processes have not ended".to_owned(),
+                why: "some server processes have not exited".to_owned(),
             },
             (RunState::Stopping, _) => Server::Unresponsive {
-                why: "it is shutting down".to_owned(),
+                why: "the server is shutting down".to_owned(),
             },
             _ if server.hung_until > self.now || self.nodes[node].halted.is_some() => Server::Unresponsive {
                 why: "no answer".to_owned(),
@@ -78,7 +78,7 @@ impl World {
             strayed: server
                 .data
                 .filter(|data| data.diverged)
-                .map(|_| "it was written to without a grant".to_owned()),
+                .map(|_| "the data directory was written to without a grant".to_owned()),
             unrecovered: server.data.is_some_and(|data| data.unrecovered),
             not_streaming: self.divergence_from_source(node),
             ..PgObservation::new(condition, 150_018)

@@ -286,7 +286,7 @@ impl World {
     pub fn start_server(&mut self, node: usize, conf: &Conf) {
         if self.nodes[node].disk.broken {
             self.violation(&format!(
-                "n{} starts a server on data that is not whole",
+                "n{} starts a server on an incomplete data directory",
                 node + 1
             ));
         }
@@ -343,7 +343,7 @@ impl World {
         server.hung_until = 0;
         self.nodes[node].unguarded = false;
         self.continue_server(node);
-        self.trace(|| format!("n{} server dead", node + 1));
+        self.trace(|| format!("n{} server exited", node + 1));
     }
 
     /// Kills only the postmaster, which is not a valid fence.
@@ -427,7 +427,7 @@ impl World {
             state: ControlState::InProduction,
             ..data
         });
-        self.trace(|| format!("n{} writable under epoch {epoch} at {position:?}", node + 1));
+        self.trace(|| format!("n{} is writable in epoch {epoch} at {position:?}", node + 1));
         let delay = self.draw_duration(5 * MS, 300 * MS);
         self.server_after(node, delay, Step::Checkpointed);
         self.check_promotion(node, epoch, position);

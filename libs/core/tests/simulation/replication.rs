@@ -127,7 +127,7 @@ impl World {
         }
         if !self.wal.contains(remote, local) {
             self.violation(&format!(
-                "n{} at {local:?} streams from n{} at {remote:?}: two histories under one timeline number",
+                "n{} at {local:?} streams from n{} at {remote:?}: two histories share one timeline ID",
                 node + 1,
                 upstream + 1
             ));

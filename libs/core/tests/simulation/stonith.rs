@@ -50,7 +50,7 @@ impl World {
     pub fn finish_turn_off(&mut self, by: usize, target: usize, epoch: Epoch) {
         let works = self.device_is_reliable() || self.rng.chance(600);
         if works {
-            self.trace(|| format!("--- n{} turns n{} off", by + 1, target + 1));
+            self.trace(|| format!("--- n{} powers off n{}", by + 1, target + 1));
             self.kill_server(target);
             let downtime = self.rng.between(30, 3_000) * MS;
             self.stop_agent(target);

@@ -20,9 +20,9 @@ impl World {
         if server.serves_until.is_some() || server.run == RunState::Exiting {
             return false;
         }
-        self.coverage.count("a server did not end when it was killed");
+        self.coverage.count("a server did not exit when it was killed");
         let until = self.lease_deadline(node);
-        self.trace(|| format!("n{} server does not end", node + 1));
+        self.trace(|| format!("n{} server does not exit", node + 1));
         self.nodes[node].server.serves_until = Some(until);
         let exit_delay = self.nodes[node].unkillable_until - self.now;
         self.server_after(node, exit_delay, Step::LastProcessExits);
@@ -54,6 +54,6 @@ impl World {
         server.senders.clear();
         server.waiting.clear();
         self.nodes[node].unguarded = false;
-        self.trace(|| format!("n{} server is silent, and not gone", node + 1));
+        self.trace(|| format!("n{} server stops responding but has not exited", node + 1));
     }
 }

@@ -62,8 +62,8 @@ impl World {
         let others_left =
             (0..self.nodes.len()).any(|other| other != node && self.nodes[other].runs_old_version);
         if others_left && !self.nodes[node].runs_old_version && !self.healed {
-            self.coverage.count("an upgraded agent went back");
-            self.trace(|| format!("--- n{} goes back to the version before", node + 1));
+            self.coverage.count("an upgraded agent was downgraded");
+            self.trace(|| format!("--- n{} is downgraded to the previous version", node + 1));
             self.nodes[node].runs_old_version = true;
             self.nodes[node].downgraded_at = Some(self.now);
             let delay = self.rng.mostly_short(20, 500) * MS;

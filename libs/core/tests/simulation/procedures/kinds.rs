@@ -230,7 +230,7 @@ fn restart(world: &mut World, due: Option<WallTime>, in_place: bool) -> Option<C
 fn restarted(world: &World) -> bool {
     let outcome = world.raft.newest().last_restart.as_ref();
     outcome.is_some_and(|outcome| outcome.succeeded)
-        && world.coverage.times("a server was restarted in its turn") >= world.plan.data_nodes() as u64
+        && world.coverage.times("a rolling restart restarted a server") >= world.plan.data_nodes() as u64
 }
 
 fn first_backup() -> RestoreTarget {
