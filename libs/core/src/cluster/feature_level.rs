@@ -29,8 +29,8 @@ pub const FEATURE_LEVEL: u64 = 4;
 
 /// The result of the coordinator's promotion gate, and the revision of the state that it was based on.
 ///
-/// Only the coordinator evaluates the gate. The log entry carries this decision, and is accepted only if no input of
-/// the gate has changed since. Agents of different versions therefore reach the same state even if their gates differ.
+/// Only the coordinator evaluates the promotion gate. The log entry carries this decision, and is accepted only if no
+/// input has changed since. Agents of different versions therefore reach the same state even if their checks differ.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GateDecision {
     /// The state's [`revision`](ClusterState::revision).
@@ -78,12 +78,12 @@ impl EpochChange {
 fn describe_checks(checks: &[Reason]) -> Vec<String> {
     checks
         .iter()
-        .map(|gate| format!("{}: {}", gate.id, gate.found))
+        .map(|check| format!("{}: {}", check.id, check.found))
         .collect()
 }
 
 impl ClusterState {
-    /// Returns the gate's decision for a grant, or the reason why the grant is rejected.
+    /// Returns the promotion gate's decision for a grant, or the reason why the grant is rejected.
     pub(super) fn gate_decision_for(&self, change: &EpochChange) -> Result<GateDecision, Rejected> {
         if self.level == 0 {
             let checks = promotion_gate::check(self, change);

@@ -34,8 +34,8 @@ pub enum Rejected {
 fn blocked_checks_text(gates: &[Reason]) -> String {
     let blocked: Vec<String> = gates
         .iter()
-        .filter(|gate| !gate.open)
-        .map(|gate| format!("{}: {}", gate.id, gate.found))
+        .filter(|check| !check.open)
+        .map(|check| format!("{}: {}", check.id, check.found))
         .collect();
     blocked.join("; ")
 }

@@ -205,7 +205,7 @@ impl World {
         self.kill_server(node);
         let server = &mut self.nodes[node].server;
         // Operations in progress on the old data directory fail.
-        server.incarnation += 1;
+        server.generation += 1;
         let lost = server.data.take();
         self.lost_data.extend(lost.map(|data| (node, data)));
     }

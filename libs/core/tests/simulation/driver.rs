@@ -353,18 +353,18 @@ impl World {
                 }
                 self.propose(node, command);
             }
-            NodeAction::OpenGate { epoch } => self.open_gate(node, epoch),
+            NodeAction::OpenGate { epoch } => self.open_client_gate(node, epoch),
             NodeAction::MarkSync { rule, from_zero } => {
                 if self.agent(node).marking.as_ref() != Some(&rule) {
                     self.agent(node).marking = Some(rule.clone());
-                    let life = self.nodes[node].server.incarnation;
+                    let generation = self.nodes[node].server.generation;
                     self.agent_after(
                         node,
                         100,
                         Timer::SyncMarker {
                             rule,
                             from_zero,
-                            incarnation: life,
+                            generation,
                         },
                     );
                 }
@@ -432,7 +432,7 @@ impl World {
 
     /// Writes the first commit of `epoch`. The node accepts client writes once that commit is acknowledged and
     /// recorded.
-    fn open_gate(&mut self, node: usize, epoch: Epoch) {
+    fn open_client_gate(&mut self, node: usize, epoch: Epoch) {
         if self.agent(node).opening == Some(epoch) {
             return;
         }
@@ -467,15 +467,15 @@ impl World {
 
     /// Writes the WAL marker that completes a change of the synchronous rule, once a new connection sees the rule.
     ///
-    /// `from_zero` means that commits waited for no standby before, so this also waits until they do. `life` is the
-    /// server's incarnation when the change began.
-    pub fn write_sync_marker(&mut self, node: usize, rule: SyncRule, from_zero: bool, life: u64) {
+    /// `from_zero` means that commits waited for no standby before, so this also waits until they do. `generation` is the
+    /// server's generation when the change began.
+    pub fn write_sync_marker(&mut self, node: usize, rule: SyncRule, from_zero: bool, generation: u64) {
         if self.agent(node).marking.as_ref() != Some(&rule) {
             return;
         }
         let state = self.state(node);
         let server = &self.nodes[node].server;
-        if server.incarnation != life || !server.writable() || state.sync_rule() != Some(&rule) {
+        if server.generation != generation || !server.writable() || state.sync_rule() != Some(&rule) {
             self.agent(node).marking = None;
             return;
         }
@@ -492,7 +492,7 @@ impl World {
                 Timer::SyncMarker {
                     rule,
                     from_zero,
-                    incarnation: life,
+                    generation,
                 },
             );
             return;

@@ -117,7 +117,7 @@ pub enum Timer {
     SyncMarker {
         rule: SyncRule,
         from_zero: bool,
-        incarnation: u64,
+        generation: u64,
     },
     FirstCommitAcknowledged {
         epoch: Epoch,
@@ -142,10 +142,10 @@ pub enum Event {
         incarnation: u64,
         timer: Timer,
     },
-    /// A server makes a step. Ignored if the server has started or exited since `incarnation`.
+    /// A server makes a step. Ignored if the server has started or exited since `generation`.
     Server {
         node: usize,
-        incarnation: u64,
+        generation: u64,
         step: Step,
     },
     /// WAL up to `place` reaches a standby on replication connection `conn`.

@@ -21,9 +21,9 @@ pub struct Job {
     /// Matches the job with its `Timer::JobDone`.
     pub token: u64,
     pub action: NodeAction,
-    /// The server's incarnation (its count of starts and exits) when the job started.
-    incarnation: u64,
-    /// The node that the job copies from, and the incarnation of that node's server.
+    /// The server's generation (its count of starts and exits) when the job started.
+    generation: u64,
+    /// The node that the job copies from, and the generation of that node's server.
     source: Option<(usize, u64)>,
 }
 
@@ -120,11 +120,11 @@ impl World {
         };
         self.tickets += 1;
         let token = self.tickets;
-        let incarnation = self.nodes[node].server.incarnation;
+        let generation = self.nodes[node].server.generation;
         self.agent(node).job = Some(Job {
             token,
             action,
-            incarnation,
+            generation,
             source,
         });
         self.agent_after(node, delay, Timer::JobDone { token });
@@ -138,7 +138,7 @@ impl World {
             return;
         };
         let now = self.nodes[node].clock.mono(self.now);
-        let same_server = self.nodes[node].server.incarnation == job.incarnation;
+        let same_server = self.nodes[node].server.generation == job.generation;
         match job.action {
             NodeAction::CreateDatabase => {
                 let branch = self.wal.begin(1, None);
@@ -280,24 +280,24 @@ impl World {
         }
     }
 
-    /// Returns the upstream's node and its server's current incarnation.
+    /// Returns the upstream's node and its server's current generation.
     fn server_at(&self, upstream: &Upstream) -> (usize, u64) {
         if upstream.outside {
             return (SOURCE, 0);
         }
         let from = upstream_node(upstream);
-        (from, self.nodes[from].server.incarnation)
+        (from, self.nodes[from].server.generation)
     }
 
     /// Returns the data of a copy's source, if the same server is still running and `node` can log in to it.
     fn source_data(&self, node: usize, source: Option<(usize, u64)>) -> Option<Data> {
-        let (from, incarnation) = source?;
+        let (from, generation) = source?;
         if from == SOURCE {
             return self.source_cluster_data();
         }
         let server = &self.nodes[from].server;
         let runs = matches!(server.run, RunState::Primary | RunState::Standby);
-        let serves = runs && server.incarnation == incarnation && self.net.reaches(node, from, self.now);
+        let serves = runs && server.generation == generation && self.net.reaches(node, from, self.now);
         let logs_in = self.accepts_password(from, &self.state(node).secrets.replication_password);
         server.data.filter(|_| serves && logs_in)
     }

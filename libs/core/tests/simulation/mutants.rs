@@ -4,7 +4,7 @@
 //! `docs/safety.md`, sections 2 to 4, describes the rules. Their terms are:
 //!
 //! * Grant: the Raft log entry that starts an epoch and names its primary, the lease holder.
-//! * Gate: the checks that must pass before a grant.
+//! * Promotion gate: the checks that must pass before a grant.
 //! * Promise: after a lease renewal, a voter supports no later epoch for a fixed time.
 //! * Pledge, release: a node's durable commitment never to support an earlier epoch, and the reply that confirms it.
 //! * Receipt: an agent's confirmation that its server has stopped.
@@ -45,9 +45,9 @@ pub enum Mutant {
     EpochWithoutCompare,
     /// A node promotes its server without a valid lease.
     PromoteWithoutLease,
-    /// The gate ignores all synchronous rules.
+    /// The promotion gate ignores all synchronous rules.
     GateWithoutQuorum,
-    /// The gate ignores rules under which commits waited for no standby.
+    /// The promotion gate ignores rules under which commits waited for no standby.
     DegradedCountsAsCovered,
     /// The server uses a new synchronous rule before that rule is in the Raft log.
     RulePublishedAfterApply,
@@ -118,7 +118,7 @@ impl Mutant {
     /// promoted in an epoch is fenced before it is promoted again. So the agent must fence between its grant and its
     /// promotion, and after the restart it must obtain its lease before any node acts on the receipt.
     ///
-    /// The third needs two concurrent grants, both to nodes that pass every other check of the gate.
+    /// The third needs two concurrent grants, both to nodes that pass every other promotion check.
     pub const RARE: [Mutant; 3] = [
         Mutant::ReceiptEndsQuarantine,
         Mutant::ReceiptCoversLaterIncarnations,
@@ -205,7 +205,7 @@ impl Mutant {
         }
     }
 
-    /// Returns the altered state that the coordinator sees under a mutant of the gate, or `None` for any other mutant.
+    /// Returns the altered state that the coordinator sees under a mutant of the promotion gate, otherwise `None`.
     pub fn coordinators_state(mutant: Option<Mutant>, state: &ClusterState) -> Option<ClusterState> {
         let mut state = match mutant? {
             Mutant::GateWithoutQuorum | Mutant::DegradedCountsAsCovered => state.clone(),
@@ -247,7 +247,7 @@ impl Mutant {
             return;
         };
         if !accepted {
-            if mutated_gate(mutant) {
+            if mutates_promotion_gate(mutant) {
                 after.sync.clone_from(&before.sync);
             }
             return;
@@ -275,7 +275,7 @@ impl Mutant {
     }
 }
 
-fn mutated_gate(mutant: Option<Mutant>) -> bool {
+fn mutates_promotion_gate(mutant: Option<Mutant>) -> bool {
     matches!(
         mutant,
         Some(Mutant::GateWithoutQuorum | Mutant::DegradedCountsAsCovered)
@@ -295,7 +295,7 @@ impl World {
                 change.from = state.epoch;
                 change.sync.epoch = state.epoch.next();
             }
-            if mutated_gate(self.mutant) {
+            if mutates_promotion_gate(self.mutant) {
                 forget_rules(self.mutant, &mut state.sync);
             }
         }

@@ -97,7 +97,7 @@ impl Sender {
 pub struct Receiver {
     pub conn: u64,
     pub upstream: usize,
-    pub upstream_incarnation: u64,
+    pub upstream_generation: u64,
     pub name: String,
     /// Since when the upstream has been unreachable or restarted. The receiver notices after a timeout.
     pub broken_since: Option<Time>,
@@ -135,7 +135,7 @@ pub struct Data {
 #[derive(Debug)]
 pub struct Server {
     /// Incremented whenever the server's processes start or exit.
-    pub incarnation: u64,
+    pub generation: u64,
     pub run: RunState,
     pub data: Option<Data>,
     pub upstream: Option<(usize, Upstream)>,
@@ -204,7 +204,7 @@ const RECORD_BYTES: u64 = 100;
 impl Server {
     pub fn new() -> Server {
         Server {
-            incarnation: 0,
+            generation: 0,
             run: RunState::Down,
             data: None,
             upstream: None,
@@ -299,7 +299,7 @@ impl World {
         if server.data.is_none() || server.run != RunState::Down || server.orphaned_until.is_some() {
             return;
         }
-        server.incarnation += 1;
+        server.generation += 1;
         server.run = RunState::Starting;
         server.file_options = options.clone();
         server.options = options;
@@ -331,7 +331,7 @@ impl World {
         if server.run == RunState::Down && server.orphaned_until.is_none() {
             return;
         }
-        server.incarnation += 1;
+        server.generation += 1;
         server.run = RunState::Down;
         server.senders.clear();
         server.streams_from_source = false;

@@ -55,13 +55,13 @@ impl World {
             let open = self.net.is_connected(node, upstream);
             let up = &self.nodes[upstream].server;
             let gone = open && !up.senders.iter().any(|sender| sender.conn == receiver.conn);
-            let (conn, same_incarnation) = (receiver.conn, up.incarnation == receiver.upstream_incarnation);
+            let (conn, same_generation) = (receiver.conn, up.generation == receiver.upstream_generation);
             let receiver = self.nodes[node]
                 .server
                 .receiver
                 .as_mut()
                 .expect("the receiver was checked above");
-            if open && same_incarnation {
+            if open && same_generation {
                 receiver.broken_since = None;
             } else {
                 receiver.broken_since.get_or_insert(now);
@@ -112,7 +112,7 @@ impl World {
         {
             return;
         }
-        let incarnation = up.incarnation;
+        let generation = up.generation;
         let Some(remote) = up.position() else { return };
         if !self.wal.would_stream(remote, local) {
             return;
@@ -137,7 +137,7 @@ impl World {
         self.nodes[node].server.receiver = Some(Receiver {
             conn,
             upstream,
-            upstream_incarnation: incarnation,
+            upstream_generation: generation,
             name: conninfo.application_name.clone(),
             broken_since: None,
         });

@@ -268,12 +268,12 @@ impl World {
 
     /// Schedules a server's step, which is discarded if the server exits or restarts first.
     pub fn server_after(&mut self, node: usize, delay: Time, step: Step) {
-        let incarnation = self.nodes[node].server.incarnation;
+        let generation = self.nodes[node].server.generation;
         self.after(
             delay,
             Event::Server {
                 node,
-                incarnation,
+                generation,
                 step,
             },
         );
@@ -350,11 +350,11 @@ impl World {
             }
             Event::Server {
                 node,
-                incarnation,
+                generation,
                 step,
             } => {
                 self.mix_hash(node as u64 + 201);
-                if self.nodes[node].server.incarnation == incarnation {
+                if self.nodes[node].server.generation == generation {
                     self.on_server(node, step);
                 }
             }
@@ -452,8 +452,8 @@ impl World {
             Timer::SyncMarker {
                 rule,
                 from_zero,
-                incarnation,
-            } => self.write_sync_marker(node, rule, from_zero, incarnation),
+                generation,
+            } => self.write_sync_marker(node, rule, from_zero, generation),
             Timer::FirstCommitAcknowledged { epoch, place: point } => {
                 self.on_first_commit_acknowledged(node, epoch, point)
             }

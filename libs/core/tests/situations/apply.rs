@@ -79,7 +79,7 @@ fn only_one_concurrent_grant_wins() {
 }
 
 #[test]
-fn rejects_open_gate_for_old_epoch() {
+fn rejects_open_client_gate_for_old_epoch() {
     let mut state = serving(SyncMode::Quorum);
     state.apply(&grant(N2, 1, 300)).expect("granted");
     let late = Command::OpenGate {

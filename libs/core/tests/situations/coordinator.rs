@@ -393,7 +393,7 @@ fn in_place_restart_waits_only_after_clean_shutdown() {
 }
 
 #[test]
-fn drops_failover_request_blocked_by_gate() {
+fn drops_failover_request_blocked_by_promotion_gate() {
     let mut state = serving(SyncMode::Quorum);
     let failover = Command::OrderFailover {
         request: request("r"),

@@ -70,8 +70,8 @@ fn blocked_checks(state: &ClusterState, change: &EpochChange) -> Vec<String> {
     let gates = promotion_gate::check(state, change);
     gates
         .into_iter()
-        .filter(|gate| !gate.open)
-        .map(|gate| gate.id)
+        .filter(|check| !check.open)
+        .map(|check| check.id)
         .collect()
 }
 

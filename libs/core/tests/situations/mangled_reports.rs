@@ -45,7 +45,7 @@ proptest! {
     }
 
     #[test]
-    fn grants_pass_the_gate_despite_corrupt_reports(
+    fn grants_pass_the_promotion_gate_despite_corrupt_reports(
         reports in mangled(),
         lsns in (0..400_u64, 0..400_u64),
     ) {

@@ -1,8 +1,7 @@
 //! Tests a node's decisions about its server. Each assertion names the decision rule that must fire, and its actions.
 //!
 //! A grant makes a node the lease holder of a new epoch. A pledge is a node's commitment to the next epoch, after which
-//! it must not stream from the old primary. To fence is to kill the server. `strayed` marks diverged data, and `gate`
-//! is the epoch in which the primary accepts writes. See `docs/safety.md`, sections 2 and 3.
+//! it must not stream from the old primary. To fence is to kill the server. See `docs/safety.md`, sections 2 and 3.
 //!
 //! In the fixtures, `at(timeline, lsn)` is a WAL position. `primary` takes a position, the LSN at which its timeline
 //! forked, an epoch and each standby's flush LSN.

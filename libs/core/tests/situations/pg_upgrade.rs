@@ -87,7 +87,7 @@ fn converting() -> ClusterState {
 
 /// Returns whether the upgrade allows another node of this cluster to be promoted.
 fn may_be_granted(state: &ClusterState) -> bool {
-    let change = crate::gate::change(N2, &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300))]);
+    let change = crate::promotion_gate::change(N2, &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300))]);
     let checks = promotion_gate::check(state, &change);
     !checks
         .iter()
@@ -130,7 +130,8 @@ fn at_most_one_cluster_accepts_writes() {
     assert!(may_be_granted(&state) && state.clients.refused.is_none());
 
     // The old primary's files now belong to the new version, whatever position it has reported.
-    let to_old_primary = crate::gate::change(N1, &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300))]);
+    let to_old_primary =
+        crate::promotion_gate::change(N1, &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300))]);
     assert!(!promotion_gate::all_passed(&promotion_gate::check(
         &state,
         &to_old_primary

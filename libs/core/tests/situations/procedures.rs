@@ -215,7 +215,7 @@ fn grant(state: &mut ClusterState, cause: Cause, to: NodeId) {
 }
 
 /// Records that the new primary accepts writes.
-fn open_gate(state: &mut ClusterState) {
+fn open_client_gate(state: &mut ClusterState) {
     state
         .apply(&Command::OpenGate {
             epoch: state.epoch,
@@ -276,7 +276,7 @@ fn manual_failover_succeeds_only_if_its_target_is_promoted() {
                 assert_eq!(state.failover_order.as_ref().map(|pending| pending.to), Some(N2));
                 state.procedures.records[0].subject = subject.to_owned();
                 grant(&mut state, Cause::ManualFailover, promoted);
-                open_gate(&mut state);
+                open_client_gate(&mut state);
                 assert_eq!(first_state(&state), expected, "level {level}, {subject}");
             }
         }
@@ -334,7 +334,7 @@ fn records_match_for_all_pairs_of_kinds() {
             assert_eq!(state.procedures.records.len(), 1 + usize::from(new), "{context}");
             assert_records_match(&state, &context);
             grant(&mut state, Cause::Failover, N3);
-            open_gate(&mut state);
+            open_client_gate(&mut state);
             assert_records_match(&state, &context);
             assert!(
                 state
@@ -392,7 +392,7 @@ fn role_change_succeeds_once_target_accepts_writes() {
         let mut replaced = state.clone();
         grant(&mut replaced, Cause::Failover, N3);
         assert_eq!(first_state(&replaced), Failed);
-        open_gate(&mut state);
+        open_client_gate(&mut state);
         assert_eq!(first_state(&state), Succeeded);
 
         let mut state = started(kind);
@@ -472,7 +472,7 @@ fn a_restore_does_not_repeat_the_rollout_that_it_undid() {
             NeedsOperator
         );
         grant(&mut state, Cause::Restore, N2);
-        open_gate(&mut state);
+        open_client_gate(&mut state);
         assert_eq!(
             next_move(&state, N2, Some(state.epoch)),
             RolloutAction::Idle,

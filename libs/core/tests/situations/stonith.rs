@@ -81,10 +81,10 @@ fn receipt(epoch: u64, node: NodeId) -> FenceReceipt {
 fn blocked_checks(state: &ClusterState, change: &EpochChange) -> Vec<String> {
     let gates = promotion_gate::check(state, change)
         .into_iter()
-        .filter(|gate| !gate.open);
+        .filter(|check| !check.open);
     gates
-        .inspect(|gate| assert!(!gate.next.is_empty(), "blocked check {} has no hint", gate.id))
-        .map(|gate| gate.id)
+        .inspect(|check| assert!(!check.next.is_empty(), "blocked check {} has no hint", check.id))
+        .map(|check| check.id)
         .collect()
 }
 

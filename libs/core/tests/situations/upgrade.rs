@@ -1,7 +1,5 @@
 //! Tests the cutover between the two clusters of a major upgrade. Despite delayed or duplicated messages and executor
 //! crashes, clients never write to a cluster that lacks an acknowledged commit.
-//!
-//! In serialized names, an `order` is an operator's request, and `turn` numbers the changes of client access.
 
 use crate::fixtures::{request, serving};
 use agent_core::cluster::{
@@ -190,7 +188,7 @@ proptest! {
     fn clients_write_only_to_a_complete_cluster(events in proptest::collection::vec(any_event(), 0..120)) {
         let mut new = serving(SyncMode::Quorum);
         new.level = UPGRADE_LEVEL;
-        new.clients = ClientAdmission { turn: 0, refused: Some("founded so".to_owned()) };
+        new.clients = ClientAdmission { turn: 0, refused: Some("not enabled yet".to_owned()) };
         let mut world = World {
             old: upgrade_started(),
             new,

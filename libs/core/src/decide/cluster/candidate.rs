@@ -347,8 +347,8 @@ fn grant_among(
     };
     let accepted = request.is_some_and(|request| request.accept_data_loss);
     let bounded = request.is_none() && view.state.settings.sync_mode == SyncMode::Async;
-    // Record a data loss only if the gate cannot pass without it, because it exempts later grants from proving that no
-    // commit is lost.
+    // Record a data loss only if the promotion gate cannot pass without it, because it exempts later grants from
+    // proving that no commit is lost.
     if (accepted || bounded) && !promotion_gate::all_passed(&promotion_gate::check(&view.state, &change)) {
         change.may_lose_bytes = bytes_behind(view, round, to).or(accepted.then_some(UNKNOWN_LOSS));
     }

@@ -129,9 +129,9 @@ fn choose_source_server(view: &NodeView<'_>, site: &SourceSite) -> Upstream {
     });
     let waited = view.without_stream_for();
     let count = site.servers.len().max(1);
-    let turn = waited.as_secs() / SOURCE_SERVER_TIMEOUT.as_secs() + u64::from(view.memory.jobs_failed);
-    let turn = usize::try_from(turn).unwrap_or(0) % count;
-    let at = current.filter(|_| waited < SOURCE_SERVER_TIMEOUT).unwrap_or(turn);
+    let next = waited.as_secs() / SOURCE_SERVER_TIMEOUT.as_secs() + u64::from(view.memory.jobs_failed);
+    let next = usize::try_from(next).unwrap_or(0) % count;
+    let at = current.filter(|_| waited < SOURCE_SERVER_TIMEOUT).unwrap_or(next);
     let (host, port) = site.servers.get(at).cloned().unwrap_or_default();
     Upstream {
         host,

@@ -31,7 +31,7 @@ fn disconnected() -> Server {
 }
 
 #[test]
-fn unresponsive_primary_needs_lease_and_open_gate() {
+fn unresponsive_primary_needs_lease_and_open_client_gate() {
     let mut slow = next(&primary_snapshot(), unresponsive(), NOW);
     assert_status("/primary", &slow, 200);
     assert_status("/readiness", &slow, 200);

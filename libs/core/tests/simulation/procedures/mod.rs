@@ -184,10 +184,10 @@ fn every_kind_survives_a_pause_and_a_cancellation_at_each_step() {
 #[test]
 fn every_ordered_pair_of_kinds_ends() {
     let mut results = Results::default();
-    for (turn, setup) in Setup::all(&[Layout::Plain]).iter().enumerate() {
+    for (setup_index, setup) in Setup::all(&[Layout::Plain]).iter().enumerate() {
         for (at, step) in setup.steps().iter().enumerate() {
             for (other, second) in KINDS.iter().enumerate() {
-                if at == 0 || (turn + at + other).is_multiple_of(3) {
+                if at == 0 || (setup_index + at + other).is_multiple_of(3) {
                     let label = format!("start {} after", second.name);
                     results.run(setup, step, &label, Injection::Start(second));
                 }

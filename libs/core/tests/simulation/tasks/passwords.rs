@@ -82,7 +82,7 @@ impl World {
             return;
         }
         let agent = self.agent(node);
-        let (gate, opening) = (agent.memory.gate, agent.opening.is_some());
+        let (client_gate_epoch, opening) = (agent.memory.gate, agent.opening.is_some());
         let task = &mut agent.tasks.passwords;
         let changed = task
             .known
@@ -92,7 +92,7 @@ impl World {
         let slow = task
             .first_commit_since
             .is_some_and(|since| now - since >= ROLES_AFTER);
-        let opened = std::mem::replace(&mut task.ensured, gate) != gate;
+        let opened = std::mem::replace(&mut task.ensured, client_gate_epoch) != client_gate_epoch;
         let slow = slow && self.plan.defect != Some(Defect::PasswordAfterFirstCommit);
         if changed {
             self.nodes[node].server.set_password(wanted);

@@ -36,7 +36,7 @@ pub struct Confirmation {
     /// The earliest time at which the step counts as done.
     until: Time,
     lsn: u64,
-    server_incarnation: u64,
+    server_generation: u64,
 }
 
 impl World {
@@ -139,12 +139,12 @@ impl World {
     /// Executes or reverts a step, unless the ledger shows that this was done. Returns whether the synchronous standbys
     /// have confirmed the change.
     fn write_step(&mut self, node: usize, rollout: &Rollout, epoch: Epoch, step: u32, applied: bool) -> bool {
-        let (key, server_life) = (
+        let (key, server_generation) = (
             (rollout.id.clone(), epoch, step, applied),
-            self.nodes[node].server.incarnation,
+            self.nodes[node].server.generation,
         );
         let waiting = self.tasks(node).rollout.as_ref();
-        let waiting = waiting.filter(|it| it.key == key && it.server_incarnation == server_life);
+        let waiting = waiting.filter(|it| it.key == key && it.server_generation == server_generation);
         if let Some((lsn, until)) = waiting.map(|it| (it.lsn, it.until)) {
             let mut commits = self.nodes[node].server.waiting.iter();
             return self.now >= until && !commits.any(|commit| commit.position.lsn == lsn);
@@ -164,7 +164,7 @@ impl World {
                 key,
                 until: self.now + STEP,
                 lsn: place.lsn,
-                server_incarnation: server_life,
+                server_generation,
             });
         }
         false

@@ -30,7 +30,7 @@ pub struct Runner {
 struct Job {
     job_run: JobRun,
     until: Time,
-    server_incarnation: u64,
+    server_generation: u64,
     outcome: Option<JobOutcome>,
 }
 
@@ -67,7 +67,7 @@ impl World {
 
     pub(super) fn run_scheduled_jobs(&mut self, node: usize, state: &ClusterState) {
         let (now, at, it) = (self.now, self.wall(), &self.nodes[node]);
-        let (incarnation, server_incarnation) = (it.incarnation, it.server.incarnation);
+        let (incarnation, server_generation) = (it.incarnation, it.server.generation);
         let runs = matches!(it.server.run, RunState::Primary | RunState::Standby);
         let runner = &mut self.tasks(node).jobs;
         let Some(job) = &mut runner.running else {
@@ -81,13 +81,13 @@ impl World {
                 runner.running = Some(Job {
                     job_run: job_run.clone(),
                     until: now + DURATION,
-                    server_incarnation,
+                    server_generation,
                     outcome: None,
                 });
             }
             return;
         };
-        if now < job.until && (!runs || job.server_incarnation != server_incarnation) {
+        if now < job.until && (!runs || job.server_generation != server_generation) {
             job.outcome = Some(JobOutcome::Failed);
         }
         let job_run = &job.job_run;

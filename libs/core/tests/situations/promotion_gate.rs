@@ -38,9 +38,9 @@ pub fn change(to: NodeId, released: &[(NodeId, Release)]) -> EpochChange {
 fn blocked_checks(state: &ClusterState, change: &EpochChange) -> Vec<String> {
     promotion_gate::check(state, change)
         .into_iter()
-        .filter(|gate| !gate.open)
-        .inspect(|gate| assert!(!gate.next.is_empty(), "blocked check {} has no hint", gate.id))
-        .map(|gate| gate.id)
+        .filter(|check| !check.open)
+        .inspect(|check| assert!(!check.next.is_empty(), "blocked check {} has no hint", check.id))
+        .map(|check| check.id)
         .collect()
 }
 
