@@ -7,10 +7,9 @@ pub mod replacement;
 use crate::reason::Reason;
 use crate::time::MonoTime;
 use crate::view::NodeReport;
-use serde::{Deserialize, Serialize};
 
 /// The result of a decision function.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Decision<A> {
     /// The stable kebab-case ID of the rule that applied.
     pub rule: String,

@@ -36,16 +36,14 @@ use crate::time::{MonoTime, WallTime};
 use crate::view::{ClusterView, FenceReceipt, NodeReport, Server};
 use failover::Assessment;
 use procedures::{Primary, ProcedureEvaluator};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// All inputs of the coordinator's decision.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct CoordinatorView<'a> {
     /// The coordinator's own node.
     pub me: NodeId,
-    #[serde(borrow)]
     pub state: std::borrow::Cow<'a, ClusterState>,
     pub reports: ClusterView,
     pub now: MonoTime,
@@ -54,7 +52,7 @@ pub struct CoordinatorView<'a> {
 }
 
 /// The state that the coordinator keeps between decisions. A new coordinator starts with an empty one.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct CoordinatorMemory {
     /// The latest fence receipt of the current epoch's lease holder.
     pub receipt: Option<FenceReceipt>,
@@ -75,22 +73,18 @@ pub struct CoordinatorMemory {
     /// Since when each running scheduled job has been missing from its node's reports.
     pub duty_silent_since: BTreeMap<JobKind, MonoTime>,
     /// The last contact with a majority of the voters.
-    #[serde(default)]
     pub contact: Option<MonoTime>,
     /// When that contact was restored after an outage.
-    #[serde(default)]
     pub reconnected: Option<MonoTime>,
     /// The known end of the current lease holder's WAL.
-    #[serde(default)]
     pub word: PrimaryWalEstimate,
     /// Since when each member's agent is known to support a higher feature level than the cluster's.
-    #[serde(default)]
     pub understands: BTreeMap<NodeId, MonoTime>,
 }
 
 /// Attempts to power off a lease holder's machine. A new coordinator starts over, which is safe because power-off is
 /// idempotent.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct StonithProgress {
     /// The epoch whose lease holder is being powered off.
     pub epoch: Epoch,
@@ -103,7 +97,7 @@ pub struct StonithProgress {
 }
 
 /// The replies to [`ClusterAction::AskRelease`] for one epoch.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct ReleaseRound {
     /// The epoch that the nodes are asked to pledge to.
     pub epoch: Epoch,
@@ -117,8 +111,7 @@ pub struct ReleaseRound {
 }
 
 /// An action that the agent executes for the coordinator.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(tag = "do", rename_all = "kebab-case")]
+#[derive(Debug, Clone, PartialEq)]
 pub enum ClusterAction {
     /// Proposes a command to Raft.
     Propose(Command),

@@ -7,7 +7,6 @@ use crate::ids::NodeId;
 use crate::pg::Position;
 use crate::time::MonoTime;
 use crate::view::{ClusterView, PgObservation, Server};
-use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// The reported end of WAL is trusted only if the last renewal came at most this long after the report. The lease
@@ -19,7 +18,7 @@ const IN_CONTACT: Duration = Duration::from_millis(500);
 const OUTAGE: Duration = Duration::from_millis(1_250);
 
 /// The known end of the lease holder's WAL, and the age of that information.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PrimaryWalEstimate {
     /// The highest end that the lease holder or a streaming standby has reported. This is a lower bound.
     pub end: Option<Position>,

@@ -3,11 +3,9 @@
 
 use super::NodeView;
 use crate::reason::Reason;
-use serde::{Deserialize, Serialize};
 
 /// A configured behavior that the agent derives from the cluster state and keeps applying until it succeeds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Effect {
     /// Controlling PgBouncer.
     Poolers,

@@ -7,7 +7,6 @@ use crate::pg::Lsn;
 use crate::reason::Reason;
 use crate::units::Size;
 use crate::view::{NodeReport, Server};
-use serde::{Deserialize, Serialize};
 
 /// The ID of the check under which `pgctl explain` shows the chosen source.
 const ID: &str = "copy-spares-the-primary";
@@ -18,8 +17,7 @@ pub const FIND_BACKUP_RULE: &str = "look-for-a-backup";
 const MIN_REPLAY_BUDGET: u64 = 256 << 20;
 
 /// A source of a copy other than the last resort, the primary.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CopySource {
     Repository,
     Standby,

@@ -54,15 +54,13 @@ use crate::shared::Shared;
 use crate::time::MonoTime;
 use crate::view::{NodeReport, PgObservation, Server, Upstream, WatchdogReport};
 use grants::{has_seen_all_grants, ungranted_write};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// All inputs of a node's decision.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct NodeView<'a> {
     pub me: NodeId,
-    #[serde(borrow)]
     pub state: std::borrow::Cow<'a, ClusterState>,
     pub now: MonoTime,
     /// The epoch that this node has pledged to.
@@ -84,7 +82,7 @@ pub struct NodeView<'a> {
 }
 
 /// A backup that could be restored here.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestorableBackup {
     pub id: String,
     pub timeline: TimelineId,
@@ -96,7 +94,7 @@ pub struct RestorableBackup {
 }
 
 /// The state of the lease thread.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LeaseView {
     /// The epoch for which this node renews, or last renewed.
     pub epoch: Epoch,
@@ -107,19 +105,16 @@ pub struct LeaseView {
     /// The reason why this node has no guard, and therefore no lease; `None` if it has one or needs none.
     pub unguarded: Option<String>,
     /// The lease has expired and the server is frozen, but the lease can resume.
-    #[serde(default)]
     pub suspended: bool,
     /// The server was frozen until a moment ago, so its health probes are still overdue.
-    #[serde(default)]
     pub just_resumed: bool,
     /// The guard still enforces a deadline of this epoch that an earlier agent gave it.
-    #[serde(default)]
     pub inherited: bool,
 }
 
 /// The state that the agent keeps between decisions. Losing the parts that are not stored on disk causes only delays,
 /// and is never unsafe.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeMemory {
     /// The epoch in which this agent has started to accept writes.
     pub gate: Option<Epoch>,
@@ -129,7 +124,6 @@ pub struct NodeMemory {
     pub broken: bool,
     /// The data was rewound or restored and has not been consistent since, so it needs WAL from an upstream. Stored on
     /// disk.
-    #[serde(default)]
     pub rewound: bool,
     /// The data was found to have diverged from this epoch's lease holder.
     pub diverged: Option<Epoch>,
@@ -142,11 +136,9 @@ pub struct NodeMemory {
     /// When each missing member of the synchronous set last confirmed WAL.
     pub absent_since: BTreeMap<NodeId, MonoTime>,
     /// Tracks which standbys are still confirming WAL.
-    #[serde(default)]
     pub presence: StandbyLiveness,
     /// Since when this standby has not been streaming although it has an upstream.
     pub not_streaming_since: Option<MonoTime>,
-    #[serde(default)]
     pub recovery: RecoveryStallDetector,
     /// The switchover whose preparatory checkpoint has completed.
     pub checkpoint_for: Option<RequestId>,
@@ -155,39 +147,29 @@ pub struct NodeMemory {
     /// When the last attempt of a long job, such as a copy or rewind, failed. The next one is delayed.
     pub job_failed_at: Option<MonoTime>,
     /// The number of consecutive failures of long jobs.
-    #[serde(default)]
     pub jobs_failed: u32,
     /// The sources from which a copy has failed in this epoch.
-    #[serde(default)]
     pub failed_rungs: BTreeSet<CopySource>,
     /// The agent's incarnation: a counter of its starts.
-    #[serde(default)]
     pub start: u64,
     /// The rolling restart for which this node's server was last started.
-    #[serde(default)]
     pub restarted_for: Option<RequestId>,
     /// Whether a server that is running at bootstrap is adopted without a restart.
-    #[serde(default)]
     pub keeps_running: bool,
     /// Whether an operator has requested a reinitialization.
-    #[serde(default)]
     pub copy_ordered: bool,
     /// Set if the data directory is, or is being replaced by, that of an in-place restore. Stored on disk.
-    #[serde(default)]
     pub restored: Option<RestoredData>,
     /// The agent stopped the server and has not started it since.
-    #[serde(default)]
     pub stopped_by_agent: bool,
     /// Another agent has reported that this node was removed from the cluster.
-    #[serde(default)]
     pub removed: bool,
     /// The last error of each integration that is failing, such as PgBouncer or the virtual IP.
-    #[serde(default)]
     pub failing_effects: BTreeMap<Effect, String>,
 }
 
 /// The progress of an in-place restore on this node's data directory.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestoredData {
     /// The ID of the restore.
     pub id: RequestId,
@@ -200,27 +182,22 @@ pub struct RestoredData {
 }
 
 /// The settings in the agent's include file.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conf {
     pub upstream: Option<Upstream>,
     pub slot: Option<String>,
     pub synchronous_standby_names: String,
     /// The physical slots of the synchronous standbys, so that logical replication consumers receive no change that a
     /// failover would lose.
-    #[serde(default)]
     pub synchronous_slots: Vec<String>,
     pub slot_budget_bytes: u64,
     /// Whether to reject new clients and terminate existing sessions.
-    #[serde(default)]
     pub refuse_clients: bool,
     /// Whether this is a standby cluster, which promotes no node without an operator's request.
-    #[serde(default)]
     pub standby_cluster: bool,
     /// `recovery_min_apply_delay`.
-    #[serde(default)]
     pub apply_delay_ms: u64,
     /// The cluster-wide PostgreSQL settings.
-    #[serde(default)]
     pub settings: ServerSettings,
 }
 
@@ -250,8 +227,7 @@ impl Conf {
 }
 
 /// An action on this node's PostgreSQL server.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(tag = "do", rename_all = "kebab-case")]
+#[derive(Debug, Clone, PartialEq)]
 pub enum NodeAction {
     /// Runs `initdb`.
     CreateDatabase,
@@ -321,7 +297,7 @@ impl NodeAction {
 }
 
 /// The permission to promote this node's server. It is constructed only after the epoch's lease was found valid.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Grant {
     epoch: Epoch,
     timeline: TimelineId,

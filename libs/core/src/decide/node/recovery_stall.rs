@@ -3,13 +3,12 @@
 use crate::pg::{ControlFile, ControlState};
 use crate::time::MonoTime;
 use crate::view::{PgObservation, Server};
-use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// How long the control file of a starting server may stay unchanged before the server counts as stalled.
 pub(super) const STALLED_AFTER: Duration = Duration::from_secs(60);
 
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct RecoveryStallDetector {
     /// The control file of a starting server, and since when it has been unchanged.
     unchanged: Option<(ControlFile, MonoTime)>,

@@ -9,7 +9,6 @@ use crate::ids::NodeId;
 use crate::pg::Lsn;
 use crate::time::MonoTime;
 use crate::view::{ClusterView, PrimaryView};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ const MIN_SILENCE: Duration = Duration::from_millis(750);
 /// Allowance for the round trip of a lease renewal.
 const ROUND_TRIP: Duration = Duration::from_millis(100);
 
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct StandbyLiveness {
     observed_at: Option<MonoTime>,
     /// Each standby's flush position, and when it last advanced or had nothing to confirm.
