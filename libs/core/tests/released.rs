@@ -84,6 +84,51 @@ fn released_name(current: &str) -> &str {
         .map_or(current, |(released, _)| released)
 }
 
+/// Returns the name that a field or variant has in the released lists: the one that `#[serde(rename = "...")]` pins, or
+/// else its Rust name. `kebab_case` is set for a variant that is serialized in kebab case, but listed in Pascal case.
+fn listed_name(rust_name: &str, attributes: &str, kebab_case: bool) -> String {
+    let pinned = attributes
+        .split_once("rename = \"")
+        .and_then(|(_, rest)| rest.split_once('"'));
+    match pinned {
+        None => rust_name.to_owned(),
+        Some((name, _)) if kebab_case => {
+            assert!(
+                !name.contains(char::is_uppercase),
+                "{rust_name} is pinned to {name:?}, which is not in kebab case"
+            );
+            name.split('-')
+                .map(|word| word[..1].to_uppercase() + &word[1..])
+                .collect()
+        }
+        Some((name, _)) => name.to_owned(),
+    }
+}
+
+#[test]
+fn pinned_names_replace_rust_names() {
+    for (rust_name, attributes, kebab_case, listed) in [
+        ("jobs", "#[serde(default)]", false, "jobs"),
+        (
+            "jobs",
+            "#[serde(rename = \"duties\")]#[serde(default)]",
+            false,
+            "duties",
+        ),
+        (
+            "OpenClientGate",
+            "#[serde(rename = \"open-gate\")]",
+            true,
+            "OpenGate",
+        ),
+        ("Request", "#[serde(rename = \"Order\")]", false, "Order"),
+        // Without `rename_all`, a lowercase name is a different format.
+        ("Request", "#[serde(rename = \"order\")]", false, "order"),
+    ] {
+        assert_eq!(listed_name(rust_name, attributes, kebab_case), listed);
+    }
+}
+
 /// Collects `Type.field`, `Type::Variant` and `Type::Variant.field` for all serialized types in `dir`. Relies on
 /// rustfmt's layout.
 fn shapes_of(dir: &Path) -> Shapes {
@@ -93,6 +138,7 @@ fn shapes_of(dir: &Path) -> Shapes {
         let (mut item, mut variant, mut attributes) = (None::<(String, bool)>, String::new(), String::new());
         // Whether a multi-line attribute is still open.
         let mut in_attribute = false;
+        let mut kebab_case = false;
         for line in text.lines() {
             let indent = line.len() - line.trim_start().len();
             let line = line.trim();
@@ -114,6 +160,7 @@ fn shapes_of(dir: &Path) -> Shapes {
                     {
                         item = Some((released_name(words[kind + 1]).to_owned(), words[kind] == "enum"));
                         variant.clear();
+                        kebab_case = derives.contains("rename_all = \"kebab-case\"");
                     }
                 }
                 None => attributes.clear(),
@@ -128,6 +175,7 @@ fn shapes_of(dir: &Path) -> Shapes {
                         .chars()
                         .take_while(|c| c.is_alphanumeric() || *c == '_')
                         .collect();
+                    let word = listed_name(&word, &shape.attributes, kebab_case && *is_enum && indent == 4);
                     match (is_enum, indent) {
                         (_, _) if word.is_empty() => {}
                         (false, 4) => drop(shapes.insert(format!("{name}.{word}"), shape)),
