@@ -54,6 +54,7 @@ use crate::shared::Shared;
 use crate::time::MonoTime;
 use crate::view::{NodeReport, PgObservation, Server, Upstream, WatchdogReport};
 use grants::{has_seen_all_grants, ungranted_write};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -168,8 +169,8 @@ pub struct NodeMemory {
     pub failing_effects: BTreeMap<Effect, String>,
 }
 
-/// The progress of an in-place restore on this node's data directory.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The progress of an in-place restore on this node's data directory. The agent stores it on disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoredData {
     /// The ID of the restore.
     pub id: RequestId,
