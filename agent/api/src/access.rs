@@ -15,7 +15,7 @@ const DEFAULT_AUDIT_LIMIT: usize = 100;
 const MAX_AUDIT_LIMIT: usize = 10_000;
 
 pub fn list(state: &ClusterState, now: WallTime) -> wire::Accesses {
-    let granted = state.accesses.granted.iter();
+    let granted = state.credentials.granted.iter();
     let granted = granted
         .filter(|(_, grant)| grant.until > now)
         .map(|(name, grant)| wire::Access {
@@ -25,7 +25,7 @@ pub fn list(state: &ClusterState, now: WallTime) -> wire::Accesses {
             until_unix_ms: grant.until.0,
             ..wire::Access::default()
         });
-    let revoked = state.accesses.revoked.iter();
+    let revoked = state.credentials.revoked.iter();
     let revoked = revoked.map(|(name, at)| wire::Access {
         name: name.clone(),
         revoked_unix_ms: at.0,

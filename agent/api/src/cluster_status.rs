@@ -79,7 +79,7 @@ pub(super) fn cluster(consensus: &dyn Consensus, overview: &dyn Overview) -> wir
                 succeeded: last.succeeded,
                 message: last.message.clone(),
             }),
-        failover_order: state.failover_order.as_ref().map(|order| wire::FailoverOrder {
+        failover_order: state.manual_failover.as_ref().map(|order| wire::FailoverOrder {
             request: order.request.0.clone(),
             to: name(order.to),
             accept_data_loss: order.accept_data_loss,
@@ -158,7 +158,7 @@ impl StatusInputs<'_> {
         let lease = self.report(holder).and_then(|report| report.holder);
         let age = self.overview.report_age(holder);
         lease.zip(age).is_some_and(|(lease, age)| {
-            lease.epoch == self.state.epoch && lease.gate_open && lease.left > age
+            lease.epoch == self.state.epoch && lease.client_gate_open && lease.left > age
         })
     }
 
@@ -221,7 +221,7 @@ impl StatusInputs<'_> {
                 .map(|upstream| format!("{}:{}", upstream.host, upstream.port))
                 .unwrap_or_default(),
             report_age_ms: age.map(milliseconds),
-            trouble: pg.and_then(|pg| pg.trouble.clone()).unwrap_or_default(),
+            trouble: pg.and_then(|pg| pg.last_error.clone()).unwrap_or_default(),
             pending_restart: pg.map(|pg| pg.pending_restart.clone()).unwrap_or_default(),
             version_num: pg.map(|pg| pg.version_num).unwrap_or_default(),
             agent_version: report
@@ -229,10 +229,10 @@ impl StatusInputs<'_> {
                 .unwrap_or_default(),
             lease_left_ms: lease
                 .map(|lease| milliseconds(lease.left.saturating_sub(age.unwrap_or_default()))),
-            gate_open: lease.map(|lease| lease.gate_open),
+            gate_open: lease.map(|lease| lease.client_gate_open),
             applied_index: report.map(|report| report.applied).unwrap_or_default(),
             disks: pg
-                .map(|pg| pg.vitals.disks.iter().map(disk).collect())
+                .map(|pg| pg.probes.disks.iter().map(disk).collect())
                 .unwrap_or_default(),
             ailments: report.map(health_problems).unwrap_or_default(),
             fenced: self.state.fenced.get(&node).map(|fence| wire::FenceState {

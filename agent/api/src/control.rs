@@ -163,7 +163,7 @@ impl Control for ControlService {
         if previous_result(&state, &request)?.is_none() {
             let risk = self.assess_failover(&state, to);
             check_failover_allowed(&state, &risk, accept_data_loss)?;
-            self.propose(Command::OrderFailover {
+            self.propose(Command::RequestFailover {
                 request: request.clone(),
                 to,
                 accept_data_loss,
@@ -409,7 +409,7 @@ impl Control for ControlService {
     ) -> Result<Response<wire::Change>, Status> {
         let message = request.into_inner();
         require_upgrade_level(&self.consensus.state(), "listing and revoking credentials")?;
-        self.change(Command::ChangeAccess {
+        self.change(Command::ChangeCredential {
             change: access::change(&message, self.request_state.secret_file().is_some())?,
             request: request_id(message.request)?,
             name: message.name,
@@ -439,7 +439,7 @@ impl Control for ControlService {
             // Use a fresh request ID, so that a retry is not deduplicated: the secret is released only once.
             let request = RequestId(format!("join-{:x}", rand::random::<u128>()));
             let at = now();
-            let join = Command::ChangeAccess {
+            let join = Command::ChangeCredential {
                 request,
                 name,
                 change,

@@ -66,7 +66,7 @@ pub(super) fn from_rejection(rejected: Rejected) -> Status {
             "Review the current settings, then retry the change.",
         ),
         Rejected::Conflict { id, message } => conflict(&id, message, ""),
-        Rejected::Gate { gates } => {
+        Rejected::Gate { checks: gates } => {
             let hint: Vec<&str> = gates
                 .iter()
                 .filter(|gate| !gate.open)
@@ -75,7 +75,7 @@ pub(super) fn from_rejection(rejected: Rejected) -> Status {
             let hint = hint.join("; ");
             conflict(
                 "promotion-gate-is-shut",
-                Rejected::Gate { gates }.to_string(),
+                Rejected::Gate { checks: gates }.to_string(),
                 &hint,
             )
         }
@@ -153,7 +153,7 @@ mod tests {
             Reason::passed("a", "fine"),
             Reason::blocked("b", "two of three are gone", "start n2 – or n3"),
         ];
-        let status = from_propose_error(ProposeError::Rejected(Rejected::Gate { gates }));
+        let status = from_propose_error(ProposeError::Rejected(Rejected::Gate { checks: gates }));
         assert!(
             status.message().contains("b: two of three are gone"),
             "{}",

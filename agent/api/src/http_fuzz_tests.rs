@@ -68,7 +68,7 @@ fn standby(limits: HttpLimits) -> HttpFixture {
     let fixture = http_fixture(limits);
     let mut snapshot = primary_snapshot(1_000);
     snapshot.lease = None;
-    snapshot.gate_open = false;
+    snapshot.client_gate_open = false;
     fixture.snapshots.send_replace(Arc::new(snapshot));
     fixture
 }

@@ -78,7 +78,7 @@ pub(super) fn primary_snapshot(at_ms: u64) -> HealthSnapshot {
             epoch: Epoch(1),
             deadline: reading(at_ms + 2_000),
         }),
-        gate_open: true,
+        client_gate_open: true,
         fencing: false,
         heartbeat: MonoTime(at_ms),
         view: Arc::new(ClusterView::default()),

@@ -61,7 +61,7 @@ pub(super) async fn reinit(
     service
         .propose(Command::Procedure {
             request: Some(request),
-            act: command,
+            action: command,
             at: stamp(),
         })
         .await?;

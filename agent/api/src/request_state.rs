@@ -131,7 +131,7 @@ impl RequestState {
     ) {
         let mut states = consensus.watch();
         loop {
-            self.set_accesses(&states.borrow_and_update().accesses);
+            self.set_accesses(&states.borrow_and_update().credentials);
             tokio::select! {
                 changed = states.changed() => if changed.is_err() { return },
                 _ = stop.wait_for(|stop| *stop) => return,
@@ -270,7 +270,7 @@ mod tests {
         let site = agent_ports::source_conninfo::parse("host=a user=u password=hidden", "").expect("a site");
         let follow_command = Command::Site {
             request: None,
-            act: SiteCommand::Follow { site },
+            action: SiteCommand::Follow { site },
             at: WallTime(7),
         };
         let changes = AuditDetail::command(&follow_command).0;

@@ -28,7 +28,7 @@ pub(super) fn command(
                 .may_start(ProcedureKind::Restart)
                 .map_err(errors::from_rejection)?;
         }
-        RestartCommand::Order {
+        RestartCommand::Request {
             nodes,
             due: Some(WallTime(message.due_unix_ms)).filter(|due| due.0 > 0),
             in_place: message.in_place,
@@ -36,7 +36,7 @@ pub(super) fn command(
     };
     Ok(Command::Restart {
         request: Some(request),
-        act: command,
+        action: command,
         at: now,
     })
 }

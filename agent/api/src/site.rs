@@ -57,7 +57,7 @@ pub(super) async fn handle_command(
     service
         .change(Command::Site {
             request: Some(request),
-            act: command,
+            action: command,
             at: wall_time::stamp(),
         })
         .await
@@ -126,7 +126,7 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
     }
     for (node, _) in state.data_members() {
         let pg = view.reports.get(&node).and_then(|(_, report)| report.pg.as_ref());
-        let unknown = pg.is_none_or(|pg| pg.strayed.is_none() && site_handover::has_unknown_wal(&pg.server));
+        let unknown = pg.is_none_or(|pg| pg.diverged.is_none() && site_handover::has_unknown_wal(&pg.server));
         if unknown && is_running(node) {
             verdict = verdict.and(Err(Obstacle::UnknownPosition(state.name_of(node))));
         }

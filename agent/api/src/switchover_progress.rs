@@ -220,7 +220,7 @@ fn switchover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<St
 fn failover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<Stage> {
     let to = state.name_of(watched.to);
     if state
-        .failover_order
+        .manual_failover
         .as_ref()
         .is_some_and(|order| order.request == watched.request)
     {

@@ -84,7 +84,7 @@ impl ArchiveView {
             drill_sql: state.settings.drill_sql.clone(),
             drill_database: state.settings.drill_database.clone(),
             queue_max_bytes: state.settings.wal_queue_max_bytes,
-            running_jobs: state.duties.running.values().map(|job| job.id.clone()).collect(),
+            running_jobs: state.jobs.running.values().map(|job| job.id.clone()).collect(),
             grants: grants.collect(),
         }
     }

@@ -63,7 +63,7 @@ async fn report_backlog(archive: Weak<Archive>) {
                 report.failed = counters.failed;
                 report.quarantined = counters.quarantined;
                 report.damaged = counters.damaged;
-                report.given_up = counters.discarded;
+                report.discarded = counters.discarded;
                 report.lacks_key = archive.repository_set.lacks_key();
             });
         }

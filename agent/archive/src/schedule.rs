@@ -10,7 +10,7 @@ pub(super) fn schedule_reply(state: &ClusterState, now: WallTime) -> ScheduleRep
     let work = JobKind::ALL.into_iter().map(|kind| {
         let schedule = kind.schedule(&state.settings);
         let next = Schedule::parse(schedule).ok().flatten();
-        let running = state.duties.running.get(&kind).map(|job| RunningWork {
+        let running = state.jobs.running.get(&kind).map(|job| RunningWork {
             id: job.id.clone(),
             node: state.name_of(job.node),
             attempt: job.attempt,
@@ -22,7 +22,7 @@ pub(super) fn schedule_reply(state: &ClusterState, now: WallTime) -> ScheduleRep
             schedule: schedule.to_owned(),
             next_due_unix_ms: next.and_then(|next| next.next_after(now.0)),
             running,
-            last_done: state.duties.last_done.get(&kind).map(to_work_record),
+            last_done: state.jobs.last_done.get(&kind).map(to_work_record),
             full_every: match kind {
                 JobKind::Backup => state.settings.backup_full_every,
                 _ => 0,
@@ -32,7 +32,7 @@ pub(super) fn schedule_reply(state: &ClusterState, now: WallTime) -> ScheduleRep
     });
     ScheduleReply {
         work: work.collect(),
-        records: state.duties.records.iter().map(to_work_record).collect(),
+        records: state.jobs.records.iter().map(to_work_record).collect(),
     }
 }
 

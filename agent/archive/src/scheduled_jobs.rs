@@ -124,7 +124,7 @@ impl Executor for JobExecutor {
 
     fn next(&self, state: &ClusterState) -> Next<JobStep> {
         let step = next_job_step(state, self.kind, self.consensus.node_id(), self.incarnation);
-        let Some((step, job)) = step.zip(state.duties.running.get(&self.kind)) else {
+        let Some((step, job)) = step.zip(state.jobs.running.get(&self.kind)) else {
             return Next::Idle;
         };
         let key = ProcedureKey {
@@ -145,8 +145,7 @@ impl Executor for JobExecutor {
         step: JobStep,
     ) -> BoxFuture<'a, Result<Then, StepError>> {
         Box::pin(async move {
-            let Some((archive, job)) = self.archive.upgrade().zip(state.duties.running.get(&self.kind))
-            else {
+            let Some((archive, job)) = self.archive.upgrade().zip(state.jobs.running.get(&self.kind)) else {
                 return Ok(Then::Done);
             };
             let _reported = ReportedJob::new(&archive, &job.id);
@@ -164,7 +163,7 @@ impl<'a> ReportedJob<'a> {
     fn new(archive: &'a Archive, id: &'a str) -> ReportedJob<'a> {
         archive
             .reports
-            .send_modify(|report| report.duties.push(id.to_owned()));
+            .send_modify(|report| report.jobs.push(id.to_owned()));
         ReportedJob(archive, id)
     }
 }
@@ -173,7 +172,7 @@ impl Drop for ReportedJob<'_> {
     fn drop(&mut self) {
         self.0
             .reports
-            .send_modify(|report| report.duties.retain(|id| id != self.1));
+            .send_modify(|report| report.jobs.retain(|id| id != self.1));
     }
 }
 
@@ -189,8 +188,8 @@ fn start_job(
         JobKind::Backup => {
             let rate = (state.settings.backup_rate_mb > 0)
                 .then(|| state.settings.backup_rate_mb.saturating_mul(1024));
-            let attempts = || state.duties.attempts_for(job.kind, job.due);
-            let request = state.duties.ordered.get(&job.kind);
+            let attempts = || state.jobs.attempts_for(job.kind, job.due);
+            let request = state.jobs.requested.get(&job.kind);
             let scope = incremental::scheduled_scope(
                 state.settings.backup_full_every,
                 request.is_some_and(|request| request.at == job.due),
@@ -262,7 +261,7 @@ fn start_job(
 /// Confirms through Raft that the job is still assigned to this node. From then on, the cluster accepts the job's
 /// result.
 async fn confirm_claim(consensus: Arc<dyn Consensus>, job: JobRun) -> Result<(), Rejected> {
-    let command = Command::Duty(Box::new(JobCommand::Seal {
+    let command = Command::Job(Box::new(JobCommand::Seal {
         kind: job.kind,
         id: job.id.clone(),
         node: job.node,
@@ -305,7 +304,7 @@ async fn report_result(
         drilled: done.drilled,
         resumed: done.resumed,
     };
-    let command = Command::Duty(Box::new(JobCommand::End { record }));
+    let command = Command::Job(Box::new(JobCommand::End { record }));
     match consensus.propose(command, PROPOSAL_TIMEOUT).await {
         Ok(_) | Err(ProposeError::Rejected(_)) => Ok(()),
         Err(error) => Err(StepError::retry(format!(
@@ -335,7 +334,7 @@ pub(super) async fn record_manual_job(
         drilled: done.drilled,
         resumed: done.resumed,
     };
-    let command = Command::Duty(Box::new(JobCommand::End { record }));
+    let command = Command::Job(Box::new(JobCommand::End { record }));
     if let Err(error) = consensus.propose(command, PROPOSAL_TIMEOUT).await {
         tracing::warn!(%error, "could not report the manual job's result to the cluster");
     }

@@ -182,7 +182,7 @@ async fn propose_bootstrap(node: &Node) -> Result<bool, ProposalFailure> {
     if auto_standbys {
         settings.sync_standbys = 1;
     }
-    let command = Command::Found {
+    let command = Command::Bootstrap {
         cluster_id: node.identity.cluster_id.clone(),
         name: node.cluster_name.clone(),
         members,

@@ -63,7 +63,7 @@ pub(super) async fn execute(
                 continue;
             }
             RemainingWork::Run(sql) => {
-                if !step.patient {
+                if !step.may_wait_for_locks {
                     let timeout = queue.wait_for_turn(report.tries).await?;
                     worker.rows(&format!("SET lock_timeout = {timeout}")).await?;
                 }
@@ -81,7 +81,7 @@ pub(super) async fn execute(
                     Ok(()) => {}
                     Err(Interruption::Canceled) => return Err(StepFailure::Canceled),
                     Err(Interruption::Error(error)) => match classify_sqlstate(error.code.as_deref()) {
-                        SqlErrorClass::LockUnavailable if !step.patient => {
+                        SqlErrorClass::LockUnavailable if !step.may_wait_for_locks => {
                             queue.back_off(report.tries, &error.message).await?;
                         }
                         SqlErrorClass::LockUnavailable if report.tries < MAX_DEADLOCK_ATTEMPTS => {}

@@ -107,7 +107,7 @@ pub(super) fn step(step: wire::Step) -> Result<RolloutStep, InvalidPlan> {
             .into_iter()
             .map(|lock| (lock.relation, lock.mode))
             .collect(),
-        patient: step.patient,
+        may_wait_for_locks: step.patient,
         undo: step.undo,
         line: step.line,
         parts_before: step.parts_before,

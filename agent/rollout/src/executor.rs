@@ -91,7 +91,7 @@ async fn execute_move(job: &Job, next: RolloutAction) -> Result<(), StepFailure>
         }
         RolloutAction::RecordIntent(step) => {
             let node = job.service.consensus.node_id();
-            job.propose(RolloutCommand::Intend {
+            job.propose(RolloutCommand::RecordIntent {
                 id,
                 step,
                 epoch,
@@ -179,7 +179,7 @@ async fn record_verified_steps(job: &Job, completed_steps: u32, reverted: bool) 
         id: job.rollout.id.clone(),
         epoch: job.epoch,
         kept: completed_steps,
-        taken_back: reverted,
+        reverted,
     };
     job.propose(command).await
 }

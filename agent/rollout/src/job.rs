@@ -133,7 +133,7 @@ impl Job {
     pub async fn propose(&self, rollout_command: RolloutCommand) -> Result<(), StepFailure> {
         let command = Command::Rollout {
             request: None,
-            act: Box::new(rollout_command),
+            action: Box::new(rollout_command),
             at: stamp(),
         };
         self.service.consensus.propose(command, PROPOSE_TIMEOUT).await?;

@@ -31,7 +31,7 @@ impl<'a> LockQueue<'a> {
         worker: &Db,
         step: &RolloutStep,
     ) -> Result<LockQueue<'a>, StepFailure> {
-        let targets = match step.patient {
+        let targets = match step.may_wait_for_locks {
             true => Vec::new(),
             false => lock_monitor::targets(worker, step).await?,
         };

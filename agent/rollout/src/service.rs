@@ -68,7 +68,7 @@ impl RolloutService {
     ) -> Result<(), Status> {
         let command = Command::Rollout {
             request,
-            act: Box::new(rollout_command),
+            action: Box::new(rollout_command),
             at: stamp(),
         };
         let result = self.rollouts.consensus.propose(command, PROPOSE_TIMEOUT).await;

@@ -26,7 +26,7 @@ pub(super) async fn execute(
     };
     loop {
         job.ensure_running()?;
-        let timeout = if step.patient {
+        let timeout = if step.may_wait_for_locks {
             0
         } else {
             queue.wait_for_turn(report.tries).await?
@@ -43,7 +43,7 @@ pub(super) async fn execute(
         let (outcome, stall) = lock_monitor::measure_stall(agent, worker.pid, attempt).await;
         report.stall_ms = report.stall_ms.max(stall);
         let held = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        if !step.patient {
+        if !step.may_wait_for_locks {
             report.held_ms = report.held_ms.max(held);
         }
         let stall_ms = report.stall_ms;

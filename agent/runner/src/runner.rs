@@ -168,7 +168,7 @@ impl<E: Executor> Runner<'_, E> {
         });
         let command = Command::Procedure {
             request: None,
-            act: report,
+            action: report,
             at: stamp(),
         };
         self.consensus.propose(command, RECORD_TIMEOUT).await.is_ok()

@@ -63,7 +63,7 @@ impl Fixture {
     fn submit(&self, command: ProcedureCommand) {
         self.apply(&Command::Procedure {
             request: None,
-            act: Box::new(command),
+            action: Box::new(command),
             at: WallTime(2),
         })
         .unwrap();

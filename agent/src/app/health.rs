@@ -25,7 +25,7 @@ pub(super) fn serve(
         probe: None,
         last_known: Default::default(),
         lease: None,
-        gate_open: false,
+        client_gate_open: false,
         fencing: false,
         heartbeat: clock.now(),
         view: Arc::default(),

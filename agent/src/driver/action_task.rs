@@ -132,12 +132,12 @@ fn describe_action(action: &NodeAction) -> &'static str {
         NodeAction::Fence { .. } => "fencing",
         NodeAction::Shutdown { .. } => "a shutdown",
         NodeAction::KeepRestored { .. } => "adopting the restored data directory",
-        NodeAction::MarkStrayed { .. } => "marking the data directory as diverged",
+        NodeAction::MarkDiverged { .. } => "marking the data directory as diverged",
         NodeAction::CreateDatabase
         | NodeAction::Copy { .. }
         | NodeAction::Restore { .. }
         | NodeAction::Rewind { .. }
-        | NodeAction::OpenGate { .. }
+        | NodeAction::OpenClientGate { .. }
         | NodeAction::Checkpoint { .. }
         | NodeAction::MarkSync { .. }
         | NodeAction::Propose(_)

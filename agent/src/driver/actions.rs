@@ -87,8 +87,12 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
             stopped
         }
         NodeAction::Shutdown { epoch } => stop_primary(node, server, epoch).await,
-        NodeAction::OpenGate { epoch } => {
-            spawn_background(node, BackgroundTask::OpenGate, open_gate(node.clone(), epoch));
+        NodeAction::OpenClientGate { epoch } => {
+            spawn_background(
+                node,
+                BackgroundTask::OpenClientGate,
+                open_gate(node.clone(), epoch),
+            );
             Ok(())
         }
         NodeAction::Checkpoint { request } => {
@@ -111,7 +115,7 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
             id,
             round,
             target,
-            goes_on: resumes,
+            resumes,
         } => {
             let work = restore::restore(node.clone(), id, round, target, resumes);
             spawn_job(node, "restore in place", work);
@@ -126,7 +130,7 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
             Ok(())
         }
         NodeAction::KeepRestored { .. } => restore::keep_restored_data(node).await,
-        NodeAction::MarkStrayed { why } => {
+        NodeAction::MarkDiverged { why } => {
             tracing::error!(
                 why,
                 "the data directory has diverged and cannot be used until it is rewound"
@@ -170,7 +174,7 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
     applied.conf = None;
     // If the agent dies during the rewind, its next start must not use the partial result.
     node.set_data_state(None, true).await?;
-    node.lock_state().memory.broken = false;
+    node.lock_state().memory.rewind_incomplete = false;
     match server.instance.rewinder().rewind(&from).await {
         Ok(report) => {
             let kept = report.diverged_wal.as_deref().and_then(std::path::Path::to_str);
@@ -186,7 +190,7 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
                     ),
                 );
             }
-            node.lock_state().memory.broken = true;
+            node.lock_state().memory.rewind_incomplete = true;
             if report.rewound {
                 node.mark_rewound(epoch).await?;
             } else {
@@ -197,7 +201,7 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
         }
         Err(error) => {
             let mut driver_state = node.lock_state();
-            driver_state.memory.broken = server.instance.rewinder().half_rewound();
+            driver_state.memory.rewind_incomplete = server.instance.rewinder().half_rewound();
             // The role for a source cluster may lack the privileges for a rewind, but can always take a base backup.
             if error.is_caused_by_data() || (from.outside && error.is_denied()) {
                 driver_state.record_rewind_failure(epoch);

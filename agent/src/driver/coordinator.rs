@@ -178,23 +178,23 @@ impl Coordinator {
         if receipt.is_some() {
             inner.memory.receipt = receipt;
         }
-        for (kind, job) in &state.duties.running {
+        for (kind, job) in &state.jobs.running {
             let report = view.fresh(job.node, now, REPORT_MAX_AGE);
             if is_reported(job, report.map(|report| &**report)) {
-                inner.memory.duty_silent_since.remove(kind);
+                inner.memory.job_unreported_since.remove(kind);
             } else {
-                inner.memory.duty_silent_since.entry(*kind).or_insert(now);
+                inner.memory.job_unreported_since.entry(*kind).or_insert(now);
             }
         }
         inner
             .memory
-            .duty_silent_since
-            .retain(|kind, _| state.duties.running.contains_key(kind));
+            .job_unreported_since
+            .retain(|kind, _| state.jobs.running.contains_key(kind));
         let has_orphaned_pledge = view
             .reports
             .values()
             .any(|(_, report)| report.pledge > state.epoch);
-        inner.memory.stray_pledge_since = match inner.memory.stray_pledge_since {
+        inner.memory.orphaned_pledge_since = match inner.memory.orphaned_pledge_since {
             _ if !has_orphaned_pledge => None,
             None => Some(now),
             since => since,

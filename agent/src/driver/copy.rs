@@ -1,6 +1,6 @@
 //! Creates a standby's data directory from a base backup of a running server or from a repository.
 //!
-//! A source that fails is added to `failed_rungs`, the set of copy sources to skip.
+//! A source that fails is added to `failed_copy_sources`, the set of copy sources to skip.
 
 use super::actions::background::spawn_background;
 use super::actions::proposals::record_event;
@@ -85,7 +85,7 @@ pub(super) async fn copy(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Resul
             );
             record_event(&node, "data-damaged", text);
         }
-        node.lock_state().memory.failed_rungs.extend(copy_source);
+        node.lock_state().memory.failed_copy_sources.extend(copy_source);
         return Err(error.into());
     }
     record_copy(&node, epoch, copy_source).await
@@ -108,7 +108,10 @@ pub(super) async fn restore(node: Arc<Node>, backup: String, epoch: Epoch) -> Re
         .await;
     if let Err(error) = restored {
         let mut driver_state = node.lock_state();
-        driver_state.memory.failed_rungs.insert(CopySource::Repository);
+        driver_state
+            .memory
+            .failed_copy_sources
+            .insert(CopySource::Repository);
         return Err(error.into());
     }
     record_event(

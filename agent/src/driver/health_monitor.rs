@@ -86,7 +86,7 @@ fn cached_view<'a>(
     probe_results: ProbeResults,
 ) -> Option<NodeView<'a>> {
     let mut pg = node.observed.borrow().as_ref()?.1.as_ref().clone();
-    pg.vitals = probe_results;
+    pg.probes = probe_results;
     let now = node.clock.now();
     let lease = node.lease.status();
     Some(NodeView {

@@ -204,7 +204,7 @@ impl LocalServerControl for DriverServer {
             epoch,
             delete_old_data,
         });
-        driver_state.memory.copy_ordered = true;
+        driver_state.memory.reinit_requested = true;
         self.node.wake_loop.notify_one();
     }
 

@@ -184,7 +184,7 @@ impl Node {
 
     /// Allows a server that is running at bootstrap to be adopted without a restart.
     pub fn adopt_running_server(&self) {
-        self.lock_state().memory.keeps_running = true;
+        self.lock_state().memory.adopts_running_server = true;
     }
 
     #[must_use]
@@ -234,12 +234,12 @@ impl Node {
     /// Returns whether the write gate is open for `epoch`.
     #[must_use]
     pub fn gate_open(&self, epoch: Epoch) -> bool {
-        self.lock_state().memory.gate == Some(epoch)
+        self.lock_state().memory.client_gate_epoch == Some(epoch)
     }
 
     /// Opens the write gate for an epoch, or closes it with `None`.
     pub(super) fn set_write_gate(&self, open: Option<Epoch>) {
-        self.lock_state().memory.gate = open;
+        self.lock_state().memory.client_gate_epoch = open;
         self.gate_changed.notify_one();
     }
 

@@ -43,7 +43,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     if let Some(pid) = server.instance.lifecycle().adopt().await {
         tracing::info!(pid, "adopted the running server");
     }
-    if node.lock_state().memory.keeps_running
+    if node.lock_state().memory.adopts_running_server
         && let Err(error) = server.instance.lifecycle().allow_agent_access().await
     {
         tracing::error!(%error, "could not adopt the running server");
@@ -165,14 +165,14 @@ async fn observe_server(
         true => server.instance.observer().observe_with_long_timeout().await,
         false => server.instance.observer().observe().await,
     };
-    pg.vitals = server.probe_results.borrow().clone();
+    pg.probes = server.probe_results.borrow().clone();
     pg.wal_scan = super::bootstrap::wal_scan(node, server, &state, &pg);
     let driver_state = node.lock_state();
     if let Some(job) = driver_state.work.job() {
         pg.server = Server::Busy { job: job.to_owned() };
     }
-    if pg.trouble.is_none() {
-        pg.trouble.clone_from(&driver_state.work.last_error);
+    if pg.last_error.is_none() {
+        pg.last_error.clone_from(&driver_state.work.last_error);
     }
     drop(driver_state);
     let changed = node.observed.send_if_modified(|observed| {
@@ -291,7 +291,7 @@ fn decide_and_start(
             .connecting_for(now)
             .is_some_and(|elapsed| elapsed < FAST_POLL_WINDOW);
     // Do not poll fast while a standby is silent, because its WAL sender exits only at its timeout.
-    if (in_transition && node.lock_state().memory.presence.silent.is_empty()) || connecting {
+    if (in_transition && node.lock_state().memory.standby_liveness.silent.is_empty()) || connecting {
         sleep = sleep.min(BUSY_INTERVAL);
     }
     if !decision.actions.is_empty() {
@@ -364,8 +364,8 @@ fn update_memory(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
     let mut driver_state = node.lock_state();
     driver_state.retain_sync_mark_for(state.sync_rule());
     driver_state.memory.removed = node.consensus.membership() == Membership::Removed;
-    driver_state.memory.recovery.track(pg, now);
-    if driver_state.memory.rewound && matches!(pg.server, Server::Standby(_) | Server::Primary(_)) {
+    driver_state.memory.recovery_stall.track(pg, now);
+    if driver_state.memory.needs_wal && matches!(pg.server, Server::Standby(_) | Server::Primary(_)) {
         drop(driver_state);
         // A failure is retried. Until it succeeds, a restart would merely wait for a primary.
         let task_node = node.clone();
@@ -427,7 +427,7 @@ fn maintain_slots(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState
     let instance = server.instance.clone();
     let holder = state.holder.filter(|holder| *holder != node.id());
     let holder = holder.and_then(|holder| reports.fresh(holder, node.clock.now(), MAX_REPORT_AGE));
-    let external_slots = holder.and_then(|report| report.pg.as_ref()?.outside_slots.clone());
+    let external_slots = holder.and_then(|report| report.pg.as_ref()?.external_slots.clone());
     spawn_background(node, BackgroundTask::Slots, async move {
         Ok(instance
             .slots()

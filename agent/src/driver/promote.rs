@@ -77,7 +77,7 @@ pub(super) async fn promote(
                 tracing::warn!(%error, "logical consumers may skip the first commits of this primary");
             }
             agent_ports::failpoint::reach("promotion-completed");
-            node.lock_state().memory.copy_ordered = false;
+            node.lock_state().memory.reinit_requested = false;
             match configured {
                 Ok(_) => applied.conf = Some(conf),
                 // The node loop applies the configuration in its next iteration.
@@ -96,7 +96,7 @@ pub(super) async fn promote(
                 record_event(node, "wal-damaged", error.to_string());
                 // Request a reinitialization, because PostgreSQL can keep rereading the damaged record instead of
                 // streaming it again.
-                node.lock_state().memory.copy_ordered = true;
+                node.lock_state().memory.reinit_requested = true;
             }
             // The server's state is unknown, so it must not keep running.
             node.lease.stop_renewing(grant.epoch());
@@ -211,7 +211,7 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), TaskE
     node.wake_loop.notify_one();
     node.report_now.notify_one();
     tracing::info!(%epoch, %lsn, "accepting writes: the first commit of this epoch was acknowledged");
-    let open = Command::OpenGate {
+    let open = Command::OpenClientGate {
         epoch,
         timeline: state.timeline,
         lsn,

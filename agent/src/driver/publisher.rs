@@ -49,7 +49,7 @@ pub fn snapshot(node: &Node, name: &str, previous: &HealthSnapshot) -> HealthSna
             epoch: lease.epoch,
             deadline,
         }),
-        gate_open: node.gate_open(state.epoch),
+        client_gate_open: node.gate_open(state.epoch),
         fencing: node.server.as_ref().is_some_and(|server| server.fencer.is_busy()),
         heartbeat,
         view: node.reports.view(),

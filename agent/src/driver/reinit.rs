@@ -55,7 +55,7 @@ pub(super) async fn set_data_aside(
     let pg = node.observed.borrow().as_ref().map(|(_, pg)| Arc::clone(pg));
     let recorded = pg.as_ref().and_then(|pg| state.reinit_due(node.id(), pg));
     let is_requested = why == REINIT_REQUESTED;
-    if is_requested && recorded.is_none() && !node.lock_state().memory.copy_ordered {
+    if is_requested && recorded.is_none() && !node.lock_state().memory.reinit_requested {
         // The request was paused or canceled after the decision.
         return Ok(());
     }
@@ -91,7 +91,7 @@ pub(super) async fn set_data_aside(
                 .reinit
                 .request
                 .take()
-                .filter(|_| driver_state.memory.copy_ordered)
+                .filter(|_| driver_state.memory.reinit_requested)
         }
     };
     let result = replace(node, server, why, source, epoch, request).await;
@@ -115,7 +115,7 @@ pub(super) async fn set_data_aside(
                 tracing::warn!(%error, "could not record the failure of the reinitialization");
             }
         } else if request.is_some() {
-            node.lock_state().memory.copy_ordered = false;
+            node.lock_state().memory.reinit_requested = false;
             record_event(node, "reinit-failed", error.to_string());
         }
     }
@@ -125,7 +125,7 @@ pub(super) async fn set_data_aside(
 async fn propose(node: &Node, procedure_command: ProcedureCommand) -> Result<(), ProposeError> {
     let command = Command::Procedure {
         request: None,
-        act: Box::new(procedure_command),
+        action: Box::new(procedure_command),
         at: stamp(),
     };
     node.consensus.propose(command, PROPOSAL_TIMEOUT).await.map(drop)
@@ -171,12 +171,12 @@ async fn replace(
     applied.conf = None;
     {
         let mut driver_state = node.lock_state();
-        driver_state.memory.copy_ordered = false;
+        driver_state.memory.reinit_requested = false;
         // The failed rewinds are no reason to delay the copy.
         driver_state.memory.job_failed_at = None;
         if let Some(copy_source) = driver_state.copy.take_unproven_source() {
             // The copy from this source could not follow the primary.
-            driver_state.memory.failed_rungs.insert(copy_source);
+            driver_state.memory.failed_copy_sources.insert(copy_source);
         }
     }
     tracing::warn!(why, path = %path.display(), delete, "the data directory was set aside");
@@ -214,7 +214,7 @@ async fn check_redundant(node: &Node, server: &ManagedServer, source: &Upstream)
         .observed
         .borrow()
         .as_ref()
-        .is_some_and(|(_, pg)| pg.strayed.is_none());
+        .is_some_and(|(_, pg)| pg.diverged.is_none());
     let follows = {
         let driver_state = node.lock_state();
         driver_state.memory.lineage == Some(state.epoch) && driver_state.memory.diverged != Some(state.epoch)

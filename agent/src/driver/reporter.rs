@@ -43,7 +43,7 @@ pub fn report(node: &Node) -> NodeReport {
         } else {
             Duration::ZERO
         },
-        gate_open: driver_state.memory.gate == Some(state.epoch),
+        client_gate_open: driver_state.memory.client_gate_epoch == Some(state.epoch),
         fenced: driver_state
             .primary
             .receipt()
@@ -61,7 +61,7 @@ pub fn report(node: &Node) -> NodeReport {
         preparation: driver_state.primary.preparation.clone(),
         restarted: restarted_for.map(|request| RestartReport {
             killed: driver_state.restart.killed_for.as_ref() == Some(&request),
-            order: request,
+            request,
             held: node
                 .server
                 .as_ref()

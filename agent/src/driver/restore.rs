@@ -88,14 +88,14 @@ pub(super) async fn restore(
 ) -> Result<(), PerformError> {
     let outcome = try_restore(&node, &id, round, target, resumes).await;
     if let Err(error) = &outcome {
-        let restore_command = RestoreCommand::Trouble {
+        let restore_command = RestoreCommand::AttemptFailed {
             id,
             round,
             why: format!("node \"{}\": {error}", node.consensus.state().name_of(node.id())),
         };
         let command = Command::Restore {
             request: None,
-            act: Box::new(restore_command),
+            action: Box::new(restore_command),
             at: agent_ports::wall_time::stamp(),
         };
         // This report is only for operators, and the next attempt sends it again.

@@ -104,7 +104,7 @@ fn is_managed(node: &Node) -> bool {
         !matches!(
             pg.server,
             Server::NoData | Server::Unusable { .. } | Server::Busy { .. }
-        ) && pg.strayed.is_none()
+        ) && pg.diverged.is_none()
             && state.system_id.is_some()
             && pg.system_id() == state.system_id
     });
@@ -117,7 +117,7 @@ fn is_managed(node: &Node) -> bool {
         && !suspended
         && !driver_state.work.has_job()
         && driver_state.restore_marker().is_none()
-        && !driver_state.memory.broken
+        && !driver_state.memory.rewind_incomplete
 }
 
 /// The other members' control files, by slot name.
@@ -125,7 +125,7 @@ fn members(node: &Node) -> BTreeMap<String, ControlFile> {
     let state = node.consensus.state();
     let peers = node.peers(node.clock.now(), REPORT_MAX_AGE);
     let controls = peers.iter().filter_map(|report| {
-        let pg = report.pg.as_ref().filter(|pg| pg.strayed.is_none())?;
+        let pg = report.pg.as_ref().filter(|pg| pg.diverged.is_none())?;
         Some((state.slot_name(report.node), pg.control?))
     });
     controls.collect()

@@ -68,7 +68,7 @@ fn state(peers: &[&str]) -> ClusterState {
         (id, member)
     });
     let mut state = ClusterState::default();
-    let bootstrap = Command::Found {
+    let bootstrap = Command::Bootstrap {
         cluster_id: "c".to_owned(),
         name: "c".to_owned(),
         members: members.collect(),

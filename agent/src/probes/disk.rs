@@ -112,7 +112,7 @@ impl ProbeTarget {
             wal: self.wal,
             data: self.data,
             path: dir.to_string(),
-            pulse: Default::default(),
+            write_probe: Default::default(),
             free_bytes: space.as_ref().ok().map(|space| space.free),
             total_bytes: space.map_or(0, |DiskSpace { total, .. }| total),
             ballast_bytes,

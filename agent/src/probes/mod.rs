@@ -112,9 +112,9 @@ impl Probes {
         let shared = &self.running.shared;
         let now = Instant::now();
         let disks = [&shared.data, &shared.wal].into_iter().filter_map(|disk_state| {
-            let pulse = lock(&disk_state.stopwatch).tick(now);
+            let write_probe = lock(&disk_state.stopwatch).tick(now);
             let last_result = lock(&disk_state.last_result).clone();
-            last_result.map(|disk| Disk { pulse, ..disk })
+            last_result.map(|disk| Disk { write_probe, ..disk })
         });
         let disks = disks.collect();
         let total = self.running.instance.health_probes().crashes();

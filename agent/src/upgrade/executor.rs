@@ -30,18 +30,18 @@ pub(super) struct UpgradeExecutor<'a> {
 }
 
 impl UpgradeExecutor<'_> {
-    /// Records the upgrade's status message for operators, unless it is unchanged. `order_dropped` also discards the
+    /// Records the upgrade's status message for operators, unless it is unchanged. `request_dropped` also discards the
     /// operator's pending request, such as a cutover. `pause_ms` records how long clients were paused.
-    pub(super) async fn set_status(&self, text: &str, order_dropped: bool, pause_ms: Option<u64>) {
+    pub(super) async fn set_status(&self, text: &str, request_dropped: bool, pause_ms: Option<u64>) {
         let text = redact::status_message(text);
         let current_status = self.upgrade.note.as_deref().unwrap_or_default();
-        if current_status == text && !order_dropped && pause_ms.is_none() {
+        if current_status == text && !request_dropped && pause_ms.is_none() {
             return;
         }
         let command = UpgradeCommand::Note {
             id: self.upgrade.id.clone(),
             text: text.clone(),
-            order_dropped,
+            request_dropped,
             pause_ms,
         };
         if let Err(error) = self.upgrades.propose(None, command).await {
@@ -50,7 +50,7 @@ impl UpgradeExecutor<'_> {
     }
 
     pub(super) async fn advance_to(&self, phase: UpgradePhase) -> Result<(), UpgradeError> {
-        Ok(self.advance_from_turn(self.state.clients.turn, phase).await?)
+        Ok(self.advance_from_turn(self.state.clients.sequence, phase).await?)
     }
 
     /// Proposes entering `phase`. `turn` is the sequence number of the client admission state (accepting or rejecting)
@@ -59,7 +59,7 @@ impl UpgradeExecutor<'_> {
         let command = UpgradeCommand::Reach {
             id: self.upgrade.id.clone(),
             epoch: self.epoch,
-            turn,
+            sequence: turn,
             phase,
         };
         self.upgrades.propose(None, command).await
@@ -206,8 +206,8 @@ impl UpgradeExecutor<'_> {
 
     /// Pauses before a disk fills up, or after a permanent error.
     pub(super) async fn pause_automatically(&self) -> Result<(), UpgradeError> {
-        let pause = UpgradeCommand::Order {
-            order: UpgradeRequest::Pause,
+        let pause = UpgradeCommand::Request {
+            action: UpgradeRequest::Pause,
         };
         Ok(self.upgrades.propose(None, pause).await?)
     }
@@ -312,7 +312,7 @@ impl UpgradeExecutor<'_> {
             cleanup::drop_objects(&old, &databases).await?;
             cleanup::drop_role(session.as_ref()).await?;
         }
-        let command = UpgradeCommand::Gone {
+        let command = UpgradeCommand::CleanedUp {
             id: self.upgrade.id.clone(),
             epoch: self.epoch,
         };

@@ -87,7 +87,7 @@ impl Upgrades {
     ) -> Result<(), ProposeError> {
         let command = Command::Upgrade {
             request,
-            act: Box::new(upgrade_command),
+            action: Box::new(upgrade_command),
             at: stamp(),
         };
         self.consensus.propose(command, PROPOSAL_TIMEOUT).await.map(drop)

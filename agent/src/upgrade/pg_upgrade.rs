@@ -9,7 +9,7 @@ use super::error::UpgradeError;
 use super::executor::UpgradeExecutor;
 use super::find_bin_dir;
 use super::primary::fetch_new_cluster;
-use agent_core::cluster::{TransferMode, UPGRADE_GATE_LEVEL, UpgradePhase, UpgradeRequest};
+use agent_core::cluster::{TransferMode, UPGRADE_OPTIONS_LEVEL, UpgradePhase, UpgradeRequest};
 use agent_core::pg::{ControlFile, ControlState};
 use agent_core::view::{PgObservation, Server};
 use agent_ports::wall_time::stamp;
@@ -38,7 +38,7 @@ fn has_checkpoint_of(standby: &PgObservation, primary: &ControlFile) -> bool {
         (_, Some(control)) => (control.min_recovery_timeline, control.min_recovery),
         (_, None) => return false,
     };
-    standby.strayed.is_none() && reached.0 == primary.timeline && reached.1 > primary.checkpoint
+    standby.diverged.is_none() && reached.0 == primary.timeline && reached.1 > primary.checkpoint
 }
 
 impl UpgradeExecutor<'_> {
@@ -84,7 +84,7 @@ impl UpgradeExecutor<'_> {
             // Another node has become the primary.
             return self.advance_to(UpgradePhase::Building).await;
         }
-        if self.upgrade.order != Some(UpgradeRequest::Cutover) {
+        if self.upgrade.pending_request != Some(UpgradeRequest::Cutover) {
             return Ok(());
         }
         let ready = async {
@@ -94,7 +94,7 @@ impl UpgradeExecutor<'_> {
             let mut differences = self.classify_obstacles(obstacles).0;
             // Skip this check while some agents are too old for `--accept`, because the operator could not accept its
             // findings.
-            if self.state.level >= UPGRADE_GATE_LEVEL {
+            if self.state.level >= UPGRADE_OPTIONS_LEVEL {
                 differences.extend(self.subscriptions_that_stop().await?);
             }
             super::cutover::reconcile::require_accepted(self.upgrade, &differences)?;

@@ -12,8 +12,8 @@ use super::primary::{Primary, connect};
 use super::replication::compare;
 use super::{PROPOSAL_TIMEOUT, Upgrades};
 use agent_core::cluster::{
-    ClientAdmission, ClusterState, FEATURE_LEVEL, ProcedureKind, Rejected, TransferMode, UPGRADE_GATE_LEVEL,
-    UPGRADE_LEVEL, Upgrade, UpgradeCommand, UpgradeOptions, UpgradeRequest, UpgradeUpdate,
+    ClientAdmission, ClusterState, FEATURE_LEVEL, ProcedureKind, Rejected, TransferMode, UPGRADE_LEVEL,
+    UPGRADE_OPTIONS_LEVEL, Upgrade, UpgradeCommand, UpgradeOptions, UpgradeRequest, UpgradeUpdate,
 };
 use agent_core::ids::RequestId;
 use agent_core::redact;
@@ -232,7 +232,7 @@ impl UpgradeService {
 
     fn to_proto(&self, state: &ClusterState, upgrade: &Upgrade) -> wire::UpgradeState {
         let moved = |address: &String| with_port_offset(address, upgrade.port_offset).ok();
-        let order = upgrade.order.map_or("", |order| match order {
+        let order = upgrade.pending_request.map_or("", |order| match order {
             UpgradeRequest::Cutover => "cutover",
             UpgradeRequest::Rollback => "rollback",
             UpgradeRequest::Abort => "abort",
@@ -327,7 +327,7 @@ impl Wire for UpgradeService {
                 rehearse: false,
             };
             let plan = self.preflight(&state, plan).await?;
-            if state.level >= UPGRADE_GATE_LEVEL {
+            if state.level >= UPGRADE_OPTIONS_LEVEL {
                 options = UpgradeOptions {
                     replaces: replace,
                     backs_up: plan.has_repository,
@@ -442,7 +442,7 @@ impl Wire for UpgradeService {
                 .await;
             updated.map_err(propose_error_status)?;
         }
-        self.propose(request.clone(), UpgradeCommand::Order { order })
+        self.propose(request.clone(), UpgradeCommand::Request { action: order })
             .await?;
         self.wait_until_applied(|state| state.requests.iter().any(|(seen, _)| *seen == request))
             .await;
@@ -490,14 +490,14 @@ fn parse_port_offset(state: &ClusterState, requested: u32) -> Result<u16, Status
 /// Fails unless every agent supports `feature`, which needs the feature level of the upgrade gate.
 #[allow(clippy::result_large_err, reason = "the RPC's own type")]
 fn require_gate_level(state: &ClusterState, feature: &str) -> Result<(), Status> {
-    if state.level >= UPGRADE_GATE_LEVEL {
+    if state.level >= UPGRADE_OPTIONS_LEVEL {
         return Ok(());
     }
     Err(refuse(
         Code::FailedPrecondition,
         "not-understood-by-all",
         format!(
-            "{feature} requires feature level {UPGRADE_GATE_LEVEL}, but the cluster is at level {}",
+            "{feature} requires feature level {UPGRADE_OPTIONS_LEVEL}, but the cluster is at level {}",
             state.level
         ),
         "Update the agents that `pgctl status` lists as outdated.",
@@ -511,12 +511,12 @@ pub(super) async fn set_new_cluster_admission(
     new: &Primary,
     wanted: ClientAdmission,
 ) -> Result<(), AgentError> {
-    if wanted.turn == 0 {
+    if wanted.sequence == 0 {
         // Sequence number 0 is the setting with which the cluster was bootstrapped, so it is already in effect.
         return Ok(());
     }
     let request = wire::AdmitRequest {
-        turn: wanted.turn,
+        turn: wanted.sequence,
         refused: wanted.refused.unwrap_or_default(),
     };
     let (mut client, agent) = (ClientsClient::new(channel.clone()), new.agent.clone());

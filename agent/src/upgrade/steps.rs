@@ -50,7 +50,7 @@ impl Executor for Upgrades {
         };
         Next::Run(Claim {
             key: ProcedureKey::new(ProcedureKind::Upgrade, &upgrade.id),
-            step: (state.epoch, state.clients.turn, step),
+            step: (state.epoch, state.clients.sequence, step),
             deadline: (!may_block_clients(step)).then_some(DEADLINE),
             // A statement of an interrupted attempt could still be running during a cutover. So only an abort
             // interrupts a step.

@@ -74,7 +74,7 @@ impl Nodes {
             rewind_password: "w".repeat(16).into(),
         };
         state
-            .apply(&Command::Found {
+            .apply(&Command::Bootstrap {
                 cluster_id: uuid::Uuid::new_v4().to_string(),
                 name: "driver".to_owned(),
                 members: members.collect(),

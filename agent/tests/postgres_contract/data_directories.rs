@@ -167,12 +167,12 @@ fn interrupted_copy_does_not_block_a_retry() {
         assert!(error.to_string().contains("password"), "{error}");
         let observation = node.pg.observer().observe().await;
         assert_eq!(observation.server, Server::NoData);
-        assert!(observation.trouble.is_some());
+        assert!(observation.last_error.is_some());
         node.pg.set_credentials(crate::fixture::credentials());
         node.pg.data_copy().base_backup(&from, |_, _| {}).await.unwrap();
         assert!(!leftover.exists());
         let observation = node.pg.observer().observe().await;
-        assert_eq!((observation.server, observation.trouble), (Server::Down, None));
+        assert_eq!((observation.server, observation.last_error), (Server::Down, None));
     });
 }
 

@@ -76,7 +76,7 @@ fn invalid_settings_do_not_block_valid_ones() {
         let kept = "SELECT count(*) FROM pg_hba_file_rules WHERE type = 'hostssl'";
         assert_eq!(value(&agent, refused).await, "0");
         assert_eq!(value(&agent, kept).await, "1");
-        let messages = agent.observer().observe().await.without_effect.join("\n");
+        let messages = agent.observer().observe().await.ineffective_settings.join("\n");
         for (what, why) in [
             ("wrok_mem", "did you mean work_mem?"),
             ("hots all all all trust", "invalid connection type"),
@@ -93,7 +93,10 @@ fn invalid_settings_do_not_block_valid_ones() {
         agent.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
         agent.lifecycle().wait_exit(TIMEOUT).await.unwrap();
         let agent = restarted_agent(&node);
-        let messages = until_up(&agent, &conf(None)).await.without_effect.join("\n");
+        let messages = until_up(&agent, &conf(None))
+            .await
+            .ineffective_settings
+            .join("\n");
         assert_eq!(value(&agent, "SHOW work_mem").await, "5MB");
         assert!(
             messages.contains("log_statement") && messages.contains("hots all"),

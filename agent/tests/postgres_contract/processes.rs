@@ -126,7 +126,7 @@ fn postmaster_death_is_reported_immediately() {
             (observation.server, observation.postmaster_pid),
             (Server::Down, None)
         );
-        assert!(observation.trouble.is_some_and(|why| why.contains("SIGKILL")));
+        assert!(observation.last_error.is_some_and(|why| why.contains("SIGKILL")));
     });
 }
 
@@ -353,7 +353,7 @@ fn failed_start_reports_the_reason() {
         // The server may exit before or after `start` returns.
         let _ = node.pg.lifecycle().start(&conf(None)).await;
         let condition = |observation: &PgObservation| {
-            let why = observation.trouble.as_deref().unwrap_or_default();
+            let why = observation.last_error.as_deref().unwrap_or_default();
             observation.server == Server::Down && why.contains("no_such_library")
         };
         node.until("the server is down, and it is told why", condition)

@@ -170,7 +170,7 @@ fn rewind_rejects_invalid_sources() {
         unreachable.port = 1;
         let error = old.pg.rewinder().rewind(&unreachable).await.unwrap_err();
         assert!(matches!(error, PgError::Connect { .. }), "{error}");
-        assert!(old.pg.observer().observe().await.trouble.is_some());
+        assert!(old.pg.observer().observe().await.last_error.is_some());
 
         let mut wrong = crate::fixture::credentials();
         wrong.rewind_password = "wrong".into();

@@ -111,7 +111,7 @@ fn reports_missing_slot_and_wrong_upstream() {
             .await
             .unwrap();
         let foreign =
-            |found: &StreamingDiagnosis| matches!(found.answer, Some(UpstreamAnswer::Foreign { .. }));
+            |found: &StreamingDiagnosis| matches!(found.answer, Some(UpstreamAnswer::OtherCluster { .. }));
         wait_for_diagnosis(&standby, "a stranger", foreign).await;
 
         other_cluster.pg.killer().kill(TIMEOUT).unwrap();
@@ -163,7 +163,7 @@ fn reports_delayed_and_paused_replay() {
         }
         disconnect_standbys(&primary).await;
         for (node, event) in [(&delayed, "RecoveryApplyDelay"), (&paused, "RecoveryPause")] {
-            let waits = |found: &StreamingDiagnosis| found.replay_waits.as_deref() == Some(event);
+            let waits = |found: &StreamingDiagnosis| found.replay_wait_event.as_deref() == Some(event);
             wait_for_diagnosis(node, event, waits).await;
         }
         paused

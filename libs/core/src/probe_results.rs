@@ -73,7 +73,8 @@ pub struct Disk {
     /// The directory that was probed.
     pub path: String,
     /// The status of the write probe, which flushes to disk.
-    pub pulse: ProbeStatus,
+    #[serde(rename = "pulse")]
+    pub write_probe: ProbeStatus,
     /// The space available to the server; `None` while unknown.
     pub free_bytes: Option<u64>,
     /// The size of the volume.
@@ -186,19 +187,19 @@ impl ProbeResults {
         } else {
             self.client_served_ms_ago
         };
-        disk.pulse.silent_ms.min(used.unwrap_or(u64::MAX))
+        disk.write_probe.silent_ms.min(used.unwrap_or(u64::MAX))
     }
 
     /// Returns whether no server or disk probe is late.
     #[must_use]
     pub fn none_late(&self) -> bool {
-        !self.slowest().1.is_late() && !self.slowest_disk().is_some_and(|disk| disk.pulse.is_late())
+        !self.slowest().1.is_late() && !self.slowest_disk().is_some_and(|disk| disk.write_probe.is_late())
     }
 
     /// Returns the volume whose write probe has waited longest.
     #[must_use]
     pub fn slowest_disk(&self) -> Option<&Disk> {
-        self.disks.iter().max_by_key(|disk| disk.pulse.silent_ms)
+        self.disks.iter().max_by_key(|disk| disk.write_probe.silent_ms)
     }
 
     #[must_use]
@@ -213,7 +214,7 @@ impl ProbeResults {
         let disks_healthy = self
             .disks
             .iter()
-            .all(|disk| !disk.pulse.is_late() && disk.has_headroom(reserve));
+            .all(|disk| !disk.write_probe.is_late() && disk.has_headroom(reserve));
         // A slow or blocked login does not count: it may wait for a lock that only a promotion releases.
         let responds = !self.kept.is_late() && !self.postmaster.is_late();
         disks_healthy && responds && !self.is_crash_looping()

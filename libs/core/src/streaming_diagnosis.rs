@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamingDiagnosis {
     /// The wait event of the startup process, which replays the WAL.
-    #[serde(default)]
-    pub replay_waits: Option<String>,
+    #[serde(rename = "replay_waits", default)]
+    pub replay_wait_event: Option<String>,
     /// Settings that are lower than on the primary. Replay is paused until the server restarts with higher values.
     #[serde(default)]
     pub too_low: Vec<String>,
@@ -42,7 +42,8 @@ pub struct ReplayProgress {
     /// The start of the segment being replayed.
     pub segment: Position,
     /// How long replay has stayed in that segment.
-    pub unmoved_ms: u64,
+    #[serde(rename = "unmoved_ms")]
+    pub stalled_ms: u64,
 }
 
 /// The upstream's response to a request for WAL starting at the standby's end of WAL.
@@ -54,14 +55,17 @@ pub enum UpstreamAnswer {
     /// The upstream rejected the replication connection.
     Refused { sqlstate: String, why: String },
     /// The upstream belongs to a different database cluster.
-    Foreign { system_id: SystemId },
+    #[serde(rename = "foreign")]
+    OtherCluster { system_id: SystemId },
     /// The upstream has removed the requested WAL. `elsewhere` is whether another node or a repository can supply it.
     WalRemoved { file: String, elsewhere: Option<bool> },
     /// The upstream refused to stream from that position for another reason.
-    Unwilling { sqlstate: String, why: String },
+    #[serde(rename = "unwilling")]
+    StreamingRefused { sqlstate: String, why: String },
     /// The upstream's history forks from the standby's timeline at `at`, before the standby's end of WAL. `at` is zero
     /// if the history does not include that timeline.
-    Left { at: Lsn },
+    #[serde(rename = "left")]
+    Diverged { at: Lsn },
     /// The upstream is able to stream.
     Streams,
     /// A variant added by a newer agent.

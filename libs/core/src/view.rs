@@ -27,22 +27,23 @@ pub struct PgObservation {
     pub version_num: u32,
     pub postmaster_pid: Option<i32>,
     /// Why the last start, rejoin or copy failed; cleared by the next success.
-    pub trouble: Option<String>,
+    #[serde(rename = "trouble")]
+    pub last_error: Option<String>,
     /// Settings that are pending a restart.
     pub pending_restart: Vec<String>,
     /// User settings that do not take effect, each with the reason.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub without_effect: Vec<String>,
+    #[serde(rename = "without_effect", default, skip_serializing_if = "Vec::is_empty")]
+    pub ineffective_settings: Vec<String>,
     /// The results of the server and disk health probes.
-    #[serde(default)]
-    pub vitals: ProbeResults,
+    #[serde(rename = "vitals", default)]
+    pub probes: ProbeResults,
     /// The data directory's ID; `None` if there is no data directory, or the ID cannot be read or written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data: Option<DataId>,
     /// Set, with the reason, if the data directory has diverged: it was written to without a grant, so its position
     /// does not count. The mark remains until a rewind.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub strayed: Option<String>,
+    #[serde(rename = "strayed", default, skip_serializing_if = "Option::is_none")]
+    pub diverged: Option<String>,
     /// Whether the data directory is a copy that no server has recovered yet, so that its control file is still that of
     /// the source.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -64,8 +65,8 @@ pub struct PgObservation {
     pub missing_slots: MissingSlots,
     /// On a primary, the physical slots of consumers outside the cluster, with the oldest LSN that each retains; `None`
     /// while unknown.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub outside_slots: Option<BTreeMap<String, Lsn>>,
+    #[serde(rename = "outside_slots", default, skip_serializing_if = "Option::is_none")]
+    pub external_slots: Option<BTreeMap<String, Lsn>>,
     /// Settings that an operator has lowered on a primary. They take effect when the primary restarts in place, and on
     /// the standbys after that.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -283,7 +284,8 @@ impl Progress {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestartReport {
     /// The ID of the restart request.
-    pub order: crate::ids::RequestId,
+    #[serde(rename = "order")]
+    pub request: crate::ids::RequestId,
     /// Set if the server did not start with the new settings: names them and the reason. The server runs with its
     /// previous settings.
     pub held: Option<String>,
@@ -304,15 +306,16 @@ pub struct ArchiveReport {
     pub failed: u64,
     pub quarantined: u64,
     /// The number of segments discarded since the agent started because the queue was too long.
-    #[serde(default)]
-    pub given_up: u64,
+    #[serde(rename = "given_up", default)]
+    pub discarded: u64,
     /// Damaged WAL segments, and backups with damaged pages, since the agent started.
     #[serde(default)]
     pub damaged: u64,
     /// The number of segments missing from a repository at the last check. Only the primary's node checks.
     pub missing_segments: Option<u64>,
     /// The IDs of the scheduled jobs that this node is running.
-    pub duties: Vec<String>,
+    #[serde(rename = "duties")]
+    pub jobs: Vec<String>,
     /// The period that the backups can restore, as of the check that set `missing_segments`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recoverable: Option<Recoverable>,
@@ -405,7 +408,8 @@ pub struct HolderReport {
     /// The time until the lease expires; zero once it has.
     pub left: Duration,
     /// Whether the node accepts writes: the synchronous set has acknowledged a write in this epoch.
-    pub gate_open: bool,
+    #[serde(rename = "gate_open")]
+    pub client_gate_open: bool,
     /// The fence receipt, once the server has been stopped in this epoch.
     pub fenced: Option<FenceReceipt>,
 }
@@ -452,19 +456,19 @@ impl PgObservation {
             version_num,
             control: None,
             postmaster_pid: None,
-            trouble: None,
+            last_error: None,
             pending_restart: Vec::new(),
-            without_effect: Vec::new(),
-            vitals: ProbeResults::default(),
+            ineffective_settings: Vec::new(),
+            probes: ProbeResults::default(),
             data: None,
-            strayed: None,
+            diverged: None,
             unrecovered: false,
             external_standby: false,
             slot_names: None,
             overridden_settings: Vec::new(),
             not_streaming: None,
             missing_slots: MissingSlots::default(),
-            outside_slots: None,
+            external_slots: None,
             lowered: Vec::new(),
             certified: None,
             wal_scan: None,
@@ -480,7 +484,7 @@ impl PgObservation {
     /// Returns the end of the server's durable WAL, unless it is unknown or the data directory has diverged.
     #[must_use]
     pub fn position(&self) -> Option<Position> {
-        if self.strayed.is_some() {
+        if self.diverged.is_some() {
             return None;
         }
         match &self.server {

@@ -266,7 +266,7 @@ pub(super) fn primary(lsn: u64) -> NodeReport {
     let holder = HolderReport {
         epoch: Epoch(5),
         left: Duration::from_secs(2),
-        gate_open: true,
+        client_gate_open: true,
         fenced: None,
     };
     NodeReport {
@@ -369,7 +369,7 @@ impl ControlFixture {
                 may_have_lost_bytes: None,
                 stonith: Vec::new(),
             });
-            state.failover_order = None;
+            state.manual_failover = None;
             if let Some(running) = state.switchover.take() {
                 state.last_switchover = Some(agent_core::cluster::SwitchoverOutcome {
                     request: running.request,

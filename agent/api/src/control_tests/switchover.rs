@@ -206,7 +206,7 @@ async fn dropped_failover_request_reports_failure() {
     assert_eq!(next(&mut stream).await.phase, "ordered");
     let request = RequestId("f1".to_owned());
     rig.consensus
-        .apply(&Command::DropFailoverOrder {
+        .apply(&Command::DropFailoverRequest {
             request,
             why: "n3 went away".to_owned(),
             at: WallTime(3),

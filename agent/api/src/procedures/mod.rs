@@ -117,7 +117,7 @@ impl ProcedureService {
             let act = Box::new(ProcedureCommand::Control { id, control });
             let command = Command::Procedure {
                 request: Some(request.clone()),
-                act,
+                action: act,
                 at: stamp(),
             };
             self.consensus

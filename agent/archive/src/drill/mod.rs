@@ -117,7 +117,7 @@ pub(super) async fn run_scheduled(
 /// Returns the repository names, starting after the repository of the last successful drill. A failing repository stays
 /// first, so that successes of the others do not hide it.
 pub(super) fn repository_rotation(archive: &Archive, state: &ClusterState) -> Vec<String> {
-    let last = state.duties.last_done.get(&JobKind::Drill);
+    let last = state.jobs.last_done.get(&JobKind::Drill);
     let last = last.and_then(|record| record.drilled.last());
     let names = archive.config.repositories.iter().map(|it| it.name.clone());
     rotate_after(names.collect(), last.map(|last| last.repository.as_str()))

@@ -229,14 +229,14 @@ pub(crate) async fn report_unreached_target(archive: Weak<Archive>, consensus: A
              choose another target with \"pgctl restore --step\", or run \"pgctl restore --abort\"",
             archive.config.node
         );
-        let action = RestoreCommand::Trouble {
+        let action = RestoreCommand::AttemptFailed {
             id: running.id.clone(),
             round: running.round,
             why,
         };
         let command = Command::Restore {
             request: None,
-            act: Box::new(action),
+            action: Box::new(action),
             at: stamp(),
         };
         match consensus.propose(command, PROPOSAL_TIMEOUT).await {

@@ -395,7 +395,7 @@ fn status(consensus: &dyn Consensus) -> RestoreClusterReply {
     reply.target = describe_target(&running.target);
     reply.round = running.round;
     reply.since_unix_ms = running.since.0;
-    reply.trouble = running.trouble.clone().unwrap_or_default();
+    reply.trouble = running.last_error.clone().unwrap_or_default();
     if let Some(reached) = &running.reached {
         reply.reached_lsn = reached.position.lsn.to_string();
         reply.timeline = reached.position.timeline.0;
@@ -467,7 +467,7 @@ pub(crate) async fn handle_request(
     }
     let command = Command::Restore {
         request: Some(RequestId(request.request)),
-        act: Box::new(action),
+        action: Box::new(action),
         at: stamp(),
     };
     consensus

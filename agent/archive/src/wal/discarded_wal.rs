@@ -264,7 +264,7 @@ async fn record_in_repositories(
 /// fails.
 pub(crate) async fn request_full_backup(consensus: &Arc<dyn Consensus>, why: String) -> bool {
     propose(consensus, |at| {
-        Command::Duty(Box::new(JobCommand::Order {
+        Command::Job(Box::new(JobCommand::Request {
             kind: JobKind::Backup,
             why,
             at,

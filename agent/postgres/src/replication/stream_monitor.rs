@@ -60,7 +60,7 @@ pub(crate) struct StandbyStatus {
     upstream_config: Option<UpstreamConfig>,
     streams: bool,
     /// The wait event of the startup process.
-    replay_waits: Option<String>,
+    replay_wait_event: Option<String>,
     /// Descriptions of the parameters that are lower than on the primary.
     too_low: Vec<String>,
     server_version: u32,
@@ -118,7 +118,7 @@ impl StandbyStatus {
         row.standby.then(|| StandbyStatus {
             upstream_config: upstream.map(|upstream| UpstreamConfig { upstream, slot }),
             streams: receiver.is_some_and(streams),
-            replay_waits: row.startup_waits.clone(),
+            replay_wait_event: row.startup_waits.clone(),
             too_low: limits_below_primary(row, control),
             server_version: row.version,
         })
@@ -236,14 +236,14 @@ impl StreamDiagnosis<'_> {
             .map(|(_, found)| found.clone())
             .unwrap_or_default();
         Some(StreamingDiagnosis {
-            replay_waits: standby_status.and_then(|standby_status| standby_status.replay_waits),
+            replay_wait_event: standby_status.and_then(|standby_status| standby_status.replay_wait_event),
             too_low,
             outdated: findings.outdated,
             answer: findings.answer,
             slot: findings.slot,
             replays: replays.map(|(segment, since)| ReplayProgress {
                 segment,
-                unmoved_ms: u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX),
+                stalled_ms: u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX),
             }),
         })
     }
@@ -338,12 +338,14 @@ fn cause(found: &Findings) -> Option<String> {
     Some(match found.answer.as_ref()? {
         UpstreamAnswer::Unreachable { why } => format!("could not connect to the upstream: {why}"),
         UpstreamAnswer::Refused { why, .. } => format!("the upstream rejected the connection: {why}"),
-        UpstreamAnswer::Foreign { system_id } => {
+        UpstreamAnswer::OtherCluster { system_id } => {
             format!("the upstream has another system identifier: {system_id}")
         }
         UpstreamAnswer::WalRemoved { file, .. } => format!("the upstream has removed WAL segment {file}"),
-        UpstreamAnswer::Unwilling { why, .. } => format!("the upstream could not start streaming: {why}"),
-        UpstreamAnswer::Left { at } => format!("the upstream's timeline history diverged at {at}"),
+        UpstreamAnswer::StreamingRefused { why, .. } => {
+            format!("the upstream could not start streaming: {why}")
+        }
+        UpstreamAnswer::Diverged { at } => format!("the upstream's timeline history diverged at {at}"),
         UpstreamAnswer::Streams | UpstreamAnswer::Other => match found.slot {
             Some(UpstreamSlotState::Missing) => "the replication slot does not exist".to_owned(),
             Some(UpstreamSlotState::Lost) => "the replication slot was invalidated".to_owned(),

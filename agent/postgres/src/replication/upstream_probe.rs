@@ -94,7 +94,7 @@ impl StreamDiagnosis<'_> {
             return Ok(UpstreamAnswer::Other);
         };
         if control.file.system_id != system_id {
-            return Ok(UpstreamAnswer::Foreign { system_id });
+            return Ok(UpstreamAnswer::OtherCluster { system_id });
         }
         let history = if timeline.0 > 1 {
             let row = upstream.row(&format!("TIMELINE_HISTORY {timeline}")).await;
@@ -110,7 +110,7 @@ impl StreamDiagnosis<'_> {
             Some(end) if from.lsn <= end => {}
             switch_point => {
                 let at = switch_point.unwrap_or_default();
-                return Ok(UpstreamAnswer::Left { at });
+                return Ok(UpstreamAnswer::Diverged { at });
             }
         }
         // A walreceiver asks for whole segments.
@@ -216,7 +216,7 @@ fn login_failure(error: WalSenderError) -> UpstreamAnswer {
 
 fn streaming_failure(error: WalSenderError) -> UpstreamAnswer {
     match error {
-        WalSenderError::Rejected { sqlstate, why } => UpstreamAnswer::Unwilling { sqlstate, why },
+        WalSenderError::Rejected { sqlstate, why } => UpstreamAnswer::StreamingRefused { sqlstate, why },
         WalSenderError::NoResponse(why) => UpstreamAnswer::Unreachable { why },
     }
 }

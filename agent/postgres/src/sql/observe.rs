@@ -48,7 +48,7 @@ pub(crate) struct ObservationCache {
     /// The postmaster and timeline of a requested promotion.
     promoting: Mutex<Option<(i32, TimelineId)>>,
     /// The operator's settings that have no effect, each with the reason.
-    without_effect: Mutex<Vec<String>>,
+    ineffective_settings: Mutex<Vec<String>>,
     /// The parameters whose lowered value takes effect only when the primary is restarted in place.
     lowered: Mutex<Vec<String>>,
     /// The standby limits in the control file when the configuration was last written.
@@ -101,7 +101,10 @@ impl ObservationCache {
     /// Stores the operator's `settings` that have no effect. `lowered` names the parameters that take effect when the
     /// primary is restarted in place.
     pub(crate) fn set_without_effect(&self, settings: Vec<String>, lowered: Vec<String>) {
-        *self.without_effect.lock().unwrap_or_else(PoisonError::into_inner) = settings;
+        *self
+            .ineffective_settings
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = settings;
         *self.lowered.lock().unwrap_or_else(PoisonError::into_inner) = lowered;
     }
 
@@ -202,29 +205,29 @@ impl Observer<'_> {
             control: control.map(|control| control.file),
             version_num: self.instance.version_num(),
             postmaster_pid: self.instance.process().pid(),
-            trouble: self
+            last_error: self
                 .instance
                 .data_directory()
                 .last_error()
                 .or(unexpected_exit)
                 .or_else(|| self.login_error()),
             pending_restart,
-            without_effect: self
+            ineffective_settings: self
                 .memory
-                .without_effect
+                .ineffective_settings
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .clone(),
-            vitals: Default::default(),
+            probes: Default::default(),
             data: data_identity.id,
-            strayed: data_identity.diverged,
+            diverged: data_identity.diverged,
             unrecovered,
             external_standby,
             slot_names,
             not_streaming,
             missing_slots,
             overridden_settings: self.instance.user_settings().overridden_by_node_file(),
-            outside_slots: self.instance.slots().external_slots(),
+            external_slots: self.instance.slots().external_slots(),
             lowered,
             certified,
             wal_scan: None,

@@ -48,7 +48,7 @@ impl DriverState {
     /// Returns the state at the start of the agent, from what the state directory records.
     pub fn new(incarnation: u64, stored: DataState, restore_marker: Option<RestoreMarker>) -> DriverState {
         let mut state = DriverState::default();
-        state.memory.start = incarnation;
+        state.memory.incarnation = incarnation;
         state.set_data_state(stored);
         state.set_restore_marker(restore_marker);
         state
@@ -57,15 +57,15 @@ impl DriverState {
     /// Updates the copy in memory. The caller has already stored `data_state`.
     pub fn set_data_state(&mut self, data_state: DataState) {
         self.memory.lineage = data_state.lineage;
-        self.memory.broken = data_state.broken;
-        self.memory.rewound = data_state.rewound;
+        self.memory.rewind_incomplete = data_state.broken;
+        self.memory.needs_wal = data_state.rewound;
     }
 
     pub fn data_state(&self) -> DataState {
         DataState {
             lineage: self.memory.lineage,
-            broken: self.memory.broken,
-            rewound: self.memory.rewound,
+            broken: self.memory.rewind_incomplete,
+            rewound: self.memory.needs_wal,
         }
     }
 
@@ -94,11 +94,11 @@ impl DriverState {
     /// Clears the memory that is valid only within one epoch.
     pub fn reset_epoch_memory(&mut self) {
         self.memory.absent_since.clear();
-        self.memory.presence = StandbyLiveness::default();
+        self.memory.standby_liveness = StandbyLiveness::default();
         self.memory.not_streaming_since = None;
         self.memory.adopting_since = None;
         self.memory.sync_mark = None;
-        self.memory.failed_rungs.clear();
+        self.memory.failed_copy_sources.clear();
     }
 
     /// Records an observation of the local standby.
@@ -107,7 +107,7 @@ impl DriverState {
         if streaming == Streaming::Steady {
             // Reset these here, because a standby cluster never has the epoch change that would reset them.
             self.copy.record_steady_streaming();
-            self.memory.failed_rungs.clear();
+            self.memory.failed_copy_sources.clear();
         }
         self.memory.not_streaming_since = match streaming {
             Streaming::Steady | Streaming::NoUpstream => None,

@@ -62,7 +62,7 @@ impl WorkState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BackgroundTask {
     /// Makes the epoch's first commit, and then starts accepting writes.
-    OpenGate,
+    OpenClientGate,
     /// Records the WAL position that standbys must confirm to complete a synchronous set change.
     MarkSync,
     /// Prepares the primary for a switchover.
@@ -90,7 +90,7 @@ impl BackgroundTask {
     /// Completes the message "could not ...".
     pub fn action(self) -> &'static str {
         match self {
-            BackgroundTask::OpenGate => "start accepting writes",
+            BackgroundTask::OpenClientGate => "start accepting writes",
             BackgroundTask::MarkSync => "mark the change of the synchronous set in the WAL",
             BackgroundTask::Checkpoint => "prepare the switchover",
             BackgroundTask::Propose => "update the cluster state",

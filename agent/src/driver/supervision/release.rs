@@ -130,11 +130,11 @@ async fn disconnect_standby(node: &Arc<Node>, server: &ManagedServer, epoch: Epo
     let observation = server.instance.observer().observe_with_long_timeout().await;
     let release_at = |position: Option<Position>| Release {
         data: observation.data,
-        ..Release::at(position.filter(|_| observation.strayed.is_none()))
+        ..Release::at(position.filter(|_| observation.diverged.is_none()))
     };
     let data_is_unusable = {
         let driver_state = node.lock_state();
-        driver_state.memory.broken || driver_state.work.has_job()
+        driver_state.memory.rewind_incomplete || driver_state.work.has_job()
     };
     if data_is_unusable || !matches!(observation.server, Server::Standby(_)) {
         return Release::default();

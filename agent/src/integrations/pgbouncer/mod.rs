@@ -170,7 +170,8 @@ impl Poolers {
             }
             let new_turn = *cutovers.borrow_and_update();
             let moved = state.upgrade.as_ref().is_some_and(|upgrade| {
-                upgrade.new_cluster_admission().refused.is_none() && new_turn == Some(upgrade.new_turn)
+                upgrade.new_cluster_admission().refused.is_none()
+                    && new_turn == Some(upgrade.new_cluster_sequence)
             });
             if state.accepts_clients() || moved {
                 self.resume_for_older_agents(&mut local, &state, &mut last_served_epoch);

@@ -225,7 +225,7 @@ impl UpgradeExecutor<'_> {
     /// Lets the poolers resume, because the new cluster accepts clients.
     pub(super) fn release_poolers(&self, upgrade: &Upgrade) {
         if let Some(poolers) = (self.upgrades.poolers)() {
-            poolers.new_cluster_serves(upgrade.new_turn);
+            poolers.new_cluster_serves(upgrade.new_cluster_sequence);
         }
     }
 
@@ -291,7 +291,7 @@ impl UpgradeExecutor<'_> {
         };
         let seen = tokio::time::timeout(CUTOVER_TIMEOUT, states.wait_for(has_phase)).await;
         match seen {
-            Ok(Ok(state)) => Ok(state.clients.turn),
+            Ok(Ok(state)) => Ok(state.clients.sequence),
             _ => Err(UpgradeError::StateNotApplied(CUTOVER_TIMEOUT)),
         }
     }

@@ -49,7 +49,8 @@ impl UpgradeExecutor<'_> {
         let mut states = self.upgrades.consensus.watch();
         let superseded = states.wait_for(|state| {
             let upgrade = state.upgrade.as_ref();
-            upgrade.is_none_or(|it| it.order != Some(UpgradeRequest::Finish) || it.accepts(NO_BACKUP))
+            upgrade
+                .is_none_or(|it| it.pending_request != Some(UpgradeRequest::Finish) || it.accepts(NO_BACKUP))
         });
         let why = tokio::select! {
             result = self.back_up() => match result {

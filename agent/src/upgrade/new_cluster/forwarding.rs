@@ -10,7 +10,7 @@ use crate::upgrade::new_cluster::node_file::NodeFile;
 use crate::upgrade::primary::{Primary, query_pairs, query_without_timeout};
 use crate::upgrade::replication::database::Database;
 use crate::upgrade::replication::{UPGRADE_OBJECT_NAME, subscription_column};
-use agent_core::cluster::{ClusterState, UPGRADE_GATE_LEVEL, Upgrade, UpgradePhase, UpgradeUpdate};
+use agent_core::cluster::{ClusterState, UPGRADE_OPTIONS_LEVEL, Upgrade, UpgradePhase, UpgradeUpdate};
 use agent_fencing::kernel_lease::{Redirect, Redirects};
 use agent_ports::Consensus;
 use agent_postgres::{UPGRADE_SLOT_PREFIX, sql_literal};
@@ -176,7 +176,7 @@ impl UpgradeExecutor<'_> {
     pub(in crate::upgrade) async fn decide_on_forwarding(
         &self,
     ) -> Result<(bool, Vec<Difference>), UpgradeError> {
-        if self.state.level < UPGRADE_GATE_LEVEL {
+        if self.state.level < UPGRADE_OPTIONS_LEVEL {
             return Ok((false, Vec::new()));
         }
         let unreachable = self.test_bypass().await?;

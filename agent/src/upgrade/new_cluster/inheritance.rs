@@ -6,7 +6,7 @@ use crate::upgrade::error::{AgentError, UpgradeError};
 use crate::upgrade::executor::UpgradeExecutor;
 use crate::upgrade::new_cluster::node_file::with_port_offset;
 use crate::upgrade::primary::{Primary, connect};
-use agent_core::cluster::{Inheritance, Predecessor, UPGRADE_GATE_LEVEL, UpgradePhase, UpgradeUpdate};
+use agent_core::cluster::{Inheritance, Predecessor, UPGRADE_OPTIONS_LEVEL, UpgradePhase, UpgradeUpdate};
 use proto::upgrade::InheritRequest;
 use proto::upgrade::clients_client::ClientsClient;
 use std::sync::Arc;
@@ -101,7 +101,7 @@ impl UpgradeExecutor<'_> {
 
     pub(in crate::upgrade) async fn update(&self, update: UpgradeUpdate) -> Result<(), UpgradeError> {
         // Older agents could not apply the entry.
-        if self.state.level < UPGRADE_GATE_LEVEL {
+        if self.state.level < UPGRADE_OPTIONS_LEVEL {
             return Ok(());
         }
         Ok(self.upgrades.update(&self.upgrade.id, update).await?)

@@ -311,11 +311,11 @@ impl Upgrades {
 
     /// Returns the version and ID of each aborted upgrade that has left files on this node.
     async fn aborted_upgrades_here(&self, state: &ClusterState) -> Result<Vec<(u32, String)>, NewAgentError> {
-        if state.upgrades_given_up.is_empty() {
+        if state.aborted_upgrades.is_empty() {
             return Ok(Vec::new());
         }
         let state_dir = self.file.config.node.state_dir.clone();
-        let aborted = state.upgrades_given_up.clone();
+        let aborted = state.aborted_upgrades.clone();
         let found = tokio::task::spawn_blocking(move || {
             let mut state_dirs = upgrade_state_dirs(&state_dir);
             state_dirs.retain(|(_, id)| aborted.iter().any(|aborted| aborted.0 == *id));

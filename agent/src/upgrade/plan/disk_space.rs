@@ -74,7 +74,7 @@ pub(in crate::upgrade) fn find_low_volume(state: &ClusterState, view: &ClusterVi
 
 fn disks_of(view: &ClusterView, node: agent_core::ids::NodeId) -> Vec<Disk> {
     let report = view.reports.get(&node).and_then(|(_, report)| report.pg.as_ref());
-    report.map(|pg| pg.vitals.disks.clone()).unwrap_or_default()
+    report.map(|pg| pg.probes.disks.clone()).unwrap_or_default()
 }
 
 fn gigabytes(bytes: u64) -> String {

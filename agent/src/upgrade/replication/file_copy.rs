@@ -124,7 +124,7 @@ impl UpgradeExecutor<'_> {
         let aborted = states.wait_for(|state| {
             let current = state.upgrade.as_ref();
             current.is_none_or(|current| {
-                current.id != self.upgrade.id || current.order == Some(UpgradeRequest::Abort)
+                current.id != self.upgrade.id || current.pending_request == Some(UpgradeRequest::Abort)
             })
         });
         // An error means that Raft has stopped, which also ends the wait.

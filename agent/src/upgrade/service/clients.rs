@@ -84,7 +84,7 @@ impl Clients for UpgradeService {
         };
         let refuses = !refused.is_empty();
         let wanted = ClientAdmission {
-            turn,
+            sequence: turn,
             refused: Some(refused).filter(|_| refuses),
         };
         let command = Command::AdmitClients {

@@ -218,7 +218,7 @@ impl RolloutHarness {
         };
         let command = Command::Rollout {
             request: Some(self.rollout()),
-            act: Box::new(RolloutCommand::Start { plan }),
+            action: Box::new(RolloutCommand::Start { plan }),
             at: WallTime(1),
         };
         self.group.change(|state| state.apply(&command)).unwrap();
@@ -329,7 +329,7 @@ fn to_rollout_step(step: Step) -> RolloutStep {
         settings: step.settings,
         class,
         locks: step.locks,
-        patient: step.may_wait_for_locks,
+        may_wait_for_locks: step.may_wait_for_locks,
         undo: step.undo,
         line: u32::try_from(step.line).unwrap(),
         parts_before: u32::try_from(step.parts_before).unwrap(),

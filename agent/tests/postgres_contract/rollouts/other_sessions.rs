@@ -63,7 +63,7 @@ impl OtherSessions {
         let id = self.rollout.clone();
         let command = Command::Rollout {
             request: None,
-            act: Box::new(RolloutCommand::Abort { id, undo }),
+            action: Box::new(RolloutCommand::Abort { id, undo }),
             at: WallTime(1),
         };
         self.group.change(|state| state.apply(&command)).is_ok()

@@ -69,7 +69,7 @@ impl ClusterState {
                     at,
                     until: *until,
                 };
-                self.accesses.granted.insert(name.to_owned(), granted);
+                self.credentials.granted.insert(name.to_owned(), granted);
                 self.record_event(
                     at,
                     "access-granted",
@@ -77,19 +77,24 @@ impl ClusterState {
                 );
             }
             CredentialChange::Revoked => {
-                self.accesses.granted.remove(name);
-                self.accesses.revoked.insert(name.to_owned(), at);
+                self.credentials.granted.remove(name);
+                self.credentials.revoked.insert(name.to_owned(), at);
                 self.record_event(at, "access-revoked", format!("access of \"{name}\" was revoked"));
             }
             CredentialChange::Joined { invited } => {
-                if self.accesses.joined.get(name).is_some_and(|used| used >= invited) {
+                if self
+                    .credentials
+                    .joined
+                    .get(name)
+                    .is_some_and(|used| used >= invited)
+                {
                     return Err(conflict(
                         "invitation-used",
                         "the invitation has already been used",
                     ));
                 }
-                self.accesses.joined.insert(name.to_owned(), *invited);
-                self.accesses.granted.remove(name);
+                self.credentials.joined.insert(name.to_owned(), *invited);
+                self.credentials.granted.remove(name);
                 self.record_event(
                     at,
                     "invitation-used",
@@ -97,16 +102,16 @@ impl ClusterState {
                 );
             }
         }
-        while self.accesses.granted.len() > MAX_CREDENTIALS {
+        while self.credentials.granted.len() > MAX_CREDENTIALS {
             let earliest = self
-                .accesses
+                .credentials
                 .granted
                 .iter()
                 .min_by_key(|(_, credential)| credential.until);
             let Some(earliest) = earliest.map(|(name, _)| name.clone()) else {
                 break;
             };
-            self.accesses.granted.remove(&earliest);
+            self.credentials.granted.remove(&earliest);
         }
         Ok(Applied::Done)
     }

@@ -10,10 +10,10 @@ use crate::ids::NodeId;
 impl ClusterState {
     /// Records a start of the node's agent. `start` is the agent's incarnation, a counter of its starts.
     pub(super) fn record_agent_start(&mut self, node: NodeId, start: u64) -> Outcome {
-        if !self.members.contains_key(&node) || self.present.get(&node) == Some(&start) {
+        if !self.members.contains_key(&node) || self.agent_starts.get(&node) == Some(&start) {
             return Ok(Applied::Unchanged);
         }
-        self.present.insert(node, start);
+        self.agent_starts.insert(node, start);
         Ok(Applied::Done)
     }
 }

@@ -25,7 +25,7 @@ impl ClusterState {
             return outcome.clone();
         }
         // A grant clears the pending manual failover, whose target determines how its record ends.
-        let failover_target = self.failover_order.as_ref().map(|pending| pending.to);
+        let failover_target = self.manual_failover.as_ref().map(|pending| pending.to);
         let outcome = self.execute(command);
         if !matches!(outcome, Err(_) | Ok(Applied::Unchanged)) {
             if command.affects_promotion_gate() {
@@ -52,7 +52,7 @@ impl ClusterState {
 
     fn execute(&mut self, command: &Command) -> Outcome {
         match command {
-            Command::Found {
+            Command::Bootstrap {
                 cluster_id,
                 name,
                 members,
@@ -118,7 +118,7 @@ impl ClusterState {
                 Ok(Applied::Done)
             }
             Command::ChangeEpoch(change) => self.change_epoch(change),
-            Command::OpenGate {
+            Command::OpenClientGate {
                 epoch,
                 timeline,
                 lsn,
@@ -132,7 +132,11 @@ impl ClusterState {
                 *at,
             ),
             Command::SyncBegin { rule, after, at } => self.sync_begin(rule, after, *at),
-            Command::SyncDone { rule, walk, at } => self.sync_done(rule, *walk, *at),
+            Command::SyncDone {
+                rule,
+                change_number,
+                at,
+            } => self.sync_done(rule, *change_number, *at),
             Command::ChangeSettings { settings, at, by, .. } => self.change_settings(settings, by, *at),
             Command::Pause {
                 reason, at, until, ..
@@ -155,7 +159,7 @@ impl ClusterState {
             Command::Maintenance {
                 node, on, at, until, ..
             } => self.set_maintenance(*node, *on, *until, *at),
-            Command::Present { node, start } => self.record_agent_start(*node, *start),
+            Command::RecordAgentStart { node, start } => self.record_agent_start(*node, *start),
             Command::RecordPoolerPause { node, pause } => self.record_pooler_pause(*node, pause.as_ref()),
             Command::RecordPoolerResume {
                 owner,
@@ -163,7 +167,7 @@ impl ClusterState {
                 address,
             } => self.record_pooler_resume(*owner, *epoch, address),
             Command::TagMember { node, tags, at, .. } => self.tag_member(*node, tags, *at),
-            Command::ChangeAccess { name, change, at, .. } => self.change_credential(name, change, *at),
+            Command::ChangeCredential { name, change, at, .. } => self.change_credential(name, change, *at),
             Command::ChangeSecrets { secrets, at, .. } => self.change_secrets(secrets, *at),
             Command::StartSwitchover { request, to, at } => self.start_switchover(request, *to, *at),
             Command::StopForSwitchover { request, .. } => match &mut self.switchover {
@@ -178,22 +182,24 @@ impl ClusterState {
             },
             Command::EndSwitchover { request, why, at } => self.abort_switchover(request, why, *at),
             Command::CancelSwitchover { at, .. } => self.cancel_switchover(*at),
-            Command::OrderFailover {
+            Command::RequestFailover {
                 request,
                 to,
                 accept_data_loss,
                 at,
             } => self.request_failover(request, *to, *accept_data_loss, *at),
-            Command::DropFailoverOrder { request, why, at } => {
+            Command::DropFailoverRequest { request, why, at } => {
                 Ok(self.drop_failover_request(request, why, *at))
             }
-            Command::Procedure { request, act, at } => self.change_procedure(request.as_ref(), act, *at),
+            Command::Procedure { request, action, at } => {
+                self.change_procedure(request.as_ref(), action, *at)
+            }
             Command::FenceNode { node, reason, at, .. } => self.fence_node(*node, reason, *at),
             Command::UnfenceNode { node, at, .. } => self.unfence_node(*node, *at),
             Command::RecordStonith { proof, .. } => self.record_stonith(proof),
-            Command::Rollout { request, act, at } => self.change_rollout(request.as_ref(), act, *at),
-            Command::Duty(change) => self.apply_job_command(change),
-            Command::Restore { request, act, at } => self.change_restore(request.as_ref(), act, *at),
+            Command::Rollout { request, action, at } => self.change_rollout(request.as_ref(), action, *at),
+            Command::Job(change) => self.apply_job_command(change),
+            Command::Restore { request, action, at } => self.change_restore(request.as_ref(), action, *at),
             Command::RaiseLevel {
                 level,
                 at,
@@ -203,9 +209,9 @@ impl ClusterState {
             Command::PlanSwitchover { planned, why, at, .. } => {
                 self.plan_switchover(planned.as_ref(), why, *at)
             }
-            Command::Restart { request, act, at } => self.change_restart(request.as_ref(), act, *at),
-            Command::Site { act, at, .. } => self.change_site(act, *at),
-            Command::Upgrade { request, act, at } => self.change_upgrade(request.as_ref(), act, *at),
+            Command::Restart { request, action, at } => self.change_restart(request.as_ref(), action, *at),
+            Command::Site { action, at, .. } => self.change_site(action, *at),
+            Command::Upgrade { request, action, at } => self.change_upgrade(request.as_ref(), action, *at),
             Command::Inherit { from, at } => self.inherit(from, *at),
             Command::Note { kind, text, at } => {
                 self.record_event(*at, kind, text.clone());
@@ -318,7 +324,7 @@ impl ClusterState {
             if let Some(running) = &mut self.switchover {
                 running.epoch = self.epoch;
             }
-            if let Some(request) = &mut self.failover_order {
+            if let Some(request) = &mut self.manual_failover {
                 request.epoch = self.epoch;
             }
             return;
@@ -346,7 +352,7 @@ impl ClusterState {
                 message,
             });
         }
-        self.failover_order = None;
+        self.manual_failover = None;
     }
 
     fn record_promotion(&mut self, promotion: Promotion, at: WallTime) -> Outcome {
@@ -433,13 +439,13 @@ impl Command {
             | Command::Resume { request, .. }
             | Command::Maintenance { request, .. }
             | Command::TagMember { request, .. }
-            | Command::ChangeAccess { request, .. }
+            | Command::ChangeCredential { request, .. }
             | Command::ChangeSecrets { request, .. }
             | Command::FenceNode { request, .. }
             | Command::UnfenceNode { request, .. }
             | Command::StartSwitchover { request, .. }
             | Command::CancelSwitchover { request, .. }
-            | Command::OrderFailover { request, .. } => Some(request),
+            | Command::RequestFailover { request, .. } => Some(request),
             Command::RecordStonith { request, .. }
             | Command::Rollout { request, .. }
             | Command::AdmitClients { request, .. }
@@ -449,22 +455,22 @@ impl Command {
             | Command::Site { request, .. }
             | Command::Procedure { request, .. }
             | Command::Restore { request, .. } => request.as_ref(),
-            Command::Found { .. }
+            Command::Bootstrap { .. }
             | Command::AnnounceMember { .. }
-            | Command::Present { .. }
+            | Command::RecordAgentStart { .. }
             | Command::RecordPoolerPause { .. }
             | Command::RecordPoolerResume { .. }
             | Command::VotersSettled { .. }
             | Command::ChooseCreator { .. }
             | Command::AdoptSystem { .. }
             | Command::ChangeEpoch(_)
-            | Command::OpenGate { .. }
+            | Command::OpenClientGate { .. }
             | Command::SyncBegin { .. }
             | Command::SyncDone { .. }
             | Command::StopForSwitchover { .. }
             | Command::EndSwitchover { .. }
-            | Command::DropFailoverOrder { .. }
-            | Command::Duty(_)
+            | Command::DropFailoverRequest { .. }
+            | Command::Job(_)
             | Command::RaiseLevel { .. }
             | Command::Inherit { .. }
             | Command::Note { .. } => None,

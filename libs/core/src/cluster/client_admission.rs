@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientAdmission {
     /// The sequence number of the latest change.
-    pub turn: u64,
+    #[serde(rename = "turn")]
+    pub sequence: u64,
     /// The reason why all clients are rejected; `None` if they are accepted, subject to `pg_hba.conf`.
     pub refused: Option<String>,
 }
@@ -32,15 +33,15 @@ impl ClusterState {
             ));
         }
         let same_state = requested.refused.is_some() == self.clients.refused.is_some();
-        if requested.turn == self.clients.turn && same_state {
+        if requested.sequence == self.clients.sequence && same_state {
             return Ok(Applied::Unchanged);
         }
-        if requested.turn <= self.clients.turn {
+        if requested.sequence <= self.clients.sequence {
             return Err(conflict(
                 "older-word-on-clients",
                 format!(
                     "client access change {} is out of date: change {} was already applied",
-                    requested.turn, self.clients.turn
+                    requested.sequence, self.clients.sequence
                 ),
             ));
         }

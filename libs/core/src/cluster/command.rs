@@ -18,12 +18,13 @@ use std::collections::BTreeMap;
 /// A change to the replicated state. Variants and fields may only be added, because old logs must stay readable.
 ///
 /// In all variants, `request` identifies an operator's request so that a retry is not applied twice, `at` is when the
-/// command was proposed, and `act` is a subcommand.
+/// command was proposed, and `action` is a subcommand.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
 pub enum Command {
     /// Bootstraps the cluster. This is its first command.
-    Found {
+    #[serde(rename = "found")]
+    Bootstrap {
         cluster_id: String,
         name: String,
         members: BTreeMap<NodeId, Member>,
@@ -77,7 +78,8 @@ pub enum Command {
     /// Grants a new epoch. This is the only way to get a new primary.
     ChangeEpoch(Box<EpochChange>),
     /// Records that the lease holder accepts writes: the synchronous set has acknowledged a write of this epoch.
-    OpenGate {
+    #[serde(rename = "open-gate")]
+    OpenClientGate {
         epoch: Epoch,
         timeline: TimelineId,
         lsn: Lsn,
@@ -95,8 +97,8 @@ pub enum Command {
         rule: SyncRule,
         /// The number of the change being completed. The same set may be requested twice, and a delayed confirmation of
         /// the first change must not complete the second. Requires feature level 2.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        walk: Option<u64>,
+        #[serde(rename = "walk", default, skip_serializing_if = "Option::is_none")]
+        change_number: Option<u64>,
         at: WallTime,
     },
     ChangeSettings {
@@ -148,14 +150,16 @@ pub enum Command {
         at: WallTime,
     },
     /// Requests a manual failover to node `to`.
-    OrderFailover {
+    #[serde(rename = "order-failover")]
+    RequestFailover {
         request: RequestId,
         to: NodeId,
         accept_data_loss: bool,
         at: WallTime,
     },
     /// Abandons the requested manual failover. `why` is the reason, for display.
-    DropFailoverOrder {
+    #[serde(rename = "drop-failover-order")]
+    DropFailoverRequest {
         request: RequestId,
         why: String,
         at: WallTime,
@@ -195,15 +199,18 @@ pub enum Command {
     /// Changes a rollout. `request` is set for an operator's command.
     Rollout {
         request: Option<RequestId>,
-        act: Box<super::RolloutCommand>,
+        #[serde(rename = "act")]
+        action: Box<super::RolloutCommand>,
         at: WallTime,
     },
     /// Changes the state of a scheduled job, such as a backup.
-    Duty(Box<JobCommand>),
+    #[serde(rename = "duty")]
+    Job(Box<JobCommand>),
     /// Changes an in-place restore. `request` is set for an operator's command.
     Restore {
         request: Option<RequestId>,
-        act: Box<super::RestoreCommand>,
+        #[serde(rename = "act")]
+        action: Box<super::RestoreCommand>,
         at: WallTime,
     },
     /// Records that every agent of the cluster supports this feature level.
@@ -231,18 +238,21 @@ pub enum Command {
     /// Starts or advances a restart of servers. `request` is set for an operator's command. Requires feature level 2.
     Restart {
         request: Option<RequestId>,
-        act: super::RestartCommand,
+        #[serde(rename = "act")]
+        action: super::RestartCommand,
         at: WallTime,
     },
     /// Changes a major upgrade. `request` is set for an operator's command. Requires feature level 2.
     Upgrade {
         request: Option<RequestId>,
-        act: Box<super::UpgradeCommand>,
+        #[serde(rename = "act")]
+        action: Box<super::UpgradeCommand>,
         at: WallTime,
     },
     /// Marks an agent's start in the log. Once the agent has applied this entry, its state includes all earlier grants.
     /// `start` is the agent's start counter. Requires feature level 2.
-    Present {
+    #[serde(rename = "present")]
+    RecordAgentStart {
         node: NodeId,
         start: u64,
     },
@@ -255,7 +265,8 @@ pub enum Command {
         at: WallTime,
     },
     /// Records that a credential was issued, revoked or used. Requires feature level 2.
-    ChangeAccess {
+    #[serde(rename = "change-access")]
+    ChangeCredential {
         request: RequestId,
         name: String,
         change: super::CredentialChange,
@@ -271,7 +282,8 @@ pub enum Command {
     /// feature level 2.
     Site {
         request: Option<RequestId>,
-        act: super::SiteCommand,
+        #[serde(rename = "act")]
+        action: super::SiteCommand,
         at: WallTime,
     },
     /// An agent is about to pause PgBouncer databases, or has resumed them (`None`). Requires feature level 3.
@@ -294,7 +306,8 @@ pub enum Command {
     /// Changes a procedure of any kind. `request` is set for an operator's command. Requires feature level 3.
     Procedure {
         request: Option<RequestId>,
-        act: Box<super::ProcedureCommand>,
+        #[serde(rename = "act")]
+        action: Box<super::ProcedureCommand>,
         at: WallTime,
     },
     /// Applies changes of the old cluster's state to the new cluster of a major upgrade. Requires feature level 3.
@@ -398,7 +411,7 @@ macro_rules! with_time {
             | Command::ReplaceMember { at: $at, .. }
             | Command::ChooseCreator { at: $at, .. }
             | Command::AdoptSystem { at: $at, .. }
-            | Command::OpenGate { at: $at, .. }
+            | Command::OpenClientGate { at: $at, .. }
             | Command::SyncBegin { at: $at, .. }
             | Command::SyncDone { at: $at, .. }
             | Command::ChangeSettings { at: $at, .. }
@@ -409,8 +422,8 @@ macro_rules! with_time {
             | Command::StopForSwitchover { at: $at, .. }
             | Command::EndSwitchover { at: $at, .. }
             | Command::CancelSwitchover { at: $at, .. }
-            | Command::OrderFailover { at: $at, .. }
-            | Command::DropFailoverOrder { at: $at, .. }
+            | Command::RequestFailover { at: $at, .. }
+            | Command::DropFailoverRequest { at: $at, .. }
             | Command::FenceNode { at: $at, .. }
             | Command::UnfenceNode { at: $at, .. }
             | Command::Rollout { at: $at, .. }
@@ -419,7 +432,7 @@ macro_rules! with_time {
             | Command::AdmitClients { at: $at, .. }
             | Command::Upgrade { at: $at, .. }
             | Command::TagMember { at: $at, .. }
-            | Command::ChangeAccess { at: $at, .. }
+            | Command::ChangeCredential { at: $at, .. }
             | Command::ChangeSecrets { at: $at, .. }
             | Command::PlanSwitchover { at: $at, .. }
             | Command::Restart { at: $at, .. }
@@ -437,10 +450,10 @@ impl Command {
             with_time!(at) => Some(*at),
             Command::ChangeEpoch(change) => Some(change.at),
             Command::RecordStonith { proof, .. } => Some(proof.at),
-            Command::Duty(change) => change.time(),
-            Command::Found { .. }
+            Command::Job(change) => change.time(),
+            Command::Bootstrap { .. }
             | Command::AnnounceMember { .. }
-            | Command::Present { .. }
+            | Command::RecordAgentStart { .. }
             | Command::RecordPoolerPause { .. }
             | Command::RecordPoolerResume { .. }
             | Command::VotersSettled { .. } => None,
@@ -454,10 +467,10 @@ impl Command {
             with_time!(at) => *at = now,
             Command::ChangeEpoch(change) => change.at = now,
             Command::RecordStonith { proof, .. } => proof.at = now,
-            Command::Duty(change) => change.set_time(now),
-            Command::Found { .. }
+            Command::Job(change) => change.set_time(now),
+            Command::Bootstrap { .. }
             | Command::AnnounceMember { .. }
-            | Command::Present { .. }
+            | Command::RecordAgentStart { .. }
             | Command::RecordPoolerPause { .. }
             | Command::RecordPoolerResume { .. }
             | Command::VotersSettled { .. } => {}

@@ -88,7 +88,7 @@ impl ClusterState {
         if self.level == 0 {
             let checks = promotion_gate::check(self, change);
             if !promotion_gate::all_passed(&checks) {
-                return Err(Rejected::Gate { gates: checks });
+                return Err(Rejected::Gate { checks });
             }
             return Ok(GateDecision {
                 revision: self.revision,
@@ -165,20 +165,20 @@ impl ClusterState {
 impl Command {
     /// Returns whether this command can change an input of the promotion gate.
     pub(super) fn affects_promotion_gate(&self) -> bool {
-        if let Command::Procedure { act, .. } = self {
-            return matches!(**act, ProcedureCommand::Control { .. });
+        if let Command::Procedure { action, .. } = self {
+            return matches!(**action, ProcedureCommand::Control { .. });
         }
         !matches!(
             self,
             Command::Note { .. }
-                | Command::Duty(_)
+                | Command::Job(_)
                 | Command::Rollout { .. }
                 | Command::AdmitClients { .. }
                 | Command::Upgrade { .. }
                 // `Inherit` increments the revision itself if it changes more than the upgrade's health.
                 | Command::Inherit { .. }
                 | Command::PlanSwitchover { .. }
-                | Command::Present { .. }
+                | Command::RecordAgentStart { .. }
                 | Command::RecordPoolerPause { .. }
  | Command::RecordPoolerResume { .. }
         )

@@ -84,7 +84,7 @@ impl ClusterState {
         self.maintenance.remove(&node);
         self.remove_from_restart(node, at);
         self.maintenance_until.remove(&node);
-        self.present.remove(&node);
+        self.agent_starts.remove(&node);
         self.tags.remove(&node);
         self.fenced.remove(&node);
         self.record_event(

@@ -96,5 +96,5 @@ pub use tags::{KNOWN_TAGS, KnownTag, normalize_tag};
 pub use upgrade::{UPGRADE_LEVEL, Upgrade, UpgradeCommand, UpgradePhase, UpgradeRequest};
 pub use upgrade_in_place::TransferMode;
 pub use upgrade_inheritance::{ARCHIVE_PARAMETERS, Inheritance, Predecessor};
-pub use upgrade_options::{NO_BACKUP, UPGRADE_GATE_LEVEL, UpgradeHealth, UpgradeOptions, UpgradeUpdate};
+pub use upgrade_options::{NO_BACKUP, UPGRADE_OPTIONS_LEVEL, UpgradeHealth, UpgradeOptions, UpgradeUpdate};
 pub use voters::LeaseVoters;

@@ -25,14 +25,17 @@ pub enum Rejected {
     /// The command conflicts with the current state. The message gives the cause and a hint.
     #[error("{message}")]
     Conflict { id: String, message: String },
-    /// A check of the promotion gate, which must pass before a node becomes the primary, has failed. `gates` holds the
+    /// A check of the promotion gate, which must pass before a node becomes the primary, has failed. `checks` holds the
     /// check results.
-    #[error("promotion is blocked: {}", blocked_checks_text(gates))]
-    Gate { gates: Vec<Reason> },
+    #[error("promotion is blocked: {}", blocked_checks_text(checks))]
+    Gate {
+        #[serde(rename = "gates")]
+        checks: Vec<Reason>,
+    },
 }
 
-fn blocked_checks_text(gates: &[Reason]) -> String {
-    let blocked: Vec<String> = gates
+fn blocked_checks_text(checks: &[Reason]) -> String {
+    let blocked: Vec<String> = checks
         .iter()
         .filter(|check| !check.open)
         .map(|check| format!("{}: {}", check.id, check.found))

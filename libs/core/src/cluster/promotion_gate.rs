@@ -1,7 +1,7 @@
 //! The promotion gate: the checks that must pass before a node becomes the primary. No other code makes this decision.
 //!
-//! The coordinator, which runs on the Raft leader, evaluates the gate before it proposes a grant, and `pgctl explain`
-//! prints the result. The result depends only on the replicated state and the grant itself.
+//! The coordinator, which runs on the Raft leader, evaluates the promotion gate before it proposes a grant, and `pgctl
+//! explain` prints the result. The result depends only on the replicated state and the grant itself.
 //!
 //! Terms (see `docs/safety.md`, sections 2 to 4):
 //!
@@ -11,8 +11,8 @@
 //! * A voter *releases* the lease by pledging once the old primary can no longer be using it.
 //! * A synchronous *rule* makes commits wait for `k` standbys out of a set.
 //!
-//! At [feature level](super::FEATURE_LEVEL) 0, every node evaluates the gate again when applying the grant. Its results
-//! at that level must therefore equal those of the version that supports only level 0.
+//! At [feature level](super::FEATURE_LEVEL) 0, every node evaluates the promotion gate again when applying the grant.
+//! Its results at that level must therefore equal those of the version that supports only level 0.
 
 mod messages;
 mod restore;

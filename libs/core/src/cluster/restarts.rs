@@ -35,7 +35,8 @@ pub struct RestartOutcome {
 #[serde(rename_all = "kebab-case")]
 pub enum RestartCommand {
     /// Requests a restart of `nodes`. See `RollingRestart` for `due` and `in_place`.
-    Order {
+    #[serde(rename = "order")]
+    Request {
         nodes: BTreeSet<NodeId>,
         due: Option<WallTime>,
         in_place: bool,
@@ -70,7 +71,7 @@ impl ClusterState {
         });
         let Some(rolling) = &mut self.restart else {
             return match (command, request) {
-                (RestartCommand::Order { nodes, due, in_place }, Some(request)) => {
+                (RestartCommand::Request { nodes, due, in_place }, Some(request)) => {
                     let rolling = RollingRestart {
                         request: request.clone(),
                         left: nodes.clone(),
@@ -80,14 +81,14 @@ impl ClusterState {
                     };
                     self.request_restart(rolling, at)
                 }
-                (RestartCommand::Order { .. }, None) => {
+                (RestartCommand::Request { .. }, None) => {
                     Err(conflict("no-request", "a restart requires a request ID"))
                 }
                 _ => Ok(Applied::Unchanged),
             };
         };
         match command {
-            RestartCommand::Order { .. } => Err(conflict(
+            RestartCommand::Request { .. } => Err(conflict(
                 "restart-under-way",
                 "a restart is already in progress or scheduled; see \"pgctl status\", or run \"pgctl \
                  restart --cancel\"",

@@ -78,7 +78,8 @@ pub struct InPlaceRestore {
     /// The previous target and the position reached there, from which replay may continue.
     pub stepped_from: Option<(RestoreTarget, Position)>,
     /// The error of this round's last attempt.
-    pub trouble: Option<String>,
+    #[serde(rename = "trouble")]
+    pub last_error: Option<String>,
 }
 
 /// The state of a restored server at its recovery target.
@@ -160,7 +161,8 @@ pub struct Restores {
     /// The latest finished restores, oldest first.
     pub past: Vec<PastRestore>,
     /// The timeline history of the latest committed restore.
-    pub line: Option<RestoredTimeline>,
+    #[serde(rename = "line")]
+    pub restored: Option<RestoredTimeline>,
 }
 
 /// A change to an in-place restore.
@@ -182,7 +184,8 @@ pub enum RestoreCommand {
         reached: RestoreReached,
     },
     /// From the node: an attempt failed, and will be retried.
-    Trouble { id: RequestId, round: u32, why: String },
+    #[serde(rename = "trouble")]
+    AttemptFailed { id: RequestId, round: u32, why: String },
     /// From an operator: changes the target.
     Step { target: RestoreTarget },
     /// From an operator: makes the data restored in `round` the cluster's data.
@@ -205,7 +208,7 @@ impl Restores {
     /// in the old history are ignored, however far ahead they are.
     #[must_use]
     pub fn position_counts(&self, node: NodeId, position: Position) -> bool {
-        self.line.is_none_or(|restored| {
+        self.restored.is_none_or(|restored| {
             position.timeline >= restored.timeline || (node == restored.node && position <= restored.position)
         })
     }
@@ -240,7 +243,9 @@ impl ClusterState {
             RestoreCommand::Begin { node, target } => self.begin_restore(request, *node, target, at),
             RestoreCommand::Stopped { id, released } => self.restore_stopped(id, released, at),
             RestoreCommand::Reached { id, round, reached } => self.restore_reached(id, *round, reached, at),
-            RestoreCommand::Trouble { id, round, why } => self.record_restore_error(id, *round, why, at),
+            RestoreCommand::AttemptFailed { id, round, why } => {
+                self.record_restore_error(id, *round, why, at)
+            }
             RestoreCommand::Step { target } => self.step_restore(target, at),
             RestoreCommand::Commit { round } => self.commit_restore(*round, at),
             RestoreCommand::Abort { why } => self.abort_restore(why, at),
@@ -299,7 +304,7 @@ impl ClusterState {
             epoch: self.epoch,
             reached: None,
             stepped_from: None,
-            trouble: None,
+            last_error: None,
         });
         self.record_event(
             at,
@@ -353,7 +358,7 @@ impl ClusterState {
             return Ok(Applied::Unchanged);
         }
         running.phase = RestorePhase::Inspecting;
-        running.trouble = None;
+        running.last_error = None;
         let reached = RestoreReached {
             backup: truncate_text(&reached.backup),
             at,
@@ -375,10 +380,10 @@ impl ClusterState {
             return Err(no_restore_error());
         };
         let why = truncate_text(why);
-        if running.trouble.as_ref() == Some(&why) {
+        if running.last_error.as_ref() == Some(&why) {
             return Ok(Applied::Unchanged);
         }
-        running.trouble = Some(why.clone());
+        running.last_error = Some(why.clone());
         self.record_event(at, "restore-trouble", why);
         Ok(Applied::Done)
     }
@@ -399,7 +404,7 @@ impl ClusterState {
         running.stepped_from = reached.map(|reached| (before, reached.position));
         running.round = running.round.saturating_add(1);
         running.phase = RestorePhase::Restoring;
-        running.trouble = None;
+        running.last_error = None;
         self.record_event(at, "restore-steps", "recovering to a new target".to_owned());
         Ok(Applied::Done)
     }
@@ -463,7 +468,7 @@ impl ClusterState {
             && let Some(running) = self.restores.running.take()
         {
             let position = running.reached.as_ref().map(|reached| reached.position);
-            self.restores.line = Some(RestoredTimeline {
+            self.restores.restored = Some(RestoredTimeline {
                 epoch: self.epoch,
                 node: change.to,
                 timeline: self.timeline,
@@ -487,7 +492,7 @@ impl ClusterState {
             .get(&change.to)
             .and_then(|release| release.position);
         if pledged_position.is_some_and(|position| !self.restores.position_counts(change.to, position)) {
-            self.restores.line = None;
+            self.restores.restored = None;
         }
     }
 }

@@ -98,7 +98,7 @@ impl ClusterState {
 
     pub(super) fn drop_failover_request(&mut self, request: &RequestId, why: &str, at: WallTime) -> Applied {
         if self
-            .failover_order
+            .manual_failover
             .take_if(|pending| pending.request == *request)
             .is_none()
         {
@@ -150,7 +150,7 @@ impl ClusterState {
             }
             Some(_) => {}
         }
-        self.failover_order = Some(ManualFailoverRequest {
+        self.manual_failover = Some(ManualFailoverRequest {
             request: request.clone(),
             to,
             epoch: self.epoch,

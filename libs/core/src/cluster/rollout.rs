@@ -102,7 +102,8 @@ pub struct RolloutStep {
     #[serde(default)]
     pub locks: Vec<(String, String)>,
     /// Whether the step waits for its locks without a timeout, because its waiting blocks no other session.
-    pub patient: bool,
+    #[serde(rename = "patient")]
+    pub may_wait_for_locks: bool,
     /// The statements that revert the step; empty if there are none. `CREATE INDEX CONCURRENTLY` is reverted without
     /// them.
     #[serde(default)]
@@ -290,7 +291,8 @@ pub enum RolloutCommand {
         undo: bool,
     },
     /// The step is about to start.
-    Intend {
+    #[serde(rename = "intend")]
+    RecordIntent {
         id: RequestId,
         step: u32,
         epoch: Epoch,
@@ -320,8 +322,8 @@ pub enum RolloutCommand {
         kept: u32,
         /// Whether the other steps were reverted because a part of their statement was rejected. Otherwise a failover
         /// lost them.
-        #[serde(default, skip_serializing_if = "is_default")]
-        taken_back: bool,
+        #[serde(rename = "taken_back", default, skip_serializing_if = "is_default")]
+        reverted: bool,
     },
     /// The leftovers of an aborted step were removed. `left` describes any that could not be.
     Cleaned {

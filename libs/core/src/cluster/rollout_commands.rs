@@ -50,7 +50,7 @@ impl ClusterState {
                 let undo = *undo;
                 self.change_rollout_phase(id, at, move |rollout| abort(rollout, undo))
             }
-            RolloutCommand::Intend {
+            RolloutCommand::RecordIntent {
                 id,
                 step,
                 epoch,
@@ -73,7 +73,7 @@ impl ClusterState {
                 id,
                 epoch,
                 kept,
-                taken_back: reverted,
+                reverted,
             } => self.record_verified_steps(id, *epoch, (*kept, *reverted), at),
             RolloutCommand::Cleaned {
                 id,
@@ -302,7 +302,7 @@ impl ClusterState {
             Ok(Applied::Done)
         })?;
         match lost {
-            // Agents of feature level 0 do not know `taken_back`, and all agents must reach the same state.
+            // Agents of feature level 0 do not know `reverted`, and all agents must reach the same state.
             Some(lost) if reverted && self.level > 0 => {
                 let text = format!(
                     "reverted {}: a later part of the statement was rejected",

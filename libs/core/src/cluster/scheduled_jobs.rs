@@ -128,8 +128,8 @@ pub struct ScheduledJobs {
     /// The latest successful run of each job.
     pub last_done: BTreeMap<JobKind, JobRecord>,
     /// Pending requests outside the schedule.
-    #[serde(default)]
-    pub ordered: BTreeMap<JobKind, JobRequest>,
+    #[serde(rename = "ordered", default)]
+    pub requested: BTreeMap<JobKind, JobRequest>,
     /// The latest finished runs, oldest first.
     pub records: VecDeque<JobRecord>,
 }
@@ -138,14 +138,18 @@ pub struct ScheduledJobs {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "change", rename_all = "kebab-case")]
 pub enum JobCommand {
-    /// The coordinator, on the Raft leader, assigns the run `duty` to a node.
-    Claim { duty: JobRun },
+    /// The coordinator, on the Raft leader, assigns the run `job` to a node.
+    Claim {
+        #[serde(rename = "duty")]
+        job: JobRun,
+    },
     /// The node confirms that it still has the claim, just before it publishes its result.
     Seal { kind: JobKind, id: String, node: NodeId },
     /// A claimed run, or one that an operator started, has ended.
     End { record: JobRecord },
     /// Requests a run as soon as possible.
-    Order {
+    #[serde(rename = "order")]
+    Request {
         kind: JobKind,
         why: String,
         at: WallTime,
@@ -202,19 +206,19 @@ impl JobKind {
 impl JobCommand {
     pub(super) fn time(&self) -> Option<WallTime> {
         match self {
-            JobCommand::Claim { duty: job } => Some(job.claimed_at),
+            JobCommand::Claim { job } => Some(job.claimed_at),
             JobCommand::Seal { .. } => None,
             JobCommand::End { record } => Some(record.ended),
-            JobCommand::Order { at, .. } | JobCommand::Skip { at, .. } => Some(*at),
+            JobCommand::Request { at, .. } | JobCommand::Skip { at, .. } => Some(*at),
         }
     }
 
     pub(super) fn set_time(&mut self, now: WallTime) {
         match self {
-            JobCommand::Claim { duty: job } => job.claimed_at = now,
+            JobCommand::Claim { job } => job.claimed_at = now,
             JobCommand::Seal { .. } => {}
             JobCommand::End { record } => record.ended = now,
-            JobCommand::Order { at, .. } | JobCommand::Skip { at, .. } => *at = now,
+            JobCommand::Request { at, .. } | JobCommand::Skip { at, .. } => *at = now,
         }
     }
 }
@@ -249,16 +253,16 @@ impl ScheduledJobs {
 impl ClusterState {
     pub(super) fn apply_job_command(&mut self, change: &JobCommand) -> Outcome {
         match change {
-            JobCommand::Claim { duty: job } => self.claim_job(job),
+            JobCommand::Claim { job } => self.claim_job(job),
             JobCommand::Seal { kind, id, node } => self.seal_job(*kind, id, *node),
             JobCommand::End { record } => self.end_job(record),
-            JobCommand::Order { kind, why, at } => Ok(self.request_job(*kind, why, *at)),
+            JobCommand::Request { kind, why, at } => Ok(self.request_job(*kind, why, *at)),
             JobCommand::Skip { kind, due, why, at } => {
-                if self.duties.is_handled(*kind, *due, *at) {
+                if self.jobs.is_handled(*kind, *due, *at) {
                     return Ok(Applied::Unchanged);
                 }
                 if self
-                    .duties
+                    .jobs
                     .running
                     .get(kind)
                     .is_some_and(|running| running.due == *due)
@@ -270,7 +274,7 @@ impl ClusterState {
                     id: String::new(),
                     node: String::new(),
                     due: Some(*due),
-                    attempt: self.duties.attempts(*kind, *due),
+                    attempt: self.jobs.attempts(*kind, *due),
                     began: *at,
                     ended: *at,
                     outcome: JobOutcome::Skipped,
@@ -278,7 +282,7 @@ impl ClusterState {
                     drilled: Vec::new(),
                     resumed: None,
                 };
-                self.duties.handled.insert(*kind, *due);
+                self.jobs.handled.insert(*kind, *due);
                 self.record_job_result(record);
                 Ok(Applied::Done)
             }
@@ -287,17 +291,17 @@ impl ClusterState {
 
     /// Requests a run as soon as possible, unless one is already requested.
     pub(super) fn request_job(&mut self, kind: JobKind, why: &str, at: WallTime) -> Applied {
-        if self.duties.ordered.contains_key(&kind) {
+        if self.jobs.requested.contains_key(&kind) {
             return Applied::Unchanged;
         }
         self.record_event(at, &format!("{}-ordered", kind.name()), why.to_owned());
         let why = why.to_owned();
-        self.duties.ordered.insert(kind, JobRequest { at, why });
+        self.jobs.requested.insert(kind, JobRequest { at, why });
         Applied::Done
     }
 
     fn claim_job(&mut self, job: &JobRun) -> Outcome {
-        if let Some(running) = self.duties.running.get(&job.kind) {
+        if let Some(running) = self.jobs.running.get(&job.kind) {
             return Err(conflict(
                 "duty-claimed",
                 format!(
@@ -307,9 +311,9 @@ impl ClusterState {
                 ),
             ));
         }
-        let request = self.duties.ordered.get(&job.kind);
+        let request = self.jobs.requested.get(&job.kind);
         let is_requested = request.is_some_and(|request| request.at == job.due);
-        if !is_requested && self.duties.is_handled(job.kind, job.due, job.claimed_at) {
+        if !is_requested && self.jobs.is_handled(job.kind, job.due, job.claimed_at) {
             return Err(conflict(
                 "duty-done",
                 "the job for that scheduled time was already handled",
@@ -338,13 +342,13 @@ impl ClusterState {
         );
         let kind = format!("{}-begins", job.kind.name());
         let at = job.claimed_at;
-        self.duties.running.insert(job.kind, job);
+        self.jobs.running.insert(job.kind, job);
         self.record_event(at, &kind, text);
         Ok(Applied::Done)
     }
 
     fn seal_job(&mut self, kind: JobKind, id: &str, node: NodeId) -> Outcome {
-        match self.duties.running.get_mut(&kind) {
+        match self.jobs.running.get_mut(&kind) {
             Some(running) if running.id == id && running.node == node => {
                 running.sealed = true;
                 Ok(Applied::Done)
@@ -357,25 +361,25 @@ impl ClusterState {
     }
 
     fn end_job(&mut self, record: &JobRecord) -> Outcome {
-        let running = self.duties.running.get(&record.kind);
+        let running = self.jobs.running.get(&record.kind);
         let ends_running = running.is_some_and(|running| running.id == record.id);
         if !ends_running && record.due.is_some() {
             return Ok(Applied::Unchanged);
         }
         if ends_running {
-            self.duties.running.remove(&record.kind);
+            self.jobs.running.remove(&record.kind);
         }
         if record.outcome == JobOutcome::Done {
-            self.duties.last_done.insert(record.kind, record.clone());
+            self.jobs.last_done.insert(record.kind, record.clone());
         }
         if let Some(due) = record.due
             && matches!(record.outcome, JobOutcome::Done | JobOutcome::Alarm)
         {
-            self.duties.handled.insert(record.kind, due);
+            self.jobs.handled.insert(record.kind, due);
             // A run that began before the request does not satisfy it. Neither does a manual run, which may cover less.
-            let request = self.duties.ordered.get(&record.kind);
+            let request = self.jobs.requested.get(&record.kind);
             if request.is_some_and(|request| record.began >= request.at) {
-                self.duties.ordered.remove(&record.kind);
+                self.jobs.requested.remove(&record.kind);
             }
         }
         self.record_job_result(record.clone());
@@ -384,15 +388,15 @@ impl ClusterState {
 
     /// Ends a running job without another attempt for its scheduled time or request.
     pub(super) fn cancel_job(&mut self, job: &JobRun, why: &str, at: WallTime) -> Applied {
-        self.duties.running.remove(&job.kind);
-        self.duties.handled.insert(job.kind, job.due);
+        self.jobs.running.remove(&job.kind);
+        self.jobs.handled.insert(job.kind, job.due);
         if self
-            .duties
-            .ordered
+            .jobs
+            .requested
             .get(&job.kind)
             .is_some_and(|request| request.at == job.due)
         {
-            self.duties.ordered.remove(&job.kind);
+            self.jobs.requested.remove(&job.kind);
         }
         self.record_job_result(JobRecord {
             kind: job.kind,
@@ -425,9 +429,9 @@ impl ClusterState {
             &format!("{}-{outcome}", record.kind.name()),
             parts.join(": "),
         );
-        self.duties.records.push_back(record);
-        while self.duties.records.len() > MAX_RECORDS {
-            self.duties.records.pop_front();
+        self.jobs.records.push_back(record);
+        while self.jobs.records.len() > MAX_RECORDS {
+            self.jobs.records.pop_front();
         }
     }
 
@@ -435,7 +439,7 @@ impl ClusterState {
     pub(super) fn reschedule(&mut self, before: &Settings, at: WallTime) {
         for kind in JobKind::ALL {
             if kind.schedule(before) != kind.schedule(&self.settings) {
-                self.duties.since.insert(kind, at);
+                self.jobs.since.insert(kind, at);
             }
         }
     }

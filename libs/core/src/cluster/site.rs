@@ -91,7 +91,8 @@ pub enum SiteCommand {
         released: BTreeSet<NodeId>,
     },
     /// From the coordinator: this node becomes the standby leader.
-    Lead { node: NodeId },
+    #[serde(rename = "lead")]
+    SetStandbyLeader { node: NodeId },
     /// From an operator: promote this cluster.
     TakeOver,
 }
@@ -115,7 +116,7 @@ impl ClusterState {
         match command {
             SiteCommand::Follow { site } => self.follow_site(site, at),
             SiteCommand::Stopped { epoch, released } => self.site_stopped(*epoch, released, at),
-            SiteCommand::Lead { node } => self.set_standby_leader(*node, at),
+            SiteCommand::SetStandbyLeader { node } => self.set_standby_leader(*node, at),
             SiteCommand::TakeOver => self.start_site_promotion(at),
         }
     }
@@ -185,7 +186,7 @@ impl ClusterState {
         self.retire_rollout(why, at);
         if self.level >= PROCEDURE_LEVEL {
             // Cancel running jobs, because a standby cluster's coordinator would not end them if their node were lost.
-            for job in self.duties.running.clone().values() {
+            for job in self.jobs.running.clone().values() {
                 self.cancel_job(job, why, at);
             }
         }

@@ -60,13 +60,14 @@ pub struct ClusterState {
     /// The result of the latest switchover.
     pub last_switchover: Option<SwitchoverOutcome>,
     /// A pending manual failover.
-    pub failover_order: Option<ManualFailoverRequest>,
+    #[serde(rename = "failover_order")]
+    pub manual_failover: Option<ManualFailoverRequest>,
     /// Schema change rollouts.
     #[serde(default)]
     pub rollouts: super::Rollouts,
     /// Scheduled jobs.
-    #[serde(default)]
-    pub duties: super::ScheduledJobs,
+    #[serde(rename = "duties", default)]
+    pub jobs: super::ScheduledJobs,
     /// In-place restores.
     #[serde(default)]
     pub restores: super::Restores,
@@ -101,15 +102,19 @@ pub struct ClusterState {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_restart: Option<super::RestartOutcome>,
     /// Issued and revoked user credentials. Requires feature level 2.
-    #[serde(default, skip_serializing_if = "super::CredentialRegistry::is_empty")]
-    pub accesses: super::CredentialRegistry,
+    #[serde(
+        rename = "accesses",
+        default,
+        skip_serializing_if = "super::CredentialRegistry::is_empty"
+    )]
+    pub credentials: super::CredentialRegistry,
     /// Tags set by an operator, which override those in `node.toml`. Requires feature level 2.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tags: BTreeMap<NodeId, BTreeMap<String, String>>,
     /// The latest start that each node's agent has recorded in the log, as the value of its start counter. Requires
     /// feature level 2.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub present: BTreeMap<NodeId, u64>,
+    #[serde(rename = "present", default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub agent_starts: BTreeMap<NodeId, u64>,
     /// When each member's maintenance ends automatically. Requires feature level 2.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub maintenance_until: BTreeMap<NodeId, WallTime>,
@@ -117,8 +122,8 @@ pub struct ClusterState {
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub past_settings: VecDeque<super::SettingsVersion>,
     /// Aborted upgrades, oldest first. Nodes remove the files of these upgrades, and of no others.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub upgrades_given_up: Vec<RequestId>,
+    #[serde(rename = "upgrades_given_up", default, skip_serializing_if = "Vec::is_empty")]
+    pub aborted_upgrades: Vec<RequestId>,
     /// Set in a standby cluster. Requires feature level 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub following: Option<super::StandbyClusterState>,
@@ -130,8 +135,8 @@ pub struct ClusterState {
     #[serde(default, skip_serializing_if = "is_false")]
     pub awaits_data: bool,
     /// The number of changes of the synchronous rule that were started. Requires feature level 2.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub walks: u64,
+    #[serde(rename = "walks", default, skip_serializing_if = "is_zero")]
+    pub sync_changes: u64,
     /// The PgBouncer databases that each agent may have paused. Requires feature level 3.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub pooler_pauses: BTreeMap<NodeId, super::PoolerPause>,

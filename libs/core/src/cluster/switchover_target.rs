@@ -130,7 +130,7 @@ fn missing_slots<'a>(state: &ClusterState, view: &'a ClusterView, node: NodeId) 
         return standby.missing_slots.names.iter().map(String::as_str).collect();
     };
     let is_physical = |name: &String| {
-        let external = primary.outside_slots.as_ref();
+        let external = primary.external_slots.as_ref();
         name.starts_with(SLOT_PREFIX) || external.is_some_and(|slots| slots.contains_key(name))
     };
     let is_copied = |name: &String| standby.slot_names.iter().flatten().any(|slot| slot == name);

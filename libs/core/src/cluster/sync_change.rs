@@ -22,7 +22,7 @@ impl ClusterState {
         }
         self.sync.push(rule.clone());
         if self.sync_change_number().is_some() {
-            self.walks += 1;
+            self.sync_changes += 1;
         }
         let text = if rule.k == 0 {
             "no synchronous standby is left: commits do not wait for replication, and automatic \
@@ -52,7 +52,7 @@ impl ClusterState {
     /// numbers.
     #[must_use]
     pub fn sync_change_number(&self) -> Option<u64> {
-        (self.level >= UPGRADE_LEVEL).then_some(self.walks)
+        (self.level >= UPGRADE_LEVEL).then_some(self.sync_changes)
     }
 
     /// Makes `rule` the only rule, provided that it and `change_number` belong to the latest change.

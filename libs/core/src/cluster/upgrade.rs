@@ -5,7 +5,7 @@
 //! agent, performs the steps.
 //!
 //! Only this cluster's state decides which of the two accepts clients ([`Upgrade::new_cluster_admission`]). Each change
-//! of that decision has a sequence number (`turn`), so that the new cluster rejects delayed messages.
+//! of that decision has a sequence number, so that the new cluster rejects delayed messages.
 //!
 //! If `pg_upgrade` converts this cluster's files instead, this cluster is stopped: see [`super::upgrade_in_place`].
 
@@ -118,11 +118,13 @@ pub struct Upgrade {
     pub since: WallTime,
     pub phase_since: WallTime,
     /// A request that has not been executed yet.
-    pub order: Option<UpgradeRequest>,
+    #[serde(rename = "order")]
+    pub pending_request: Option<UpgradeRequest>,
     /// Whether copying and replication are paused.
     pub paused: bool,
     /// The sequence number of the latest decision on whether the new cluster accepts clients.
-    pub new_turn: u64,
+    #[serde(rename = "new_turn")]
+    pub new_cluster_sequence: u64,
     /// The current activity, the reason for a stall, or the reason why the last request failed.
     pub note: Option<String>,
     /// The write downtime of the last cutover or rollback.
@@ -171,25 +173,32 @@ pub enum UpgradeCommand {
         options: UpgradeOptions,
     },
     /// From an operator: requests an action.
-    Order { order: UpgradeRequest },
-    /// From the executor: enters a phase. `turn` is this cluster's admission sequence number at the start of the step,
-    /// so that a delayed command of an earlier attempt is rejected.
+    #[serde(rename = "order")]
+    Request {
+        #[serde(rename = "order")]
+        action: UpgradeRequest,
+    },
+    /// From the executor: enters a phase. `sequence` is this cluster's admission sequence number at the start of the
+    /// step, so that a delayed command of an earlier attempt is rejected.
     Reach {
         id: RequestId,
         epoch: Epoch,
-        turn: u64,
+        #[serde(rename = "turn")]
+        sequence: u64,
         phase: UpgradePhase,
     },
-    /// From the executor: sets the status message. `order_dropped` clears the pending request, so that it is not
+    /// From the executor: sets the status message. `request_dropped` clears the pending request, so that it is not
     /// retried.
     Note {
         id: RequestId,
         text: String,
-        order_dropped: bool,
+        #[serde(rename = "order_dropped")]
+        request_dropped: bool,
         pause_ms: Option<u64>,
     },
     /// From the executor: the aborted upgrade has been cleaned up on this cluster's servers.
-    Gone { id: RequestId, epoch: Epoch },
+    #[serde(rename = "gone")]
+    CleanedUp { id: RequestId, epoch: Epoch },
     /// From the coordinator on the Raft leader: the voters in `released` have durably withdrawn their support for the
     /// current primary, so no server can be writable.
     Stopped {
@@ -207,10 +216,10 @@ impl std::fmt::Debug for UpgradeCommand {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             UpgradeCommand::Begin { to, .. } => write!(f, "Begin({to})"),
-            UpgradeCommand::Order { order } => write!(f, "Order({order:?})"),
+            UpgradeCommand::Request { action } => write!(f, "Request({action:?})"),
             UpgradeCommand::Reach { phase, .. } => write!(f, "Reach({phase:?})"),
             UpgradeCommand::Note { text, .. } => write!(f, "Note({text})"),
-            UpgradeCommand::Gone { .. } => f.write_str("Gone"),
+            UpgradeCommand::CleanedUp { .. } => f.write_str("CleanedUp"),
             UpgradeCommand::Stopped { .. } => f.write_str("Stopped"),
             UpgradeCommand::Ended { node, .. } => write!(f, "Ended({node})"),
             UpgradeCommand::Update { update, .. } => write!(f, "Update({update:?})"),
@@ -231,7 +240,7 @@ impl Upgrade {
             self.to
         );
         ClientAdmission {
-            turn: self.new_turn,
+            sequence: self.new_cluster_sequence,
             refused: (!serves).then_some(why),
         }
     }
@@ -244,7 +253,7 @@ impl Upgrade {
         if self.transfer.is_some() {
             return self.may_enter_in_place(to);
         }
-        let requested = |request| self.order == Some(request);
+        let requested = |request| self.pending_request == Some(request);
         match (self.phase, to) {
             (Building, Copying) | (Copying, Following) | (Following, Copying) => true,
             (Following, CuttingOver) => requested(UpgradeRequest::Cutover),
@@ -324,9 +333,9 @@ impl ClusterState {
                     phase: UpgradePhase::Building,
                     since: at,
                     phase_since: at,
-                    order: None,
+                    pending_request: None,
                     paused: false,
-                    new_turn: 0,
+                    new_cluster_sequence: 0,
                     note: None,
                     pause_ms: None,
                     options: options.clone(),
@@ -337,17 +346,17 @@ impl ClusterState {
                 });
                 Ok(Applied::Done)
             }
-            UpgradeCommand::Order { order } => self.request_upgrade_step(*order, at),
+            UpgradeCommand::Request { action } => self.request_upgrade_step(*action, at),
             UpgradeCommand::Update { id, update } => self.update_upgrade(id, update, at),
             UpgradeCommand::Stopped { id, released } => self.stopped_for_upgrade(id, released, at),
             UpgradeCommand::Ended { id, node } => self.record_new_agent_stopped(id, *node, at),
             UpgradeCommand::Reach {
                 id,
                 epoch,
-                turn,
+                sequence,
                 phase,
             } => {
-                if *epoch != self.epoch || *turn != self.clients.turn {
+                if *epoch != self.epoch || *sequence != self.clients.sequence {
                     return Err(conflict(
                         "upgrade-moved-on",
                         "the cluster state changed after this step started; the step will be reevaluated",
@@ -358,7 +367,7 @@ impl ClusterState {
             UpgradeCommand::Note {
                 id,
                 text,
-                order_dropped,
+                request_dropped,
                 pause_ms,
             } => {
                 if let Some(pause) = pause_ms {
@@ -372,15 +381,15 @@ impl ClusterState {
                 }
                 let keeps_abort = self.has_pending_abort();
                 let upgrade = self.upgrade_mut(id)?;
-                if *order_dropped && !keeps_abort {
-                    upgrade.order = None;
+                if *request_dropped && !keeps_abort {
+                    upgrade.pending_request = None;
                 }
                 upgrade.pause_ms = pause_ms.or(upgrade.pause_ms);
                 upgrade.note =
                     Some(text.chars().take(TEXT_MAX).collect()).filter(|text: &String| !text.is_empty());
                 Ok(Applied::Done)
             }
-            UpgradeCommand::Gone { id, epoch } => {
+            UpgradeCommand::CleanedUp { id, epoch } => {
                 let is_stale = *epoch != self.epoch || self.upgrade_mut(id)?.phase != UpgradePhase::Aborting;
                 if is_stale {
                     return Err(no_upgrade_error());
@@ -429,7 +438,7 @@ impl ClusterState {
             UpgradeRequest::Resume => upgrade.paused = false,
             _ => {
                 upgrade.paused = false;
-                upgrade.order = Some(request);
+                upgrade.pending_request = Some(request);
             }
         }
         upgrade.note = None;
@@ -439,11 +448,11 @@ impl ClusterState {
     /// Returns whether an abort is pending that the result of an already running step must not clear. Agents of lower
     /// levels do clear it, and every node must reach the same state.
     fn has_pending_abort(&self) -> bool {
-        self.level >= super::UPGRADE_GATE_LEVEL
+        self.level >= super::UPGRADE_OPTIONS_LEVEL
             && self
                 .upgrade
                 .as_ref()
-                .is_some_and(|it| it.order == Some(UpgradeRequest::Abort))
+                .is_some_and(|it| it.pending_request == Some(UpgradeRequest::Abort))
     }
 
     fn advance_upgrade_phase(&mut self, id: &RequestId, phase: UpgradePhase, at: WallTime) -> Outcome {
@@ -472,7 +481,7 @@ impl ClusterState {
         let served = upgrade.new_cluster_admission().refused.is_none();
         let before = std::mem::replace(&mut upgrade.phase, phase);
         if served != upgrade.new_cluster_admission().refused.is_none() {
-            upgrade.new_turn += 1;
+            upgrade.new_cluster_sequence += 1;
             // The recorded health described replication in the other direction.
             upgrade.health = None;
         }
@@ -483,7 +492,7 @@ impl ClusterState {
         match phase {
             UpgradePhase::CuttingOver | UpgradePhase::RollingBack => upgrade.pause_ms = None,
             UpgradePhase::Copying | UpgradePhase::Following if keeps_abort => {}
-            _ => upgrade.order = None,
+            _ => upgrade.pending_request = None,
         }
         // Keep the message of a reverted step, because it gives the reason.
         if !matches!(
@@ -513,12 +522,12 @@ impl ClusterState {
             _ => refused_now,
         };
         if phase == UpgradePhase::Aborting {
-            self.upgrades_given_up.push(id.clone());
+            self.aborted_upgrades.push(id.clone());
         }
         // Increment the sequence number with every phase, even if admission is unchanged, so that a delayed command of
         // an earlier attempt cannot complete a later one.
-        let turn = self.clients.turn + 1;
-        self.set_clients(ClientAdmission { turn, refused }, at);
+        let sequence = self.clients.sequence + 1;
+        self.set_clients(ClientAdmission { sequence, refused }, at);
         self.record_event(
             at,
             "upgrade",

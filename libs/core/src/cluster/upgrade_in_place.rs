@@ -49,8 +49,8 @@ impl Upgrade {
         use UpgradePhase::{Building, Converting, Ready, Stopping, Switched};
         match (self.phase, to) {
             (Building, Ready) | (Ready, Building) => true,
-            (Ready, Stopping) => self.order == Some(UpgradeRequest::Cutover),
-            (Switched, UpgradePhase::Finished) => self.order == Some(UpgradeRequest::Finish),
+            (Ready, Stopping) => self.pending_request == Some(UpgradeRequest::Cutover),
+            (Switched, UpgradePhase::Finished) => self.pending_request == Some(UpgradeRequest::Finish),
             // The conversion was completed or reverted.
             (Converting, Switched) | (Stopping | Converting, Building) => true,
             _ => false,
@@ -114,7 +114,7 @@ impl ClusterState {
             (UpgradeRequest::Cutover, Ready) | (UpgradeRequest::Finish, Switched)
                 if request == UpgradeRequest::Cutover || needs_backup =>
             {
-                upgrade.order = Some(request);
+                upgrade.pending_request = Some(request);
                 upgrade.note = None;
                 return Ok(Applied::Done);
             }

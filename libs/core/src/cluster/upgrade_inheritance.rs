@@ -6,7 +6,7 @@
 
 use super::outcome::{Outcome, conflict};
 use super::{
-    Applied, ClusterState, CredentialRegistry, ManualFence, Pause, PlannedSwitchover, UPGRADE_GATE_LEVEL,
+    Applied, ClusterState, CredentialRegistry, ManualFence, Pause, PlannedSwitchover, UPGRADE_OPTIONS_LEVEL,
     UpgradeHealth,
 };
 use crate::ids::{NodeId, RequestId};
@@ -37,7 +37,8 @@ pub struct Inheritance {
     pause: Option<Pause>,
     switchover: Option<ScheduledSwitchover>,
     /// The issued and revoked user credentials.
-    accesses: CredentialRegistry,
+    #[serde(rename = "accesses")]
+    credentials: CredentialRegistry,
 }
 
 /// Omits the contents, because settings can contain passwords.
@@ -101,7 +102,7 @@ impl ClusterState {
             fenced,
             pause,
             planned_switchover,
-            accesses,
+            credentials,
             // Not inherited: passed in the new agents' configuration.
             name: _,
             members,
@@ -119,23 +120,23 @@ impl ClusterState {
             granted_before: _,
             promotion: _,
             sync: _,
-            walks: _,
+            sync_changes: _,
             level: _,
             revision: _,
             auto_standbys: _,
             awaits_data: _,
             clients: _,
-            present: _,
+            agent_starts: _,
             pooler_pauses: _,
             requests: _,
             predecessor: _,
             // Not inherited: operations on one cluster's servers, which a cutover waits for or makes obsolete.
             switchover: _,
-            failover_order: _,
+            manual_failover: _,
             restart: _,
             restores: _,
             rollouts: _,
-            duties: _,
+            jobs: _,
             following: _,
             upgrade: _,
             procedures: _,
@@ -147,7 +148,7 @@ impl ClusterState {
             last_switchover: _,
             last_restart: _,
             past_settings: _,
-            upgrades_given_up: _,
+            aborted_upgrades: _,
         } = self;
         let name = |node: &NodeId| members.get(node).map(|member| member.name.clone());
         let mut settings = settings.to_map();
@@ -176,7 +177,7 @@ impl ClusterState {
             // A pause would keep the new cluster from bootstrapping.
             pause: pause.clone().filter(|_| serves),
             switchover: planned_switchover.as_ref().filter(|_| serves).map(scheduled),
-            accesses: accesses.clone(),
+            credentials: credentials.clone(),
         }
     }
 
@@ -187,7 +188,7 @@ impl ClusterState {
         let upgrade = self
             .upgrade
             .as_ref()
-            .filter(|_| self.level >= UPGRADE_GATE_LEVEL)?;
+            .filter(|_| self.level >= UPGRADE_OPTIONS_LEVEL)?;
         // After `pg_upgrade`, the new servers must have started before a pause can apply to them.
         let has_started = upgrade.transfer.is_none() || upgrade.pause_ms.is_some();
         Some(Predecessor {
@@ -200,7 +201,7 @@ impl ClusterState {
     }
 
     pub(super) fn inherit(&mut self, from: &Predecessor, at: WallTime) -> Outcome {
-        if self.level < UPGRADE_GATE_LEVEL {
+        if self.level < UPGRADE_OPTIONS_LEVEL {
             let message = "some agents of the new cluster have not reported their version yet";
             return Err(conflict("not-understood-by-all", message));
         }
@@ -209,7 +210,7 @@ impl ClusterState {
             return Ok(Applied::Unchanged);
         }
         if self.predecessor.is_none() && from.was_configured_manually {
-            self.accesses.merge(&from.inheritance.accesses);
+            self.credentials.merge(&from.inheritance.credentials);
         } else {
             self.merge(&known.inheritance, &from.inheritance, at)?;
         }
@@ -225,7 +226,7 @@ impl ClusterState {
         let mut merged = self.clone();
         merged.merge_settings(before, after, at)?;
         merged.merge_nodes(before, after, at)?;
-        merged.accesses.merge(&after.accesses);
+        merged.credentials.merge(&after.credentials);
         if before.pause != after.pause {
             merged.pause.clone_from(&after.pause);
         }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The feature level from which every agent understands this module and [`super::Predecessor`].
-pub const UPGRADE_GATE_LEVEL: u64 = 3;
+pub const UPGRADE_OPTIONS_LEVEL: u64 = 3;
 
 /// The entry in `Upgrade::accepted` with which an operator accepts finishing an upgrade without a backup.
 pub const NO_BACKUP: &str = "backup";
@@ -118,7 +118,7 @@ impl ClusterState {
     }
 
     pub(super) fn update_upgrade(&mut self, id: &RequestId, update: &UpgradeUpdate, at: WallTime) -> Outcome {
-        if self.level < UPGRADE_GATE_LEVEL {
+        if self.level < UPGRADE_OPTIONS_LEVEL {
             let message = "some agents are too old for this; upgrade the agents listed by \"pgctl status\"";
             return Err(conflict("not-understood-by-all", message));
         }

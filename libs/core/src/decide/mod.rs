@@ -75,7 +75,7 @@ impl<A> Decision<A> {
 
 /// Returns whether unarchived WAL takes more space on a node than is still free. Assumes the default segment size.
 fn is_filling_up(report: &NodeReport) -> bool {
-    let free = report.pg.as_ref().and_then(|pg| pg.vitals.wal_disk()?.free_bytes);
+    let free = report.pg.as_ref().and_then(|pg| pg.probes.wal_disk()?.free_bytes);
     free.zip(report.archive.as_ref())
         .is_some_and(|(free, archive)| archive.ready.saturating_mul(16 << 20) > free)
 }

@@ -77,7 +77,7 @@ fn pgctl_section(facts: &RequestContext<'_>) -> Value {
         "epoch": state.epoch,
         "holder": state.holder.map(|node| state.name_of(node)),
         "lease_left_ms": facts.lease_remaining().map(|left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)),
-        "gate_open": snapshot.gate_open,
+        "gate_open": snapshot.client_gate_open,
         "fencing": snapshot.fencing,
         "probe_age_ms": facts.probe_age().map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
         "loop_age_ms": u64::try_from(facts.loop_age().as_millis()).unwrap_or(u64::MAX),
@@ -93,8 +93,8 @@ fn describe_server(body: &mut Map<String, Value>, pg: &PgObservation) {
         body.insert("pending_restart".to_owned(), json!(true));
         body.insert("pending_restart_settings".to_owned(), json!(pg.pending_restart));
     }
-    if let Some(trouble) = &pg.trouble {
-        body.insert("trouble".to_owned(), json!(trouble));
+    if let Some(last_error) = &pg.last_error {
+        body.insert("trouble".to_owned(), json!(last_error));
     }
     match &pg.server {
         Server::Primary(primary) => {

@@ -162,7 +162,7 @@ impl<'a> RequestContext<'a> {
     fn primary(&self) -> Check {
         self.leader()?;
         self.accepts_clients()?;
-        if !self.snapshot.gate_open {
+        if !self.snapshot.client_gate_open {
             return Err(blocked(
                 "client-gate-is-open",
                 "the synchronous set has not yet confirmed a write in this epoch",
@@ -242,7 +242,7 @@ impl<'a> RequestContext<'a> {
         self.snapshot
             .probe
             .as_ref()
-            .is_some_and(|probe| !probe.pg.vitals.postmaster.is_late())
+            .is_some_and(|probe| !probe.pg.probes.postmaster.is_late())
     }
 
     /// Returns the standby's last streaming state, if it may still serve readers although it has stopped streaming.
@@ -257,7 +257,7 @@ impl<'a> RequestContext<'a> {
             at.since(last.at) > self.max_age()
                 && report
                     .holder
-                    .is_some_and(|held| held.epoch == last.epoch && held.gate_open)
+                    .is_some_and(|held| held.epoch == last.epoch && held.client_gate_open)
                 && self.reported_primary_lsn().is_some()
         });
         (!same_primary_serves && self.now.mono.since(last.at) <= READER_GRACE).then_some(last)

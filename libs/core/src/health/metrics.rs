@@ -157,7 +157,7 @@ fn lease(page: &mut MetricsPage, facts: &RequestContext<'_>) {
     page.gauge(
         "pgctl_client_gate_open",
         "1 if this node is accepting writes.",
-        from_bool(snapshot.gate_open),
+        from_bool(snapshot.client_gate_open),
     );
     page.gauge(
         "pgctl_fencing",
@@ -194,7 +194,7 @@ fn server(page: &mut MetricsPage, facts: &RequestContext<'_>) {
         );
     }
     if let Some(probe) = &facts.snapshot.probe {
-        probe_metrics(page, &probe.pg.vitals);
+        probe_metrics(page, &probe.pg.probes);
     }
     match server_state {
         Some(Server::Primary(view)) => {
@@ -285,7 +285,7 @@ fn server(page: &mut MetricsPage, facts: &RequestContext<'_>) {
 
 fn archive(page: &mut MetricsPage, facts: &RequestContext<'_>) {
     let snapshot = facts.snapshot;
-    let done = &snapshot.state.duties.last_done;
+    let done = &snapshot.state.jobs.last_done;
     for (kind, metric, help) in [
         (
             JobKind::Backup,
@@ -340,14 +340,7 @@ fn archive(page: &mut MetricsPage, facts: &RequestContext<'_>) {
     let is_completed_verify = |record: &&JobRecord| {
         record.kind == JobKind::Verify && matches!(record.outcome, JobOutcome::Done | JobOutcome::Alarm)
     };
-    if let Some(record) = snapshot
-        .state
-        .duties
-        .records
-        .iter()
-        .rev()
-        .find(is_completed_verify)
-    {
+    if let Some(record) = snapshot.state.jobs.records.iter().rev().find(is_completed_verify) {
         page.gauge(
             "pgctl_verify_alarm",
             "1 if the last scheduled repository verification found damage that could not be repaired.",
@@ -398,7 +391,7 @@ fn archive(page: &mut MetricsPage, facts: &RequestContext<'_>) {
     page.gauge(
         "pgctl_archive_given_up_segments",
         "Segments that this node did not archive because wal_queue_max_bytes was exceeded, since its agent started.",
-        count(report.given_up),
+        count(report.discarded),
     );
 }
 
@@ -407,7 +400,7 @@ fn probe_metrics(page: &mut MetricsPage, probe_metrics: &ProbeResults) {
         clippy::cast_precision_loss,
         reason = "a silence of 2^53 ms is longer than any clock runs"
     )]
-    let silence = |pulse: &ProbeStatus| pulse.silent_ms as f64 / 1000.0;
+    let silence = |write_probe: &ProbeStatus| write_probe.silent_ms as f64 / 1000.0;
     let probes = [
         ("kept", &probe_metrics.kept),
         ("fresh", &probe_metrics.fresh),
@@ -416,7 +409,7 @@ fn probe_metrics(page: &mut MetricsPage, probe_metrics: &ProbeResults) {
     page.labeled(
         "pgctl_probe_silent_seconds",
         "Time that a health probe has been without a response; 0 if the last probe succeeded.",
-        probes.map(|(name, pulse)| (vec![("probe", name.to_owned())], silence(pulse))),
+        probes.map(|(name, write_probe)| (vec![("probe", name.to_owned())], silence(write_probe))),
     );
     if let Some(connections) = probe_metrics.connections {
         page.gauge(
@@ -445,7 +438,7 @@ fn probe_metrics(page: &mut MetricsPage, probe_metrics: &ProbeResults) {
     page.labeled(
         "pgctl_disk_write_silent_seconds",
         "Time that a disk write probe has been pending; 0 if the last write completed.",
-        disks().map(|disk| (volume(disk), silence(&disk.pulse))),
+        disks().map(|disk| (volume(disk), silence(&disk.write_probe))),
     );
     page.labeled(
         "pgctl_disk_free_bytes",

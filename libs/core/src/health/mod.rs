@@ -82,7 +82,7 @@ pub struct HealthSnapshot {
     /// The lease, if this node holds one.
     pub lease: Option<HeldLease>,
     /// Whether the synchronous set has acknowledged a write of this node's epoch, so that clients may be routed here.
-    pub gate_open: bool,
+    pub client_gate_open: bool,
     /// Whether this node is killing its server because its lease has ended.
     pub fencing: bool,
     /// The time of the latest iteration of the agent's main loop.

@@ -103,7 +103,7 @@ pub fn assess<'a>(state: &'a ClusterState, recent: impl Fn(NodeId) -> Option<&'a
         losses,
         recoverable: archive.and_then(|archive| archive.recoverable.clone()),
         last_drill: state
-            .duties
+            .jobs
             .last_done
             .get(&JobKind::Drill)
             .map(|record| record.ended),
@@ -126,7 +126,9 @@ impl Cluster<'_> {
             return self.reports.keys().any(|node| self.is_streaming(*node));
         }
         let held = self.holder().and_then(|report| report.holder);
-        held.is_some_and(|held| held.epoch == self.state.epoch && held.gate_open && !held.left.is_zero())
+        held.is_some_and(|held| {
+            held.epoch == self.state.epoch && held.client_gate_open && !held.left.is_zero()
+        })
     }
 
     fn is_streaming(&self, node: NodeId) -> bool {
@@ -276,7 +278,7 @@ impl Cluster<'_> {
             (JobKind::Drill, "the last scheduled restore drill failed"),
             (JobKind::Verify, "the last scheduled backup verification failed"),
         ] {
-            let last = state.duties.records.iter().rfind(|record| record.kind == kind);
+            let last = state.jobs.records.iter().rfind(|record| record.kind == kind);
             warn(
                 last.is_some_and(|record| matches!(record.outcome, JobOutcome::Failed | JobOutcome::Alarm)),
                 message,

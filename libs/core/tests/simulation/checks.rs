@@ -211,7 +211,7 @@ impl World {
                     self.violation("an automatic failover loses more than max_lag_bytes");
                 }
             }
-            Command::OpenGate { timeline, lsn, .. } => {
+            Command::OpenClientGate { timeline, lsn, .. } => {
                 let row = Position {
                     timeline: *timeline,
                     lsn: *lsn,
@@ -328,7 +328,7 @@ impl World {
         if it
             .agent
             .as_ref()
-            .is_some_and(|agent| agent.memory.gate != Some(state.epoch))
+            .is_some_and(|agent| agent.memory.client_gate_epoch != Some(state.epoch))
         {
             return self.with_reasons("the client gate is closed");
         }
@@ -407,8 +407,8 @@ impl World {
         if state.level < FEATURE_LEVEL || !state.uses_data_ids() {
             return self.with_reasons("the feature level has not been raised");
         }
-        if state.switchover.is_some() || state.failover_order.is_some() {
-            let requests = format!("{:?} {:?}", state.switchover, state.failover_order);
+        if state.switchover.is_some() || state.manual_failover.is_some() {
+            let requests = format!("{:?} {:?}", state.switchover, state.manual_failover);
             return self.with_reasons(&format!(
                 "a switchover or manual failover is still pending: {requests}"
             ));

@@ -103,13 +103,13 @@ impl World {
         let hands_over = state
             .restart
             .as_ref()
-            .is_some_and(|order| !order.in_place && order.turn == Some(id(holder)));
+            .is_some_and(|pending| !pending.in_place && pending.turn == Some(id(holder)));
         if hands_over && !has_target {
             self.coverage
                 .count("an operator canceled a restart that had no switchover target");
             let command = Command::Restart {
                 request: Some(self.next_request_id()),
-                act: RestartCommand::End {
+                action: RestartCommand::End {
                     why: "canceled".to_owned(),
                 },
                 at: self.wall(),
@@ -124,7 +124,7 @@ impl World {
         let state = self.raft.newest().clone();
         let serves = |holder: usize| self.nodes[holder].server.run == RunState::Primary;
         if state.holder.is_none_or(|holder| serves(index(holder)))
-            || state.failover_order.is_some()
+            || state.manual_failover.is_some()
             || self.can_recover_without(&[])
         {
             self.operator_needed_since = None;
@@ -146,7 +146,7 @@ impl World {
         };
         self.coverage.count("an operator had to accept data loss");
         let request = self.next_request_id();
-        self.submit_as_operator(Command::OrderFailover {
+        self.submit_as_operator(Command::RequestFailover {
             request,
             to: id(to),
             accept_data_loss: true,

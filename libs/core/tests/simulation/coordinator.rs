@@ -44,10 +44,10 @@ impl World {
             // `Mutant::UnknownLagIsNone` assumes that the highest pledged position is the primary's end of WAL.
             let round = view.memory.round.as_ref();
             let positions = round.map(|round| round.released.values().filter_map(|release| release.position));
-            view.memory.word = PrimaryWalEstimate {
+            view.memory.primary_wal = PrimaryWalEstimate {
                 end: positions.and_then(Iterator::max),
-                told: Some(now),
-                lived: None,
+                reported_at: Some(now),
+                renewed_at: None,
             };
         }
         let decision = cluster::decide(&view);
@@ -125,9 +125,9 @@ impl World {
             .and_then(|report| report.holder)
             .is_some_and(|held| held.epoch == state.epoch && !held.left.is_zero());
         if orphaned && holder_healthy && repair_enabled {
-            agent.coordinator.stray_pledge_since.get_or_insert(now);
+            agent.coordinator.orphaned_pledge_since.get_or_insert(now);
         } else {
-            agent.coordinator.stray_pledge_since = None;
+            agent.coordinator.orphaned_pledge_since = None;
         }
     }
 

@@ -74,8 +74,8 @@ impl World {
             receipt: None,
             memory: NodeMemory {
                 lineage: it.disk.lineage,
-                broken: it.disk.broken,
-                start: it.incarnation,
+                rewind_incomplete: it.disk.broken,
+                incarnation: it.incarnation,
                 restored: it.disk.restore.as_ref().map(|mark| mark.data.clone()),
                 ..NodeMemory::default()
             },
@@ -295,7 +295,7 @@ impl World {
             .map(|deadline| reading.until_any(deadline))
             .unwrap_or_default();
         let memory = &mut agent.memory;
-        memory.recovery.track(pg, now);
+        memory.recovery_stall.track(pg, now);
         match &pg.server {
             Server::Primary(primary) => {
                 memory.not_streaming_since = None;
@@ -309,7 +309,7 @@ impl World {
             Server::Standby(standby) => {
                 memory.adopting_since = None;
                 memory.absent_since.clear();
-                memory.failed_rungs.clear();
+                memory.failed_copy_sources.clear();
                 if standby.receiver.is_some() {
                     memory.not_streaming_since = None;
                 } else {
@@ -330,7 +330,7 @@ impl World {
             NodeAction::Fence { epoch, .. }
                 if self.mutant == Some(Mutant::FencedOnceIsEnough) && self.agent(node).fenced >= epoch => {}
             NodeAction::Fence { epoch, why } => self.fence(node, epoch, &why),
-            NodeAction::MarkStrayed { .. } => {
+            NodeAction::MarkDiverged { .. } => {
                 let known =
                     !self.nodes[node].runs_old_version && self.mutant != Some(Mutant::DivergedDataCounts);
                 if let Some(data) = self.nodes[node].server.data.as_mut().filter(|_| known) {
@@ -353,7 +353,7 @@ impl World {
                 }
                 self.propose(node, command);
             }
-            NodeAction::OpenGate { epoch } => self.open_client_gate(node, epoch),
+            NodeAction::OpenClientGate { epoch } => self.open_client_gate(node, epoch),
             NodeAction::MarkSync { rule, from_zero } => {
                 if self.agent(node).marking.as_ref() != Some(&rule) {
                     self.agent(node).marking = Some(rule.clone());
@@ -456,7 +456,7 @@ impl World {
             return;
         }
         let position = self.wal.position(point);
-        let command = Command::OpenGate {
+        let command = Command::OpenClientGate {
             epoch,
             timeline: position.timeline,
             lsn: position.lsn,
@@ -536,10 +536,10 @@ impl World {
             return;
         };
         let (_, command) = agent.proposals.remove(at);
-        if let Command::OpenGate { epoch, .. } = &command {
+        if let Command::OpenClientGate { epoch, .. } = &command {
             agent.opening = None;
             if accepted {
-                agent.memory.gate = Some(*epoch);
+                agent.memory.client_gate_epoch = Some(*epoch);
             }
         }
         self.task_proposal_ended(node, &command, accepted);

@@ -170,7 +170,7 @@ impl World {
                     .as_ref()
                     .filter(|_| self.believes_is_leader(node));
                 state.epoch == epoch
-                    && agent.is_some_and(|agent| agent.coordinator.word.known_end().is_none())
+                    && agent.is_some_and(|agent| agent.coordinator.primary_wal.known_end().is_none())
             });
         if !serves && !degraded && !rewinds && !loss_is_unknown && may_act {
             self.violation(&format!("no node was promoted in time: {why}"));

@@ -59,7 +59,7 @@ impl World {
             NodeAction::Copy { from, .. } | NodeAction::Rewind { from, .. } => {
                 source = Some(self.server_at(from));
                 if matches!(action, NodeAction::Rewind { .. }) {
-                    self.agent(node).memory.broken = true;
+                    self.agent(node).memory.rewind_incomplete = true;
                     self.nodes[node].disk.broken = true;
                 }
                 self.draw_duration(100 * MS, self.plan.longest_copy)
@@ -171,7 +171,7 @@ impl World {
                     let memory = &mut self.agent(node).memory;
                     memory.job_failed_at = Some(now);
                     // If the failed source was the primary, it is still retried.
-                    memory.failed_rungs.insert(CopySource::Standby);
+                    memory.failed_copy_sources.insert(CopySource::Standby);
                 }
             },
             NodeAction::Rewind { epoch, .. } => match self.source_data(node, job.source) {
@@ -208,7 +208,7 @@ impl World {
                     self.coverage.count("a copy was interrupted");
                     let memory = &mut self.agent(node).memory;
                     memory.job_failed_at = Some(now);
-                    memory.failed_rungs.insert(CopySource::Repository);
+                    memory.failed_copy_sources.insert(CopySource::Repository);
                 }
             },
             NodeAction::RestoreInPlace { .. } => self.finish_restore(node),
@@ -230,7 +230,7 @@ impl World {
             NodeAction::Configure { conf, .. } if same_server => self.agent(node).conf = Some(conf),
             NodeAction::Promote { conf, .. } if same_server => {
                 self.agent(node).conf = Some(conf);
-                self.agent(node).memory.copy_ordered = false;
+                self.agent(node).memory.reinit_requested = false;
                 self.keep_restored(node);
             }
             NodeAction::Stop | NodeAction::Restart if same_server => self.kill_server(node),
@@ -312,7 +312,7 @@ impl World {
     pub fn mark_data_intact(&mut self, node: usize) {
         self.nodes[node].disk.broken = false;
         let memory = &mut self.agent(node).memory;
-        memory.broken = false;
+        memory.rewind_incomplete = false;
         memory.diverged = None;
         memory.rewind_failed = None;
         memory.job_failed_at = None;

@@ -118,7 +118,7 @@ impl Run {
         world.convergence_deadline = Time::MAX;
         world.raft = Raft::new((0..nodes).map(id).collect());
         let mut command = world.bootstrap_command();
-        if let Command::Found { members, .. } = &mut command {
+        if let Command::Bootstrap { members, .. } = &mut command {
             members.retain(|node, _| index(*node) < nodes);
         }
         for node in 0..world.nodes.len() {
@@ -213,7 +213,7 @@ impl Run {
     fn add(&mut self) {
         let state = self.world.raft.newest().clone();
         let node = NodeId(state.next_node);
-        let Command::Found { members, .. } = self.world.bootstrap_command() else {
+        let Command::Bootstrap { members, .. } = self.world.bootstrap_command() else {
             unreachable!("the bootstrap command lists every machine")
         };
         if state.members.len() < MAX_NODES {

@@ -73,9 +73,9 @@ impl World {
                 min_recovery_timeline: TimelineId(self.wal.timeline(data.position.branch)),
                 checksums: true,
             }),
-            vitals: self.probe_results(node),
+            probes: self.probe_results(node),
             data: server.data.map(|data| data.id),
-            strayed: server
+            diverged: server
                 .data
                 .filter(|data| data.diverged)
                 .map(|_| "the data directory was written to without a grant".to_owned()),

@@ -32,7 +32,7 @@ impl World {
                 let in_place = self.rng.chance(400);
                 Command::Restart {
                     request: Some(request),
-                    act: RestartCommand::Order {
+                    action: RestartCommand::Request {
                         nodes,
                         due: None,
                         in_place,
@@ -42,7 +42,7 @@ impl World {
             }
             Fault::ManualFailover => {
                 let accept_data_loss = self.rng.chance(200);
-                Command::OrderFailover {
+                Command::RequestFailover {
                     request,
                     to: id(to),
                     accept_data_loss,

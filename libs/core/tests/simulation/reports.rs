@@ -30,7 +30,7 @@ impl World {
                 .filter(|holder| holder.epoch() == state.epoch && holder.is_valid(reading))
                 .and_then(|holder| holder.deadline())
                 .map_or(Duration::ZERO, |deadline| reading.until_any(deadline)),
-            gate_open: agent.memory.gate == Some(state.epoch),
+            client_gate_open: agent.memory.client_gate_epoch == Some(state.epoch),
             fenced: agent.receipt.filter(|receipt| receipt.epoch == state.epoch),
         });
         let data = it.kind == agent_core::cluster::MemberKind::Data;
@@ -48,8 +48,8 @@ impl World {
             applied: agent.applied as u64,
             prepared_for: agent.memory.checkpoint_for.clone(),
             preparation: self.preparation(node),
-            restarted: agent.memory.restarted_for.clone().map(|order| RestartReport {
-                order,
+            restarted: agent.memory.restarted_for.clone().map(|pending| RestartReport {
+                request: pending,
                 held: None,
                 killed: false,
             }),

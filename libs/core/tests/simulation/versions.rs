@@ -89,7 +89,7 @@ impl World {
     pub fn filter_for_version(&self, node: usize, mut observation: PgObservation) -> PgObservation {
         if self.nodes[node].runs_old_version {
             observation.data = None;
-            observation.strayed = None;
+            observation.diverged = None;
             observation.unrecovered = false;
         }
         observation

@@ -236,7 +236,7 @@ impl World {
                 (id(node), member)
             })
             .collect();
-        Command::Found {
+        Command::Bootstrap {
             cluster_id: "simulated".to_owned(),
             name: "simulated".to_owned(),
             members,

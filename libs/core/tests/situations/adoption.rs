@@ -26,7 +26,7 @@ fn keeps_running_server_only_if_configured() {
     let mut view = node_view(N1, &state, primary(at(5, 300), 100, 0, &[]));
     let stops = decide(&view).actions;
     assert!(matches!(stops[..], [NodeAction::Shutdown { .. }]), "{stops:?}");
-    view.memory.keeps_running = true;
+    view.memory.adopts_running_server = true;
     let adopts = decide(&view).actions;
     assert!(
         matches!(adopts[..], [NodeAction::Propose(Command::AdoptSystem { .. })]),
@@ -61,7 +61,7 @@ fn adoption_grants_epoch_on_current_timeline() {
     assert_eq!(state.history[0].cause, Cause::Adoption);
     // With a lease, the adopted server is managed like any other primary.
     let mut view = node_view(N1, &state, primary(at(5, 300), 100, 1, &[]));
-    view.memory.keeps_running = true;
+    view.memory.adopts_running_server = true;
     assert!(matches!(
         decide(&view).actions[..],
         [NodeAction::Configure { .. }]

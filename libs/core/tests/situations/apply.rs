@@ -2,7 +2,7 @@
 //!
 //! A grant is the command that starts an epoch and names its primary. In the fixtures, `rule(epoch, primary, k,
 //! members)` makes commits wait for `k` of `members`, and `pledged_at(timeline, lsn)` is a node's WAL position before a
-//! grant. In serialized names, a `walk` is a change of that rule.
+//! grant.
 
 use crate::fixtures::{N1, N2, N3, bootstrapped, member, nodes, pledged_at, request, rule, serving};
 use agent_core::cluster::{
@@ -82,7 +82,7 @@ fn only_one_concurrent_grant_wins() {
 fn rejects_open_client_gate_for_old_epoch() {
     let mut state = serving(SyncMode::Quorum);
     state.apply(&grant(N2, 1, 300)).expect("granted");
-    let late = Command::OpenGate {
+    let late = Command::OpenClientGate {
         epoch: Epoch(1),
         timeline: TimelineId(2),
         lsn: Lsn(1),
@@ -106,7 +106,7 @@ fn rejects_superseded_sync_change() {
     assert_eq!(state.apply(&begin(rule(1, N1, 1, &[N2, N3]))), Ok(Applied::Done));
     let done = |members: &[NodeId]| Command::SyncDone {
         rule: rule(1, N1, 1, members),
-        walk: None,
+        change_number: None,
         at: WallTime(0),
     };
     assert_eq!(conflict(state.apply(&done(&[N2, N3]))), "sync-walk-overtaken");
@@ -127,7 +127,7 @@ fn delayed_sync_done_does_not_complete_later_change() {
     };
     let done = |state: &ClusterState, rule: &SyncRule| Command::SyncDone {
         rule: rule.clone(),
-        walk: state.sync_change_number(),
+        change_number: state.sync_change_number(),
         at: WallTime(0),
     };
     let late = done(&state, &both);
@@ -142,7 +142,7 @@ fn delayed_sync_done_does_not_complete_later_change() {
 
 #[test]
 fn rejects_invalid_failover_targets() {
-    let failover_to = |to| Command::OrderFailover {
+    let failover_to = |to| Command::RequestFailover {
         request: RequestId(format!("r{to}")),
         to,
         accept_data_loss: false,
@@ -204,7 +204,7 @@ fn rejects_timeline_and_node_id_overflow() {
     change.released.remove(&N3);
     assert!(state.apply(&Command::ChangeEpoch(change)).is_err());
     assert_eq!(state, before);
-    let bootstrap = Command::Found {
+    let bootstrap = Command::Bootstrap {
         cluster_id: "c".to_owned(),
         name: "test".to_owned(),
         members: [(NodeId(u64::MAX), member("n1", MemberKind::Data))].into(),
@@ -316,7 +316,7 @@ fn any_job_command() -> impl Strategy<Value = JobCommand> {
             let (id, due) = (format!("{due}-{attempt}"), WallTime(due));
             match variant {
                 0 => JobCommand::Claim {
-                    duty: JobRun {
+                    job: JobRun {
                         kind,
                         id,
                         node,
@@ -343,7 +343,7 @@ fn any_job_command() -> impl Strategy<Value = JobCommand> {
                         resumed: None,
                     },
                 },
-                3 => JobCommand::Order {
+                3 => JobCommand::Request {
                     kind,
                     why: String::new(),
                     at: due,
@@ -362,7 +362,7 @@ fn any_job_command() -> impl Strategy<Value = JobCommand> {
 fn any_command() -> impl Strategy<Value = Command> {
     let at = WallTime(0);
     prop_oneof![
-            2 => any_job_command().prop_map(|change| Command::Duty(Box::new(change))),
+            2 => any_job_command().prop_map(|change| Command::Job(Box::new(change))),
             4 => any_change(),
             1 => (any_request(), any_node()).prop_map(move |(request, node)| Command::AddMember {
                 request,
@@ -375,14 +375,14 @@ fn any_command() -> impl Strategy<Value = Command> {
             1 => any_node().prop_map(move |node| Command::ChooseCreator { node, at }),
             1 => any_node()
                 .prop_map(move |node| Command::AdoptSystem { node, system_id: SystemId(1), at }),
-            2 => (0..5_u64).prop_map(move |epoch| Command::OpenGate {
+            2 => (0..5_u64).prop_map(move |epoch| Command::OpenClientGate {
                 epoch: Epoch(epoch),
                 timeline: TimelineId(2),
                 lsn: Lsn(7),
                 at,
             }),
             2 => (any_rule(), any_rule()).prop_map(move |(rule, after)| Command::SyncBegin { rule, after, at }),
-            2 => any_rule().prop_map(move |rule| Command::SyncDone { rule, walk: Some(1), at }),
+            2 => any_rule().prop_map(move |rule| Command::SyncDone { rule, change_number: Some(1), at }),
             1 => (any_request(), 0..3_u64).prop_map(move |(request, version)| Command::ChangeSettings {
                 request,
                 settings: Box::new(Settings { version, ..Settings::default() }),
@@ -399,11 +399,11 @@ fn any_command() -> impl Strategy<Value = Command> {
             1 => any_request()
                 .prop_map(move |request| Command::EndSwitchover { request, why: String::new(), at }),
             2 => (any_request(), any_node(), any::<bool>()).prop_map(
-                move |(request, to, accept_data_loss)| Command::OrderFailover { request, to, accept_data_loss, at }
+                move |(request, to, accept_data_loss)| Command::RequestFailover { request, to, accept_data_loss, at }
             ),
             1 => any_request()
-                .prop_map(move |request| Command::DropFailoverOrder { request, why: String::new(), at }),
-            1 => any_node().prop_map(|node| Command::Found {
+                .prop_map(move |request| Command::DropFailoverRequest { request, why: String::new(), at }),
+            1 => any_node().prop_map(|node| Command::Bootstrap {
                 cluster_id: format!("c{node}"),
                 name: "again".to_owned(),
                 members: [(node, member("m", MemberKind::Data))].into(),

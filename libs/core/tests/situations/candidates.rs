@@ -47,7 +47,7 @@ fn report_of(node: NodeId, facts: Standby) -> NodeReport {
     if let Server::Standby(server) = &mut pg.server {
         server.replay = Lsn(facts.received - facts.unreplayed);
     }
-    pg.vitals.disks = vec![Disk {
+    pg.probes.disks = vec![Disk {
         wal: true,
         data: true,
         free_bytes: Some(100 << 30),

@@ -54,14 +54,14 @@ fn switchover(to: NodeId) -> Command {
 
 fn restart(command: RestartCommand) -> Command {
     Command::Restart {
-        request: matches!(command, RestartCommand::Order { .. }).then(|| request("restart")),
-        act: command,
+        request: matches!(command, RestartCommand::Request { .. }).then(|| request("restart")),
+        action: command,
         at: AT,
     }
 }
 
 fn restart_n2(due: Option<u64>) -> Command {
-    restart(RestartCommand::Order {
+    restart(RestartCommand::Request {
         nodes: BTreeSet::from([N2]),
         due: due.map(WallTime),
         in_place: false,
@@ -116,7 +116,7 @@ fn failover(state: &ClusterState, pledged: &[(NodeId, u64)]) -> EpochChange {
 fn refusal_id<T>(outcome: Result<T, Rejected>) -> Option<String> {
     match outcome.err()? {
         Rejected::Conflict { id, .. } => Some(id),
-        Rejected::Gate { gates } => panic!("{gates:?}"),
+        Rejected::Gate { checks } => panic!("{checks:?}"),
     }
 }
 
@@ -252,7 +252,7 @@ fn scheduled_switchover_waits_for_streaming_and_slots() {
     let starts = |target| {
         let mut source = primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)]);
         source.slot_names = Some(["pgctl_n2_2", "barman", "reader"].map(str::to_owned).into());
-        source.outside_slots = Some([("barman".to_owned(), at(2, 300).lsn)].into());
+        source.external_slots = Some([("barman".to_owned(), at(2, 300).lsn)].into());
         let reports = vec![
             healthy_holder(N1, 1, source),
             healthy_holder(N2, 1, target),
@@ -317,7 +317,7 @@ fn a_restart_ends_when_its_node_is_lost() {
             let ended = matches!(
                 proposal(&view),
                 Some(Command::Restart {
-                    act: RestartCommand::End { .. },
+                    action: RestartCommand::End { .. },
                     ..
                 })
             );
@@ -330,7 +330,7 @@ fn a_restart_ends_when_its_node_is_lost() {
 fn new_conflict_rules_require_feature_level() {
     let upgrade = Command::Upgrade {
         request: Some(request("upgrade")),
-        act: Box::new(UpgradeCommand::Begin {
+        action: Box::new(UpgradeCommand::Begin {
             to: 18,
             bin_dir: None,
             port_offset: 1,
@@ -343,7 +343,7 @@ fn new_conflict_rules_require_feature_level() {
     };
     let restore = Command::Restore {
         request: Some(request("restore")),
-        act: Box::new(RestoreCommand::Begin {
+        action: Box::new(RestoreCommand::Begin {
             node: N2,
             target: target_lsn(150),
         }),

@@ -395,7 +395,7 @@ fn in_place_restart_waits_only_after_clean_shutdown() {
 #[test]
 fn drops_failover_request_blocked_by_promotion_gate() {
     let mut state = serving(SyncMode::Quorum);
-    let failover = Command::OrderFailover {
+    let failover = Command::RequestFailover {
         request: request("r"),
         to: N2,
         accept_data_loss: false,
@@ -408,14 +408,14 @@ fn drops_failover_request_blocked_by_promotion_gate() {
     let actions = assert_rule(&view, "failover-order-dropped");
     assert!(matches!(
         &actions[..],
-        [ClusterAction::Propose(Command::DropFailoverOrder { .. })]
+        [ClusterAction::Propose(Command::DropFailoverRequest { .. })]
     ));
 }
 
 #[test]
 fn accepts_data_loss_only_if_unavoidable() {
     let mut state = serving(SyncMode::Quorum);
-    let failover = Command::OrderFailover {
+    let failover = Command::RequestFailover {
         request: request("r"),
         to: N2,
         accept_data_loss: true,
@@ -441,7 +441,7 @@ fn repairs_orphaned_pledge_without_changing_primary() {
     let mut reports = healthy_reports();
     reports[2].pledge = Epoch(2);
     let mut view = coordinator_view(N2, &state, reports);
-    view.memory.stray_pledge_since = Some(MonoTime(NOW.0 - 10_000));
+    view.memory.orphaned_pledge_since = Some(MonoTime(NOW.0 - 10_000));
     let change = granted(assert_rule(&view, "mend-stray-pledge"));
     assert_eq!((change.to, change.cause), (N1, Cause::PledgeRepair));
     let mut after = state.clone();

@@ -1,7 +1,7 @@
 //! Tests the choice of a copy source for a node without data: a backup, else a standby, else the primary.
 //!
-//! `failed_rungs` holds the kinds of source that have failed. In the fixtures, `at(timeline, lsn)` is a WAL position,
-//! and the primary's timeline forked at LSN 100.
+//! `failed_copy_sources` holds the kinds of source that have failed. In the fixtures, `at(timeline, lsn)` is a WAL
+//! position, and the primary's timeline forked at LSN 100.
 
 use crate::fixtures::{N1, N2, N3, NOW, at, node_view, observed, primary, report, serving, standby};
 use agent_core::cluster::{ClusterState, SyncMode};
@@ -111,7 +111,7 @@ fn copies_standby_without_suitable_backup() {
         "a copy is larger than the WAL to replay"
     );
     let mut failed = empty(&state, 300);
-    failed.memory.failed_rungs.insert(CopySource::Repository);
+    failed.memory.failed_copy_sources.insert(CopySource::Repository);
     assert_eq!(source(&failed), "n3");
 }
 
@@ -120,7 +120,7 @@ fn copies_primary_without_suitable_standby() {
     let mut state = serving(SyncMode::Quorum);
     let mut view = empty(&state, 300);
     view.backup = Some(None);
-    view.memory.failed_rungs.insert(CopySource::Standby);
+    view.memory.failed_copy_sources.insert(CopySource::Standby);
     assert_eq!(source(&view), "n1", "the copy of a standby failed");
     let decision = decide(&view);
     assert!(
@@ -148,7 +148,7 @@ fn copies_primary_without_suitable_standby() {
         "n3 is not streaming"
     );
     let mut unhealthy = following(1);
-    unhealthy.pg.as_mut().expect("has a server").vitals.crashes = 5;
+    unhealthy.pg.as_mut().expect("has a server").probes.crashes = 5;
     assert_eq!(source_with_peers(vec![unhealthy]), "n1");
     state.maintenance.insert(N3);
     let mut view = empty(&state, 300);

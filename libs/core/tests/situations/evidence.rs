@@ -67,8 +67,8 @@ fn grant(state: &ClusterState, to: NodeId, released: &[(NodeId, Release)]) -> Ep
 }
 
 fn blocked_checks(state: &ClusterState, change: &EpochChange) -> Vec<String> {
-    let gates = promotion_gate::check(state, change);
-    gates
+    let checks = promotion_gate::check(state, change);
+    checks
         .into_iter()
         .filter(|check| !check.open)
         .map(|check| check.id)
@@ -77,9 +77,9 @@ fn blocked_checks(state: &ClusterState, change: &EpochChange) -> Vec<String> {
 
 /// Commits a grant as the coordinator does.
 fn commit(state: &mut ClusterState, change: EpochChange) {
-    let gates = promotion_gate::check(state, &change);
-    assert!(promotion_gate::all_passed(&gates), "{gates:?}");
-    let change = change.with_gate_decision(state, &gates);
+    let checks = promotion_gate::check(state, &change);
+    assert!(promotion_gate::all_passed(&checks), "{checks:?}");
+    let change = change.with_gate_decision(state, &checks);
     state
         .apply(&Command::ChangeEpoch(Box::new(change)))
         .expect("the grant is accepted");
@@ -200,8 +200,8 @@ fn rejects_grant_decided_on_outdated_state() {
         (N3, with_data(original_data_id(N3), pledged_at(2, 300))),
     ];
     let change = grant(&state, N2, &both);
-    let gates = promotion_gate::check(&state, &change);
-    let decided = change.clone().with_gate_decision(&state, &gates);
+    let checks = promotion_gate::check(&state, &change);
+    let decided = change.clone().with_gate_decision(&state, &checks);
     let begin = Command::SyncBegin {
         rule: with_data_ids(rule(1, N1, 1, &[N3])),
         after: state.sync[0].clone(),
@@ -258,7 +258,7 @@ fn holder_with_replaced_data_is_not_promoted() {
     let decided = |data, diverged: Option<&str>| {
         let mut pg = standby(at(2, 300), false);
         pg.data = data;
-        pg.strayed = diverged.map(str::to_owned);
+        pg.diverged = diverged.map(str::to_owned);
         let decision = node::decide(&node_view(N2, &state, pg));
         (
             decision.rule,
@@ -306,13 +306,13 @@ fn async_failover_needs_recent_end_of_wal() {
         ];
         let mut view = coordinator_view(N2, state, reports);
         view.memory.round = Some(round(2, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]));
-        view.memory.word = known_end;
+        view.memory.primary_wal = known_end;
         cluster::decide(&view).rule
     };
-    let known_end = |end, lived| PrimaryWalEstimate {
+    let known_end = |end, renewed_ms_ago| PrimaryWalEstimate {
         end: Some(at(2, end)),
-        told: Some(MonoTime(NOW.0 - 5_000)),
-        lived: Some(MonoTime(NOW.0 - lived)),
+        reported_at: Some(MonoTime(NOW.0 - 5_000)),
+        renewed_at: Some(MonoTime(NOW.0 - renewed_ms_ago)),
     };
     assert_eq!(decided(&state, known_end(400, 4_900)), "grant-epoch");
     assert_eq!(decided(&state, known_end(401, 4_900)), "wait-for-the-gate");
@@ -338,7 +338,7 @@ fn replaced_data_does_not_reveal_end_of_wal() {
         let mut view = coordinator_view(N2, &state, vec![report(N1, server)]);
         let reports = view.reports.clone();
         view.memory.record_reports(&state, &reports);
-        view.memory.word.known_end()
+        view.memory.primary_wal.known_end()
     };
     assert_eq!(end_after_report(original_data_id(N1)), Some(at(2, 300)));
     assert_eq!(end_after_report(Some(DataId(99))), None);
@@ -358,7 +358,7 @@ fn level_rises_only_with_simultaneous_support() {
     }
     let mut view = coordinator_view(N1, &state, reports);
     let ago = |ms| MonoTime(NOW.0 - ms);
-    view.memory.understands = [(N1, ago(9_000)), (N2, ago(9_000)), (N3, ago(500))].into();
+    view.memory.higher_level_since = [(N1, ago(9_000)), (N2, ago(9_000)), (N3, ago(500))].into();
     assert_eq!(cluster::decide(&view).rule, "raise-feature-level");
     // n2's last report predates n3's upgrade, so n2 may have been downgraded since.
     view.reports.reports.get_mut(&N2).expect("n2 has a report").0 = ago(1_000);

@@ -65,7 +65,7 @@ pub fn conflict_id<T: std::fmt::Debug>(outcome: Result<T, Rejected>) -> String {
 pub fn bootstrapped(mode: SyncMode) -> ClusterState {
     let mut state = ClusterState::default();
     let members = [(N1, "n1"), (N2, "n2"), (N3, "n3")];
-    let command = Command::Found {
+    let command = Command::Bootstrap {
         cluster_id: "c".to_owned(),
         name: "test".to_owned(),
         members: members
@@ -122,7 +122,7 @@ pub fn serving(mode: SyncMode) -> ClusterState {
         at: WallTime(0),
         decided: None,
     }));
-    let open = Command::OpenGate {
+    let open = Command::OpenClientGate {
         epoch: Epoch(1),
         timeline: TimelineId(2),
         lsn: Lsn(200),
@@ -298,7 +298,7 @@ pub fn healthy_holder(node: NodeId, epoch: u64, pg: PgObservation) -> NodeReport
         holder: Some(HolderReport {
             epoch: Epoch(epoch),
             left: Duration::from_secs(1),
-            gate_open: true,
+            client_gate_open: true,
             fenced: None,
         }),
         ..report(node, pg)

@@ -75,7 +75,7 @@ fn restores_externally_changed_sync_setting() {
     let state = serving(SyncMode::Quorum);
     let mut view = node_view(N1, &state, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)]));
     configured(&mut view, writable_conf("ANY 1 (\"n2_e1\", \"n3_e1\")"));
-    view.memory.gate = Some(Epoch(1));
+    view.memory.client_gate_epoch = Some(Epoch(1));
     assert_decides(&view, "primary-serves", &[]);
     if let Server::Primary(primary) = &mut view.pg.server {
         primary.synchronous_standby_names = String::new();
@@ -170,7 +170,7 @@ fn fences_primary_whose_lease_is_not_confirmed() {
 fn fences_writable_server_without_epoch() {
     let state = serving(SyncMode::Quorum);
     let view = node_view(N2, &state, primary(at(1, 300), 50, 0, &[]));
-    assert_decides(&view, "writable-without-the-epoch", &["Fence", "MarkStrayed"]);
+    assert_decides(&view, "writable-without-the-epoch", &["Fence", "MarkDiverged"]);
 }
 
 #[test]
@@ -179,8 +179,8 @@ fn ungranted_writes_are_marked_then_rewound() {
     let mut view = node_view(N2, &state, down());
     let control = view.pg.control.as_mut().expect("the server has a control file");
     (control.state, control.timeline) = (ControlState::InProduction, TimelineId(3));
-    assert_decides(&view, "written-without-a-grant", &["MarkStrayed"]);
-    view.pg.strayed = Some("pg_promote".to_owned());
+    assert_decides(&view, "written-without-a-grant", &["MarkDiverged"]);
+    view.pg.diverged = Some("pg_promote".to_owned());
     view.memory.lineage = Some(Epoch(1));
     view.holder = Some(report(N1, primary(at(2, 400), 150, 1, &[])).into());
     assert_decides(&view, "rewind", &["Rewind"]);
@@ -197,7 +197,7 @@ fn ungranted_writes_on_granted_timeline_force_reinit() {
     // An operator removed `standby.signal` and started the server, which then wrote on the cluster's own timeline.
     let control = view.pg.control.as_mut().expect("the server has a control file");
     (control.state, control.timeline) = (ControlState::InProduction, state.timeline);
-    view.pg.strayed = Some("it was writable".to_owned());
+    view.pg.diverged = Some("it was writable".to_owned());
     view.holder = Some(report(N1, primary(at(2, 400), 150, 1, &[])).into());
     assert_decides(&view, "set-data-aside", &["SetDataAside"]);
     // The server was promoted manually twice, and the first promotion took the timeline number that was granted next.
@@ -338,7 +338,7 @@ fn steady<'a>(
         ..writable_conf(names)
     };
     configured(&mut view, conf);
-    view.memory.gate = Some(Epoch(1));
+    view.memory.client_gate_epoch = Some(Epoch(1));
     view
 }
 
@@ -377,7 +377,7 @@ fn lost_standby_leaves_sync_set_after_timeout() {
 fn a_silent_standby_leaves_the_set_although_it_is_connected() {
     let state = serving(SyncMode::Quorum);
     let mut view = steady(&state, BOTH, &[(N2, 300), (N3, 200)]);
-    view.memory.presence.silent.insert(N3);
+    view.memory.standby_liveness.silent.insert(N3);
     view.memory.absent_since.insert(N3, MonoTime(NOW.0 - 1_000));
     let decision = decide(&view);
     assert!(
@@ -430,8 +430,8 @@ fn old_rule_is_dropped_after_marker_is_confirmed() {
 fn first_commit_precedes_accepting_writes() {
     let state = serving(SyncMode::Quorum);
     let mut view = steady(&state, BOTH, &[(N2, 300), (NodeId(3), 300)]);
-    view.memory.gate = None;
-    assert_decides(&view, "open-the-gate", &["OpenGate"]);
+    view.memory.client_gate_epoch = None;
+    assert_decides(&view, "open-the-gate", &["OpenClientGate"]);
 }
 
 #[test]
@@ -464,7 +464,7 @@ fn switchover_checkpoints_then_stops_primary() {
 #[test]
 fn manual_failover_fences_primary_once_target_is_ready() {
     let mut state = serving(SyncMode::Quorum);
-    let failover = Command::OrderFailover {
+    let failover = Command::RequestFailover {
         request: request("r"),
         to: N2,
         accept_data_loss: false,
@@ -484,17 +484,17 @@ fn partially_rewound_data_is_never_started() {
     let mut ahead = bootstrapped(SyncMode::Quorum);
     ahead.creator = Some(N1);
     let mut view = node_view(N1, &ahead, down());
-    view.memory.broken = true;
+    view.memory.rewind_incomplete = true;
     assert_decides(&view, "data-broken", &[]);
     let state = serving(SyncMode::Quorum);
     let mut view = node_view(N2, &state, down());
-    view.memory.broken = true;
+    view.memory.rewind_incomplete = true;
     assert_decides(&view, "wait-for-a-source", &[]);
     let mut granted = serving(SyncMode::Quorum);
     granted.promotion = None;
     granted.timeline = agent_core::pg::TimelineId(3);
     let mut view = node_view(N1, &granted, down());
-    view.memory.broken = true;
+    view.memory.rewind_incomplete = true;
     assert_decides(&view, "holder-cannot-start", &["Fence"]);
     view.lease.fenced = Epoch(1);
     assert_decides(&view, "data-broken", &[]);
@@ -522,7 +522,7 @@ fn rewound_standby_gets_wal_from_successor() {
         pg
     };
     let mut view = node_view(N2, &state, needing_wal(Server::Down));
-    view.memory.rewound = true;
+    view.memory.needs_wal = true;
     assert_decides(&view, "compare-with-the-primary", &[]);
 
     let primary_forked_at = |lsn| Some(report(N1, primary(at(3, 300), lsn, 1, &[])));

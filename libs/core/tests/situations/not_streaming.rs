@@ -54,7 +54,7 @@ fn refused(sqlstate: &str) -> StreamingDiagnosis {
 /// Returns a diagnosis in which replay is blocked on the wait event `event`.
 fn waits(event: &str) -> StreamingDiagnosis {
     StreamingDiagnosis {
-        replay_waits: Some(event.to_owned()),
+        replay_wait_event: Some(event.to_owned()),
         ..answer(UpstreamAnswer::Streams)
     }
 }
@@ -91,7 +91,7 @@ fn only_unavailable_wal_causes_a_copy() {
     let unreachable = UpstreamAnswer::Unreachable {
         why: "Connection refused".to_owned(),
     };
-    let rejected = UpstreamAnswer::Unwilling {
+    let rejected = UpstreamAnswer::StreamingRefused {
         sqlstate: "XX000".to_owned(),
         why: "ahead of the flush position".to_owned(),
     };
@@ -131,7 +131,7 @@ fn only_unavailable_wal_causes_a_copy() {
         ("no network", answer(unreachable), "primary-is-reached", "wait"),
         (
             "another server at its address",
-            answer(UpstreamAnswer::Foreign {
+            answer(UpstreamAnswer::OtherCluster {
                 system_id: SystemId(7),
             }),
             "primary-is-of-this-cluster",
@@ -285,7 +285,7 @@ fn starting_server_reports_what_blocks_it() {
         view.pg.not_streaming = diagnosis.map(|diagnosis| StreamingDiagnosis {
             replays: Some(ReplayProgress {
                 segment: at(2, 200),
-                unmoved_ms: seconds * 1_000,
+                stalled_ms: seconds * 1_000,
             }),
             ..diagnosis
         });
@@ -329,7 +329,7 @@ fn copy_after_failed_rewind_reports_the_error() {
     let mut view = node_view(N2, &state, down());
     view.holder = Some(report(N1, primary(at(2, 300), 100, 1, &[])).into());
     view.memory.diverged = Some(Epoch(1));
-    view.pg.trouble = Some("could not find previous WAL record".to_owned());
+    view.pg.last_error = Some("could not find previous WAL record".to_owned());
     view.memory.job_failed_at = Some(NOW);
     let pausing = decide(&view);
     assert_eq!(outcome(&pausing), ("last-attempt-came-off", "wait"));

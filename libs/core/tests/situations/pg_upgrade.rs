@@ -1,8 +1,7 @@
 //! Tests upgrades with `pg_upgrade`, which builds the new cluster from the old one's files. The two versions never
 //! accept writes at the same time, and a rollback is possible.
 //!
-//! In the fixtures, `at` and `pledged_at` take a timeline and an LSN. In serialized names, an `order` is an operator's
-//! request.
+//! In the fixtures, `at` and `pledged_at` take a timeline and an LSN.
 
 use crate::fixtures::*;
 use agent_core::cluster::{
@@ -22,7 +21,7 @@ const AT: WallTime = WallTime(0);
 fn apply_upgrade(state: &mut ClusterState, upgrade_command: UpgradeCommand) -> Result<(), Rejected> {
     let command = Command::Upgrade {
         request: Some(request("u")).filter(|_| matches!(upgrade_command, UpgradeCommand::Begin { .. })),
-        act: Box::new(upgrade_command),
+        action: Box::new(upgrade_command),
         at: AT,
     };
     state.apply(&command).map(drop)
@@ -33,14 +32,14 @@ fn reach(state: &mut ClusterState, phase: UpgradePhase) -> Result<(), Rejected> 
     let upgrade_command = UpgradeCommand::Reach {
         id: request("u"),
         epoch: state.epoch,
-        turn: state.clients.turn,
+        sequence: state.clients.sequence,
         phase,
     };
     apply_upgrade(state, upgrade_command)
 }
 
 fn request_action(state: &mut ClusterState, action: UpgradeRequest) -> Result<(), Rejected> {
-    apply_upgrade(state, UpgradeCommand::Order { order: action })
+    apply_upgrade(state, UpgradeCommand::Request { action })
 }
 
 /// Reports that the voters `nodes` no longer support the old primary's lease.
@@ -158,14 +157,17 @@ fn reverted_upgrade_keeps_old_version_and_reason() {
     let note = UpgradeCommand::Note {
         id: request("u"),
         text: "no room".to_owned(),
-        order_dropped: false,
+        request_dropped: false,
         pause_ms: None,
     };
     apply_upgrade(&mut state, note).expect("an upgrade is in progress");
     reach(&mut state, UpgradePhase::Building).expect("the upgrade is reverted");
     assert!(may_be_granted(&state));
     let upgrade = state.upgrade.as_ref().expect("an upgrade");
-    assert_eq!((upgrade.note.as_deref(), upgrade.order), (Some("no room"), None));
+    assert_eq!(
+        (upgrade.note.as_deref(), upgrade.pending_request),
+        (Some("no room"), None)
+    );
 
     let mut state = converting();
     request_action(&mut state, UpgradeRequest::Abort)

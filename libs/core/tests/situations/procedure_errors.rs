@@ -28,7 +28,7 @@ fn view_with<'a>(state: &'a ClusterState, seconds: u64, pg: &PgObservation) -> C
 /// Returns a stopped server whose agent reports the error `message`.
 fn failing(message: &str) -> PgObservation {
     PgObservation {
-        trouble: Some(message.to_owned()),
+        last_error: Some(message.to_owned()),
         ..down()
     }
 }
@@ -148,7 +148,7 @@ fn a_stopped_primary_yields_to_a_manual_failover_during_a_pause() {
     });
     let actions = |state: &ClusterState| node::decide(&node_view(N1, state, down())).actions;
     assert!(matches!(actions(&state)[..], [NodeAction::Fence { .. }]));
-    state.failover_order = None;
+    state.manual_failover = None;
     assert_eq!(actions(&state), []);
 }
 
@@ -199,7 +199,7 @@ fn manual_failover_expires_if_primary_keeps_serving() {
     assert_eq!(after(&state, limit - 1), None);
     let end = after(&state, limit).unwrap();
     state.apply(&end).unwrap();
-    assert_eq!((&state.failover_order, state.holder), (&None, Some(N1)));
+    assert_eq!((&state.manual_failover, state.holder), (&None, Some(N1)));
 }
 
 #[test]

@@ -67,21 +67,21 @@ pub fn start(kind: &str, id: &str) -> Command {
                 at,
             }
         }
-        "manual-failover" => Command::OrderFailover {
+        "manual-failover" => Command::RequestFailover {
             request: id,
             to: N2,
             accept_data_loss: false,
             at,
         },
         "restart" => {
-            let command = RestartCommand::Order {
+            let command = RestartCommand::Request {
                 nodes: nodes(&[N2, N3]),
                 due: None,
                 in_place: false,
             };
             Command::Restart {
                 request,
-                act: command,
+                action: command,
                 at,
             }
         }
@@ -92,13 +92,13 @@ pub fn start(kind: &str, id: &str) -> Command {
             });
             Command::Procedure {
                 request,
-                act: command,
+                action: command,
                 at,
             }
         }
         "restore" => Command::Restore {
             request,
-            act: Box::new(RestoreCommand::Begin {
+            action: Box::new(RestoreCommand::Begin {
                 node: N2,
                 target: target_lsn(150),
             }),
@@ -111,7 +111,7 @@ pub fn start(kind: &str, id: &str) -> Command {
             };
             Command::Rollout {
                 request,
-                act: Box::new(RolloutCommand::Start { plan }),
+                action: Box::new(RolloutCommand::Start { plan }),
                 at,
             }
         }
@@ -127,7 +127,7 @@ pub fn start(kind: &str, id: &str) -> Command {
             };
             Command::Upgrade {
                 request,
-                act: Box::new(command),
+                action: Box::new(command),
                 at,
             }
         }
@@ -141,7 +141,7 @@ pub fn start(kind: &str, id: &str) -> Command {
             };
             Command::Site {
                 request,
-                act: SiteCommand::Follow { site },
+                action: SiteCommand::Follow { site },
                 at,
             }
         }
@@ -161,7 +161,7 @@ pub fn start(kind: &str, id: &str) -> Command {
                 claimed_at: AT,
                 sealed: false,
             };
-            Command::Duty(Box::new(JobCommand::Claim { duty: job }))
+            Command::Job(Box::new(JobCommand::Claim { job }))
         }
         other => panic!("unknown kind {other}"),
     }
@@ -179,7 +179,7 @@ fn apply_procedure(state: &mut ClusterState, command: ProcedureCommand) -> Resul
         .then(|| request(&format!("r{}", state.requests.len())));
     state.apply(&Command::Procedure {
         request,
-        act: Box::new(command),
+        action: Box::new(command),
         at: AT,
     })
 }
@@ -217,7 +217,7 @@ fn grant(state: &mut ClusterState, cause: Cause, to: NodeId) {
 /// Records that the new primary accepts writes.
 fn open_client_gate(state: &mut ClusterState) {
     state
-        .apply(&Command::OpenGate {
+        .apply(&Command::OpenClientGate {
             epoch: state.epoch,
             timeline: state.timeline,
             lsn: Lsn(400),
@@ -259,7 +259,7 @@ fn assert_records_match(state: &ClusterState, context: &str) {
     let unfinished = state
         .procedures
         .unfinished()
-        .filter(|record| record.awaits.is_none());
+        .filter(|record| record.awaited_epoch.is_none());
     let mut recorded: Vec<_> = unfinished.map(|record| format!("{:?}", record.key)).collect();
     expected.sort();
     recorded.sort();
@@ -273,7 +273,7 @@ fn manual_failover_succeeds_only_if_its_target_is_promoted() {
             for subject in ["to n2", "to n3", "reworded"] {
                 let mut state = started("manual-failover");
                 state.level = level;
-                assert_eq!(state.failover_order.as_ref().map(|pending| pending.to), Some(N2));
+                assert_eq!(state.manual_failover.as_ref().map(|pending| pending.to), Some(N2));
                 state.procedures.records[0].subject = subject.to_owned();
                 grant(&mut state, Cause::ManualFailover, promoted);
                 open_client_gate(&mut state);
@@ -340,7 +340,7 @@ fn records_match_for_all_pairs_of_kinds() {
                 state
                     .procedures
                     .unfinished()
-                    .all(|record| record.awaits.is_none()),
+                    .all(|record| record.awaited_epoch.is_none()),
                 "{context}"
             );
         }
@@ -462,7 +462,7 @@ fn a_restore_does_not_repeat_the_rollout_that_it_undid() {
             state
                 .apply(&Command::Restore {
                     request: None,
-                    act: Box::new(command),
+                    action: Box::new(command),
                     at: AT,
                 })
                 .unwrap();
@@ -487,7 +487,7 @@ fn old_records_are_discarded_and_jobs_displace_only_jobs() {
     let mut state = started("restart");
     for (kind, rounds) in [("switchover", 40), ("backup", 100)] {
         for round in 0..rounds {
-            state.duties.handled.clear();
+            state.jobs.handled.clear();
             state.apply(&start(kind, &format!("{kind}-{round}"))).unwrap();
             let command = Box::new(ProcedureCommand::Control {
                 id: state.procedures.last_id,
@@ -496,7 +496,7 @@ fn old_records_are_discarded_and_jobs_displace_only_jobs() {
             state
                 .apply(&Command::Procedure {
                     request: None,
-                    act: command,
+                    action: command,
                     at: AT,
                 })
                 .unwrap();

@@ -41,11 +41,11 @@ fn outcome(it: Situation) -> (bool, Option<String>) {
     for (needs, elapsed) in [(200, 0), (it.needs, it.waited_ms)] {
         view.pg.control.as_mut().expect("has data").min_recovery = Lsn(needs);
         view.now = MonoTime(NOW.0 + elapsed);
-        view.memory.recovery.track(&view.pg, view.now);
+        view.memory.recovery_stall.track(&view.pg, view.now);
     }
     let stops = decide(&view).actions == [NodeAction::Stop];
     view.pg.server = Server::Down;
-    view.memory.recovery.track(&view.pg, view.now);
+    view.memory.recovery_stall.track(&view.pg, view.now);
     match decide(&view).actions.pop() {
         Some(NodeAction::Start { conf }) => (stops, conf.upstream.map(|it| it.application_name)),
         other => panic!("{other:?}"),

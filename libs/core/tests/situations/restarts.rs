@@ -1,7 +1,6 @@
 //! Tests rolling restarts, which restart one server at a time while commits continue.
 //!
-//! In serialized names, `order` is the restart request, `act` a command, and `held` the error that kept a server from
-//! restarting. `at(timeline, lsn)` is a WAL position.
+//! `held` is the error that kept a server from restarting. `at(timeline, lsn)` is a WAL position.
 
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, healthy_holder, node_view, primary, report, request, serving, standby,
@@ -17,7 +16,7 @@ use agent_core::view::{NodeReport, RestartReport};
 /// primary keeps its role.
 fn restart_requested(nodes: &[NodeId], in_place: bool, due: Option<u64>) -> ClusterState {
     let mut state = serving(SyncMode::Quorum);
-    let restart_command = RestartCommand::Order {
+    let restart_command = RestartCommand::Request {
         nodes: nodes.iter().copied().collect(),
         due: due.map(WallTime),
         in_place,
@@ -29,7 +28,7 @@ fn restart_requested(nodes: &[NodeId], in_place: bool, due: Option<u64>) -> Clus
 fn apply_restart(state: &mut ClusterState, restart_command: RestartCommand) {
     let command = Command::Restart {
         request: Some(request("order")),
-        act: restart_command,
+        action: restart_command,
         at: WallTime(0),
     };
     state.requests.clear();
@@ -55,7 +54,8 @@ fn next_proposal(view: &CoordinatorView<'_>) -> Option<Command> {
 fn next_restart_command(view: &CoordinatorView<'_>) -> Option<RestartCommand> {
     match next_proposal(view)? {
         Command::Restart {
-            act: restart_command, ..
+            action: restart_command,
+            ..
         } => Some(restart_command),
         _ => None,
     }
@@ -76,7 +76,7 @@ fn standbys_restart_first_without_blocking_commits() {
     let mut node_reports = reports(&[(N2, 300)]);
     node_reports[2] = healthy_holder(N3, 1, standby(at(2, 300), false));
     let restarted = Some(RestartReport {
-        order: request("order"),
+        request: request("order"),
         held: None,
         killed: false,
     });
@@ -139,7 +139,7 @@ fn startup_failure_ends_the_restart() {
     apply_restart(&mut state, RestartCommand::Begin { node: N2 });
     let mut node_reports = reports(&BOTH);
     node_reports[1].restarted = Some(RestartReport {
-        order: request("order"),
+        request: request("order"),
         held: Some("the server does not start with huge_pages = on".to_owned()),
         killed: false,
     });
@@ -219,7 +219,7 @@ fn restart_schedule_applies_pending_restarts_once() {
     );
     let restart_request = proposal_at(&state, &node_reports, 121).expect("the restart is due");
     let Command::Restart {
-        act: RestartCommand::Order { nodes, in_place, .. },
+        action: RestartCommand::Request { nodes, in_place, .. },
         ..
     } = &restart_request
     else {
@@ -246,7 +246,7 @@ fn a_killed_server_fails_the_restart() {
     apply_restart(&mut state, RestartCommand::Begin { node: N2 });
     let mut node_reports = reports(&BOTH);
     node_reports[1].restarted = Some(RestartReport {
-        order: request("order"),
+        request: request("order"),
         held: None,
         killed: true,
     });
@@ -286,7 +286,7 @@ fn a_delayed_standby_is_back_before_it_streams() {
         let mut reports = reports(&BOTH);
         reports[1] = report(N2, standby(at(2, 300), false));
         reports[1].restarted = Some(RestartReport {
-            order: request("order"),
+            request: request("order"),
             held: None,
             killed: false,
         });

@@ -2,7 +2,7 @@
 //!
 //! A grant is the command that names a new primary. It needs releases, in which a majority of the voters give up the
 //! old epoch. `pledged_at(timeline, lsn)` is a release with that node's WAL position, and `at(timeline, lsn)` a
-//! position. `restores.line` identifies the restored timeline history.
+//! position. `restores.restored` identifies the restored timeline history.
 
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, nodes, pledged_at, report, request, round, rule, serving, standby,
@@ -34,7 +34,7 @@ pub fn apply_restore(
 ) -> Result<Applied, Rejected> {
     state.apply(&Command::Restore {
         request: request_id.map(request),
-        act: Box::new(command),
+        action: Box::new(command),
         at: WallTime(1_000),
     })
 }
@@ -266,7 +266,7 @@ fn abort_keeps_epoch_rules_and_commits() {
         )
         .expect("aborted");
         assert_eq!(
-            (state.epoch, state.holder, &state.sync, state.restores.line),
+            (state.epoch, state.holder, &state.sync, state.restores.restored),
             (before.epoch, before.holder, &before.sync, None),
             "{phase:?}"
         );
@@ -309,7 +309,7 @@ fn only_restored_history_is_promoted_after_commit() {
         .apply(&Command::ChangeEpoch(Box::new(accepted)))
         .expect("granted");
     assert_eq!(
-        state.restores.line, None,
+        state.restores.restored, None,
         "the old timeline history must count again"
     );
 }
@@ -439,7 +439,7 @@ pub fn any_restore_command() -> impl Strategy<Value = Command> {
             .prop_map(|(id, released)| RestoreCommand::Stopped { id, released }),
         2 => (id(), 0..4_u32, 100..400_u64)
             .prop_map(|(id, round, lsn)| RestoreCommand::Reached { id, round, reached: reached(at(2, lsn)) }),
-        1 => (id(), 0..4_u32).prop_map(|(id, round)| RestoreCommand::Trouble { id, round, why: "x".to_owned() }),
+        1 => (id(), 0..4_u32).prop_map(|(id, round)| RestoreCommand::AttemptFailed { id, round, why: "x".to_owned() }),
         1 => target().prop_map(|target| RestoreCommand::Step { target }),
         2 => (0..4_u32).prop_map(|round| RestoreCommand::Commit { round }),
         1 => Just(RestoreCommand::Abort { why: String::new() }),
@@ -451,7 +451,7 @@ pub fn any_restore_command() -> impl Strategy<Value = Command> {
     ];
     (by, command).prop_map(|(request, command)| Command::Restore {
         request,
-        act: Box::new(command),
+        action: Box::new(command),
         at: WallTime(0),
     })
 }

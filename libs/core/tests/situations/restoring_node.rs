@@ -235,7 +235,7 @@ fn step_forward_continues_and_step_back_restarts() {
             id: id(),
             round: 2,
             target,
-            goes_on: continues,
+            resumes: continues,
         };
         assert_eq!(decision.actions, [expected]);
         let stale = RestoreCommand::Reached {

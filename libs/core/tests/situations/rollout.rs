@@ -2,7 +2,7 @@
 //! node, and the executor's next action.
 //!
 //! Before each step, the primary records its intent in the Raft log. After a failover, the new primary verifies the
-//! steps: `kept` is how many of them its database has, and `taken_back` means that the others were reverted rather than
+//! steps: `kept` is how many of them its database has, and `reverted` means that the others were reverted rather than
 //! lost.
 
 use crate::fixtures::{N1, N2, request, serving};
@@ -53,7 +53,7 @@ fn apply_rollout(state: &mut ClusterState, command: RolloutCommand) -> Result<Ap
     let request = matches!(command, RolloutCommand::Start { .. }).then(rollout);
     state.apply(&Command::Rollout {
         request,
-        act: Box::new(command),
+        action: Box::new(command),
         at: WallTime(7),
     })
 }
@@ -66,7 +66,7 @@ fn started(steps: usize) -> ClusterState {
 
 /// Returns the command with which `node` records that it is about to execute `step`.
 fn intend(step: u32, epoch: Epoch, node: NodeId) -> RolloutCommand {
-    RolloutCommand::Intend {
+    RolloutCommand::RecordIntent {
         id: rollout(),
         step,
         epoch,
@@ -168,7 +168,7 @@ fn failover_verifies_steps_and_restarts_current_one() {
         id: rollout(),
         epoch: Epoch(2),
         kept,
-        taken_back: false,
+        reverted: false,
     };
     let mut intact = state.clone();
     apply_rollout(&mut intact, verified(1)).expect("record that no step was lost");
@@ -200,7 +200,7 @@ fn reverted_steps_no_longer_count_as_done() {
         id: rollout(),
         epoch: E1,
         kept: 1,
-        taken_back: true,
+        reverted: true,
     };
     apply_rollout(&mut state, verified).expect("record the reverted step");
     let failed = RolloutCommand::Failed {
@@ -241,7 +241,7 @@ fn finished_rollout_reopens_if_failover_lost_it() {
         id: rollout(),
         epoch: Epoch(2),
         kept: 0,
-        taken_back: false,
+        reverted: false,
     };
     apply_rollout(&mut state, verified).expect("record the lost step");
     assert_eq!(phase(&state), RolloutPhase::Running);
@@ -256,7 +256,7 @@ fn runs_one_rollout_at_a_time_and_keeps_history() {
     let mut state = started(1);
     let second = Command::Rollout {
         request: Some(request("second")),
-        act: Box::new(RolloutCommand::Start { plan: plan(1) }),
+        action: Box::new(RolloutCommand::Start { plan: plan(1) }),
         at: WallTime(8),
     };
     assert_eq!(conflict_id(state.clone().apply(&second)), "rollout-under-way");
@@ -473,12 +473,12 @@ pub fn any_rollout_command() -> impl Strategy<Value = Command> {
         1 => id().prop_map(|id| RolloutCommand::Resume { id }),
         1 => (id(), any::<bool>()).prop_map(|(id, undo)| RolloutCommand::Abort { id, undo }),
         4 => (id(), step(), epoch(), 0..4_u64)
-            .prop_map(|(id, step, epoch, node)| RolloutCommand::Intend { id, step, epoch, node: NodeId(node) }),
+            .prop_map(|(id, step, epoch, node)| RolloutCommand::RecordIntent { id, step, epoch, node: NodeId(node) }),
         4 => (id(), step(), epoch(), report())
             .prop_map(|(id, step, epoch, report)| RolloutCommand::Done { id, step, epoch, report }),
         1 => (id(), step(), epoch(), any::<bool>())
             .prop_map(|(id, step, epoch, begun)| RolloutCommand::Failed { id, step, epoch, why: String::new(), begun }),
-        1 => (id(), epoch(), step()).prop_map(|(id, epoch, kept)| RolloutCommand::Verified { id, epoch, kept, taken_back: kept % 2 == 0 }),
+        1 => (id(), epoch(), step()).prop_map(|(id, epoch, kept)| RolloutCommand::Verified { id, epoch, kept, reverted: kept % 2 == 0 }),
         1 => (id(), step(), epoch()).prop_map(|(id, step, epoch)| RolloutCommand::Undone { id, step, epoch }),
         1 => (id(), step(), epoch()).prop_map(|(id, step, epoch)| RolloutCommand::Cleaned { id, step, epoch, left: String::new() }),
         1 => (id(), epoch())
@@ -488,7 +488,7 @@ pub fn any_rollout_command() -> impl Strategy<Value = Command> {
     ];
     (proptest::option::of(id()), command).prop_map(|(request, command)| Command::Rollout {
         request,
-        act: Box::new(command),
+        action: Box::new(command),
         at: WallTime(0),
     })
 }

@@ -1,7 +1,7 @@
 //! Tests scheduled jobs: when they are due, which node runs them, and that none runs twice.
 //!
-//! The coordinator assigns a job to a node with a claim. The node seals the claim before it publishes its result. In
-//! serialized names, a `duty` is a job and an `order` a request to run one. `at(timeline, lsn)` is a WAL position.
+//! The coordinator assigns a job to a node with a claim. The node seals the claim before it publishes its result.
+//! `at(timeline, lsn)` is a WAL position.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, coordinator_view, healthy_holder, primary, report, request, serving, standby,
@@ -71,7 +71,7 @@ fn view_at<'a>(state: &'a ClusterState, reports: Vec<NodeReport>, wall: WallTime
 fn changes(view: &CoordinatorView<'_>) -> Vec<JobCommand> {
     let decided = decide(view).actions;
     let changes = decided.into_iter().filter_map(|action| match action {
-        ClusterAction::Propose(Command::Duty(change)) => Some(*change),
+        ClusterAction::Propose(Command::Job(change)) => Some(*change),
         _ => None,
     });
     changes.collect()
@@ -80,13 +80,13 @@ fn changes(view: &CoordinatorView<'_>) -> Vec<JobCommand> {
 #[track_caller]
 fn claim(view: &CoordinatorView<'_>) -> JobRun {
     match changes(view).as_slice() {
-        [JobCommand::Claim { duty: job }] => job.clone(),
+        [JobCommand::Claim { job }] => job.clone(),
         other => panic!("{other:?} instead of a claim: {:?}", decide(view)),
     }
 }
 
 fn apply(state: &mut ClusterState, change: JobCommand) -> Result<Applied, Rejected> {
-    state.apply(&Command::Duty(Box::new(change)))
+    state.apply(&Command::Job(Box::new(change)))
 }
 
 fn ended(job: &JobRun, outcome: JobOutcome, at: WallTime) -> JobCommand {
@@ -126,7 +126,7 @@ fn standby_claims_job_once_due() {
 #[test]
 fn ignores_runs_due_before_schedule_was_set() {
     let mut state = scheduled(|_| ());
-    state.duties.since.insert(JobKind::Backup, after(1));
+    state.jobs.since.insert(JobKind::Backup, after(1));
     assert!(changes(&view_at(&state, reports(), after(MINUTE))).is_empty());
     assert_eq!(
         claim(&view_at(&state, reports(), after(24 * HOUR))).due,
@@ -144,10 +144,10 @@ fn job_is_claimed_and_run_only_once() {
         ..job.clone()
     };
     assert_eq!(
-        apply(&mut state, JobCommand::Claim { duty: job.clone() }),
+        apply(&mut state, JobCommand::Claim { job: job.clone() }),
         Ok(Applied::Done)
     );
-    assert!(apply(&mut state, JobCommand::Claim { duty: other.clone() }).is_err());
+    assert!(apply(&mut state, JobCommand::Claim { job: other.clone() }).is_err());
     assert!(
         changes(&view_at(&state, reports(), after(2 * MINUTE))).is_empty(),
         "a running job must not be claimed again"
@@ -158,7 +158,7 @@ fn job_is_claimed_and_run_only_once() {
         "a completed job must not be claimed again"
     );
     assert!(
-        apply(&mut state, JobCommand::Claim { duty: other }).is_err(),
+        apply(&mut state, JobCommand::Claim { job: other }).is_err(),
         "it is done"
     );
     assert_eq!(
@@ -171,7 +171,7 @@ fn job_is_claimed_and_run_only_once() {
 fn reassigns_job_of_lost_node() {
     let mut state = scheduled(|_| ());
     let job = claim(&view_at(&state, reports(), after(MINUTE)));
-    apply(&mut state, JobCommand::Claim { duty: job.clone() }).expect("claimed");
+    apply(&mut state, JobCommand::Claim { job: job.clone() }).expect("claimed");
     let without = || {
         reports()
             .into_iter()
@@ -181,7 +181,7 @@ fn reassigns_job_of_lost_node() {
     let silent = |since: u64| {
         let mut view = view_at(&state, without(), after(2 * MINUTE));
         view.memory
-            .duty_silent_since
+            .job_unreported_since
             .insert(JobKind::Backup, MonoTime(NOW.0 - since));
         view
     };
@@ -202,7 +202,7 @@ fn reassigns_job_of_lost_node() {
     assert_eq!((second.node, second.attempt, second.due), (N3, 2, DUE));
     assert_ne!(second.id, job.id);
     // The first node returns, and its result is discarded.
-    apply(&mut state, JobCommand::Claim { duty: second.clone() }).expect("claimed");
+    apply(&mut state, JobCommand::Claim { job: second.clone() }).expect("claimed");
     let seal = |job: &JobRun| JobCommand::Seal {
         kind: job.kind,
         id: job.id.clone(),
@@ -214,7 +214,7 @@ fn reassigns_job_of_lost_node() {
         Ok(Applied::Unchanged)
     );
     assert_eq!(apply(&mut state, seal(&second)), Ok(Applied::Done));
-    assert!(state.duties.running[&JobKind::Backup].sealed);
+    assert!(state.jobs.running[&JobKind::Backup].sealed);
 }
 
 #[test]
@@ -222,11 +222,11 @@ fn sealed_claim_has_longer_timeout() {
     let mut state = scheduled(|_| ());
     let job = claim(&view_at(&state, reports(), after(MINUTE)));
     let (kind, id, node) = (job.kind, job.id.clone(), job.node);
-    apply(&mut state, JobCommand::Claim { duty: job }).expect("claimed");
+    apply(&mut state, JobCommand::Claim { job }).expect("claimed");
     apply(&mut state, JobCommand::Seal { kind, id, node }).expect("sealed");
     let mut view = view_at(&state, reports(), after(2 * MINUTE));
     view.memory
-        .duty_silent_since
+        .job_unreported_since
         .insert(kind, MonoTime(NOW.0 - 60_000));
     assert!(changes(&view).is_empty());
 }
@@ -239,7 +239,7 @@ fn failed_job_retries_elsewhere_up_to_limit() {
     for _ in 0..5 {
         let job = claim(&view_at(&state, reports(), wall));
         nodes.push(job.node);
-        apply(&mut state, JobCommand::Claim { duty: job.clone() }).expect("claimed");
+        apply(&mut state, JobCommand::Claim { job: job.clone() }).expect("claimed");
         apply(&mut state, ended(&job, JobOutcome::Failed, wall)).expect("ended");
         wall = WallTime(wall.0 + 5 * MINUTE);
     }
@@ -365,7 +365,7 @@ fn restarted_agent_no_longer_counts_as_running_job() {
         "the report does not list the job"
     );
     running_report.archive = Some(ArchiveReport {
-        duties: vec![job.id.clone()],
+        jobs: vec![job.id.clone()],
         ..ArchiveReport::default()
     });
     assert!(is_reported(&job, Some(&running_report)));
@@ -376,9 +376,9 @@ fn restarted_agent_no_longer_counts_as_running_job() {
 #[test]
 fn clock_jump_does_not_block_future_backups() {
     let mut state = scheduled(|_| ());
-    state.duties.handled.insert(JobKind::Backup, after(1_000 * HOUR));
+    state.jobs.handled.insert(JobKind::Backup, after(1_000 * HOUR));
     let job = claim(&view_at(&state, reports(), after(MINUTE)));
-    apply(&mut state, JobCommand::Claim { duty: job.clone() }).expect("claimed");
+    apply(&mut state, JobCommand::Claim { job: job.clone() }).expect("claimed");
     apply(&mut state, ended(&job, JobOutcome::Done, after(2 * MINUTE))).expect("ended");
     assert!(changes(&view_at(&state, reports(), after(3 * MINUTE))).is_empty());
 }
@@ -443,11 +443,11 @@ fn alarm_is_recorded_and_not_retried() {
         settings.verify_schedule = "0 2 * * *".to_owned();
     });
     let job = claim(&view_at(&state, reports(), after(MINUTE)));
-    apply(&mut state, JobCommand::Claim { duty: job.clone() }).expect("claimed");
+    apply(&mut state, JobCommand::Claim { job: job.clone() }).expect("claimed");
     apply(&mut state, ended(&job, JobOutcome::Alarm, after(2 * MINUTE))).expect("ended");
     assert!(changes(&view_at(&state, reports(), after(HOUR))).is_empty());
     assert!(
-        !state.duties.last_done.contains_key(&JobKind::Verify),
+        !state.jobs.last_done.contains_key(&JobKind::Verify),
         "an alarm must not count as a success"
     );
     assert!(state.events.iter().any(|event| event.kind == "verify-alarm"));
@@ -456,7 +456,7 @@ fn alarm_is_recorded_and_not_retried() {
 #[test]
 fn requested_job_retries_until_it_succeeds() {
     let mut state = scheduled(|settings| settings.backup_schedule.clear());
-    let job_request = |at| JobCommand::Order {
+    let job_request = |at| JobCommand::Request {
         kind: JobKind::Backup,
         why: "a hole".to_owned(),
         at,
@@ -471,18 +471,18 @@ fn requested_job_retries_until_it_succeeds() {
     for attempt in 1..=8 {
         let job = claim(&view_at(&state, reports(), wall));
         assert_eq!((job.due, job.attempt), (after(0), attempt));
-        apply(&mut state, JobCommand::Claim { duty: job.clone() }).expect("claimed");
+        apply(&mut state, JobCommand::Claim { job: job.clone() }).expect("claimed");
         apply(&mut state, ended(&job, JobOutcome::Failed, wall)).expect("ended");
         wall = WallTime(wall.0 + 30 * MINUTE);
     }
     // The request is still served days later, even though a later scheduled run was handled.
     wall = WallTime(wall.0 + 72 * HOUR);
     state
-        .duties
+        .jobs
         .handled
         .insert(JobKind::Backup, WallTime(wall.0 - MINUTE));
     let job = claim(&view_at(&state, reports(), wall));
-    apply(&mut state, JobCommand::Claim { duty: job.clone() }).expect("claimed");
+    apply(&mut state, JobCommand::Claim { job: job.clone() }).expect("claimed");
     apply(
         &mut state,
         ended(
@@ -495,7 +495,7 @@ fn requested_job_retries_until_it_succeeds() {
         ),
     )
     .expect("ended");
-    assert!(state.duties.ordered.is_empty());
+    assert!(state.jobs.requested.is_empty());
     assert!(changes(&view_at(&state, reports(), WallTime(wall.0 + HOUR))).is_empty());
 }
 
@@ -503,8 +503,8 @@ fn requested_job_retries_until_it_succeeds() {
 fn earlier_backup_does_not_satisfy_request() {
     let mut state = scheduled(|_| ());
     let job = claim(&view_at(&state, reports(), after(MINUTE)));
-    apply(&mut state, JobCommand::Claim { duty: job.clone() }).expect("claimed");
-    let job_request = JobCommand::Order {
+    apply(&mut state, JobCommand::Claim { job: job.clone() }).expect("claimed");
+    let job_request = JobCommand::Request {
         kind: JobKind::Backup,
         why: "a hole".to_owned(),
         at: after(2 * MINUTE),

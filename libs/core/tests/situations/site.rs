@@ -27,7 +27,7 @@ fn source_site() -> SourceSite {
 fn apply_site(state: &mut ClusterState, site_command: SiteCommand) -> Result<(), Rejected> {
     let command = Command::Site {
         request: None,
-        act: site_command,
+        action: site_command,
         at: WallTime(0),
     };
     state.apply(&command).map(drop)
@@ -127,7 +127,7 @@ fn promotes_most_advanced_node_after_streaming_stops() {
     assert!(matches!(
         action,
         Some(ClusterAction::Propose(Command::Site {
-            act: SiteCommand::Lead { node: N2 },
+            action: SiteCommand::SetStandbyLeader { node: N2 },
             ..
         }))
     ));
@@ -154,7 +154,7 @@ fn empty_node_waits_before_becoming_lead() {
         view.wall = WallTime(wall);
         match decide_for_all(&view).actions.first() {
             Some(ClusterAction::Propose(Command::Site {
-                act: SiteCommand::Lead { node },
+                action: SiteCommand::SetStandbyLeader { node },
                 ..
             })) => Some(*node),
             _ => None,

@@ -65,7 +65,7 @@ fn observe(change: fn(&mut Situation)) -> NodeMemory {
 fn a_silent_node_is_absent_since_its_last_confirmation() {
     // Without a Raft leader, no reports arrive.
     for memory in [observe(|_| ()), observe(|it| it.reporting = &[])] {
-        assert_eq!(memory.presence.silent, [N2].into());
+        assert_eq!(memory.standby_liveness.silent, [N2].into());
         assert_eq!(memory.absent_since, [(N2, NOW)].into());
     }
 }
@@ -98,7 +98,7 @@ fn connected_standby_is_kept_unless_certainly_silent() {
         ),
     ] {
         assert!(
-            memory.presence.silent.is_empty() && memory.absent_since.is_empty(),
+            memory.standby_liveness.silent.is_empty() && memory.absent_since.is_empty(),
             "{why}"
         );
     }

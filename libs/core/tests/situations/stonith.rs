@@ -79,10 +79,10 @@ fn receipt(epoch: u64, node: NodeId) -> FenceReceipt {
 }
 
 fn blocked_checks(state: &ClusterState, change: &EpochChange) -> Vec<String> {
-    let gates = promotion_gate::check(state, change)
+    let checks = promotion_gate::check(state, change)
         .into_iter()
         .filter(|check| !check.open);
-    gates
+    checks
         .inspect(|check| assert!(!check.next.is_empty(), "blocked check {} has no hint", check.id))
         .map(|check| check.id)
         .collect()

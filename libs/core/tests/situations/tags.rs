@@ -117,7 +117,7 @@ pub fn chosen_sync_set(state: &ClusterState) -> BTreeSet<NodeId> {
         ..Conf::without_upstream(state, N1)
     };
     crate::fixtures::configured(&mut view, conf);
-    view.memory.gate = Some(state.epoch);
+    view.memory.client_gate_epoch = Some(state.epoch);
     let decision = agent_core::decide::node::decide(&view);
     match decision.actions.first() {
         Some(NodeAction::Propose(Command::SyncBegin { rule, .. })) => rule.members.clone(),

@@ -1,8 +1,8 @@
 //! Tests decisions about servers that are running but unhealthy. To fence a primary is to kill its server, so that
 //! another node can take over.
 //!
-//! `vitals` holds the probe results: `fresh` is a probe on a new connection, `kept` one on a persistent connection, and
-//! `pulse` a disk probe. `at(timeline, lsn)` is a WAL position.
+//! `probes` holds the probe results: `fresh` is a probe on a new connection, `kept` one on a persistent connection, and
+//! `write_probe` a disk probe. `at(timeline, lsn)` is a WAL position.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, configured, coordinator_view, down, node_view, observed, pledged_at, primary,
@@ -41,7 +41,7 @@ fn disk(free: u64) -> Disk {
 
 fn peer(node: NodeId, free: u64) -> NodeReport {
     let mut pg = standby(at(2, 300), true);
-    pg.vitals.disks = vec![disk(free)];
+    pg.probes.disks = vec![disk(free)];
     report(node, pg)
 }
 
@@ -61,9 +61,9 @@ fn primary_view(state: &ClusterState, probes: ProbeResults) -> NodeView<'_> {
         settings: Default::default(),
     };
     configured(&mut view, conf);
-    view.memory.gate = Some(Epoch(1));
+    view.memory.client_gate_epoch = Some(Epoch(1));
     view.peers = vec![peer(N2, 50 * GIB).into(), peer(N3, 50 * GIB).into()];
-    view.pg.vitals = probes;
+    view.pg.probes = probes;
     view
 }
 
@@ -82,7 +82,7 @@ fn stalled(ms: u64) -> ProbeResults {
         // A commit that waits for the disk does not return either.
         commit: no_response(ms),
         disks: vec![Disk {
-            pulse: no_response(ms),
+            write_probe: no_response(ms),
             ..disk(50 * GIB)
         }],
         ..ProbeResults::default()
@@ -282,7 +282,7 @@ fn no_failover_when_all_disks_stall() {
     let mut view = primary_view(&state, stalled(60_000));
     for peer in &mut view.peers {
         let pg = peer.pg.as_mut().expect("a server");
-        pg.vitals = stalled(60_000);
+        pg.probes = stalled(60_000);
     }
     assert_only_reported(
         &view,
@@ -332,13 +332,13 @@ fn async_stall_failover_respects_max_lag() {
     state.settings.max_lag_bytes = 1_000;
     let mut view = primary_view(&state, stalled(3_000));
     view.pg = primary(at(2, 1_300), 100, 1, &[]);
-    view.pg.vitals = stalled(3_000);
+    view.pg.probes = stalled(3_000);
     assert_eq!(
         fence_if_unhealthy(&view).map(|decision| decision.rule).as_deref(),
         Some("disk-stalls")
     );
     view.pg = primary(at(2, 1_301), 100, 1, &[]);
-    view.pg.vitals = stalled(3_000);
+    view.pg.probes = stalled(3_000);
     assert_eq!(fence_if_unhealthy(&view), None);
 }
 
@@ -433,9 +433,9 @@ fn fences_crash_looping_lease_holder() {
     state.promotion = None;
     state.timeline = agent_core::pg::TimelineId(3);
     let mut view = node_view(N1, &state, down());
-    view.pg.vitals.crashes = 2;
+    view.pg.probes.crashes = 2;
     assert_eq!(decide(&view).rule, "start-to-be-promoted");
-    view.pg.vitals.crashes = 3;
+    view.pg.probes.crashes = 3;
     assert_eq!(decide(&view).rule, "holder-crash-loops");
     assert!(matches!(&decide(&view).actions[..], [NodeAction::Fence { .. }]));
 }
@@ -445,8 +445,8 @@ fn crash_looping_standby_restarts_with_backoff() {
     let state = serving(SyncMode::Quorum);
     let mut view = node_view(N2, &state, down());
     let mut starts = |crashes, ago| {
-        view.pg.vitals.crashes = crashes;
-        view.pg.vitals.crashed_ms_ago = Some(ago);
+        view.pg.probes.crashes = crashes;
+        view.pg.probes.crashed_ms_ago = Some(ago);
         let decision = decide(&view);
         let reported = decision
             .reasons
@@ -471,7 +471,7 @@ fn hung_standby_is_only_reported() {
         ControlState::InArchiveRecovery,
         2,
     );
-    pg.vitals = hung(60_000);
+    pg.probes = hung(60_000);
     assert_only_reported(
         &node_view(N2, &state, pg),
         "server-works",
@@ -487,9 +487,9 @@ fn fences_hung_writable_server_without_epoch() {
         ControlState::InProduction,
         2,
     );
-    pg.vitals = hung(4_999);
+    pg.probes = hung(4_999);
     assert!(decide(&node_view(N2, &state, pg.clone())).actions.is_empty());
-    pg.vitals = hung(5_000);
+    pg.probes = hung(5_000);
     let decision = decide(&node_view(N2, &state, pg));
     assert_eq!(decision.rule, "hung-without-the-epoch");
     assert!(matches!(
@@ -505,7 +505,7 @@ fn granted_to(released: &[(NodeId, Release)], probes: [ProbeResults; 3]) -> (Nod
     let mut reports = Vec::new();
     for (node, probes) in [N1, N2, N3].into_iter().zip(probes) {
         let mut pg = standby(at(2, 300), false);
-        pg.vitals = probes;
+        pg.probes = probes;
         reports.push(report(node, pg));
     }
     let mut view = coordinator_view(N2, &state, reports);

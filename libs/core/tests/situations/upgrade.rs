@@ -14,7 +14,7 @@ const AT: WallTime = WallTime(0);
 fn upgrade(command: UpgradeCommand) -> Command {
     Command::Upgrade {
         request: None,
-        act: Box::new(command),
+        action: Box::new(command),
         at: AT,
     }
 }
@@ -24,7 +24,7 @@ fn upgrade_started() -> ClusterState {
     old.level = UPGRADE_LEVEL;
     let begin = Command::Upgrade {
         request: Some(request("u")),
-        act: Box::new(UpgradeCommand::Begin {
+        action: Box::new(UpgradeCommand::Begin {
             to: 18,
             bin_dir: None,
             port_offset: 1,
@@ -47,7 +47,7 @@ fn reach(state: &ClusterState, phase: UpgradePhase) -> Command {
     upgrade(UpgradeCommand::Reach {
         id: request("u"),
         epoch: state.epoch,
-        turn: state.clients.turn,
+        sequence: state.clients.sequence,
         phase,
     })
 }
@@ -125,33 +125,33 @@ impl World {
     }
 
     fn step(&mut self) {
-        let turn = self.old.clients.turn;
-        let next = match (upgrade_of(&self.old).phase, upgrade_of(&self.old).order) {
+        let sequence = self.old.clients.sequence;
+        let next = match (upgrade_of(&self.old).phase, upgrade_of(&self.old).pending_request) {
             (UpgradePhase::Building, _) => UpgradePhase::Copying,
             (UpgradePhase::Copying, _) => UpgradePhase::Following,
             (UpgradePhase::Following, Some(UpgradeRequest::Cutover)) => {
                 // The executor waits for its own log entry, whose number identifies the attempt.
                 let begins = reach(&self.old, UpgradePhase::CuttingOver);
-                self.begun = self.old.apply(&begins).ok().map(|_| self.old.clients.turn);
+                self.begun = self.old.apply(&begins).ok().map(|_| self.old.clients.sequence);
                 return;
             }
-            (UpgradePhase::CuttingOver, _) if self.begun == Some(turn) => {
+            (UpgradePhase::CuttingOver, _) if self.begun == Some(sequence) => {
                 self.new_has = self.old_has;
                 UpgradePhase::Switched
             }
             (UpgradePhase::CuttingOver, _) => UpgradePhase::Following,
-            (UpgradePhase::Switched, order) => {
+            (UpgradePhase::Switched, action) => {
                 self.notify_new_cluster();
-                if order == Some(UpgradeRequest::Rollback) {
+                if action == Some(UpgradeRequest::Rollback) {
                     let begins = reach(&self.old, UpgradePhase::RollingBack);
-                    self.begun = self.old.apply(&begins).ok().map(|_| self.old.clients.turn);
+                    self.begun = self.old.apply(&begins).ok().map(|_| self.old.clients.sequence);
                     self.notify_new_cluster();
                 }
                 return;
             }
-            (UpgradePhase::RollingBack, _) if self.begun == Some(turn) => {
+            (UpgradePhase::RollingBack, _) if self.begun == Some(sequence) => {
                 let wanted = upgrade_of(&self.old).new_cluster_admission();
-                if self.new.clients.turn != wanted.turn {
+                if self.new.clients.sequence != wanted.sequence {
                     // The new cluster has not yet confirmed that it has no clients.
                     return self.notify_new_cluster();
                 }
@@ -188,7 +188,7 @@ proptest! {
     fn clients_write_only_to_a_complete_cluster(events in proptest::collection::vec(any_event(), 0..120)) {
         let mut new = serving(SyncMode::Quorum);
         new.level = UPGRADE_LEVEL;
-        new.clients = ClientAdmission { turn: 0, refused: Some("not enabled yet".to_owned()) };
+        new.clients = ClientAdmission { sequence: 0, refused: Some("not enabled yet".to_owned()) };
         let mut world = World {
             old: upgrade_started(),
             new,
@@ -202,8 +202,8 @@ proptest! {
         for event in events {
             match event {
                 ModelEvent::Write { new } => world.write(new),
-                ModelEvent::Request(order) => {
-                    let _ = world.old.apply(&upgrade(UpgradeCommand::Order { order }));
+                ModelEvent::Request(action) => {
+                    let _ = world.old.apply(&upgrade(UpgradeCommand::Request { action }));
                 }
                 ModelEvent::Step => world.step(),
                 ModelEvent::ExecutorDies => world.begun = None,
@@ -222,17 +222,17 @@ proptest! {
 #[test]
 fn upgrade_needs_feature_level_and_controls_admission() {
     let mut state = serving(SyncMode::Quorum);
-    let order = upgrade(UpgradeCommand::Order {
-        order: UpgradeRequest::Cutover,
+    let action = upgrade(UpgradeCommand::Request {
+        action: UpgradeRequest::Cutover,
     });
     state
-        .apply(&order)
+        .apply(&action)
         .expect_err("the feature level is too low for upgrades");
     let mut state = upgrade_started();
     let admit = Command::AdmitClients {
         request: None,
         wanted: ClientAdmission {
-            turn: 100,
+            sequence: 100,
             refused: Some("by hand".to_owned()),
         },
         at: AT,
@@ -241,28 +241,28 @@ fn upgrade_needs_feature_level_and_controls_admission() {
         .apply(&admit)
         .expect_err("only the upgrade may change client access");
     state
-        .apply(&order)
+        .apply(&action)
         .expect_err("a cutover is rejected before the data is copied");
 }
 
 #[test]
 fn aborted_upgrade_is_remembered() {
     let mut state = upgrade_started();
-    let abort = upgrade(UpgradeCommand::Order {
-        order: UpgradeRequest::Abort,
+    let abort = upgrade(UpgradeCommand::Request {
+        action: UpgradeRequest::Abort,
     });
     state
         .apply(&abort)
         .expect("an abort is allowed before the cutover");
     let aborting = reach(&state, UpgradePhase::Aborting);
     state.apply(&aborting).expect("enter the Aborting phase");
-    let gone = upgrade(UpgradeCommand::Gone {
+    let gone = upgrade(UpgradeCommand::CleanedUp {
         id: request("u"),
         epoch: state.epoch,
     });
     state.apply(&gone).expect("complete the abort");
     assert_eq!(
-        (state.upgrade, state.upgrades_given_up),
+        (state.upgrade, state.aborted_upgrades),
         (None, vec![request("u")])
     );
 }
@@ -271,8 +271,8 @@ fn aborted_upgrade_is_remembered() {
 fn an_abort_survives_the_steps_that_were_already_running() {
     let mut state = upgrade_started();
     state.level = agent_core::cluster::FEATURE_LEVEL;
-    let abort = UpgradeCommand::Order {
-        order: UpgradeRequest::Abort,
+    let abort = UpgradeCommand::Request {
+        action: UpgradeRequest::Abort,
     };
     state.apply(&upgrade(abort)).expect("accepted");
     for phase in [
@@ -285,11 +285,11 @@ fn an_abort_survives_the_steps_that_were_already_running() {
     let failed_cutover = UpgradeCommand::Note {
         id: request("u"),
         text: "could not start the cutover".to_owned(),
-        order_dropped: true,
+        request_dropped: true,
         pause_ms: None,
     };
     state.apply(&upgrade(failed_cutover)).expect("accepted");
-    assert_eq!(upgrade_of(&state).order, Some(UpgradeRequest::Abort));
+    assert_eq!(upgrade_of(&state).pending_request, Some(UpgradeRequest::Abort));
     state
         .apply(&reach(&state, UpgradePhase::Aborting))
         .expect("accepted");

@@ -18,22 +18,22 @@ fn apply(state: &mut ClusterState, command: &Command) {
 fn apply_upgrade(state: &mut ClusterState, upgrade_command: UpgradeCommand) {
     let command = Command::Upgrade {
         request: Some(request("u")),
-        act: Box::new(upgrade_command),
+        action: Box::new(upgrade_command),
         at: AT,
     };
     apply(state, &command);
 }
 
-/// Submits the operator's request `order`, if any, then moves the upgrade through `phases`.
-fn reach(state: &mut ClusterState, order: Option<UpgradeRequest>, phases: &[UpgradePhase]) {
-    if let Some(order) = order {
-        apply_upgrade(state, UpgradeCommand::Order { order });
+/// Submits the operator's request `action`, if any, then moves the upgrade through `phases`.
+fn reach(state: &mut ClusterState, action: Option<UpgradeRequest>, phases: &[UpgradePhase]) {
+    if let Some(action) = action {
+        apply_upgrade(state, UpgradeCommand::Request { action });
     }
     for phase in phases {
         let step = UpgradeCommand::Reach {
             id: request("u"),
             epoch: state.epoch,
-            turn: state.clients.turn,
+            sequence: state.clients.sequence,
             phase: *phase,
         };
         apply_upgrade(state, step);
@@ -88,7 +88,7 @@ fn set(state: &mut ClusterState, key: &str, value: &str) {
 }
 
 fn revoke(state: &mut ClusterState, name: &str) {
-    let command = Command::ChangeAccess {
+    let command = Command::ChangeCredential {
         request: request("revoke"),
         name: name.to_owned(),
         change: CredentialChange::Revoked,
@@ -127,7 +127,7 @@ fn inherits_changes_in_order_and_keeps_local_ones() {
     inherit(&mut new, earlier);
     let parameters: Vec<_> = new.settings.postgres.parameters.values().collect();
     assert_eq!((parameters, new.settings.dump_keep), (vec![&"9MB".to_owned()], 3));
-    assert!(new.tags.is_empty() && new.accesses.revoked.contains_key("ann"));
+    assert!(new.tags.is_empty() && new.credentials.revoked.contains_key("ann"));
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn a_rollback_keeps_what_was_changed_on_the_new_cluster() {
         &mut old,
         UpgradeUpdate::Adopt(inherited, Box::new(new.inheritance(true))),
     );
-    assert_eq!((old.settings.dump_keep, old.accesses.revoked.len()), (3, 2));
+    assert_eq!((old.settings.dump_keep, old.credentials.revoked.len()), (3, 2));
 }
 
 #[test]
@@ -191,5 +191,5 @@ fn upgrade_from_older_release_keeps_new_settings() {
     set(&mut old, "dump_jobs", "4");
     inherit(&mut new, message(&old));
     assert_eq!((new.settings.dump_keep, new.settings.dump_jobs), (3, 4));
-    assert!(new.accesses.revoked.contains_key("ann"));
+    assert!(new.credentials.revoked.contains_key("ann"));
 }

@@ -19,7 +19,7 @@ use crate::upgrade::primary::{Primary, query_pairs};
 use crate::upgrade::replication::ReplicationLink;
 use crate::upgrade::replication::database::Database;
 use crate::upgrade::replication::schema::ClientPrograms;
-use agent_core::cluster::{UPGRADE_GATE_LEVEL, Upgrade};
+use agent_core::cluster::{UPGRADE_OPTIONS_LEVEL, Upgrade};
 use agent_postgres::Session;
 use futures::future::try_join_all;
 use inventory::Inventory;
@@ -205,7 +205,7 @@ impl UpgradeGate<'_> {
     /// Fails on differences that the operator has not accepted. While some agents are too old for `--accept`,
     /// differences are only reported.
     fn require_accepted(&self, found: &[Difference]) -> Result<(), UpgradeError> {
-        match self.executor.state.level >= UPGRADE_GATE_LEVEL {
+        match self.executor.state.level >= UPGRADE_OPTIONS_LEVEL {
             true => require_accepted(self.executor.upgrade, found),
             false => Ok(()),
         }

@@ -93,7 +93,7 @@ impl Condition {
         let upgrade = state.upgrade.as_ref().map(|upgrade| upgrade.phase);
         match self {
             Condition::Restore => state.restores.running.is_some(),
-            Condition::ChangeOfPrimary => state.switchover.is_some() || state.failover_order.is_some(),
+            Condition::ChangeOfPrimary => state.switchover.is_some() || state.manual_failover.is_some(),
             Condition::Cutover => {
                 state.stopped_by_upgrade().is_some()
                     || matches!(

@@ -163,7 +163,7 @@ impl ClusterState {
         match control {
             ProcedureControl::Pause => self.pause_procedure(&record, at),
             ProcedureControl::Resume => self.resume_procedure(&record, at),
-            ProcedureControl::Cancel if record.awaits.is_some() => {
+            ProcedureControl::Cancel if record.awaited_epoch.is_some() => {
                 Err(cannot("cancel", &record, "the new primary is being promoted"))
             }
             ProcedureControl::Cancel => self.cancel_procedure(&record, at),
@@ -298,13 +298,13 @@ impl ClusterState {
     }
 
     fn cancel_job_procedure(&mut self, record: &ProcedureRecord, kind: JobKind, at: WallTime) -> Outcome {
-        match self.duties.running.get(&kind).cloned() {
+        match self.jobs.running.get(&kind).cloned() {
             Some(job) if !job.sealed => Ok(self.cancel_job(&job, CANCELED, at)),
             _ => Err(cannot("cancel", record, "its result is already being stored")),
         }
     }
 
     fn request_upgrade_action(&mut self, request: UpgradeRequest, at: WallTime) -> Outcome {
-        self.change_upgrade(None, &UpgradeCommand::Order { order: request }, at)
+        self.change_upgrade(None, &UpgradeCommand::Request { action: request }, at)
     }
 }

@@ -138,7 +138,8 @@ pub struct ProcedureRecord {
     pub error_times: Option<ErrorTimes>,
     /// Set once a new primary has been chosen and only its promotion is left: the epoch that was granted to that
     /// primary.
-    pub awaits: Option<Epoch>,
+    #[serde(rename = "awaits")]
+    pub awaited_epoch: Option<Epoch>,
     /// `None` while the procedure is in progress.
     pub outcome: Option<ProcedureOutcome>,
 }

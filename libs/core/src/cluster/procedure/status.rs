@@ -133,7 +133,7 @@ impl ClusterState {
     }
 
     fn failover_status(&self) -> Option<ProcedureStatus> {
-        let request = self.failover_order.as_ref()?;
+        let request = self.manual_failover.as_ref()?;
         let key = ProcedureKey::new(ProcedureKind::ManualFailover, &request.request);
         Some(ProcedureStatus {
             since: Some(request.since),
@@ -218,7 +218,7 @@ impl ClusterState {
             .upgrade
             .as_ref()
             .filter(|upgrade| upgrade.phase != UpgradePhase::Finished)?;
-        let decision = match (upgrade.phase, upgrade.order) {
+        let decision = match (upgrade.phase, upgrade.pending_request) {
             (UpgradePhase::Following | UpgradePhase::Ready, None) => Some("run \"pgctl upgrade cutover\""),
             (UpgradePhase::Switched, None) => {
                 Some("run \"pgctl upgrade finish\" or \"pgctl upgrade rollback\"")
@@ -285,7 +285,7 @@ impl ClusterState {
     }
 
     fn job_statuses(&self) -> impl Iterator<Item = ProcedureStatus> {
-        self.duties.running.values().map(|job| {
+        self.jobs.running.values().map(|job| {
             let key = ProcedureKey {
                 kind: ProcedureKind::Job(job.kind),
                 request: job.id.clone(),

@@ -54,7 +54,7 @@ pub fn next_upgrade_step(
     if writable != Some(state.epoch) && !converts {
         return None;
     }
-    let requested = |request| upgrade.order == Some(request);
+    let requested = |request| upgrade.pending_request == Some(request);
     if upgrade.transfer.is_some() {
         return match upgrade.phase {
             Phase::Building => Some(UpgradeStep::Prepare),
@@ -82,7 +82,7 @@ pub fn next_upgrade_step(
         // These phases last for one step. Finding one means that the step was interrupted, and clients are waiting.
         Phase::CuttingOver => UpgradeStep::Enter(Phase::Following),
         Phase::RollingBack => UpgradeStep::Enter(Phase::Switched),
-        Phase::Switched => UpgradeStep::Switched(upgrade.order),
+        Phase::Switched => UpgradeStep::Switched(upgrade.pending_request),
         Phase::Aborting => UpgradeStep::Abort,
         Phase::Finishing => UpgradeStep::Finish,
         Phase::Finished | Phase::Ready | Phase::Stopping | Phase::Converting => return None,
@@ -102,7 +102,7 @@ pub enum JobStep {
 /// Returns the next step for the agent on node `me`. `incarnation` is that agent's start counter.
 #[must_use]
 pub fn next_job_step(state: &ClusterState, kind: JobKind, me: NodeId, incarnation: u64) -> Option<JobStep> {
-    let job = state.duties.running.get(&kind).filter(|job| job.node == me)?;
+    let job = state.jobs.running.get(&kind).filter(|job| job.node == me)?;
     Some(if job.incarnation != incarnation {
         JobStep::Abandon("the agent was restarted during the job")
     } else if state.maintenance.contains(&me) || state.fenced.contains_key(&me) {

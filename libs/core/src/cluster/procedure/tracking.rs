@@ -38,7 +38,7 @@ fn new_record(id: u64, status: &ProcedureStatus, at: WallTime) -> ProcedureRecor
         paused: false,
         error: None,
         error_times: None,
-        awaits: None,
+        awaited_epoch: None,
         outcome: None,
     }
 }
@@ -101,7 +101,7 @@ impl ClusterState {
             record.paused = false;
             match ending {
                 Ending::Promotion => {
-                    record.awaits = Some(self.epoch);
+                    record.awaited_epoch = Some(self.epoch);
                     record.enter("promoting", at);
                 }
                 Ending::Outcome(state, message) => {
@@ -126,7 +126,8 @@ impl ClusterState {
         let reopens = status.key.kind == ProcedureKind::Rollout;
         let mut records = procedures.records.iter_mut();
         let same = |record: &&mut ProcedureRecord| {
-            record.key == status.key && (reopens || (record.outcome.is_none() && record.awaits.is_none()))
+            record.key == status.key
+                && (reopens || (record.outcome.is_none() && record.awaited_epoch.is_none()))
         };
         if let Some(record) = records.rfind(same) {
             record.outcome = None;
@@ -171,7 +172,7 @@ impl ClusterState {
             _ => None,
         };
         let ended = |state, message: &str| Ending::Outcome(state, message.to_owned());
-        if let Some(epoch) = record.awaits {
+        if let Some(epoch) = record.awaited_epoch {
             let holder_of = |epoch| {
                 self.history
                     .iter()
@@ -233,14 +234,14 @@ impl ClusterState {
                 ended(ProcedureState::Succeeded, "the upgrade was finished")
             }
             ProcedureKind::Upgrade => ended(ProcedureState::Canceled, event),
-            ProcedureKind::Job(_) => match self.duties.records.iter().rfind(|job| job.id == request) {
+            ProcedureKind::Job(_) => match self.jobs.records.iter().rfind(|job| job.id == request) {
                 Some(job) if job.outcome == JobOutcome::Done => ended(ProcedureState::Succeeded, &job.text),
                 Some(job) => ended(unsuccessful, &job.text),
                 None => ended(unsuccessful, event),
             },
             ProcedureKind::Reinit | ProcedureKind::PasswordRotation => {
-                let ended_by_success = matches!(command, Command::Procedure { act, .. }
-                    if matches!(&**act, ProcedureCommand::End { key, failure: None } if *key == record.key));
+                let ended_by_success = matches!(command, Command::Procedure { action, .. }
+                    if matches!(&**action, ProcedureCommand::End { key, failure: None } if *key == record.key));
                 let latest = self.events.back().map_or(event, |event| &event.text);
                 ended(
                     if ended_by_success {

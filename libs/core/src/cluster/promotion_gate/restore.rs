@@ -62,7 +62,7 @@ pub(super) fn no_restore_in_progress(state: &ClusterState, change: &EpochChange)
 /// one, but must not count.
 pub(super) fn data_is_on_restored_timeline(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "data-is-on-the-restored-line";
-    let Some(restored) = state.restores.line else {
+    let Some(restored) = state.restores.restored else {
         return Reason::passed(ID, "no in-place restore restricts the timeline");
     };
     if keeps_same_holder(state, change) || change.cause == Cause::Restore {

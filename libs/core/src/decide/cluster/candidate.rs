@@ -176,9 +176,9 @@ fn position_is_valid(view: &CoordinatorView<'_>, node: NodeId, release: &Release
     }
     let loss_accepted = view
         .state
-        .failover_order
+        .manual_failover
         .as_ref()
-        .is_some_and(|order| order.epoch == view.state.epoch && order.accept_data_loss);
+        .is_some_and(|pending| pending.epoch == view.state.epoch && pending.accept_data_loss);
     release.position.is_none_or(|position| {
         view.state.was_granted(position.timeline)
             && (loss_accepted || view.state.restores.position_counts(node, position))
@@ -194,7 +194,7 @@ pub(super) fn primary_after_aborted_restore(view: &CoordinatorView<'_>) -> Optio
     let holder = view
         .state
         .holder
-        .filter(|_| since_the_grant && recent && view.state.failover_order.is_none())?;
+        .filter(|_| since_the_grant && recent && view.state.manual_failover.is_none())?;
     (view.fresh_report(holder).is_some() && is_eligible(view, holder) && is_healthy(view, holder))
         .then_some(holder)
 }
@@ -226,7 +226,7 @@ pub(super) fn lacks_watchdog(view: &CoordinatorView<'_>, node: NodeId) -> Option
 fn is_healthy(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     let reserve = view.state.settings.disk_reserve_bytes;
     let pg = view.fresh_report(node).and_then(|report| report.pg.as_ref());
-    pg.is_none_or(|pg| pg.vitals.is_fit_for_primary(reserve))
+    pg.is_none_or(|pg| pg.probes.is_fit_for_primary(reserve))
 }
 
 /// Returns the bytes of WAL that a standby has received but not replayed.
@@ -273,7 +273,7 @@ pub(super) fn awaited_slot_owner(
     round: &ReleaseRound,
     chosen: NodeId,
 ) -> Option<NodeId> {
-    if view.state.failover_order.is_some() || !lacks_slots(view, chosen) {
+    if view.state.manual_failover.is_some() || !lacks_slots(view, chosen) {
         return None;
     }
     view.state.data_members().map(|(node, _)| node).find(|node| {
@@ -294,7 +294,7 @@ fn fills_up(view: &CoordinatorView<'_>, node: NodeId) -> bool {
 fn is_full(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     let reserve = view.state.settings.disk_reserve_bytes;
     let pg = view.fresh_report(node).and_then(|report| report.pg.as_ref());
-    pg.and_then(|pg| pg.vitals.wal_disk())
+    pg.and_then(|pg| pg.probes.wal_disk())
         .is_some_and(|disk| disk.is_full(reserve))
 }
 
@@ -307,7 +307,7 @@ fn grant_among(
 ) -> Option<EpochChange> {
     let request = view
         .state
-        .failover_order
+        .manual_failover
         .as_ref()
         .filter(|request| request.epoch == view.state.epoch);
     let switchover = view
@@ -400,10 +400,15 @@ fn bytes_behind(view: &CoordinatorView<'_>, round: &ReleaseRound, to: NodeId) ->
     let pledged_end = holder
         .filter(|release| view.state.was_granted_with(release.data))
         .and_then(position);
-    let end = pledged_end.or_else(|| view.memory.word.known_end())?;
+    let end = pledged_end.or_else(|| view.memory.primary_wal.known_end())?;
     // These positions can exceed `end` only if it is from an epoch that had not started to write.
     let others = round.released.values().filter_map(position);
-    let reported_ends = view.memory.word.end.into_iter().chain(view.state.granted_at);
+    let reported_ends = view
+        .memory
+        .primary_wal
+        .end
+        .into_iter()
+        .chain(view.state.granted_at);
     let highest_end = others.chain(reported_ends).fold(end, Position::max);
     view.state.missing_bytes(target, highest_end)
 }

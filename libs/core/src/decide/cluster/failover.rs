@@ -332,7 +332,7 @@ fn poll_voters_if_silent(view: &CoordinatorView<'_>) -> Option<Decision<ClusterA
 
 /// Returns a decision that postpones the failover, because automation is paused or the last failover was too recent.
 fn delay_failover(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Option<Decision<ClusterAction>> {
-    let is_manual = view.state.failover_order.is_some() || view.state.switchover.is_some();
+    let is_manual = view.state.manual_failover.is_some() || view.state.switchover.is_some();
     if let Some(pause) = &view.state.pause
         && !is_manual
     {
@@ -393,7 +393,7 @@ pub(super) fn repair_orphaned_pledge(
         .values()
         .any(|(_, report)| report.pledge > epoch);
     let is_healthy = holder_is_healthy(view, holder);
-    let since = view.memory.stray_pledge_since?;
+    let since = view.memory.orphaned_pledge_since?;
     if !has_orphaned_pledge || !is_healthy || view.now.since(since) < view.state.settings.timing.renew() {
         return None;
     }

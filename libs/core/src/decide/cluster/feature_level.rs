@@ -21,7 +21,7 @@ pub(super) fn raise(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction
     let mut all_since = MonoTime(0);
     for node in view.state.members.keys() {
         level = level.min(view.fresh_report(*node)?.level);
-        all_since = all_since.max(*view.memory.understands.get(node)?);
+        all_since = all_since.max(*view.memory.higher_level_since.get(node)?);
     }
     let latest_reports = view
         .state

@@ -67,19 +67,19 @@ pub struct CoordinatorMemory {
     /// When this coordinator first saw the current phase of the switchover.
     pub switchover_since: Option<MonoTime>,
     /// Since when a pledge beyond the current epoch has been seen while the lease holder was healthy.
-    pub stray_pledge_since: Option<MonoTime>,
+    pub orphaned_pledge_since: Option<MonoTime>,
     /// This coordinator's attempts to power off the current lease holder.
     pub stonith: Option<StonithProgress>,
     /// Since when each running scheduled job has been missing from its node's reports.
-    pub duty_silent_since: BTreeMap<JobKind, MonoTime>,
+    pub job_unreported_since: BTreeMap<JobKind, MonoTime>,
     /// The last contact with a majority of the voters.
     pub contact: Option<MonoTime>,
     /// When that contact was restored after an outage.
     pub reconnected: Option<MonoTime>,
     /// The known end of the current lease holder's WAL.
-    pub word: PrimaryWalEstimate,
+    pub primary_wal: PrimaryWalEstimate,
     /// Since when each member's agent is known to support a higher feature level than the cluster's.
-    pub understands: BTreeMap<NodeId, MonoTime>,
+    pub higher_level_since: BTreeMap<NodeId, MonoTime>,
 }
 
 /// Attempts to power off a lease holder's machine. A new coordinator starts over, which is safe because power-off is
@@ -237,8 +237,8 @@ impl CoordinatorView<'_> {
             Some(since) => Some(("shutdown", since)),
             None => self
                 .memory
-                .word
-                .lived
+                .primary_wal
+                .renewed_at
                 .filter(|_| self.memory.receipt.is_none())
                 .map(|at| ("lease expiration", at)),
         };

@@ -23,18 +23,18 @@ pub struct PrimaryWalEstimate {
     /// The highest end that the lease holder or a streaming standby has reported. This is a lower bound.
     pub end: Option<Position>,
     /// When the lease holder itself last reported its end. A standby knows only what it has received.
-    pub told: Option<MonoTime>,
+    pub reported_at: Option<MonoTime>,
     /// When the lease holder last renewed its lease, according to the voters' reports.
-    pub lived: Option<MonoTime>,
+    pub renewed_at: Option<MonoTime>,
 }
 
 impl PrimaryWalEstimate {
     /// Returns the end of the lease holder's WAL; `None` if it may have written much more since its last report.
     #[must_use]
     pub fn known_end(&self) -> Option<Position> {
-        let reported_at = self.told?;
+        let reported_at = self.reported_at?;
         let silent = self
-            .lived
+            .renewed_at
             .map_or(Duration::ZERO, |last_renewal| last_renewal.since(reported_at));
         self.end.filter(|_| silent <= MAX_UNREPORTED_TIME)
     }
@@ -81,26 +81,26 @@ impl CoordinatorMemory {
             let is_holder_data = state.holder == Some(report.node) && state.was_granted_with(data);
             if is_holder_data && position.is_some() {
                 // Before its promotion, the lease holder is a standby with a position from an earlier epoch.
-                self.word.end = self.word.end.max(position);
-                self.word.told = self.word.told.max(Some(*at));
+                self.primary_wal.end = self.primary_wal.end.max(position);
+                self.primary_wal.reported_at = self.primary_wal.reported_at.max(Some(*at));
             } else if let Some(Server::Standby(standby)) = report.pg.as_ref().map(|pg| &pg.server)
                 && let Some(receiver) = &standby.receiver
                 && let Some(position) = position.filter(|position| position.timeline == state.timeline)
             {
                 let lsn = position.lsn.max(receiver.latest_end);
-                self.word.end = self.word.end.max(Some(Position { lsn, ..position }));
+                self.primary_wal.end = self.primary_wal.end.max(Some(Position { lsn, ..position }));
             }
             if report.voter.epoch == state.epoch
                 && let Some(silent) = report.voter.silent_for
             {
                 let ago = u64::try_from(silent.as_millis()).unwrap_or(u64::MAX);
                 let renewed = MonoTime(at.0.saturating_sub(ago));
-                self.word.lived = self.word.lived.max(Some(renewed));
+                self.primary_wal.renewed_at = self.primary_wal.renewed_at.max(Some(renewed));
             }
             if report.level > state.level {
-                self.understands.entry(report.node).or_insert(*at);
+                self.higher_level_since.entry(report.node).or_insert(*at);
             } else {
-                self.understands.remove(&report.node);
+                self.higher_level_since.remove(&report.node);
             }
         }
     }

@@ -36,7 +36,7 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
     let decided = JobKind::ALL
         .into_iter()
         .filter(|kind| view.state.may_start(ProcedureKind::Job(*kind)).is_ok())
-        .filter_map(|kind| match view.state.duties.running.get(&kind) {
+        .filter_map(|kind| match view.state.jobs.running.get(&kind) {
             Some(running) => end_if_lost(view, running),
             None => start_if_due(view, kind),
         });
@@ -53,7 +53,7 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
 
 /// Ends a job whose node is lost or no longer reports it.
 fn end_if_lost(view: &CoordinatorView<'_>, running: &JobRun) -> Option<Decision<ClusterAction>> {
-    let since = view.memory.duty_silent_since.get(&running.kind)?;
+    let since = view.memory.job_unreported_since.get(&running.kind)?;
     let timeout = if running.sealed {
         SEALED_LOST_AFTER
     } else {
@@ -89,12 +89,12 @@ pub fn is_reported(job: &JobRun, report: Option<&NodeReport>) -> bool {
             && report
                 .archive
                 .as_ref()
-                .is_some_and(|archive| archive.duties.contains(&job.id))
+                .is_some_and(|archive| archive.jobs.contains(&job.id))
     })
 }
 
 fn start_if_due(view: &CoordinatorView<'_>, kind: JobKind) -> Option<Decision<ClusterAction>> {
-    let due = match view.state.duties.ordered.get(&kind) {
+    let due = match view.state.jobs.requested.get(&kind) {
         Some(request) => request.at,
         None => match schedule_status(view, kind)? {
             ScheduleStatus::Due(due) => due,
@@ -102,8 +102,8 @@ fn start_if_due(view: &CoordinatorView<'_>, kind: JobKind) -> Option<Decision<Cl
         },
     };
     let late_ms = view.wall.0.saturating_sub(due.0);
-    let attempts = view.state.duties.attempts(kind, due);
-    let last = view.state.duties.attempts_for(kind, due).last();
+    let attempts = view.state.jobs.attempts(kind, due);
+    let last = view.state.jobs.attempts_for(kind, due).last();
     let pause = RETRY_MS.saturating_mul(u64::from(attempts)).min(MAX_RETRY_MS);
     if last.is_some_and(|last| view.wall.0 < last.ended.0.saturating_add(pause)) {
         return None;
@@ -112,7 +112,7 @@ fn start_if_due(view: &CoordinatorView<'_>, kind: JobKind) -> Option<Decision<Cl
         Ok(report) => Some(propose_job_command(
             "duty-claimed",
             JobCommand::Claim {
-                duty: JobRun {
+                job: JobRun {
                     kind,
                     id: job_id(kind, due, attempts + 1),
                     node: report.node,
@@ -151,9 +151,9 @@ fn schedule_status(view: &CoordinatorView<'_>, kind: JobKind) -> Option<Schedule
     let settings = &view.state.settings;
     // Schedules are validated before they are stored.
     let schedule = Schedule::parse(kind.schedule(settings)).ok().flatten()?;
-    let since = view.state.duties.since.get(&kind).copied().unwrap_or_default();
+    let since = view.state.jobs.since.get(&kind).copied().unwrap_or_default();
     let due = WallTime(schedule.last_due(view.wall.0, since.0)?);
-    if view.state.duties.is_handled(kind, due, view.wall) {
+    if view.state.jobs.is_handled(kind, due, view.wall) {
         return None;
     }
     let late_ms = view.wall.0 - due.0;
@@ -173,9 +173,9 @@ fn schedule_status(view: &CoordinatorView<'_>, kind: JobKind) -> Option<Schedule
             settings.backup_window_minutes
         ));
     }
-    let attempts = view.state.duties.attempts(kind, due);
+    let attempts = view.state.jobs.attempts(kind, due);
     if attempts >= MAX_ATTEMPTS {
-        let last = view.state.duties.attempts_for(kind, due).last();
+        let last = view.state.jobs.attempts_for(kind, due).last();
         let last = last.map(|last| format!("; last error on node \"{}\": {}", last.node, last.text));
         return skip(format!("{attempts} attempts failed{}", last.unwrap_or_default()));
     }
@@ -183,7 +183,7 @@ fn schedule_status(view: &CoordinatorView<'_>, kind: JobKind) -> Option<Schedule
 }
 
 fn propose_job_command(rule: &str, change: JobCommand) -> Decision<ClusterAction> {
-    Decision::execute(rule, ClusterAction::Propose(Command::Duty(Box::new(change))))
+    Decision::execute(rule, ClusterAction::Propose(Command::Job(Box::new(change))))
 }
 
 /// Returns a start delay that is the same on every node but differs between clusters, so that clusters sharing a store
@@ -267,7 +267,7 @@ fn choose_node<'a>(
         .map(|position| position.lsn);
     let tried: BTreeSet<&str> = view
         .state
-        .duties
+        .jobs
         .attempts_for(kind, due)
         .map(|record| record.node.as_str())
         .collect();
@@ -275,7 +275,7 @@ fn choose_node<'a>(
         let rule = view.state.sync_rule();
         rule.is_some_and(|rule| rule.members.contains(&node) && rule.members.len() <= rule.k as usize)
     };
-    let last = view.state.duties.last_done.get(&kind);
+    let last = view.state.jobs.last_done.get(&kind);
     let mut rejections = Vec::new();
     let mut eligible = Vec::new();
     for (id, member) in view.state.data_members() {
@@ -334,7 +334,7 @@ fn choose_repository_node<'a>(
     let state = &view.state;
     let tried = |name: &str| {
         state
-            .duties
+            .jobs
             .attempts_for(kind, due)
             .any(|record| record.node == name)
     };
@@ -405,5 +405,5 @@ fn is_healthy(report: &NodeReport, settings: &Settings) -> bool {
     report
         .pg
         .as_ref()
-        .is_some_and(|pg| pg.vitals.is_fit_for_primary(settings.disk_reserve_bytes))
+        .is_some_and(|pg| pg.probes.is_fit_for_primary(settings.disk_reserve_bytes))
 }

@@ -15,7 +15,7 @@ const DATA_WAIT_MS: u64 = 30_000;
 pub(super) fn command(view: &CoordinatorView<'_>, site_command: SiteCommand) -> Command {
     Command::Site {
         request: None,
-        act: site_command,
+        action: site_command,
         at: view.wall,
     }
 }
@@ -44,7 +44,7 @@ pub(super) fn ensure_leader(
         return Err(Box::new(Decision::wait("wait-for-data-nodes", reason)));
     };
     if view.state.creator != Some(chosen) {
-        let command = command(view, SiteCommand::Lead { node: chosen });
+        let command = command(view, SiteCommand::SetStandbyLeader { node: chosen });
         return Err(Box::new(Decision::execute(
             "lead-the-site",
             ClusterAction::Propose(command),

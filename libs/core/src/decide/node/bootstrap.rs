@@ -66,7 +66,7 @@ fn bootstrap_here(view: &NodeView<'_>) -> Decision<NodeAction> {
         },
         // A rewind implies that the cluster was already bootstrapped, and that this newly started agent has not caught
         // up with the log yet.
-        Server::Down if view.memory.broken => Decision::wait(
+        Server::Down if view.memory.rewind_incomplete => Decision::wait(
             "data-broken",
             Reason::blocked(
                 "data-is-whole",
@@ -81,7 +81,7 @@ fn bootstrap_here(view: &NodeView<'_>) -> Decision<NodeAction> {
             },
         ),
         Server::Standby(_) => report_system_id(view),
-        Server::Primary(_) if view.memory.keeps_running => report_system_id(view),
+        Server::Primary(_) if view.memory.adopts_running_server => report_system_id(view),
         // A server that is already running as a primary has no lease. It must restart as a standby and be promoted,
         // like every server.
         Server::Primary(_) => Decision::execute(

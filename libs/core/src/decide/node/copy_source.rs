@@ -111,7 +111,7 @@ fn from_primary(
 /// Returns the backup to restore; `Ok(None)` until the repositories have been searched. The error explains why none is
 /// usable.
 fn from_repository<'a>(view: &'a NodeView<'_>) -> Result<Option<&'a RestorableBackup>, NoBackup> {
-    if view.memory.failed_rungs.contains(&CopySource::Repository) {
+    if view.memory.failed_copy_sources.contains(&CopySource::Repository) {
         return Err(NoBackup::LastRestoreFailed);
     }
     let Some(search_result) = &view.backup else {
@@ -149,7 +149,7 @@ fn from_repository<'a>(view: &'a NodeView<'_>) -> Result<Option<&'a RestorableBa
 
 /// Returns the most advanced standby that streams in this epoch.
 fn from_standby(view: &NodeView<'_>, holder: NodeId) -> Result<NodeId, NoStandby> {
-    if view.memory.failed_rungs.contains(&CopySource::Standby) {
+    if view.memory.failed_copy_sources.contains(&CopySource::Standby) {
         return Err(NoStandby::LastCopyFailed);
     }
     let state = &view.state;
@@ -185,7 +185,7 @@ pub(super) fn streaming_position(view: &NodeView<'_>, report: &NodeReport) -> Op
         .as_ref()
         .is_some_and(|receiver| receiver.streaming);
     let is_healthy = pg
-        .vitals
+        .probes
         .is_fit_for_primary(view.state.settings.disk_reserve_bytes);
     let on_timeline = standby.position.timeline == view.state.timeline;
     (follows && streaming && is_healthy && on_timeline).then_some(standby.position.lsn)

@@ -9,7 +9,7 @@ use crate::view::Server;
 /// A node is granted only epochs that it has pledged to. So the copy is complete if it has reached the pledged epoch,
 /// or if it includes the log entry that records this agent's start.
 pub(super) fn has_seen_all_grants(view: &NodeView<'_>) -> bool {
-    let applied_start_entry = view.state.present.get(&view.me) == Some(&view.memory.start);
+    let applied_start_entry = view.state.agent_starts.get(&view.me) == Some(&view.memory.incarnation);
     view.pledge <= view.state.epoch || applied_start_entry
 }
 
@@ -21,7 +21,7 @@ pub(super) fn ungranted_write(view: &NodeView<'_>) -> Option<String> {
     // A newly started agent may not have applied the first grant yet, but its pledge shows that there was one.
     let is_bootstrapped = state.holder.is_some() || view.pledge > state.epoch;
     let is_foreign = state.system_id.is_some() && state.system_id != pg.system_id();
-    if pg.strayed.is_some() || view.memory.restored.is_some() || !is_bootstrapped || is_foreign {
+    if pg.diverged.is_some() || view.memory.restored.is_some() || !is_bootstrapped || is_foreign {
         return None;
     }
     let granted = |timeline: TimelineId| {

@@ -118,14 +118,14 @@ pub struct LeaseView {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeMemory {
     /// The epoch in which this agent has started to accept writes.
-    pub gate: Option<Epoch>,
+    pub client_gate_epoch: Option<Epoch>,
     /// The data is known to be in the timeline history of this epoch's lease holder. Stored on disk.
     pub lineage: Option<Epoch>,
     /// A rewind was started and has not succeeded, so the server must not be started. Stored on disk.
-    pub broken: bool,
+    pub rewind_incomplete: bool,
     /// The data was rewound or restored and has not been consistent since, so it needs WAL from an upstream. Stored on
     /// disk.
-    pub rewound: bool,
+    pub needs_wal: bool,
     /// The data was found to have diverged from this epoch's lease holder.
     pub diverged: Option<Epoch>,
     /// Rewinding to this epoch's lease holder failed repeatedly for a permanent cause, so the node must be
@@ -137,10 +137,10 @@ pub struct NodeMemory {
     /// When each missing member of the synchronous set last confirmed WAL.
     pub absent_since: BTreeMap<NodeId, MonoTime>,
     /// Tracks which standbys are still confirming WAL.
-    pub presence: StandbyLiveness,
+    pub standby_liveness: StandbyLiveness,
     /// Since when this standby has not been streaming although it has an upstream.
     pub not_streaming_since: Option<MonoTime>,
-    pub recovery: RecoveryStallDetector,
+    pub recovery_stall: RecoveryStallDetector,
     /// The switchover whose preparatory checkpoint has completed.
     pub checkpoint_for: Option<RequestId>,
     /// Since when a newly started agent has been waiting for a lease for the primary that it found running.
@@ -150,15 +150,15 @@ pub struct NodeMemory {
     /// The number of consecutive failures of long jobs.
     pub jobs_failed: u32,
     /// The sources from which a copy has failed in this epoch.
-    pub failed_rungs: BTreeSet<CopySource>,
+    pub failed_copy_sources: BTreeSet<CopySource>,
     /// The agent's incarnation: a counter of its starts.
-    pub start: u64,
+    pub incarnation: u64,
     /// The rolling restart for which this node's server was last started.
     pub restarted_for: Option<RequestId>,
     /// Whether a server that is running at bootstrap is adopted without a restart.
-    pub keeps_running: bool,
+    pub adopts_running_server: bool,
     /// Whether an operator has requested a reinitialization.
-    pub copy_ordered: bool,
+    pub reinit_requested: bool,
     /// Set if the data directory is, or is being replaced by, that of an in-place restore. Stored on disk.
     pub restored: Option<RestoredData>,
     /// The agent stopped the server and has not started it since.
@@ -254,7 +254,7 @@ pub enum NodeAction {
     Promote { grant: Grant, conf: Conf },
     /// Commits the epoch's first write, waits until the synchronous set has it, and records that in the replicated
     /// state.
-    OpenGate { epoch: Epoch },
+    OpenClientGate { epoch: Epoch },
     /// Kills every server process and issues the fence receipt.
     Fence { epoch: Epoch, why: String },
     /// Stops a server that must not run on this node, and kills any process that remains.
@@ -271,19 +271,19 @@ pub enum NodeAction {
     /// Proposes a command to Raft.
     Propose(Command),
     /// Stops the server, sets the data directory aside unless that is already done, and restores a backup to be
-    /// recovered to `target`. With `goes_on`, the current restored data continues recovery instead.
+    /// recovered to `target`. With `resumes`, the current restored data continues recovery instead.
     RestoreInPlace {
         id: RequestId,
         round: u32,
         target: RestoreTarget,
-        goes_on: bool,
+        resumes: bool,
     },
     /// Replaces the restored data with the data directory that was set aside.
     PutBack { id: RequestId },
     /// Removes the restore marker, so that the data directory is started like any other from now on.
     KeepRestored { id: RequestId },
     /// Marks the data directory as diverged, so that its position does not count until it is rewound.
-    MarkStrayed { why: String },
+    MarkDiverged { why: String },
 }
 
 impl NodeAction {
@@ -347,18 +347,18 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
             let decision = Decision::wait("wait-for-the-newest-epoch", reason);
             match view.state.level {
                 0 | 1 => decision,
-                _ => decision.then(NodeAction::Propose(Command::Present {
+                _ => decision.then(NodeAction::Propose(Command::RecordAgentStart {
                     node: view.me,
-                    start: view.memory.start,
+                    start: view.memory.incarnation,
                 })),
             }
         }
         (Server::Down, Some(why)) => {
-            Decision::execute("written-without-a-grant", NodeAction::MarkStrayed { why })
+            Decision::execute("written-without-a-grant", NodeAction::MarkDiverged { why })
         }
         // Stop the server first, then mark the data directory.
         (_, Some(why)) if has_seen_all_grants(view) => {
-            decide_by_role(view).then(NodeAction::MarkStrayed { why })
+            decide_by_role(view).then(NodeAction::MarkDiverged { why })
         }
         (_, Some(_)) => decide_by_role(view),
         (_, None) => fence_if_unhealthy(view).unwrap_or_else(|| decide_by_role(view)),
@@ -528,7 +528,7 @@ impl NodeView<'_> {
     fn may_retry(&self) -> Result<(), MonoTime> {
         match self.memory.job_failed_at {
             Some(at) if self.now < at.plus(JOB_RETRY_DELAY) => Err(at.plus(JOB_RETRY_DELAY)),
-            _ => match unhealthy::restart_delay(&self.pg.vitals) {
+            _ => match unhealthy::restart_delay(&self.pg.probes) {
                 Some(left) => Err(self.now.plus(left)),
                 None => Ok(()),
             },

@@ -71,7 +71,7 @@ pub(super) fn insufficient_settings(diagnosis: &StreamingDiagnosis) -> Option<Re
 
 /// Detects blocked replay. A standby requests more WAL only after it has replayed its local WAL.
 fn replay_blocker(found: &StreamingDiagnosis) -> Option<Reason> {
-    let event = found.replay_waits.as_deref()?;
+    let event = found.replay_wait_event.as_deref()?;
     let (why, next) = match event {
         "RecoveryApplyDelay" => (
             "WAL replay is delayed by \"recovery_min_apply_delay\"",
@@ -119,7 +119,7 @@ fn remedy_for_answer(answer: &UpstreamAnswer, name: &str) -> Option<Remedy> {
              \"listen_addresses\" on the primary.",
         )),
         UpstreamAnswer::Refused { sqlstate, why } => Remedy::Wait(rejection_reason(sqlstate, why, name)),
-        UpstreamAnswer::Foreign { system_id } => Remedy::Wait(Reason::blocked(
+        UpstreamAnswer::OtherCluster { system_id } => Remedy::Wait(Reason::blocked(
             "primary-is-of-this-cluster",
             format!(
                 "the server at the address of upstream \"{name}\" belongs to a different database \
@@ -148,13 +148,13 @@ fn remedy_for_answer(answer: &UpstreamAnswer, name: &str) -> Option<Remedy> {
                  away, and start the agent."
             },
         )),
-        UpstreamAnswer::Unwilling { sqlstate, why } => Remedy::Wait(Reason::blocked(
+        UpstreamAnswer::StreamingRefused { sqlstate, why } => Remedy::Wait(Reason::blocked(
             "standby-streams",
             format!("could not start streaming from upstream \"{name}\": {why} (SQLSTATE {sqlstate})"),
             "Check the logs of both servers.",
         )),
         // The caller has already handled divergence.
-        UpstreamAnswer::Left { .. } | UpstreamAnswer::Streams | UpstreamAnswer::Other => return None,
+        UpstreamAnswer::Diverged { .. } | UpstreamAnswer::Streams | UpstreamAnswer::Other => return None,
     };
     Some(remedy)
 }

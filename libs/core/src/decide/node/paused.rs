@@ -15,7 +15,7 @@ pub(super) fn restrict(view: &NodeView<'_>, decision: Decision<NodeAction>) -> D
     let resumes = view.memory.stopped_by_agent || restarts::is_this_nodes_turn(view);
     // A manual failover also works during a pause, and needs the old primary to release its lease.
     let fences = matches!(decision.actions.as_slice(), [NodeAction::Fence { .. }]);
-    let yields = fences && view.state.failover_order.is_some();
+    let yields = fences && view.state.manual_failover.is_some();
     let (detail, hint) = match view.pg.server {
         Server::Down | Server::NoData if !resumes && !yields => (
             "PostgreSQL is not running",

@@ -52,13 +52,13 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
             )
         }
         // Each start succeeds but none lasts, so the lease must be released.
-        Server::Down if !fenced && view.pg.vitals.is_crash_looping() => Decision::execute(
+        Server::Down if !fenced && view.pg.probes.is_crash_looping() => Decision::execute(
             "holder-crash-loops",
             NodeAction::Fence {
                 epoch,
                 why: format!(
                     "PostgreSQL exited shortly after startup {} times",
-                    view.pg.vitals.crashes
+                    view.pg.probes.crashes
                 ),
             },
         ),
@@ -117,7 +117,7 @@ fn stop_for_switchover(view: &NodeView<'_>) -> Decision<NodeAction> {
 /// Returns whether the data directory is unusable as a primary: a rewind was interrupted, or it was written to without
 /// a grant.
 fn is_damaged(view: &NodeView<'_>) -> bool {
-    view.memory.broken || view.pg.strayed.is_some()
+    view.memory.rewind_incomplete || view.pg.diverged.is_some()
 }
 
 /// Fences the server if this machine was powered off in the current epoch. Other nodes may already have relied on that
@@ -137,7 +137,7 @@ pub(super) fn fence_if_powered_off(view: &NodeView<'_>) -> Option<Decision<NodeA
 /// Fences the server if an operator has requested a failover to another node.
 pub(super) fn yield_to_manual_failover(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let epoch = view.state.epoch;
-    let request = view.state.failover_order.as_ref();
+    let request = view.state.manual_failover.as_ref();
     let request = request
         .filter(|request| request.epoch == epoch && request.to != view.me)
         // Yielding to a node that has just died would leave the cluster without a primary.
@@ -155,7 +155,7 @@ pub(super) fn yield_to_manual_failover(view: &NodeView<'_>) -> Option<Decision<N
 /// Returns whether this node's server may have written in the current epoch.
 fn was_writable(view: &NodeView<'_>) -> bool {
     view.state.promotion.is_some()
-        || view.memory.gate == Some(view.state.epoch)
+        || view.memory.client_gate_epoch == Some(view.state.epoch)
         || view
             .pg
             .control
@@ -197,7 +197,7 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
             },
         );
     }
-    if view.pg.strayed.is_some() || !view.state.was_granted_with(view.pg.data) {
+    if view.pg.diverged.is_some() || !view.state.was_granted_with(view.pg.data) {
         // The data directory that is gone may already have accepted writes in this epoch.
         return Decision::execute(
             "not-the-data-that-were-granted",
@@ -330,8 +330,8 @@ fn maintain_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Node
         return Decision::execute("configure-primary", NodeAction::Configure { conf, lineage: None });
     }
     let sync_decision = sync::decide(view, primary);
-    if view.memory.gate != Some(epoch) {
-        let mut decision = Decision::execute("open-the-gate", NodeAction::OpenGate { epoch });
+    if view.memory.client_gate_epoch != Some(epoch) {
+        let mut decision = Decision::execute("open-the-gate", NodeAction::OpenClientGate { epoch });
         // The first write may wait for a standby that is gone, so changes of the synchronous set must continue
         // meanwhile.
         decision.actions.extend(sync_decision.actions);

@@ -9,7 +9,7 @@ pub const REINIT_REQUESTED: &str = "reinitialization was requested";
 impl NodeView<'_> {
     /// Returns whether an operator has requested a reinitialization, or this agent has found damaged WAL.
     pub(super) fn reinit_is_due(&self) -> bool {
-        self.memory.copy_ordered || self.state.reinit_due(self.me, &self.pg).is_some()
+        self.memory.reinit_requested || self.state.reinit_due(self.me, &self.pg).is_some()
     }
 
     /// Returns whether a requested reinitialization can begin. That includes a server that never accepts connections,

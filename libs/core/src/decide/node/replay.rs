@@ -42,7 +42,7 @@ pub fn replay_urgency(
         .is_some_and(|epoch| epoch.opened_at.is_none())
         && !holder
             .and_then(|report| report.holder)
-            .is_some_and(|held| held.epoch == state.epoch && held.gate_open);
+            .is_some_and(|held| held.epoch == state.epoch && held.client_gate_open);
     let synchronous = state
         .sync_rule()
         .is_some_and(|rule| rule.k > 0 && rule.members.contains(&me));

@@ -152,7 +152,7 @@ fn begin_restore(running: &InPlaceRestore, continues_replay: bool) -> Decision<N
             id: running.id.clone(),
             round: running.round,
             target: running.target.clone(),
-            goes_on: continues_replay,
+            resumes: continues_replay,
         },
     )
 }
@@ -186,7 +186,7 @@ fn report_target_reached(
         "restore-reached",
         NodeAction::Propose(Command::Restore {
             request: None,
-            act: Box::new(RestoreCommand::Reached {
+            action: Box::new(RestoreCommand::Reached {
                 id: running.id.clone(),
                 round: running.round,
                 reached,
@@ -229,7 +229,7 @@ fn finish_committed_restore(view: &NodeView<'_>, restored: &RestoredData) -> Opt
     let restored_timeline = view
         .state
         .restores
-        .line
+        .restored
         .map(|restored_timeline| restored_timeline.timeline);
     // The server was always started with its recovery target, so only a promotion can have ended recovery.
     let promoted = view.pg.control.is_some_and(|control| {

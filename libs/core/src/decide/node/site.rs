@@ -173,7 +173,7 @@ fn copy(view: &NodeView<'_>, leader: NodeId, source_upstream: &Upstream) -> Deci
 
 fn failed(view: &NodeView<'_>) -> Decision<NodeAction> {
     let decision = Decision::idle("job-failed");
-    match &view.pg.trouble {
+    match &view.pg.last_error {
         Some(error) => decision.with_reason(Reason::blocked(
             "last-attempt-came-off",
             error.clone(),
@@ -193,10 +193,10 @@ fn start_or_repair(view: &NodeView<'_>, source_upstream: &Upstream, conf: Conf) 
         return failed(view).recheck_at(at, "try again");
     }
     let epoch = view.state.epoch;
-    if view.memory.broken || view.memory.rewind_failed == Some(epoch) {
+    if view.memory.rewind_incomplete || view.memory.rewind_failed == Some(epoch) {
         let error = view
             .pg
-            .trouble
+            .last_error
             .clone()
             .unwrap_or_else(|| "see the agent's log".to_owned());
         return set_aside(
@@ -252,7 +252,7 @@ fn stream(
         .not_streaming
         .as_ref()
         .and_then(|found| found.answer.as_ref());
-    if let Some(UpstreamAnswer::Left { at }) = answer {
+    if let Some(UpstreamAnswer::Diverged { at }) = answer {
         let epoch = view.state.epoch;
         let reason = Reason::blocked(
             "standby-is-on-the-line",

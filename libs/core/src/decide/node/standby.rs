@@ -51,10 +51,12 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
         Server::Standby(standby) => {
             restarts::restart_if_due(view).unwrap_or_else(|| follow(view, holder, standby))
         }
-        Server::Starting if view.memory.rewound && !pledged => complete_or_stop(view, holder),
+        Server::Starting if view.memory.needs_wal && !pledged => complete_or_stop(view, holder),
         Server::Starting => match conf_for_stalled_recovery(view, holder) {
             Some(conf)
-                if !pledged && view.memory.recovery.is_stalled(view.now) && !has_upstream_of(view, &conf) =>
+                if !pledged
+                    && view.memory.recovery_stall.is_stalled(view.now)
+                    && !has_upstream_of(view, &conf) =>
             {
                 Decision::execute("stop-to-complete", NodeAction::Stop)
             }
@@ -116,7 +118,7 @@ fn start_or_repair(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decisi
     let epoch = view.state.epoch;
     if let Err(at) = view.may_retry() {
         let decision = Decision::idle("job-failed").recheck_at(at, "try again");
-        return match &view.pg.trouble {
+        return match &view.pg.last_error {
             Some(last_error) => decision.with_reason(Reason::blocked(
                 "last-attempt-came-off",
                 last_error.clone(),
@@ -127,11 +129,11 @@ fn start_or_repair(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decisi
     }
     let last_error = || {
         view.pg
-            .trouble
+            .last_error
             .clone()
             .unwrap_or_else(|| "see the agent's log".to_owned())
     };
-    if view.memory.broken {
+    if view.memory.rewind_incomplete {
         let why = format!(
             "an incomplete pg_rewind left the data directory inconsistent: {}",
             last_error()
@@ -145,7 +147,7 @@ fn start_or_repair(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decisi
         );
         return reinitialize(view, holder, &why);
     }
-    if view.memory.rewound {
+    if view.memory.needs_wal {
         return match missing_wal_source(view, holder) {
             _ if pledged => wait_for_the_next_epoch(view),
             MissingWalSource::From(conf) => {
@@ -159,12 +161,12 @@ fn start_or_repair(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decisi
             MissingWalSource::Undetermined => wait_for_history(view, holder),
         };
     }
-    if view.pg.strayed.is_some() && !pledged && !can_be_rewound(view) {
+    if view.pg.diverged.is_some() && !pledged && !can_be_rewound(view) {
         let why = "the server was made writable outside pgctl, on a timeline ID that the cluster also uses";
         return reinitialize(view, holder, why);
     }
     // A pledged node must keep its data unchanged, so that its reported position stays valid.
-    if (view.memory.diverged == Some(epoch) || view.pg.strayed.is_some()) && !pledged {
+    if (view.memory.diverged == Some(epoch) || view.pg.diverged.is_some()) && !pledged {
         return rewind(view, holder);
     }
     if let Some(conf) = conf_for_stalled_recovery(view, holder).filter(|_| !pledged) {
@@ -239,7 +241,7 @@ fn with_recovering_name(view: &NodeView<'_>, mut conf: Conf) -> Conf {
 /// Returns the configuration for a server whose recovery has stalled, whatever the cause. A delayed standby is
 /// excluded, because it waits on purpose.
 fn conf_for_stalled_recovery(view: &NodeView<'_>, holder: NodeId) -> Option<Conf> {
-    let lacks_wal = view.memory.recovery.has_stalled() && view.state.delay_ms(view.me) == 0;
+    let lacks_wal = view.memory.recovery_stall.has_stalled() && view.state.delay_ms(view.me) == 0;
     match lacks_wal.then(|| missing_wal_source(view, holder))? {
         MissingWalSource::From(conf) => Some(*conf),
         MissingWalSource::Never | MissingWalSource::Undetermined => None,
@@ -278,7 +280,7 @@ enum TimelineRelation {
 
 fn timeline_relation(view: &NodeView<'_>, position: Position) -> TimelineRelation {
     let epoch = view.state.epoch;
-    if view.memory.diverged == Some(epoch) || view.pg.strayed.is_some() {
+    if view.memory.diverged == Some(epoch) || view.pg.diverged.is_some() {
         return TimelineRelation::Diverged;
     }
     // Timeline numbers are reserved, so WAL on this epoch's timeline can only come from its lease holder. Having

@@ -28,8 +28,8 @@ pub struct StandbyLiveness {
 }
 
 impl NodeMemory {
-    /// Updates `presence` and `absent_since` from an observation of the primary. `lease_left` is the remaining time of
-    /// this node's lease.
+    /// Updates `standby_liveness` and `absent_since` from an observation of the primary. `lease_left` is the remaining
+    /// time of this node's lease.
     pub fn track_standbys(
         &mut self,
         state: &ClusterState,
@@ -40,10 +40,10 @@ impl NodeMemory {
     ) {
         let timing = state.settings.timing;
         let limit = (timing.lease() / 2).max(MIN_SILENCE);
-        let presence = &mut self.presence;
-        let mut previous = std::mem::take(&mut presence.confirmed);
+        let liveness = &mut self.standby_liveness;
+        let mut previous = std::mem::take(&mut liveness.confirmed);
         // Silence proves nothing about a standby while this server is unresponsive or cut off from the majority.
-        let was_unresponsive = presence
+        let was_unresponsive = liveness
             .observed_at
             .replace(now)
             .is_none_or(|at| now.since(at) >= limit);
@@ -52,7 +52,7 @@ impl NodeMemory {
         if was_unresponsive || is_cut_off || state.settings.sync_site == SyncSite::Other {
             previous.clear();
         }
-        presence.silent.clear();
+        liveness.silent.clear();
         for (node, _) in state.data_members() {
             let streaming = primary.standbys.iter().filter(|standby| standby.streaming);
             let connections = streaming.filter(|standby| {
@@ -67,12 +67,12 @@ impl NodeMemory {
                 Some((known, at)) if *known == flush && flush < primary.position.lsn => *at,
                 _ => now,
             };
-            presence.confirmed.insert(node, (flush, at));
+            liveness.confirmed.insert(node, (flush, at));
             if now.since(at) >= limit && reports.fresh(node, now, limit).is_none() {
-                presence.silent.insert(node);
+                liveness.silent.insert(node);
             }
         }
-        let present = &state.members_streaming(&primary.standbys) - &presence.silent;
+        let present = &state.members_streaming(&primary.standbys) - &liveness.silent;
         let absent = state
             .sync_rule()
             .map(|rule| &rule.members - &present)

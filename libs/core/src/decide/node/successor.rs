@@ -53,11 +53,11 @@ pub(super) fn successor(view: &NodeView<'_>) -> Result<NodeId, NoSuccessor> {
         report
             .pg
             .as_ref()
-            .is_some_and(|pg| pg.vitals.is_fit_for_primary(reserve))
+            .is_some_and(|pg| pg.probes.is_fit_for_primary(reserve))
     };
     let full = view
         .pg
-        .vitals
+        .probes
         .wal_disk()
         .is_some_and(|disk| disk.is_full(reserve));
     let best = standbys

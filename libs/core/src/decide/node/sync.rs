@@ -32,7 +32,7 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
     let connected = connections(view, primary);
     // A silent node's WAL sender still counts below, where every sender must confirm the marker.
     let mut responding = connected.clone();
-    responding.retain(|replica, _| !view.memory.presence.silent.contains(&replica.node));
+    responding.retain(|replica, _| !view.memory.standby_liveness.silent.contains(&replica.node));
     let (desired, wake_at) = desired_rule(view, primary, &responding, current);
     let cannot_complete = responding
         .keys()
@@ -75,7 +75,7 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
             "synchronous-set-changed",
             NodeAction::Propose(Command::SyncDone {
                 rule: marked.clone(),
-                walk: view.state.sync_change_number(),
+                change_number: view.state.sync_change_number(),
                 at: WallTime(0),
             }),
         );

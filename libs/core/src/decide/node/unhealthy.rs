@@ -62,11 +62,11 @@ pub fn fence_if_unhealthy(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
             },
         ));
     }
-    if !is_waiting_for_disk(&view.pg.vitals)
-        && view.pg.vitals.unavailable_ms() >= view.state.settings.hang_after_ms
+    if !is_waiting_for_disk(&view.pg.probes)
+        && view.pg.probes.unavailable_ms() >= view.state.settings.hang_after_ms
         && successor(view).is_ok()
     {
-        let (probe_name, probe) = view.pg.vitals.slowest();
+        let (probe_name, probe) = view.pg.probes.slowest();
         return Some(Decision::execute(
             "server-hangs",
             NodeAction::Fence {
@@ -85,8 +85,8 @@ pub fn fence_if_unhealthy(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
 /// Proposes a switchover if the WAL volume is full, before the server crashes.
 pub(super) fn switch_over_if_disk_full(view: &NodeView<'_>) -> Option<NodeAction> {
     let reserve = view.state.settings.disk_reserve_bytes;
-    let full = view.pg.vitals.wal_disk()?.is_full(reserve);
-    let change_pending = view.state.switchover.is_some() || view.state.failover_order.is_some();
+    let full = view.pg.probes.wal_disk()?.is_full(reserve);
+    let change_pending = view.state.switchover.is_some() || view.state.manual_failover.is_some();
     if !full || change_pending || no_action_hint(view).is_some() {
         return None;
     }
@@ -120,24 +120,26 @@ pub(super) fn restart_delay(probes: &ProbeResults) -> Option<Duration> {
 
 /// Returns whether a probe has been unanswered for `hang_after_ms`.
 pub(super) fn is_hung(view: &NodeView<'_>) -> bool {
-    let (_, probe) = view.pg.vitals.slowest();
+    let (_, probe) = view.pg.probes.slowest();
     probe.silent_ms >= view.state.settings.hang_after_ms
 }
 
 /// Returns whether a disk probe is late. A restart does not help a server that is waiting for its disk.
 fn is_waiting_for_disk(probes: &ProbeResults) -> bool {
-    probes.slowest_disk().is_some_and(|disk| disk.pulse.is_late())
+    probes
+        .slowest_disk()
+        .is_some_and(|disk| disk.write_probe.is_late())
 }
 
 /// Returns the path of a stalled disk and a description of the stall, if any.
 fn stalled_disk(view: &NodeView<'_>) -> Option<(String, String)> {
-    let probes = &view.pg.vitals;
+    let probes = &view.pg.probes;
     let disk = probes.disks.iter().max_by_key(|disk| probes.stalled_ms(disk))?;
     (probes.stalled_ms(disk) >= view.state.settings.io_stall_after_ms).then(|| {
-        let silent = seconds(disk.pulse.silent_ms);
+        let silent = seconds(disk.write_probe.silent_ms);
         (
             disk.path.clone(),
-            format!("has not completed a write for {silent}: {}", disk.pulse.why),
+            format!("has not completed a write for {silent}: {}", disk.write_probe.why),
         )
     })
 }
@@ -173,7 +175,7 @@ fn no_action_hint(view: &NodeView<'_>) -> Option<&'static str> {
 
 /// Returns a failed check for each health problem of this node's server and disks.
 pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
-    let probes = &view.pg.vitals;
+    let probes = &view.pg.probes;
     let is_holder = view.state.holder == Some(view.me);
     let mut reasons = Vec::new();
     let (probe_name, probe) = probes.slowest();
@@ -206,13 +208,13 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
         };
         reasons.push(Reason::blocked("server-works", detail, hint));
     }
-    for disk in probes.disks.iter().filter(|disk| disk.pulse.is_late()) {
+    for disk in probes.disks.iter().filter(|disk| disk.write_probe.is_late()) {
         let detail = format!(
             "the disk of \"{}\" ({}) has not completed a write for {}: {}",
             disk.path,
             disk.purpose(),
-            seconds(disk.pulse.silent_ms),
-            disk.pulse.why
+            seconds(disk.write_probe.silent_ms),
+            disk.write_probe.why
         );
         let hint = match (no_action_hint(view), is_holder) {
             (Some(why), _) => why.to_owned(),
@@ -254,10 +256,13 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
             "Fix the error shown in the server log. The agent restarts PostgreSQL after a delay.",
         ));
     }
-    if !view.pg.without_effect.is_empty() {
+    if !view.pg.ineffective_settings.is_empty() {
         reasons.push(Reason::blocked(
             "settings-take-effect",
-            format!("settings have no effect: {}", view.pg.without_effect.join("; ")),
+            format!(
+                "settings have no effect: {}",
+                view.pg.ineffective_settings.join("; ")
+            ),
             "Correct or remove each setting where it is defined. Changes to \"postgres.parameters\" in \
              node.toml require an agent restart.",
         ));
@@ -267,7 +272,7 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
 
 fn full_disk_reasons(view: &NodeView<'_>, is_holder: bool) -> Vec<Reason> {
     let reserve = view.state.settings.disk_reserve_bytes;
-    let full = view.pg.vitals.disks.iter().filter(|disk| disk.is_full(reserve));
+    let full = view.pg.probes.disks.iter().filter(|disk| disk.is_full(reserve));
     full.map(|disk| {
         let detail = format!(
             "the volume of \"{}\" ({}) has {} free of {}, below the reserve of {}{}",

@@ -115,7 +115,7 @@ fn metrics_report_last_drill_recovery_time() {
         resumed: None,
     };
     let mut state = state();
-    state.duties.last_done.insert(JobKind::Drill, record);
+    state.jobs.last_done.insert(JobKind::Drill, record);
     let snapshot = HealthSnapshot {
         state: Arc::new(state),
         ..primary_snapshot()

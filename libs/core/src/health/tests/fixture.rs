@@ -115,7 +115,7 @@ pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
         holder: (node == N1).then(|| HolderReport {
             epoch: Epoch(5),
             left: Duration::from_secs(2),
-            gate_open: true,
+            client_gate_open: true,
             fenced: None,
         }),
         pledge: Epoch(5),
@@ -176,7 +176,7 @@ pub(super) fn snapshot(node: NodeId, server: Server) -> HealthSnapshot {
         }),
         last_known: LastKnown::default(),
         lease: None,
-        gate_open: false,
+        client_gate_open: false,
         fencing: false,
         heartbeat: NOW.mono,
         view: Arc::new(view()),
@@ -193,7 +193,7 @@ pub(super) fn primary_snapshot() -> HealthSnapshot {
             epoch: Epoch(5),
             deadline: NOW.reading.plus(Duration::from_secs(2)),
         }),
-        gate_open: true,
+        client_gate_open: true,
         ..snapshot(N1, Server::Primary(primary_view()))
     }
 }

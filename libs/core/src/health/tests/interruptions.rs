@@ -37,7 +37,7 @@ fn unresponsive_primary_needs_lease_and_open_client_gate() {
     assert_status("/readiness", &slow, 200);
     assert_status("/health", &slow, 503);
     assert_primary_fails(&slow, later(Duration::from_secs(2)), "lease-is-held");
-    slow.gate_open = false;
+    slow.client_gate_open = false;
     assert_primary_fails(&slow, NOW, "client-gate-is-open");
     slow.fencing = true;
     assert_primary_fails(&slow, NOW, "not-fencing");
@@ -107,7 +107,7 @@ fn slow_standby_serves_reads_during_grace_period() {
 fn replica_check_rejects_stopped_standby_and_slow_primary() {
     let mut node = next(&standby_snapshot(), unresponsive(), NOW);
     let probe = node.probe.as_mut().expect("a probe");
-    Arc::make_mut(&mut probe.pg).vitals.postmaster.silent_ms = 60_000;
+    Arc::make_mut(&mut probe.pg).probes.postmaster.silent_ms = 60_000;
     assert_status("/replica", &node, 503);
     assert_status("/replica", &next(&primary_snapshot(), unresponsive(), NOW), 503);
 }

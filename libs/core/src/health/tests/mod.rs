@@ -123,7 +123,7 @@ fn primary_reports_each_failed_check() {
     );
     assert_primary_fails(
         &HealthSnapshot {
-            gate_open: false,
+            client_gate_open: false,
             ..good.clone()
         },
         NOW,

@@ -57,7 +57,7 @@ pub static KINDS: &[Kind] = &[
     Kind {
         name: "manual failover",
         start: |world| {
-            Some(Command::OrderFailover {
+            Some(Command::RequestFailover {
                 request: world.next_request_id(),
                 to: id(standby(world)),
                 accept_data_loss: false,
@@ -167,7 +167,7 @@ pub static KINDS: &[Kind] = &[
     Kind {
         name: "scheduled job",
         start: |world| {
-            Some(Command::Duty(Box::new(JobCommand::Order {
+            Some(Command::Job(Box::new(JobCommand::Request {
                 kind: JobKind::Backup,
                 why: String::new(),
                 at: world.wall(),
@@ -175,7 +175,7 @@ pub static KINDS: &[Kind] = &[
         },
         next_command: no_next_command,
         succeeded: |world, _| {
-            let done = world.raft.newest().duties.last_done.get(&JobKind::Backup);
+            let done = world.raft.newest().jobs.last_done.get(&JobKind::Backup);
             done.is_some_and(|record| world.job_result_exists(&record.id))
         },
     },
@@ -222,7 +222,7 @@ fn restart(world: &mut World, due: Option<WallTime>, in_place: bool) -> Option<C
     let nodes = (0..world.plan.data_nodes()).map(id).collect();
     Some(Command::Restart {
         request: Some(world.next_request_id()),
-        act: RestartCommand::Order { nodes, due, in_place },
+        action: RestartCommand::Request { nodes, due, in_place },
         at: world.wall(),
     })
 }
@@ -256,7 +256,7 @@ fn inspected_round(state: &ClusterState) -> Option<u32> {
 fn restore(world: &mut World, command: RestoreCommand) -> Option<Command> {
     Some(Command::Restore {
         request: Some(world.next_request_id()),
-        act: Box::new(command),
+        action: Box::new(command),
         at: world.wall(),
     })
 }
@@ -272,7 +272,7 @@ fn rollout_in(state: &ClusterState, phase: RolloutPhase) -> Option<&Rollout> {
 fn rollout(world: &mut World, command: RolloutCommand) -> Option<Command> {
     Some(Command::Rollout {
         request: Some(world.next_request_id()),
-        act: Box::new(command),
+        action: Box::new(command),
         at: world.wall(),
     })
 }
@@ -292,21 +292,26 @@ fn begin_upgrade(world: &mut World, transfer: Option<TransferMode>) -> Option<Co
 
 /// Every simulated upgrade returns to the old cluster, because the checks apply to that cluster.
 fn cut_over_and_roll_back(world: &mut World, state: &ClusterState) -> Option<Command> {
-    let running = state.upgrade.as_ref().filter(|running| running.order.is_none())?;
+    let running = state
+        .upgrade
+        .as_ref()
+        .filter(|running| running.pending_request.is_none())?;
     let waited = (world.wall().0 - running.phase_since.0) * MS;
     let request = match running.phase {
-        UpgradePhase::Following | UpgradePhase::Ready if running.new_turn == 0 => UpgradeRequest::Cutover,
+        UpgradePhase::Following | UpgradePhase::Ready if running.new_cluster_sequence == 0 => {
+            UpgradeRequest::Cutover
+        }
         UpgradePhase::Following => UpgradeRequest::Abort,
         UpgradePhase::Switched if waited > 1_000 * MS => UpgradeRequest::Rollback,
         _ => return None,
     };
-    upgrade(world, UpgradeCommand::Order { order: request })
+    upgrade(world, UpgradeCommand::Request { action: request })
 }
 
 fn upgrade(world: &mut World, command: UpgradeCommand) -> Option<Command> {
     Some(Command::Upgrade {
         request: Some(world.next_request_id()),
-        act: Box::new(command),
+        action: Box::new(command),
         at: world.wall(),
     })
 }
@@ -314,7 +319,7 @@ fn upgrade(world: &mut World, command: UpgradeCommand) -> Option<Command> {
 fn site(world: &mut World, command: SiteCommand) -> Option<Command> {
     Some(Command::Site {
         request: Some(world.next_request_id()),
-        act: command,
+        action: command,
         at: world.wall(),
     })
 }

@@ -161,10 +161,10 @@ impl World {
     }
 
     fn control(&mut self, id: u64, control: ProcedureControl) {
-        let act = Box::new(ProcedureCommand::Control { id, control });
+        let action = Box::new(ProcedureCommand::Control { id, control });
         let command = Command::Procedure {
             request: Some(self.next_request_id()),
-            act,
+            action,
             at: self.wall(),
         };
         self.submit(command);

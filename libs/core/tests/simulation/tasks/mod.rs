@@ -95,7 +95,7 @@ impl World {
             Command::RecordPoolerPause {
                 pause: Some(pause), ..
             } => self.pause_recorded(node, pause.epoch, accepted),
-            Command::Duty(change) => self.job_change_ended(node, change, accepted),
+            Command::Job(change) => self.job_change_ended(node, change, accepted),
             _ => {}
         }
     }
@@ -107,7 +107,7 @@ impl World {
         let serves = lease.is_valid(self.reading(node)) && self.nodes[node].server.run == RunState::Primary;
         agent
             .memory
-            .gate
+            .client_gate_epoch
             .filter(|epoch| serves && *epoch == lease.epoch())
     }
 
@@ -133,8 +133,8 @@ impl World {
                 "the verification of a rollout",
                 !self.rollout_is_in_the_database(),
             ),
-            ("a scheduled job", !state.duties.running.is_empty()),
-            ("a requested job", !state.duties.ordered.is_empty()),
+            ("a scheduled job", !state.jobs.running.is_empty()),
+            ("a requested job", !state.jobs.requested.is_empty()),
             ("a password rotation", !self.passwords_are_applied()),
             (
                 "a procedure record",

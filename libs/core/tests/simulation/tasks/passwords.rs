@@ -82,7 +82,7 @@ impl World {
             return;
         }
         let agent = self.agent(node);
-        let (client_gate_epoch, opening) = (agent.memory.gate, agent.opening.is_some());
+        let (client_gate_epoch, opening) = (agent.memory.client_gate_epoch, agent.opening.is_some());
         let task = &mut agent.tasks.passwords;
         let changed = task
             .known

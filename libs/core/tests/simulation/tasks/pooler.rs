@@ -39,8 +39,8 @@ pub struct Client {
     paused: bool,
     /// The records for which this agent has resumed the database.
     resumed: BTreeMap<NodeId, PoolerPause>,
-    /// The last `Upgrade::new_turn` (the number of a change of client access) in which the new cluster accepted
-    /// clients.
+    /// The last `Upgrade::new_cluster_sequence` (the number of a change of client access) in which the new cluster
+    /// accepted clients.
     pub new_cluster_serves: Option<u64>,
 }
 
@@ -125,7 +125,7 @@ impl World {
         let client = &mut self.tasks(node).pooler;
         let moved = state.upgrade.as_ref().is_some_and(|upgrade| {
             upgrade.new_cluster_admission().refused.is_none()
-                && client.new_cluster_serves == Some(upgrade.new_turn)
+                && client.new_cluster_serves == Some(upgrade.new_cluster_sequence)
         });
         if recording || client.hold.is_some() || !(state.accepts_clients() || moved) {
             return;

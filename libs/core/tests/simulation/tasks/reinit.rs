@@ -12,7 +12,7 @@ impl World {
         };
         Command::Procedure {
             request: Some(self.next_request_id()),
-            act: Box::new(command),
+            action: Box::new(command),
             at: self.wall(),
         }
     }
@@ -50,7 +50,7 @@ impl World {
             node,
             Command::Procedure {
                 request: None,
-                act: Box::new(command),
+                action: Box::new(command),
                 at: self.wall(),
             },
         );

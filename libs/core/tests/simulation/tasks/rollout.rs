@@ -52,7 +52,7 @@ impl World {
         };
         Command::Rollout {
             request: Some(self.next_request_id()),
-            act: Box::new(RolloutCommand::Start { plan }),
+            action: Box::new(RolloutCommand::Start { plan }),
             at: self.wall(),
         }
     }
@@ -87,9 +87,9 @@ impl World {
                 id,
                 epoch,
                 kept: self.applied_steps(node, rollout).min(rollout.next_index()),
-                taken_back: false,
+                reverted: false,
             },
-            RolloutAction::RecordIntent(step) => RolloutCommand::Intend {
+            RolloutAction::RecordIntent(step) => RolloutCommand::RecordIntent {
                 id,
                 step,
                 epoch,
@@ -130,7 +130,7 @@ impl World {
         };
         let command = Command::Rollout {
             request: None,
-            act: Box::new(rollout_command),
+            action: Box::new(rollout_command),
             at: self.wall(),
         };
         self.propose(node, command);
@@ -192,7 +192,12 @@ impl World {
         };
         let reopened =
             was.id == is.id && was.phase == RolloutPhase::Done && is.phase == RolloutPhase::Running;
-        if reopened && after.restores.line.is_some_and(|line| was.verified < line.epoch) {
+        if reopened
+            && after
+                .restores
+                .restored
+                .is_some_and(|line| was.verified < line.epoch)
+        {
             self.violation("a completed rollout runs again after a restore has discarded its steps");
         }
     }

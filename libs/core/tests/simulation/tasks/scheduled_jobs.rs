@@ -1,8 +1,6 @@
 //! Models a scheduled job that the coordinator has assigned to a node (`archive/`). The node does the work and seals
 //! its claim, which confirms in the Raft log that the job is still its own. It then publishes the result and reports
 //! completion.
-//!
-//! In serialized names, a job is called a duty.
 
 use crate::clock::{MS, Time};
 use crate::postgres::RunState;
@@ -43,7 +41,7 @@ impl World {
             .tasks
             .jobs;
         Some(ArchiveReport {
-            duties: runner.running.iter().map(|job| job.job_run.id.clone()).collect(),
+            jobs: runner.running.iter().map(|job| job.job_run.id.clone()).collect(),
             ..ArchiveReport::default()
         })
     }
@@ -53,9 +51,9 @@ impl World {
     pub fn track_silent_jobs(&mut self, node: usize, state: &ClusterState) {
         let now = self.nodes[node].clock.mono(self.now);
         let agent = self.agent(node);
-        let silent = &mut agent.coordinator.duty_silent_since;
-        silent.retain(|kind, _| state.duties.running.contains_key(kind));
-        for (kind, job_run) in &state.duties.running {
+        let silent = &mut agent.coordinator.job_unreported_since;
+        silent.retain(|kind, _| state.jobs.running.contains_key(kind));
+        for (kind, job_run) in &state.jobs.running {
             let report = agent.reports.fresh(job_run.node, now, REPORT_MAX_AGE);
             if is_reported(job_run, report.map(|report| &**report)) {
                 silent.remove(kind);
@@ -71,7 +69,7 @@ impl World {
         let runs = matches!(it.server.run, RunState::Primary | RunState::Standby);
         let runner = &mut self.tasks(node).jobs;
         let Some(job) = &mut runner.running else {
-            let mut job_runs = state.duties.running.values();
+            let mut job_runs = state.jobs.running.values();
             let assigned = |job_run: &&JobRun| {
                 (job_run.node, job_run.incarnation) == (id(node), incarnation)
                     && !runner.started.contains(&job_run.id)
@@ -114,7 +112,7 @@ impl World {
                 },
             },
         };
-        self.propose(node, Command::Duty(Box::new(change)));
+        self.propose(node, Command::Job(Box::new(change)));
     }
 
     pub(super) fn job_change_ended(&mut self, node: usize, change: &JobCommand, accepted: bool) {

@@ -102,7 +102,7 @@ impl World {
         );
         let at = Lsn(local.lsn - self.wal.missing(end, local));
         (!self.wal.contains(end, local)).then(|| StreamingDiagnosis {
-            answer: Some(UpstreamAnswer::Left { at }),
+            answer: Some(UpstreamAnswer::Diverged { at }),
             ..StreamingDiagnosis::default()
         })
     }

@@ -31,7 +31,7 @@ pub enum Conversion {
 pub struct NewCluster {
     upgrade: RequestId,
     /// The number of the last accepted change of client access.
-    turn: u64,
+    sequence: u64,
     /// Whether the new cluster is set to accept clients.
     serves: bool,
     /// The nodes on which the new cluster's agent has stopped.
@@ -44,7 +44,7 @@ pub struct Executor {
     stopping_since: Option<Time>,
 }
 
-/// The epoch and the number of the last change of client access (`turn`) that a step has seen.
+/// The epoch and the number of the last change of client access that a step has seen.
 type Basis = (Epoch, u64);
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -65,20 +65,26 @@ impl World {
     fn propose_upgrade(&mut self, node: usize, upgrade_command: UpgradeCommand) {
         let command = Command::Upgrade {
             request: None,
-            act: Box::new(upgrade_command),
+            action: Box::new(upgrade_command),
             at: self.wall(),
         };
         self.propose(node, command);
     }
 
-    fn propose_phase(&mut self, node: usize, upgrade: &Upgrade, (epoch, turn): Basis, phase: UpgradePhase) {
+    fn propose_phase(
+        &mut self,
+        node: usize,
+        upgrade: &Upgrade,
+        (epoch, sequence): Basis,
+        phase: UpgradePhase,
+    ) {
         let id = upgrade.id.clone();
         self.propose_upgrade(
             node,
             UpgradeCommand::Reach {
                 id,
                 epoch,
-                turn,
+                sequence,
                 phase,
             },
         );
@@ -88,7 +94,7 @@ impl World {
         let upgrade_command = UpgradeCommand::Note {
             id: upgrade.id.clone(),
             text: why.to_owned(),
-            order_dropped: true,
+            request_dropped: true,
             pause_ms: None,
         };
         self.propose_upgrade(node, upgrade_command);
@@ -133,7 +139,7 @@ impl World {
             },
             Stage::Entering(phase, epoch, since) if upgrade.phase == phase && upgrade.transfer.is_none() => {
                 self.release_pooler(node, Owner::Upgrade);
-                return Stage::MovingClients(phase, (epoch, state.clients.turn), since);
+                return Stage::MovingClients(phase, (epoch, state.clients.sequence), since);
             }
             Stage::Entering(phase, _, since) if upgrade.phase != phase && now - since < CUTOVER_WITHIN => {
                 return stage;
@@ -170,10 +176,10 @@ impl World {
         if !converts && self.writable_epoch(node) != Some(state.epoch) {
             return Stage::Idle;
         }
-        let basis = (state.epoch, state.clients.turn);
+        let basis = (state.epoch, state.clients.sequence);
         let (in_place, conversion) = (upgrade.transfer.is_some(), self.nodes[node].disk.conversion);
         let rollout = state.rollouts.current.as_ref();
-        let next = match (upgrade.phase, upgrade.order) {
+        let next = match (upgrade.phase, upgrade.pending_request) {
             (Building | Copying | Following, Some(UpgradeRequest::Abort)) => Aborting,
             (Building, _) if in_place => {
                 self.nodes[node].disk.conversion = Conversion::Empty;
@@ -197,10 +203,10 @@ impl World {
                 Conversion::Complete => Switched,
                 Conversion::Missing | Conversion::Partial => Building,
             },
-            (Switched, order) => {
+            (Switched, action) => {
                 self.control_new_cluster(upgrade);
-                self.tasks(node).pooler.new_cluster_serves = Some(upgrade.new_turn);
-                return match order {
+                self.tasks(node).pooler.new_cluster_serves = Some(upgrade.new_cluster_sequence);
+                return match action {
                     Some(UpgradeRequest::Rollback) => Stage::Pausing(RollingBack, basis),
                     _ => Stage::Idle,
                 };
@@ -208,7 +214,7 @@ impl World {
             (RollingBack, _) if !in_place => Switched,
             (Aborting, _) => {
                 let (id, epoch) = (upgrade.id.clone(), state.epoch);
-                self.propose_upgrade(node, UpgradeCommand::Gone { id, epoch });
+                self.propose_upgrade(node, UpgradeCommand::CleanedUp { id, epoch });
                 return Stage::Idle;
             }
             _ => return Stage::Idle,
@@ -231,8 +237,8 @@ impl World {
     /// Sets whether the new cluster accepts clients. An outdated request is ignored.
     fn control_new_cluster(&mut self, upgrade: &Upgrade) {
         let (wanted, cluster) = (upgrade.new_cluster_admission(), self.new_cluster(upgrade));
-        if wanted.turn > cluster.turn {
-            cluster.turn = wanted.turn;
+        if wanted.sequence > cluster.sequence {
+            cluster.sequence = wanted.sequence;
             cluster.serves = wanted.refused.is_none();
             self.coverage.count("an upgrade moved clients");
         }

@@ -99,7 +99,7 @@ fn a_reinit_yields_to_a_failover_and_to_a_site_promotion() {
         state
             .apply(&Command::Site {
                 request: None,
-                act: command,
+                action: command,
                 at: AT,
             })
             .unwrap();

@@ -82,7 +82,7 @@ impl<'a> Procedure<'a> {
             }
             // A switchover has no step left: the failover rules promote its target.
             Primary::Ended(_) => Procedure::stopping(state)
-                .or_else(|| state.failover_order.as_ref().map(Procedure::ManualFailover)),
+                .or_else(|| state.manual_failover.as_ref().map(Procedure::ManualFailover)),
         }
     }
 
@@ -92,7 +92,7 @@ impl<'a> Procedure<'a> {
         primary: Primary<'_>,
     ) -> impl Iterator<Item = Procedure<'a>> + use<'a> {
         let serves = matches!(primary, Primary::Serving(_));
-        let pending = state.failover_order.as_ref().filter(|_| serves);
+        let pending = state.manual_failover.as_ref().filter(|_| serves);
         let reinits = state.procedures.reinits.iter();
         pending
             .map(Procedure::ManualFailover)
@@ -183,7 +183,7 @@ impl<'a> Procedure<'a> {
                 let request = pending.request.clone();
                 (
                     "failover-order-dropped",
-                    Command::DropFailoverOrder { request, why, at },
+                    Command::DropFailoverRequest { request, why, at },
                 )
             }
             Procedure::ScheduledSwitchover(_) => {
@@ -213,7 +213,7 @@ impl<'a> Procedure<'a> {
 fn command(procedure_command: ProcedureCommand, at: WallTime) -> Command {
     Command::Procedure {
         request: None,
-        act: Box::new(procedure_command),
+        action: Box::new(procedure_command),
         at,
     }
 }

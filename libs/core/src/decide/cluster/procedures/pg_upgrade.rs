@@ -32,7 +32,7 @@ pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, phase: Up
     let holder = ended.holder;
     let command = |upgrade_command: UpgradeCommand| Command::Upgrade {
         request: None,
-        act: Box::new(upgrade_command),
+        action: Box::new(upgrade_command),
         at: view.wall,
     };
     let (detail, hint) = match phase {
@@ -48,7 +48,7 @@ pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, phase: Up
             let upgrade_command = UpgradeCommand::Reach {
                 id: upgrade.id.clone(),
                 epoch: view.state.epoch,
-                turn: view.state.clients.turn,
+                sequence: view.state.clients.sequence,
                 phase: UpgradePhase::Building,
             };
             return Step::propose("converter-is-silent", command(upgrade_command));

@@ -57,14 +57,14 @@ pub(in crate::decide::cluster) fn request_scheduled_restart(
     if plan.nodes.is_empty() {
         return None;
     }
-    let restart_command = RestartCommand::Order {
+    let restart_command = RestartCommand::Request {
         in_place: plan.in_place,
         nodes: plan.nodes.into_iter().collect(),
         due: Some(WallTime(due)),
     };
     let command = Command::Restart {
         request: Some(request),
-        act: restart_command,
+        action: restart_command,
         at: view.wall,
     };
     Some(Decision::execute(
@@ -99,7 +99,7 @@ fn restarting(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingResta
     let report = view.fresh_report(node);
     let restarted = report
         .and_then(|report| report.restarted.as_ref())
-        .filter(|restarted| restarted.order == rolling.request);
+        .filter(|restarted| restarted.request == rolling.request);
     let name = view.name(node);
     let last = view.state.last_switchover.as_ref();
     let stopped = last.is_some_and(|last| last.request == rolling.switchover_request_id() && last.succeeded);
@@ -157,7 +157,7 @@ fn all_standbys_stream(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
 pub(super) fn command(restart_command: RestartCommand, at: WallTime) -> Command {
     Command::Restart {
         request: None,
-        act: restart_command,
+        action: restart_command,
         at,
     }
 }

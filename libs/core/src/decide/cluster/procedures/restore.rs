@@ -31,7 +31,7 @@ pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, running: 
             let id = running.id.clone();
             Command::Restore {
                 request: None,
-                act: Box::new(RestoreCommand::Stopped { id, released }),
+                action: Box::new(RestoreCommand::Stopped { id, released }),
                 at: view.wall,
             }
         }),
@@ -49,7 +49,7 @@ pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, running: 
             Step::Wait(Wait::on_node(
                 view,
                 running.node,
-                running.trouble.as_deref(),
+                running.last_error.as_deref(),
                 decision,
             ))
         }

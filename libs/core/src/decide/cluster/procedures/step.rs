@@ -85,7 +85,7 @@ impl Wait {
         let name = view.name(node);
         let report = view.fresh_report(node);
         let pg = report.and_then(|report| report.pg.as_ref());
-        let message = match failure.or_else(|| pg?.trouble.as_deref()) {
+        let message = match failure.or_else(|| pg?.last_error.as_deref()) {
             _ if report.is_none() => Some(format!("node \"{name}\" is not reporting")),
             failure => failure.map(|why| format!("node \"{name}\": {why}")),
         };

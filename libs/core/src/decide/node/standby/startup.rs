@@ -29,7 +29,7 @@ pub(super) fn wait_for_startup(view: &NodeView<'_>, holder: NodeId, pledged: boo
         ));
     };
     let unmoved = diagnosis.replays.map_or(Duration::ZERO, |replays| {
-        Duration::from_millis(replays.unmoved_ms)
+        Duration::from_millis(replays.stalled_ms)
     });
     let min_recovery = view
         .pg
@@ -68,7 +68,7 @@ fn with_shorter_delay(view: &NodeView<'_>) -> Option<Conf> {
         .pg
         .not_streaming
         .as_ref()
-        .and_then(|it| it.replay_waits.as_deref());
+        .and_then(|it| it.replay_wait_event.as_deref());
     match &view.conf {
         Some(conf) => (conf.apply_delay_ms > desired.apply_delay_ms).then(|| Conf {
             apply_delay_ms: desired.apply_delay_ms,
