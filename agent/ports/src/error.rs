@@ -55,13 +55,6 @@ impl From<PortError> for StepError {
     }
 }
 
-// TRANSITIONAL
-impl From<PortError> for String {
-    fn from(error: PortError) -> String {
-        error.to_string()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -251,9 +251,9 @@ impl UpgradeError {
         use UpgradeError::*;
         match self {
             Postgres(error) | StatisticsIncomplete(error) => match error.sqlstate() {
-None => error.class(),
-sqlstate => classify_sqlstate(sqlstate),
-},
+                None => error.class(),
+                sqlstate => classify_sqlstate(sqlstate),
+            },
             Sql(error) => classify_sqlstate(error.code.as_deref()),
 
             FileCopyUnusable(_) | FileCopySlotLost | GapAfterFileCopy(_) => ErrorClass::Fatal,

@@ -35,10 +35,3 @@ pub enum TempServerError {
     #[error("could not remove directory \"{path}\": {source}")]
     Remove { path: PathBuf, source: io::Error },
 }
-
-// TRANSITIONAL
-impl From<TempServerError> for String {
-    fn from(error: TempServerError) -> String {
-        error.to_string()
-    }
-}

@@ -32,13 +32,6 @@ pub enum ConfigError {
     RetentionLast,
 }
 
-// TRANSITIONAL
-impl From<ConfigError> for String {
-    fn from(error: ConfigError) -> String {
-        error.to_string()
-    }
-}
-
 /// An invalid retention period. Each variant has the rejected text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PeriodError {

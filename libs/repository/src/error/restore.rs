@@ -151,13 +151,6 @@ impl TablespaceError {
     }
 }
 
-// TRANSITIONAL
-impl From<TablespaceError> for String {
-    fn from(error: TablespaceError) -> String {
-        error.to_string()
-    }
-}
-
 fn list_tablespaces(tablespaces: &[(u32, PathBuf)]) -> String {
     if tablespaces.is_empty() {
         return "none outside of the data directory".to_owned();
