@@ -99,13 +99,18 @@ pub async fn pin(format: Format, args: &PinArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Fails if a repository that may have the backup did not pin it. `Error::Refused` means that the repository does not
-/// have the backup, which is harmless. After any other error, its copy may be unprotected.
+/// Fails if a repository that may have the backup did not pin it. A repository without the backup is harmless. After
+/// any other error, its copy may be unprotected.
 fn check_complete(errors: &[Error]) -> Result<(), Failure> {
-    match errors
-        .iter()
-        .find(|error| !matches!(error, Error::Refused { .. }))
-    {
+    match errors.iter().find(|error| {
+        !matches!(
+            error,
+            Error::Refused {
+                why: repository::Refusal::NoSuchBackup,
+                ..
+            }
+        )
+    }) {
         None => Ok(()),
         Some(error) => Err(Failure::Refused {
             id: "repository".to_owned(),
