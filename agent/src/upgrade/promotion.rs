@@ -16,16 +16,14 @@ pub(super) struct Promotion {
     pub lossy: bool,
 }
 
-/// The text that every release's coordinator records for a clean shutdown. A mismatch only makes the check stricter.
-const CLEAN_SHUTDOWN: &str = "was shut down cleanly";
-
 impl From<&EpochRecord> for Promotion {
     fn from(record: &EpochRecord) -> Promotion {
         Promotion {
             timeline: record.timeline.0,
             node: record.holder_name.clone(),
             at: record.granted_at,
-            clean_switchover: record.cause == Cause::Switchover && record.why.contains(CLEAN_SHUTDOWN),
+            clean_switchover: record.cause == Cause::Switchover
+                && record.why.contains(EpochRecord::CLEAN_SHUTDOWN_MARKER),
             lossy: record.may_have_lost_bytes.is_some() || record.cause == Cause::Restore,
         }
     }
@@ -37,7 +35,8 @@ impl From<&wire::EpochRecord> for Promotion {
             timeline: record.timeline,
             node: record.holder.clone(),
             at: WallTime(record.granted_at_unix_ms),
-            clean_switchover: record.cause == "switchover" && record.why.contains(CLEAN_SHUTDOWN),
+            clean_switchover: record.cause == "switchover"
+                && record.why.contains(EpochRecord::CLEAN_SHUTDOWN_MARKER),
             lossy: record.may_have_lost_bytes.is_some() || record.cause == "restore",
         }
     }

@@ -240,6 +240,12 @@ pub struct EpochRecord {
     pub steps: Vec<(String, u64)>,
 }
 
+impl EpochRecord {
+    /// Marks `why` if the previous primary shut down cleanly. Released records and the gRPC history have no field for
+    /// that fact, so this text is part of their format and must not be reworded.
+    pub const CLEAN_SHUTDOWN_MARKER: &str = "was shut down cleanly";
+}
+
 /// A pause of automatic promotions and restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pause {

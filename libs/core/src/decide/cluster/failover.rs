@@ -10,7 +10,7 @@
 //! See `docs/safety.md`, sections 2 to 4.
 
 use super::{ClusterAction, CoordinatorView, ReleaseRound, candidate, stonith};
-use crate::cluster::{Cause, EpochChange, SwitchoverPhase, SyncRule, promotion_gate};
+use crate::cluster::{Cause, EpochChange, EpochRecord, SwitchoverPhase, SyncRule, promotion_gate};
 use crate::decide::Decision;
 use crate::ids::{Epoch, NodeId};
 use crate::reason::Reason;
@@ -118,7 +118,7 @@ pub(super) fn replace_primary(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>
     }
     let name = view.name(ended.holder);
     let why = match ended.receipt.map(|receipt| receipt.clean_end) {
-        Some(Some(end)) => format!("{name} was shut down cleanly at {end}"),
+        Some(Some(end)) => format!("{name} {} at {end}", EpochRecord::CLEAN_SHUTDOWN_MARKER),
         Some(None) => format!("PostgreSQL on node \"{name}\" was stopped"),
         None => format!("the lease of node \"{name}\" expired"),
     };
