@@ -303,12 +303,12 @@ fn every_kind_supports_or_rejects_pause_and_cancel() {
         }
         assert_eq!(first_state(&state), initial, "{kind}");
         assert_eq!(control(&mut state, Resume), Ok(Applied::Unchanged), "{kind}");
-        let expected = if cancels {
-            Ok(Applied::Done)
+        let outcome = control(&mut state, Cancel);
+        if cancels {
+            assert_eq!(outcome, Ok(Applied::Done), "{kind}");
         } else {
-            Err("cannot-cancel".to_owned())
-        };
-        assert_eq!(control(&mut state, Cancel), expected, "{kind}");
+            assert_eq!(conflict_id(outcome), "cannot-cancel", "{kind}");
+        }
         // A rollout and an upgrade must clean up before they count as canceled.
         if cancels && !["rollout", "upgrade"].contains(&kind) {
             assert_eq!(first_state(&state), Canceled, "{kind}");
