@@ -141,7 +141,9 @@ fn policy(args: &Args, opened: &OpenedRepository) -> Result<Option<RetentionPoli
         },
     };
     policy.grace = args.grace.unwrap_or(policy.grace);
-    policy.check().map_err(Failure::usage)?;
+    policy
+        .check()
+        .map_err(|error| Failure::usage(error.to_string()))?;
     Ok(Some(policy))
 }
 

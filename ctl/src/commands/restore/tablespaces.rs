@@ -147,7 +147,7 @@ pub(super) fn disk_space(
     let Some(into) = into else {
         return Ok(Vec::new());
     };
-    required_space(into, planned.sizes.0, mappings).map_err(Failure::local)
+    required_space(into, planned.sizes.0, mappings).map_err(|error| Failure::local(error.to_string()))
 }
 
 pub(super) fn describe(mappings: &[TablespaceMapping]) -> impl Iterator<Item = String> {

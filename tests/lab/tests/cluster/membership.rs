@@ -1,6 +1,6 @@
 //! Tests adding, removing and replacing members.
 
-use crate::cli_helpers::{events, expect_error_id, json, member};
+use crate::cli_helpers::{events, expect_error_id, member};
 use crate::fixture::{self, Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Mono, wait_until};
