@@ -111,6 +111,7 @@ pub fn split_update(sql: &str, table: &Name, catalog: &Catalog) -> Result<Update
     let mut parts = update_parts(sql).ok_or(Unbatchable::NotSimple)?;
     let changed = catalog.changed_by_update(table)?;
     check_calls(&parts.combined_expr.calls, &changed, catalog)?;
+    // Any expression may call the functions behind user-defined operators and casts, so check them all.
     for function in &catalog.implicit_functions {
         if let Some(definition) = catalog.functions.get(function)
             && let Some(relation) = catalog.find_dependency(&definition.body, &changed)
@@ -133,6 +134,7 @@ pub fn split_update(sql: &str, table: &Name, catalog: &Catalog) -> Result<Update
         check_defaults(&parts.columns, table, &changed, catalog)?;
     }
     check_constraints(&parts.columns, table, catalog)?;
+    // Replace calls such as `now()` with the start time of the whole update, so that all batches see the same time.
     parts.set = pin_current_time(&parts.set, START_TIME_SQL);
     parts.filter = pin_current_time(&parts.filter, START_TIME_SQL);
     Ok(parts)
@@ -155,6 +157,7 @@ fn check_calls(names: &[String], changed: &BTreeSet<String>, catalog: &Catalog) 
             }
             continue;
         }
+        // The `pg_`, `txid_` and `lo_` functions may depend on server state. `st_` is the prefix of PostGIS functions.
         let is_safe = match function_kind(call) {
             Some(FunctionKind::Keyword) => true,
             Some(FunctionKind::NonVolatile | FunctionKind::Volatile) => {
@@ -181,6 +184,7 @@ fn check_subquery(
 ) -> Result<(), Unbatchable> {
     for name in &query.reads {
         let lower = name.name.to_lowercase();
+        // Model the read as the query `FROM name`, so that the search for dependencies follows views.
         let relation = Body {
             words: BTreeSet::from(["from".to_owned(), lower.clone()]),
             opaque: false,

@@ -112,6 +112,7 @@ impl Options {
 #[derive(Debug, Clone)]
 pub struct AnalyzedStatement {
     pub statement: Statement,
+    /// The statement's locks, findings and automatic fix.
     pub verdict: Analysis,
 }
 
@@ -120,6 +121,7 @@ pub struct AnalyzedStatement {
 pub struct AnalyzedFile {
     pub path: String,
     pub statements: Vec<AnalyzedStatement>,
+    /// Notes about the file that belong to no lint rule, such as a skipped section.
     pub remarks: Vec<Remark>,
 }
 
@@ -188,9 +190,9 @@ pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options)
         .iter()
         .enumerate()
         .map(|(number, (path, text))| {
-            let read = script(text);
+            let parsed = script(text);
             if number < options.deployed {
-                for statement in &read.statements {
+                for statement in &parsed.statements {
                     catalog.apply(&statement.kind);
                 }
                 catalog.search_path = None;
@@ -203,20 +205,20 @@ pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options)
             let file = if options.history { number + 1 } else { 1 };
             catalog.file = u32::try_from(file).unwrap_or(u32::MAX);
             catalog.search_path = None;
-            let backwards = read.down_sections.iter().map(|line| Remark {
+            let down_section_remarks = parsed.down_sections.iter().map(|line| Remark {
                 line: *line,
                 message: format!("the following section is {SKIPPED_DOWN_MIGRATION}"),
             });
-            let comments = read.comments.iter().flatten();
-            let mistakes = comments.filter_map(|(line, text)| check_directive(*line, text));
+            let comments = parsed.comments.iter().flatten();
+            let directive_remarks = comments.filter_map(|(line, text)| check_directive(*line, text));
             AnalyzedFile {
                 path: path.clone(),
-                remarks: backwards
-                    .chain(mistakes)
-                    .chain(read.statements.iter().filter_map(lookalike))
+                remarks: down_section_remarks
+                    .chain(directive_remarks)
+                    .chain(parsed.statements.iter().filter_map(lookalike))
                     .collect(),
-                statements: Session::new(options, runner_of(path, text, &read, options))
-                    .run(read, &mut catalog),
+                statements: Session::new(options, runner_of(path, text, &parsed, options))
+                    .run(parsed, &mut catalog),
             }
         })
         .collect()
@@ -325,6 +327,7 @@ impl<'o> Session<'o> {
         self.explicit_transaction || self.options.transaction || self.runner.is_some()
     }
 
+    /// Analyzes the statements in order, and applies each to the catalog.
     fn run(mut self, script: Script, catalog: &mut Catalog) -> Vec<AnalyzedStatement> {
         let file_wide: Vec<Suppression> = script
             .comments
@@ -335,7 +338,7 @@ impl<'o> Session<'o> {
         let mut analyzed = Vec::new();
         let mut savepoints = Savepoints::new(&script.statements, self.in_transaction(), catalog);
         for (statement, comments) in script.statements.into_iter().zip(script.comments) {
-            let circumstances = AnalysisContext {
+            let context = AnalysisContext {
                 version: self.options.pg,
                 fix_version: if self.options.portable {
                     OLDEST
@@ -349,19 +352,20 @@ impl<'o> Session<'o> {
                     && !self.explicit_transaction
                     && !self.options.transaction,
             };
-            let mut verdict = analyze_statement(&statement, catalog, circumstances);
-            self.check_across_statements(&statement, &mut verdict, catalog);
-            for finding in &mut verdict.findings {
+            let mut analysis = analyze_statement(&statement, catalog, context);
+            self.check_across_statements(&statement, &mut analysis, catalog);
+            for finding in &mut analysis.findings {
+                // Extend a one-sentence message with the rule's effect on users.
                 let impact_text = rules::user_impact(finding.rule);
                 if !impact_text.is_empty() && !finding.message.contains(". ") {
                     finding.message.push(' ');
                     finding.message.push_str(impact_text);
                 }
             }
-            if let Some(relation) = verdict.earlier.take() {
+            if let Some(relation) = analysis.earlier.take() {
                 // Offer no fix, because rewriting is unnecessary if the earlier file is not deployed yet.
-                verdict.fix = None;
-                for finding in &mut verdict.findings {
+                analysis.fix = None;
+                for finding in &mut analysis.findings {
                     finding.message.push_str(&format!(
                         " (An earlier file creates {relation}: this finding applies if that file is already deployed.)"
                     ));
@@ -374,17 +378,20 @@ impl<'o> Session<'o> {
                 .iter()
                 .filter_map(|(_, text)| of_statement(text))
                 .collect();
-            self.suppress(&mut verdict, &file_wide, &statement_level);
-            analyzed.push(AnalyzedStatement { statement, verdict });
+            self.suppress(&mut analysis, &file_wide, &statement_level);
+            analyzed.push(AnalyzedStatement {
+                statement,
+                verdict: analysis,
+            });
         }
         analyzed
     }
 
     /// Applies the rules that depend on earlier statements or settings: uncommitted enum values, locks held by the
     /// transaction, and `lock_timeout`. Also warns about the WAL volume of a table rewrite.
-    fn check_across_statements(&mut self, statement: &Statement, verdict: &mut Analysis, catalog: &Catalog) {
+    fn check_across_statements(&mut self, statement: &Statement, analysis: &mut Analysis, catalog: &Catalog) {
         let mut report = |rule, severity, message: String, safe: &str| {
-            verdict.findings.push(Finding {
+            analysis.findings.push(Finding {
                 rule,
                 severity,
                 message,
@@ -414,7 +421,7 @@ impl<'o> Session<'o> {
                 }
             }
         }
-        let existing_locks: Vec<(Name, LockMode)> = verdict
+        let existing_locks: Vec<(Name, LockMode)> = analysis
             .locks
             .iter()
             .filter(|(name, _)| !catalog.is_new(name))
@@ -428,7 +435,7 @@ impl<'o> Session<'o> {
             .map(|(name, _)| name.clone())
             .collect();
         let mut report = |rule, severity, message: String, safe: &str| {
-            verdict.findings.push(Finding {
+            analysis.findings.push(Finding {
                 rule,
                 severity,
                 message,
@@ -477,7 +484,7 @@ impl<'o> Session<'o> {
             );
             report("H76", Severity::Advice, message, "SET lock_timeout = '100ms';");
         }
-        if let (Some(timeout), Some(fix)) = (&self.lock_timeout, &mut verdict.fix) {
+        if let (Some(timeout), Some(fix)) = (&self.lock_timeout, &mut analysis.fix) {
             // Disable the lock timeout around each CONCURRENTLY command. A timeout would cancel it and leave an invalid
             // index.
             *fix = std::mem::take(fix)
@@ -497,12 +504,12 @@ impl<'o> Session<'o> {
                 .to_owned();
             report("H46", Severity::Advice, message, "SET lock_timeout = 0;");
         }
-        if let Some(table) = verdict.rewrites.iter().next() {
+        if let Some(table) = analysis.rewrites.iter().next() {
             let message = format!(
                 "All of {table} is written to WAL, which causes replication lag, and standby queries are canceled when the \
                  lock is replayed."
             );
-            verdict.findings.push(Finding {
+            analysis.findings.push(Finding {
                 rule: "H78",
                 severity: Severity::Advice,
                 message,
@@ -520,8 +527,9 @@ impl<'o> Session<'o> {
                     self.utc = matches!(value.to_ascii_uppercase().as_str(), "UTC" | "GMT" | "ETC/UTC")
                 }
                 "lock_timeout" => {
-                    let none = matches!(value.as_str(), "0" | "default" | "0ms" | "0s");
-                    self.lock_timeout = (!none).then(|| without_trailing_comment(&statement.sql).to_owned());
+                    let disabled = matches!(value.as_str(), "0" | "default" | "0ms" | "0s");
+                    self.lock_timeout =
+                        (!disabled).then(|| without_trailing_comment(&statement.sql).to_owned());
                 }
                 _ => {}
             },
@@ -530,6 +538,7 @@ impl<'o> Session<'o> {
     }
 }
 
+/// Returns the string literals of a statement that could use an enum value.
 fn strings_of(kind: &StatementKind) -> &[String] {
     match kind {
         StatementKind::Insert { strings, .. }

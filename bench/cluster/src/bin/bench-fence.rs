@@ -69,6 +69,8 @@ async fn measure(args: &Args) -> Result<()> {
         ..WriterOptions::default()
     };
     let writer = Writer::start(Target::Hosts(cluster.pg_addresses()), options);
+    // Each fence yields up to three durations: until no process of the server can act any more (`powerless=` in the
+    // agent's log), until the last process has exited (`took=`), and the guard's own measurement of the latter.
     let (mut until_harmless, mut by_agent, mut by_guard) = (Vec::new(), Vec::new(), Vec::new());
     for round in 1..=args.rounds {
         let primary = cluster.wait_all_in_sync(4 * DEADLINE).await?;
@@ -82,7 +84,8 @@ async fn measure(args: &Args) -> Result<()> {
         .await?;
         let busy = CpuLoad::start(args.busy);
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let before = (
+        // Count the fences that are already in the log, so that this round's entry can be found by its index.
+        let (earlier_by_agent, earlier_by_guard) = (
             logged_durations(node, AGENT_FENCE_MESSAGE, "took=").len(),
             logged_durations(node, GUARD_FENCE_MESSAGE, GUARD_FENCE_MESSAGE).len(),
         );
@@ -97,7 +100,7 @@ async fn measure(args: &Args) -> Result<()> {
         }
         let fenced = wait_until("the server was fenced", DEADLINE, || async {
             ensure!(
-                logged_durations(node, AGENT_FENCE_MESSAGE, "took=").len() > before.0,
+                logged_durations(node, AGENT_FENCE_MESSAGE, "took=").len() > earlier_by_agent,
                 "the agent has not logged a fence"
             );
             Ok(())
@@ -109,12 +112,14 @@ async fn measure(args: &Args) -> Result<()> {
         }
         fenced?;
         let agent = logged_durations(node, AGENT_FENCE_MESSAGE, "took=")
-            .get(before.0)
+            .get(earlier_by_agent)
             .copied();
         let agent = agent.context("the fence message has no duration")?;
         by_agent.push(agent);
-        until_harmless.extend(logged_durations(node, AGENT_FENCE_MESSAGE, "powerless=").get(before.0));
-        by_guard.extend(logged_durations(node, GUARD_FENCE_MESSAGE, GUARD_FENCE_MESSAGE).get(before.1));
+        until_harmless
+            .extend(logged_durations(node, AGENT_FENCE_MESSAGE, "powerless=").get(earlier_by_agent));
+        by_guard
+            .extend(logged_durations(node, GUARD_FENCE_MESSAGE, GUARD_FENCE_MESSAGE).get(earlier_by_guard));
         eprintln!("round {round}: {agent:?}");
     }
     writer.stop().await;

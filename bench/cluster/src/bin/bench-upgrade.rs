@@ -1,5 +1,9 @@
 //! Measures the write downtime of a major upgrade's cutover and rollback, and compares it with the downtime of
 //! `pg_upgrade`.
+//!
+//! pgctl upgrades by building a new cluster that follows the old one through logical replication. A cutover switches
+//! the clients to the new cluster, and a rollback switches them back. In the results, `pause` is the downtime that
+//! pgctl reports, and `gap` is the downtime that the clients observed.
 
 #![allow(
     clippy::print_stdout,
@@ -83,9 +87,10 @@ async fn measure(args: &Args) -> Result<()> {
     );
     let (from, to) = (binaries::major_version(&old), binaries::major_version(&new));
     ensure!(from != to, "an upgrade needs two versions");
-    let offline = pg_upgrade_downtime(&old, &new, args.rows).await?;
-    eprintln!("pg_upgrade --link, stop to start: {offline:?}");
+    let pg_upgrade_time = pg_upgrade_downtime(&old, &new, args.rows).await?;
+    eprintln!("pg_upgrade --link, stop to start: {pg_upgrade_time:?}");
 
+    // Start the old cluster and load the test data.
     let lab = Lab::with_hosts()?;
     let mut cluster = Cluster::builder(&lab, "bench")
         .timing("default")
@@ -101,24 +106,25 @@ async fn measure(args: &Args) -> Result<()> {
     }
     cluster.start().await?;
     let primary = cluster.wait_all_in_sync(4 * DEADLINE).await?;
-    let first = cluster.node(&primary).pg_address()?;
-    Writer::prepare(first).await?;
-    sql::query(first, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
-    sql::query(first, &test_data_sql(args.rows)).await?;
+    let old_primary = cluster.node(&primary).pg_address()?;
+    Writer::prepare(old_primary).await?;
+    sql::query(old_primary, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
+    sql::query(old_primary, &test_data_sql(args.rows)).await?;
     let sequences = format!(
         "DO $$ BEGIN FOR n IN 1..{} LOOP EXECUTE 'CREATE SEQUENCE s' || n; \
          IF n % 2 = 0 THEN PERFORM nextval('s' || n); END IF; IF n % 500 = 0 THEN COMMIT; END IF; END LOOP; END $$",
         args.sequences
     );
-    sql::query(first, &sequences).await?;
+    sql::query(old_primary, &sequences).await?;
     for first_table in (1..=args.tables).step_by(250) {
         let tables = format!(
             "DO $$ BEGIN FOR n IN {first_table}..{} LOOP EXECUTE format('CREATE TABLE t%s (id int PRIMARY KEY); \
              INSERT INTO t%1$s VALUES (1)', n); END LOOP; END $$",
             args.tables.min(first_table + 249)
         );
-        sql::query(first, &tables).await?;
+        sql::query(old_primary, &tables).await?;
     }
+    // Start the upgrade and wait until the new cluster has copied the data.
     let (bin_dir, version) = (new.display().to_string(), to.to_string());
     let mut start = vec![
         "upgrade",
@@ -143,11 +149,12 @@ async fn measure(args: &Args) -> Result<()> {
     let sync_time = started.elapsed();
     eprintln!("built and copied within {sync_time:?}");
 
+    // Start the clients. Each server of the new cluster listens one port above the old server on the same host.
     let old_servers = cluster.pg_addresses();
     let new_servers = old_servers
         .iter()
         .map(|old| SocketAddr::new(old.ip(), old.port() + 1));
-    let all: Vec<SocketAddr> = old_servers.iter().copied().chain(new_servers).collect();
+    let all_servers: Vec<SocketAddr> = old_servers.iter().copied().chain(new_servers).collect();
     let proxies = match host {
         Some(host) => Some(ProxyChain::start(&lab, &cluster, host).await?),
         None => None,
@@ -168,6 +175,7 @@ async fn measure(args: &Args) -> Result<()> {
     };
     let writer = Writer::start(target, options);
     writer.wait_for_acks(100, DEADLINE).await?;
+    // Switch back and forth under load.
     let (mut pauses, mut cutover_windows) = (Vec::new(), Vec::new());
     for number in 0..args.cutovers {
         let action = if number % 2 == 0 { "cutover" } else { "rollback" };
@@ -186,8 +194,9 @@ async fn measure(args: &Args) -> Result<()> {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     let history = writer.stop().await;
+    // Check that the final primary has every acknowledged row exactly once.
     let mut serving = None;
-    for server in &all {
+    for server in &all_servers {
         if sql::value(*server, "SELECT pg_is_in_recovery()")
             .await
             .is_ok_and(|standby| standby == "f")
@@ -220,7 +229,7 @@ async fn measure(args: &Args) -> Result<()> {
         "duplicated": verdict.duplicates.len(),
         "acknowledged": history.acked(),
         "errors": history.failures.values().map(|(times, _)| times).sum::<u64>(),
-        "pg_upgrade_link_ms": u64::try_from(offline.as_millis())?,
+        "pg_upgrade_link_ms": u64::try_from(pg_upgrade_time.as_millis())?,
     });
     let text = serde_json::to_string_pretty(&results)?;
     if let Some(dir) = args.results.parent() {

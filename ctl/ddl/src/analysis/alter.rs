@@ -1,4 +1,6 @@
-//! Analyzes `ALTER TABLE`, one subcommand at a time. Strings such as `H14` are lint rule IDs (see `docs/ddl-rules.md`).
+//! Analyzes `ALTER TABLE` for the DDL linter, one subcommand at a time. It records which locks each subcommand takes,
+//! whether it scans or rewrites the table, and which findings (lint messages) apply. Strings such as `H14` are lint
+//! rule IDs (see `docs/ddl-rules.md`).
 
 use super::lock::LockMode::{AccessExclusive, AccessShare, Share, ShareRowExclusive, ShareUpdateExclusive};
 use super::safe_sql::{EXPAND_HINT, IN_TRANSACTION, Replacement, SafeSql, is_independent, pending_names};
@@ -43,6 +45,7 @@ impl Effect {
 }
 
 impl Analyzer<'_> {
+    /// Analyzes every subcommand, applies its effect to the table and its children, and builds the automatic fix.
     pub(super) fn alter_table(&mut self, statement_kind: &StatementKind) {
         let StatementKind::AlterTable {
             kind,
@@ -58,7 +61,7 @@ impl Analyzer<'_> {
         let table = self.catalog.resolve(table);
         self.only = only;
         self.names = pending_names(parts);
-        let mut replacement = Vec::new();
+        let mut replacements_by_part = Vec::new();
         let mut strongest: Option<LockMode> = None;
         for part in parts {
             let findings_before = self.analysis.findings.len();
@@ -102,17 +105,17 @@ impl Analyzer<'_> {
                     self.scan(&relation);
                 }
             }
-            let danger = (findings_before..self.analysis.findings.len()).last();
-            replacement.push((part, effect.replacement, danger));
+            let last_finding = (findings_before..self.analysis.findings.len()).last();
+            replacements_by_part.push((part, effect.replacement, last_finding));
         }
         if kind == AlteredKind::Table && !self.catalog.is_new(&table) {
-            self.build_fix(&table, *if_exists, &replacement);
+            self.build_fix(&table, *if_exists, &replacements_by_part);
         }
         let children = self.catalog.descendants(&table).len();
-        let strong = strongest >= Some(Share);
+        let blocks_writes = strongest >= Some(Share);
         if children > 0
             && !only
-            && strong
+            && blocks_writes
             && kind == AlteredKind::Table
             && parts.iter().any(|part| reaches_children(&part.action))
         {
@@ -136,8 +139,8 @@ impl Analyzer<'_> {
     ) {
         let mut combined = SafeSql::default();
         let mut blocker = None;
-        let mut dangers = Vec::new();
-        for (part, replacement, danger) in parts {
+        let mut finding_indexes = Vec::new();
+        for (part, replacement, finding_index) in parts {
             match replacement {
                 Replacement::Unchanged => {
                     combined.actions.push(part.sql.clone());
@@ -157,7 +160,7 @@ impl Analyzer<'_> {
                     combined.after.extend(recipe.after.iter().cloned());
                 }
             }
-            dangers.extend(*danger);
+            finding_indexes.extend(*finding_index);
         }
         if self.context.in_transaction {
             blocker = Some(IN_TRANSACTION);
@@ -168,14 +171,14 @@ impl Analyzer<'_> {
         {
             blocker = Some("ONLY changes the meaning for a table with partitions or child tables");
         }
-        if dangers.is_empty() {
+        if finding_indexes.is_empty() {
             return;
         }
         match blocker {
             None => self.analysis.fix = Some(self.statements(table, &combined)),
             Some(why) => {
-                for danger in dangers {
-                    self.analysis.findings[danger]
+                for finding_index in finding_indexes {
+                    self.analysis.findings[finding_index]
                         .message
                         .push_str(&unchanged_note(why));
                 }
@@ -202,6 +205,7 @@ impl Analyzer<'_> {
         self.danger(relation, "H14", message, safe);
     }
 
+    /// Reports the findings for one subcommand on a table and returns the subcommand's effect.
     fn action(&mut self, table: &Name, part: &TablePart) -> Effect {
         match &part.action {
             TableAction::AddColumn { column, .. } => self.add_column(table, column),
@@ -211,6 +215,7 @@ impl Analyzer<'_> {
                      is lost. The lock is brief."
                 );
                 self.danger(table, "H13", message, String::new());
+                // Dropping the column also drops its foreign keys, which locks the referenced tables.
                 let parents: Vec<Name> = self
                     .catalog
                     .table(table)
@@ -267,6 +272,7 @@ impl Analyzer<'_> {
             TableAction::SetStatistics(_) | TableAction::ClusterOn => Effect::brief(ShareUpdateExclusive),
             TableAction::SetColumnOptions(_) => Effect::brief(ShareUpdateExclusive),
             TableAction::SetOptions(names) => {
+                // `user_catalog_table` is the only storage parameter here that needs the stronger lock.
                 let weak = names.iter().all(|name| name != "user_catalog_table");
                 if weak {
                     Effect::brief(ShareUpdateExclusive)
@@ -363,6 +369,7 @@ impl Analyzer<'_> {
         );
     }
 
+    /// Records an `ACCESS SHARE` lock on each relation and, for a view, on the relations that it reads.
     pub(super) fn lock_for_reading(&mut self, relations: &[Name]) {
         for relation in relations {
             let relation = self.catalog.resolve(relation);

@@ -1,4 +1,5 @@
-//! Analyzes `ADD COLUMN` and `SET NOT NULL`. Strings such as `H03` are lint rule IDs (see `docs/ddl-rules.md`).
+//! Analyzes `ADD COLUMN` and `SET NOT NULL` for the DDL linter: their locks, whether they scan or rewrite the table,
+//! and which safer SQL to suggest. Strings such as `H03` are lint rule IDs (see `docs/ddl-rules.md`).
 
 use super::alter::Effect;
 use super::lock::LockMode::{AccessExclusive, ShareRowExclusive};
@@ -28,13 +29,17 @@ impl Analyzer<'_> {
         unknown.map_or(Volatility::NonVolatile, Volatility::Unknown)
     }
 
+    /// Checks the new column's default, generation clause, type and constraints, in that order.
     pub(super) fn add_column(&mut self, table: &Name, column: &Column) -> Effect {
         let mut effect = Effect::brief(AccessExclusive);
         let name = &column.name;
         let ty = &column.ty;
+        // Whether existing rows get a value other than NULL.
         let mut has_value = column.default.as_ref().is_some_and(|default| !default.is_null());
+        // The rule IDs and messages of the dangerous findings. They are reported at the end, because they share one
+        // suggestion.
         let mut dangers: Vec<(&'static str, String)> = Vec::new();
-        let mut costly_default = false;
+        let mut default_forces_rewrite = false;
         if let Some(default) = &column.default {
             let rewrite = match self.volatility(default) {
                 Volatility::NonVolatile => None,
@@ -50,7 +55,7 @@ impl Analyzer<'_> {
             };
             if let Some(message) = rewrite {
                 dangers.push(("H03", message));
-                costly_default = true;
+                default_forces_rewrite = true;
                 effect = Effect::rewriting();
             }
         }
@@ -144,7 +149,7 @@ impl Analyzer<'_> {
             }
         }
         if !dangers.is_empty() {
-            let safe = self.column_in_steps(table, column, costly_default);
+            let safe = self.column_in_steps(table, column, default_forces_rewrite);
             for (rule, message) in dangers {
                 self.danger(table, rule, message, safe.clone());
             }
@@ -159,6 +164,7 @@ impl Analyzer<'_> {
         effect
     }
 
+    /// Reports the table scan of `SET NOT NULL`, unless an existing constraint lets PostgreSQL skip it.
     pub(super) fn set_not_null(&mut self, table: &Name, column: &str) -> Effect {
         let entry = self.catalog.table(table);
         let not_valid = entry.is_some_and(|entry| {
@@ -202,6 +208,7 @@ impl Analyzer<'_> {
     }
 }
 
+/// Returns whether the column is already `NOT NULL` or has a valid, enforced `CHECK (column IS NOT NULL)`.
 fn proves_not_null(table: &Table, column: &str) -> bool {
     table.is_not_null(column)
         || table.constraints.iter().any(|constraint| {
@@ -211,6 +218,7 @@ fn proves_not_null(table: &Table, column: &str) -> bool {
         })
 }
 
+/// Returns whether the type is a well-known one and therefore not a domain.
 fn is_built_in(ty: &TypeName) -> bool {
     const BUILTIN_TYPES: &[&str] = &[
         "int2",

@@ -1,5 +1,6 @@
-//! Analyzes adding, validating, altering and dropping constraints. Strings such as `H33` are lint rule IDs (see
-//! `docs/ddl-rules.md`).
+//! Analyzes adding, validating, altering and dropping constraints for the DDL linter. Each subcommand of `ALTER TABLE`
+//! reports its findings and returns an `Effect`: its lock mode, whether it scans the table, and a safer replacement if
+//! there is one. Strings such as `H33` are lint rule IDs (see `docs/ddl-rules.md`).
 
 use super::alter::Effect;
 use super::lock::LockMode::{
@@ -40,12 +41,13 @@ impl Analyzer<'_> {
                 let message = format!(
                     "{table} is scanned for NULL values in {column} while reads and writes are blocked."
                 );
-                let mut instead = self.report_blocking_validation(table, "H21", message, constraint);
+                let mut safer_form = self.report_blocking_validation(table, "H21", message, constraint);
                 if self.context.version < 18 {
-                    instead = Replacement::Unavailable("ADD CONSTRAINT ... NOT NULL requires PostgreSQL 18");
+                    safer_form =
+                        Replacement::Unavailable("ADD CONSTRAINT ... NOT NULL requires PostgreSQL 18");
                 }
                 Effect {
-                    replacement: instead,
+                    replacement: safer_form,
                     ..Effect::scanning(AccessExclusive)
                 }
             }
@@ -71,7 +73,7 @@ impl Analyzer<'_> {
                      first wait for open transactions."
                 );
                 self.scan_for_foreign_key(table, &parent);
-                let instead = if per_partition {
+                let safer_form = if per_partition {
                     let safe = self.partitioned_foreign_key_sql(table, constraint).join("\n");
                     self.danger(table, "H36", message, safe);
                     Replacement::Unavailable(
@@ -81,7 +83,7 @@ impl Analyzer<'_> {
                     self.report_blocking_validation(table, "H36", message, constraint)
                 };
                 Effect {
-                    replacement: instead,
+                    replacement: safer_form,
                     ..Effect::scanning(ShareRowExclusive)
                 }
             }
@@ -122,15 +124,15 @@ impl Analyzer<'_> {
 
     fn add_key_with_new_index(&mut self, table: &Name, constraint: &Constraint) -> Effect {
         let message = format!("Building the constraint's index blocks reads and writes on {table}.");
-        let instead = self.key_with_concurrent_index(table, constraint);
-        let safe = match &instead {
+        let safer_form = self.key_with_concurrent_index(table, constraint);
+        let safe = match &safer_form {
             Replacement::SafeSql(safe_form) => self.statements(table, safe_form),
             _ if self.catalog.partitioned(table) => self.partitioned_key_sql(table, constraint),
             _ => Vec::new(),
         };
         self.danger(table, "H41", message, safe.join("\n"));
         Effect {
-            replacement: instead,
+            replacement: safer_form,
             ..Effect::scanning(AccessExclusive)
         }
     }
@@ -176,7 +178,7 @@ impl Analyzer<'_> {
     }
 
     /// Reports a foreign key without an index, which makes each DELETE in the referenced table scan the referencing
-    /// table.
+    /// table. Reports nothing unless the whole schema is known (`catalog.complete`).
     pub(super) fn check_foreign_key_index(&mut self, table: &Name, columns: &[String]) {
         if !self.catalog.complete {
             return;
@@ -221,12 +223,13 @@ impl Analyzer<'_> {
     }
 
     pub(super) fn drop_constraint(&mut self, table: &Name, name: &str) -> Effect {
-        let found = self.catalog.constraint(table, name).cloned();
-        let looks_like_key = found.is_none() && (name.ends_with("_fkey") || name.starts_with("fk_"));
+        let existing = self.catalog.constraint(table, name).cloned();
+        let looks_like_foreign_key =
+            existing.is_none() && (name.ends_with("_fkey") || name.starts_with("fk_"));
         if let Some(Constraint {
             kind: ConstraintKind::ForeignKey { parent, .. },
             ..
-        }) = found
+        }) = existing
         {
             self.lock(&parent, AccessExclusive);
             let message = format!(
@@ -239,7 +242,7 @@ impl Analyzer<'_> {
                 quote(name)
             );
             self.danger(table, "H39", message, safe);
-        } else if looks_like_key {
+        } else if looks_like_foreign_key {
             let message = format!(
                 "{name} looks like a foreign key, and dropping one also takes an ACCESS EXCLUSIVE lock on the referenced \
                  table. Use --schema to identify that table."
@@ -249,8 +252,14 @@ impl Analyzer<'_> {
         Effect::brief(AccessExclusive)
     }
 
+    /// Analyzes `ALTER CONSTRAINT`. `enforced` is `None` if the subcommand specifies neither `ENFORCED` nor `NOT
+    /// ENFORCED`.
     pub(super) fn alter_constraint(&mut self, table: &Name, name: &str, enforced: Option<bool>) -> Effect {
-        let parent = match self.catalog.constraint(table, name).map(|found| &found.kind) {
+        let parent = match self
+            .catalog
+            .constraint(table, name)
+            .map(|existing| &existing.kind)
+        {
             Some(ConstraintKind::ForeignKey { parent, .. }) => Some(parent.clone()),
             _ => None,
         };
@@ -260,9 +269,9 @@ impl Analyzer<'_> {
                     "Enforcing {name} again checks every row of {table} while reads and writes are blocked. To avoid this, add \
                      a new constraint as NOT VALID and then validate it."
                 );
-                let found = self.catalog.constraint(table, name).cloned();
-                let safe = found.map_or_else(String::new, |found| {
-                    let recipe = self.recreate_constraint(table, &found);
+                let existing = self.catalog.constraint(table, name).cloned();
+                let safe = existing.map_or_else(String::new, |existing| {
+                    let recipe = self.recreate_constraint(table, &existing);
                     self.statements(table, &recipe).join("\n")
                 });
                 self.danger(table, "H40", message, safe);

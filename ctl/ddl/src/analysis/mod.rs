@@ -108,11 +108,13 @@ pub(crate) struct Analyzer<'c> {
 }
 
 impl Analyzer<'_> {
+    /// Records that the statement locks the relation. Only the strongest mode is kept.
     fn lock(&mut self, relation: &Name, mode: LockMode) {
         let held = self.analysis.locks.entry(relation.clone()).or_insert(mode);
         *held = mode.max(*held);
     }
 
+    /// Records a rewrite, which implies a scan. A relation that the current file created is ignored, as in `scan`.
     fn rewrite(&mut self, relation: &Name) {
         if !self.catalog.is_new(relation) {
             self.analysis.rewrites.insert(relation.clone());
@@ -154,6 +156,7 @@ impl Analyzer<'_> {
         self.add_finding(rule, severity, message, safe_sql);
     }
 
+    /// Adds a finding of severity `Danger` about a relation.
     fn danger(&mut self, relation: &Name, rule: &'static str, message: String, safe_sql: String) {
         self.add_relation_finding(relation, rule, Severity::Danger, message, safe_sql);
     }
@@ -177,11 +180,11 @@ impl Analyzer<'_> {
         safe_sql: String,
         blocker: Option<&str>,
     ) {
-        let refused = "CONCURRENTLY cannot run inside a transaction block";
-        match blocker.or(self.context.in_transaction.then_some(refused)) {
+        let transaction_blocker = "CONCURRENTLY cannot run inside a transaction block";
+        match blocker.or(self.context.in_transaction.then_some(transaction_blocker)) {
             Some(why) => {
                 message.push_str(&unchanged_note(why));
-                if why == refused {
+                if why == transaction_blocker {
                     message.push_str(self.context.tool_hint);
                 }
             }

@@ -1,5 +1,9 @@
-//! Analyzes all statements other than ALTER TABLE, CREATE TABLE, CREATE INDEX and DROP. Strings such as `H68` are lint
-//! rule IDs (see `docs/ddl-rules.md`).
+//! Analyzes all statements other than ALTER TABLE, CREATE TABLE, CREATE INDEX and DROP for the DDL linter. Each method
+//! records the statement's locks, scans and rewrites, and reports findings, often with safer SQL (`safe`). Strings such
+//! as `H68` are lint rule IDs (see `docs/ddl-rules.md`).
+//!
+//! `catalog.complete` means that the whole schema is known. Otherwise, a relation that the catalog lacks may still
+//! exist.
 
 mod types;
 
@@ -17,6 +21,7 @@ use crate::model::{
 use crate::parse::insert_concurrently as concurrently_done;
 
 impl Analyzer<'_> {
+    /// Dispatches on `kind`, which is the kind of `statement` itself or of one part of its `WITH` query.
     pub(super) fn other(&mut self, statement: &Statement, kind: &StatementKind) {
         match kind {
             StatementKind::AlterIndex { index, what } => self.alter_index(index, what),
@@ -102,10 +107,11 @@ impl Analyzer<'_> {
                     "SET lock_timeout = '100ms'; -- and try again".to_owned(),
                 );
             }
+            // `what` is the name of the command, such as `DROP TRIGGER`.
             StatementKind::TableProperty { what, table, name } => {
                 let table = self.catalog.resolve(table);
-                let tree = *what == "DROP TRIGGER";
-                for relation in self.tree(&table, !tree) {
+                let includes_descendants = *what == "DROP TRIGGER";
+                for relation in self.tree(&table, !includes_descendants) {
                     self.lock(&relation, AccessExclusive);
                 }
                 let rule = if *what == "DROP TRIGGER" { "H55" } else { "H53" };
@@ -226,6 +232,7 @@ impl Analyzer<'_> {
         }
     }
 
+    /// Reports that the rename breaks clients, unless the schema is known to be empty or to contain only new relations.
     fn rename_schema(&mut self, from: &str, to: &str) {
         let mut members = self.catalog.in_schema(from).peekable();
         let unused = if members.peek().is_some() {
@@ -249,7 +256,7 @@ impl Analyzer<'_> {
 
     fn alter_index(&mut self, index: &Name, what: &IndexAction) {
         let index = self.catalog.resolve(index);
-        let table = self.catalog.indexes.get(&index).map(|known| known.table.clone());
+        let table = self.catalog.indexes.get(&index).map(|entry| entry.table.clone());
         match what {
             IndexAction::Rename(_) | IndexAction::SetOptions | IndexAction::SetStatistics => {
                 self.lock(&index, ShareUpdateExclusive)
@@ -260,7 +267,7 @@ impl Analyzer<'_> {
                 self.lock(&child, AccessExclusive);
                 let tables = [
                     table,
-                    self.catalog.indexes.get(&child).map(|known| known.table.clone()),
+                    self.catalog.indexes.get(&child).map(|entry| entry.table.clone()),
                 ];
                 for table in tables.into_iter().flatten() {
                     self.lock(&table, AccessShare);
@@ -288,7 +295,7 @@ impl Analyzer<'_> {
         let name = name.map(|name| self.catalog.resolve(name));
         let (table, indexes): (Option<Name>, Vec<Name>) = match (target, &name) {
             (ReindexTarget::Index, Some(index)) => (
-                self.catalog.indexes.get(index).map(|known| known.table.clone()),
+                self.catalog.indexes.get(index).map(|entry| entry.table.clone()),
                 vec![index.clone()],
             ),
             (ReindexTarget::Table, Some(table)) => (
@@ -320,21 +327,21 @@ impl Analyzer<'_> {
         let message = format!(
             "Reindexing {subject} blocks writes to the table and the planning of queries that would use the index."
         );
-        let word = match target {
+        let keyword = match target {
             ReindexTarget::Index => "index",
             ReindexTarget::Table => "table",
             ReindexTarget::Schema => "schema",
             ReindexTarget::Database => "database",
         };
-        let excludes = table
+        let has_exclusion_constraint = table
             .as_ref()
             .and_then(|table| self.catalog.table(table))
             .into_iter()
-            .flat_map(|known| &known.constraints)
+            .flat_map(|entry| &entry.constraints)
             .any(|constraint| matches!(constraint.kind, ConstraintKind::Exclude { .. }));
         let blocker = if target == ReindexTarget::Database || subject.name.starts_with("pg_") {
             Some("CONCURRENTLY skips system catalogs")
-        } else if excludes {
+        } else if has_exclusion_constraint {
             Some("CONCURRENTLY skips the index of an EXCLUDE constraint")
         } else if self.context.fix_version < 14
             && table
@@ -345,7 +352,8 @@ impl Analyzer<'_> {
         } else {
             None
         };
-        let safe = match concurrently_done(&statement.sql, word) {
+        // The safer form is the same statement with CONCURRENTLY inserted after the keyword.
+        let safe = match concurrently_done(&statement.sql, keyword) {
             Some(sql) if blocker.is_none() => format!("{sql};"),
             _ => String::new(),
         };
@@ -384,6 +392,7 @@ impl Analyzer<'_> {
             let table = self.catalog.resolve(table);
             let mut emptied = self.tree(&table, false);
             if cascade {
+                // Follow the foreign keys transitively. `emptied` also serves as the work queue.
                 let mut at = 0;
                 while let Some(parent) = emptied.get(at).cloned() {
                     at += 1;
@@ -419,7 +428,7 @@ impl Analyzer<'_> {
         let reads = self
             .catalog
             .table(&view)
-            .map(|known| known.reads.clone())
+            .map(|entry| entry.reads.clone())
             .unwrap_or_default();
         if with_data {
             for table in reads {
@@ -467,7 +476,7 @@ impl Analyzer<'_> {
             if self
                 .catalog
                 .table(&relation)
-                .is_none_or(|known| known.kind == Kind::Table)
+                .is_none_or(|entry| entry.kind == Kind::Table)
             {
                 self.lock(&relation, RowExclusive);
             }

@@ -76,9 +76,9 @@ impl Bound {
         with_tokens("ALTER TABLE t ATTACH PARTITION p ", bound, Bound::from_tokens)?
     }
 
-    fn from_tokens(words: &[SqlToken<'_>]) -> Option<Bound> {
-        let words = strip(words, &["for", "values"])?;
-        if let Some(list) = strip(words, &["in"]) {
+    fn from_tokens(tokens: &[SqlToken<'_>]) -> Option<Bound> {
+        let tokens = strip(tokens, &["for", "values"])?;
+        if let Some(list) = strip(tokens, &["in"]) {
             let values = split(unparenthesized(list)?, ",")
                 .into_iter()
                 .map(|value| constant(value, None));
@@ -86,10 +86,10 @@ impl Bound {
                 values.map(|value| Some(Limit(value?))).collect::<Option<_>>()?,
             ));
         }
-        let from = strip(words, &["from"])?;
-        let to = from.iter().position(|word| word.is("to"))?;
-        let limit = |words: &[SqlToken<'_>], open: &str| match unparenthesized(words)? {
-            [word] if word.is(open) => Some(None),
+        let from = strip(tokens, &["from"])?;
+        let to = from.iter().position(|token| token.is("to"))?;
+        let limit = |tokens: &[SqlToken<'_>], unbounded_keyword: &str| match unparenthesized(tokens)? {
+            [token] if token.is(unbounded_keyword) => Some(None),
             inner => Some(Some(Limit(constant(inner, None)?))),
         };
         Some(Bound::Range(
@@ -186,15 +186,16 @@ pub(super) struct BoundConditions {
 impl BoundConditions {
     /// Returns `None` for DEFAULT, hash and multicolumn bounds.
     pub(super) fn from_bound(bound: &str, key: &str) -> Option<BoundConditions> {
+        // The prefix makes the bound a complete statement for the tokenizer. Token offsets include its length.
         const BEFORE: &str = "ALTER TABLE t ATTACH PARTITION p ";
         let key = quote(key);
-        let text = |words: &[SqlToken<'_>]| {
-            let (first, last) = (words.first()?, words.last()?);
+        let text = |tokens: &[SqlToken<'_>]| {
+            let (first, last) = (tokens.first()?, tokens.last()?);
             bound.get(first.start - BEFORE.len()..last.end() - BEFORE.len())
         };
-        with_tokens(BEFORE, bound, |words| {
-            let words = strip(words, &["for", "values"])?;
-            if let Some(list) = strip(words, &["in"]) {
+        with_tokens(BEFORE, bound, |tokens| {
+            let tokens = strip(tokens, &["for", "values"])?;
+            if let Some(list) = strip(tokens, &["in"]) {
                 let (nulls, values): (Vec<_>, Vec<_>) = split(unparenthesized(list)?, ",")
                     .into_iter()
                     .partition(|value| matches!(value, [one] if one.is("null")));
@@ -205,10 +206,10 @@ impl BoundConditions {
                     !nulls.is_empty(),
                 ));
             }
-            let from = strip(words, &["from"])?;
-            let to = from.iter().position(|word| word.is("to"))?;
-            let limit = |words: &[SqlToken<'_>], open: &str| match unparenthesized(words)? {
-                [word] if word.is(open) => Some(None),
+            let from = strip(tokens, &["from"])?;
+            let to = from.iter().position(|token| token.is("to"))?;
+            let limit = |tokens: &[SqlToken<'_>], unbounded_keyword: &str| match unparenthesized(tokens)? {
+                [token] if token.is(unbounded_keyword) => Some(None),
                 inner if split(inner, ",").len() == 1 => Some(Some(text(inner)?.to_owned())),
                 _ => None,
             };
@@ -248,16 +249,17 @@ impl BoundConditions {
 /// Returns whether two conditions are equal, ignoring parentheses and casts. This is valid only for the conditions of
 /// [`BoundConditions`], which do not mix AND and OR.
 pub(super) fn same_condition(one: &str, other: &str) -> bool {
+    // Reduce a condition to its case-folded tokens, without parentheses and `::type` casts.
     let bare = |sql: &str| {
-        with_tokens("SELECT ", sql, |words| {
+        with_tokens("SELECT ", sql, |tokens| {
             let mut bare = Vec::new();
-            let mut words = words.iter().peekable();
-            while let Some(word) = words.next() {
-                if word.text.starts_with(':') {
-                    while words.next_if(|next| next.text.starts_with(':')).is_some() {}
-                    words.next();
-                } else if !matches!(word.text, "(" | ")") {
-                    bare.push(word.folded.clone());
+            let mut tokens = tokens.iter().peekable();
+            while let Some(token) = tokens.next() {
+                if token.text.starts_with(':') {
+                    while tokens.next_if(|next| next.text.starts_with(':')).is_some() {}
+                    tokens.next();
+                } else if !matches!(token.text, "(" | ")") {
+                    bare.push(token.folded.clone());
                 }
             }
             bare
@@ -271,13 +273,14 @@ impl ValueRange {
         let mut range = ValueRange::default();
         for check in checks {
             // A condition that cannot be parsed proves nothing.
-            let _ = with_tokens("SELECT ", &check.sql, |words| {
-                range.add_condition(words, key, key_type)
+            let _ = with_tokens("SELECT ", &check.sql, |tokens| {
+                range.add_condition(tokens, key, key_type)
             });
         }
         range
     }
 
+    /// Narrows the range by a condition on the key column. Conditions of an unsupported form are ignored.
     fn add_condition(&mut self, condition: &[SqlToken<'_>], key: &str, key_type: Option<&TypeName>) {
         if let Some(inner) = unparenthesized(condition) {
             return self.add_condition(inner, key, key_type);
@@ -303,7 +306,7 @@ impl ValueRange {
             [name, is, not, null] if is_key(name, key) && is.is("is") && not.is("not") && null.is("null") => {
                 self.not_null = true;
             }
-            [name, word, list @ ..] if is_key(name, key) && word.is("in") => {
+            [name, token, list @ ..] if is_key(name, key) && token.is("in") => {
                 let values = unparenthesized(list).map(|list| split(list, ","));
                 let values =
                     values.map(|list| list.into_iter().map(|value| constant(value, key_type)).collect());
@@ -312,16 +315,16 @@ impl ValueRange {
             [name, rest @ ..] if is_key(name, key) => {
                 let symbols = rest
                     .iter()
-                    .take_while(|word| word.kind == SqlTokenKind::Symbol && is_comparison(word.text));
-                let symbols: Vec<&str> = symbols.map(|word| word.text).collect();
+                    .take_while(|token| token.kind == SqlTokenKind::Symbol && is_comparison(token.text));
+                let symbols: Vec<&str> = symbols.map(|token| token.text).collect();
                 self.add_comparison(&symbols.concat(), constant(&rest[symbols.len()..], key_type));
             }
             _ => {}
         }
     }
 
-    fn add_comparison(&mut self, operator: &str, with: Option<Value>) {
-        let Some(value) = with else { return };
+    fn add_comparison(&mut self, operator: &str, operand: Option<Value>) {
+        let Some(value) = operand else { return };
         match operator {
             "=" => self.one_of = Some(vec![value]),
             ">" => self.lower = Some((value, false)),
@@ -337,20 +340,20 @@ fn is_comparison(symbol: &str) -> bool {
     symbol.chars().all(|c| matches!(c, '<' | '>' | '='))
 }
 
-fn is_key(word: &SqlToken<'_>, key: &str) -> bool {
-    word.is_name() && word.folded == key
+fn is_key(token: &SqlToken<'_>, key: &str) -> bool {
+    token.is_name() && token.folded == key
 }
 
-/// Returns the tokens inside a pair of parentheses that encloses all of `words`.
-fn unparenthesized<'w, 'a>(words: &'w [SqlToken<'a>]) -> Option<&'w [SqlToken<'a>]> {
-    let [open, inner @ .., close] = words else {
+/// Returns the tokens inside a pair of parentheses that encloses all of `tokens`.
+fn unparenthesized<'w, 'a>(tokens: &'w [SqlToken<'a>]) -> Option<&'w [SqlToken<'a>]> {
+    let [open, inner @ .., close] = tokens else {
         return None;
     };
     let mut depth = 1_u32;
-    for word in inner {
-        if word.is("(") {
+    for token in inner {
+        if token.is("(") {
             depth += 1;
-        } else if word.is(")") {
+        } else if token.is(")") {
             depth = depth.checked_sub(1).filter(|depth| *depth > 0)?;
         }
     }
@@ -358,46 +361,46 @@ fn unparenthesized<'w, 'a>(words: &'w [SqlToken<'a>]) -> Option<&'w [SqlToken<'a
 }
 
 /// Splits at each `by` outside parentheses, except the AND of a BETWEEN.
-fn split<'w, 'a>(words: &'w [SqlToken<'a>], by: &str) -> Vec<&'w [SqlToken<'a>]> {
+fn split<'w, 'a>(tokens: &'w [SqlToken<'a>], by: &str) -> Vec<&'w [SqlToken<'a>]> {
     let (mut depth, mut betweens) = (0_i32, 0_u32);
-    let outside = |word: &SqlToken<'_>| {
-        if word.is("(") {
+    let outside = |token: &SqlToken<'_>| {
+        if token.is("(") {
             depth += 1;
-        } else if word.is(")") {
+        } else if token.is(")") {
             depth -= 1;
         }
-        if depth == 0 && word.is("between") {
+        if depth == 0 && token.is("between") {
             betweens += 1;
         }
-        let separates = depth == 0 && word.is(by);
+        let separates = depth == 0 && token.is(by);
         if separates && by == "and" && betweens > 0 {
             betweens -= 1;
             return false;
         }
         separates
     };
-    words.split(outside).collect()
+    tokens.split(outside).collect()
 }
 
-/// Returns the rest of `words` if they begin with the keywords `first`.
-fn strip<'w, 'a>(words: &'w [SqlToken<'a>], first: &[&str]) -> Option<&'w [SqlToken<'a>]> {
-    let (head, rest) = words.split_at_checked(first.len())?;
+/// Returns the rest of `tokens` if they begin with the keywords `first`.
+fn strip<'w, 'a>(tokens: &'w [SqlToken<'a>], first: &[&str]) -> Option<&'w [SqlToken<'a>]> {
+    let (head, rest) = tokens.split_at_checked(first.len())?;
     head.iter()
         .zip(first)
-        .all(|(word, first)| word.is(first))
+        .all(|(token, first)| token.is(first))
         .then_some(rest)
 }
 
 /// Parses a constant. Returns `None` if the tokens are not a constant, or are cast to a type other than the key's.
-fn constant(words: &[SqlToken<'_>], key_type: Option<&TypeName>) -> Option<Value> {
-    if let Some(inner) = unparenthesized(words) {
+fn constant(tokens: &[SqlToken<'_>], key_type: Option<&TypeName>) -> Option<Value> {
+    if let Some(inner) = unparenthesized(tokens) {
         return constant(inner, key_type);
     }
-    let colons = words.iter().position(|word| word.text.starts_with(':'));
-    let (value, cast) = words.split_at(colons.unwrap_or(words.len()));
+    let colons = tokens.iter().position(|token| token.text.starts_with(':'));
+    let (value, cast) = tokens.split_at(colons.unwrap_or(tokens.len()));
     let cast: Vec<&str> = cast
         .iter()
-        .map(|word| word.text.trim_matches(':'))
+        .map(|token| token.text.trim_matches(':'))
         .filter(|text| !text.is_empty())
         .collect();
     let (value, cast) = match value {
@@ -526,7 +529,7 @@ mod tests {
                 false,
             ),
         ] {
-            let read = Bound::parse(bound).expect(bound);
+            let parsed = Bound::parse(bound).expect(bound);
             let ty = TypeName {
                 base: if bound == may {
                     "date"
@@ -542,12 +545,12 @@ mod tests {
             };
             let checks = [&expr(check)];
             assert_eq!(
-                read.is_implied("k", Some(&ty), false, &checks),
+                parsed.is_implied("k", Some(&ty), false, &checks),
                 implied,
                 "{bound}: {check}"
             );
             assert_eq!(
-                read.is_excluded("k", Some(&ty), &checks),
+                parsed.is_excluded("k", Some(&ty), &checks),
                 excluded,
                 "{bound}: {check}"
             );

@@ -1,4 +1,5 @@
-//! Analyzes `ATTACH PARTITION` and `DETACH PARTITION`. `H56` and `H58` are lint rule IDs (see `docs/ddl-rules.md`).
+//! Analyzes `ATTACH PARTITION` and `DETACH PARTITION` for the DDL linter. `H56` and `H58` are lint rule IDs (see
+//! `docs/ddl-rules.md`).
 
 use super::Analyzer;
 use super::alter::Effect;
@@ -8,6 +9,10 @@ use super::safe_sql::{Replacement, SafeSql};
 use crate::model::{ConstraintKind, Expr, Name, TypeName, identifier, quote};
 
 impl Analyzer<'_> {
+    /// Analyzes attaching `child` to `table`. `bound` is the SQL of the partition bound.
+    ///
+    /// PostgreSQL scans the new partition to check that all its rows are inside the bound, and the default partition to
+    /// check that none of its rows are. A suitable CHECK constraint avoids either scan.
     pub(super) fn attach(&mut self, table: &Name, child: &Name, bound: &str) -> Effect {
         let child = self.catalog.resolve(child);
         self.lock(&child, AccessExclusive);
@@ -17,29 +22,31 @@ impl Analyzer<'_> {
             .filter(|default| *default != child);
         let key = self.partition_key(table);
         let parsed_bound = Bound::parse(bound);
-        let one_key = key.first().filter(|_| key.len() == 1);
+        let single_key = key.first().filter(|_| key.len() == 1);
         // The key may be an expression rather than a column.
-        let rows = one_key
+        let bound_conditions = single_key
             .filter(|key| self.catalog.column(table, key).is_some())
             .and_then(|key| BoundConditions::from_bound(bound, key));
         let has_check = |checks: &[&Expr], condition: fn(&BoundConditions) -> &str| {
-            rows.as_ref().is_some_and(|rows| {
+            bound_conditions.as_ref().is_some_and(|bound_conditions| {
                 checks
                     .iter()
-                    .any(|check| same_condition(&check.sql, condition(rows)))
+                    .any(|check| same_condition(&check.sql, condition(bound_conditions)))
             })
         };
-        let bound_is_implied = one_key.zip(parsed_bound.as_ref()).is_some_and(|(key, bound)| {
-            let entry = self.catalog.table(&child);
-            let not_null = entry.is_some_and(|entry| entry.is_not_null(key));
-            bound.is_implied(key, self.type_of(&child, key), not_null, &self.checks(&child))
-        }) || has_check(&self.checks(&child), |rows| &rows.within);
+        // Decide which of the two scans the existing CHECK constraints avoid.
+        let bound_is_implied =
+            single_key.zip(parsed_bound.as_ref()).is_some_and(|(key, bound)| {
+                let entry = self.catalog.table(&child);
+                let not_null = entry.is_some_and(|entry| entry.is_not_null(key));
+                bound.is_implied(key, self.type_of(&child, key), not_null, &self.checks(&child))
+            }) || has_check(&self.checks(&child), |bound_conditions| &bound_conditions.within);
         let default_scanned = default.as_ref().is_some_and(|default| {
             let checks = self.checks(default);
-            let excluded = one_key
+            let excluded = single_key
                 .zip(parsed_bound.as_ref())
                 .is_some_and(|(key, bound)| bound.is_excluded(key, self.type_of(default, key), &checks));
-            !(excluded || has_check(&checks, |rows| &rows.outside))
+            !(excluded || has_check(&checks, |bound_conditions| &bound_conditions.outside))
         });
         if let Some(default) = &default {
             self.lock(default, AccessExclusive);
@@ -48,24 +55,25 @@ impl Analyzer<'_> {
             }
         }
         let is_default = bound.trim().eq_ignore_ascii_case("default");
-        let must_scan = !(bound_is_implied || is_default && self.catalog.descendants(table).is_empty());
-        if !self.catalog.is_new(&child) && must_scan || default_scanned {
-            if must_scan {
+        let child_scanned = !(bound_is_implied || is_default && self.catalog.descendants(table).is_empty());
+        // Report the remaining scans, and suggest CHECK constraints that avoid them.
+        if !self.catalog.is_new(&child) && child_scanned || default_scanned {
+            if child_scanned {
                 self.scan(&child);
             }
             let message = format!(
                 "Every row of {} is checked against the partition bound while reads and writes are blocked{}. {}{}",
-                if must_scan {
+                if child_scanned {
                     child.to_string()
                 } else {
                     "the default partition".to_owned()
                 },
-                if must_scan && default_scanned {
+                if child_scanned && default_scanned {
                     ", as is every row of the default partition"
                 } else {
                     ""
                 },
-                if rows.is_some() {
+                if bound_conditions.is_some() {
                     "A valid CHECK constraint that implies the bound avoids the scan."
                 } else {
                     "For a default, hash, expression or multicolumn bound, pgctl cannot suggest a CHECK constraint that avoids \
@@ -77,13 +85,13 @@ impl Analyzer<'_> {
                     " (No existing CHECK constraint was found to imply the bound; `pgctl ddl plan` verifies this on a server.)"
                 }
             );
-            let safe = rows.map_or_else(String::new, |rows| {
+            let safe = bound_conditions.map_or_else(String::new, |bound_conditions| {
                 let mut conditions = Vec::new();
-                if must_scan {
-                    conditions.push((&child, rows.within));
+                if child_scanned {
+                    conditions.push((&child, bound_conditions.within));
                 }
                 if let Some(default) = default.as_ref().filter(|_| default_scanned) {
-                    conditions.push((default, rows.outside));
+                    conditions.push((default, bound_conditions.outside));
                 }
                 self.attach_with_checks(table, &child, bound, &conditions)
                     .join("\n")
@@ -120,12 +128,12 @@ impl Analyzer<'_> {
 
     /// Returns the key elements of a clause such as `PARTITION BY RANGE (a, b)`.
     fn partition_key(&self, table: &Name) -> Vec<String> {
-        let by = self
+        let clause = self
             .catalog
             .table(table)
             .and_then(|entry| entry.partition_by.clone())
             .unwrap_or_default();
-        let inner = by
+        let inner = clause
             .split_once('(')
             .map(|(_, rest)| rest.trim_end_matches(')'))
             .unwrap_or_default();
@@ -160,6 +168,7 @@ impl Analyzer<'_> {
         self.catalog.column(table, column).map(|column| &column.ty)
     }
 
+    /// Analyzes detaching `child` from `table`, and suggests `CONCURRENTLY` where the server supports it.
     pub(super) fn detach(
         &mut self,
         table: &Name,
@@ -170,12 +179,12 @@ impl Analyzer<'_> {
         let child = self.catalog.resolve(child);
         let default = self.catalog.default_partition(table);
         // CONCURRENTLY requires PostgreSQL 14 and is not allowed if there is a default partition.
-        let possible = default.is_none() && self.context.version >= 14;
+        let supports_concurrently = default.is_none() && self.context.version >= 14;
         let plain_detach =
             format!("SET lock_timeout = '100ms';\nALTER TABLE {table} DETACH PARTITION {child};");
         if concurrently || finalize {
             self.lock(&child, AccessExclusive);
-            if concurrently && !possible {
+            if concurrently && !supports_concurrently {
                 let why = default.map_or_else(
                     || "DETACH ... CONCURRENTLY requires PostgreSQL 14 or later".to_owned(),
                     |default| {
@@ -199,7 +208,7 @@ impl Analyzer<'_> {
             "The statement needs ACCESS EXCLUSIVE locks on {table} and {child}, and queries on all partitions queue behind it \
              while it waits for running queries."
         );
-        if !possible {
+        if !supports_concurrently {
             self.danger(table, "H58", message, plain_detach);
             return Effect::brief(AccessExclusive);
         }

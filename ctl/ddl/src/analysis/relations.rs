@@ -1,4 +1,5 @@
-//! Analyzes `CREATE TABLE`, `CREATE INDEX` and `DROP`. Strings such as `H45` are lint rule IDs (see
+//! Analyzes `CREATE TABLE`, `CREATE INDEX` and `DROP` for the DDL linter. Each method records the statement's locks and
+//! scans, and reports findings, often with safer SQL (`safe`). Strings such as `H45` are lint rule IDs (see
 //! `docs/ddl-rules.md`).
 
 use super::lock::LockMode::{AccessExclusive, Share, ShareRowExclusive, ShareUpdateExclusive};
@@ -8,6 +9,8 @@ use crate::model::{ConstraintKind, DroppedKind, Name, Statement, StatementKind, 
 use crate::parse::{insert_concurrently as concurrently_built, without_if_not_exists};
 
 impl Analyzer<'_> {
+    /// Analyzes the effect of `CREATE TABLE` on existing tables: its sources, its parents and the tables that it
+    /// references.
     pub(super) fn create_table(&mut self, statement_kind: &StatementKind) {
         let StatementKind::CreateTable {
             table,
@@ -32,10 +35,10 @@ impl Analyzer<'_> {
             let parent = self.catalog.resolve(parent);
             self.lock(&parent, ShareUpdateExclusive);
         }
-        let keys = constraints
+        let all_constraints = constraints
             .iter()
             .chain(columns.iter().flat_map(|column| &column.constraints));
-        for constraint in keys {
+        for constraint in all_constraints {
             if let ConstraintKind::ForeignKey { parent, .. } = &constraint.kind {
                 let parent = self.catalog.resolve(parent);
                 if parent == new_table {
@@ -51,12 +54,12 @@ impl Analyzer<'_> {
                 } else {
                     "NOT VALID"
                 };
-                let named = constraint
+                let name_clause = constraint
                     .name
                     .as_ref()
                     .map_or_else(String::new, |name| format!("CONSTRAINT {} ", quote(name)));
                 let safe = format!(
-                    "-- create the table without the foreign key, then, with a lock_timeout:\nALTER TABLE {new_table} ADD {named}{} {attribute};",
+                    "-- create the table without the foreign key, then, with a lock_timeout:\nALTER TABLE {new_table} ADD {name_clause}{} {attribute};",
                     constraint.body
                 );
                 self.danger(&parent, "H61", message, safe);
@@ -97,6 +100,7 @@ impl Analyzer<'_> {
         }
     }
 
+    /// Reports an index build that blocks writes, a misuse of `CONCURRENTLY`, and a duplicate index.
     pub(super) fn create_index(&mut self, statement: &Statement) {
         let StatementKind::CreateIndex {
             index,
@@ -116,6 +120,7 @@ impl Analyzer<'_> {
         };
         let table = self.catalog.resolve(table);
         let partitioned = self.catalog.partitioned(&table);
+        // A partitioned table does not support CONCURRENTLY, so its safer form builds one index per partition.
         let per_partition_sql = if partitioned && !only {
             let columns = key_names(keys);
             let name = index
@@ -323,9 +328,11 @@ impl Analyzer<'_> {
         }
     }
 
+    /// Analyzes `DROP INDEX` without `CONCURRENTLY`. The automatic fix drops each index concurrently in a separate
+    /// statement, and is offered only if every index can be dropped that way.
     fn drop_indexes(&mut self, indexes: &[Name], if_exists: bool, cascade: bool) {
         let mut steps = Vec::new();
-        let mut replaced = true;
+        let mut all_fixable = true;
         for index in indexes {
             let table = self.catalog.indexes.get(index).map(|entry| entry.table.clone());
             if let Some(table) = &table {
@@ -349,9 +356,11 @@ impl Analyzer<'_> {
             };
             steps.push(safe.clone());
             self.danger_with_fix(index, "H48", message, safe, blocker);
-            replaced &= self.analysis.fix.take().is_some();
+            // `danger_with_fix` stores the fix for this index alone. Remove it, and set the combined fix after the
+            // loop.
+            all_fixable &= self.analysis.fix.take().is_some();
         }
-        if replaced {
+        if all_fixable {
             self.analysis.fix = Some(steps);
         }
     }

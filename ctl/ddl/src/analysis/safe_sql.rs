@@ -1,5 +1,9 @@
-//! Generates replacement SQL that makes the same table change without blocking reads or writes for long. Only this
-//! module quotes names, preserves `ONLY` and chooses unused names for that SQL.
+//! Generates replacement SQL that makes the same table change without blocking reads or writes for long. The DDL linter
+//! shows it in findings and uses it for automatic fixes. Only this module quotes names, preserves `ONLY` and chooses
+//! unused names for that SQL.
+//!
+//! `context.version` is the server's major version, and `context.fix_version` is the oldest one that must accept the
+//! SQL.
 
 use super::Analyzer;
 use crate::catalog::PendingNames;
@@ -125,6 +129,7 @@ impl Analyzer<'_> {
             ("UNIQUE", "key")
         };
         let index = if taken {
+            // The index is built before the drop, so treat the dropped names as in use while choosing its name.
             let dropped = std::mem::take(&mut self.names.dropped);
             self.names.assigned.extend(dropped.iter().cloned());
             let index = self.reserve_name(table, "", label);
@@ -191,6 +196,7 @@ impl Analyzer<'_> {
         steps
     }
 
+    /// Builds an index on each partition of `table`, recursively, and attaches it to the parent's `index`.
     fn partition_index_sql(
         &mut self,
         index: &str,
@@ -251,6 +257,8 @@ impl Analyzer<'_> {
         steps
     }
 
+    /// Adds the constraint to each partition of `table`, recursively, and attaches its index to the parent's index
+    /// `name`.
     fn partition_key_sql(
         &mut self,
         name: &str,

@@ -1,5 +1,5 @@
-//! Generates SQL that adds a column and backfills it (sets its value in existing rows, in batches) without blocking
-//! other sessions for long.
+//! Generates the SQL that the DDL linter suggests in place of a table rewrite. The SQL adds a column and backfills it
+//! (sets its value in existing rows, in batches) without blocking other sessions for long.
 
 use super::Analyzer;
 use super::safe_sql::{EXPAND_HINT, Replacement};
@@ -33,7 +33,8 @@ impl Analyzer<'_> {
             .iter()
             .any(|constraint| matches!(constraint.kind, ConstraintKind::NotNull { .. }));
         // Track whether every row has a value from the start, and whether the column must end up NOT NULL.
-        let (mut filled_at_once, mut needs_not_null) = (false, not_null);
+        let (mut filled_from_start, mut needs_not_null) = (false, not_null);
+        // First add the column and fill it. The steps depend on where its values come from.
         let mut steps = Vec::new();
         if column.ty.is_serial() || column.generated == Some(Generated::Identity) {
             let sequence =
@@ -62,15 +63,15 @@ impl Analyzer<'_> {
             ));
             steps.push(backfill_sql(table, &name, &default.sql));
         } else {
-            filled_at_once = default.is_some();
+            filled_from_start = default.is_some();
             let default = default.map_or_else(String::new, |default| format!(" DEFAULT {}", default.sql));
-            let not_null = if filled_at_once && not_null {
+            let not_null = if filled_from_start && not_null {
                 " NOT NULL"
             } else {
                 ""
             };
             steps.push(self.alter(table, &[format!("{add}{default}{not_null}")]));
-            if !filled_at_once && needs_not_null {
+            if !filled_from_start && needs_not_null {
                 steps.push("-- backfill in batches, each committed; then:".to_owned());
             }
         }
@@ -83,10 +84,11 @@ impl Analyzer<'_> {
             .constraints
             .iter()
             .any(|constraint| matches!(constraint.kind, ConstraintKind::PrimaryKey { .. }));
-        if needs_not_null && !filled_at_once && !primary {
+        if needs_not_null && !filled_from_start && !primary {
             let recipe = self.not_null(table, &column.name);
             steps.extend(self.statements(table, &recipe));
         }
+        // Finally add the remaining constraints, each in its nonblocking form.
         for constraint in &column.constraints {
             let recipe = match &constraint.kind {
                 ConstraintKind::Check(_) | ConstraintKind::ForeignKey { .. } => {
@@ -195,8 +197,8 @@ fn backfill_sql(table: &Name, column: &str, value: &str) -> String {
     format!("{IN_BATCHES}\nUPDATE {table} SET {column} = {value} WHERE {column} IS NULL;")
 }
 
-/// Returns the trigger function. It aliases `NEW` to the table's name, so that column references in the expression
-/// still resolve.
+/// Returns the SQL that defines the trigger function. `create` is `CREATE` or `CREATE OR REPLACE`. The function aliases
+/// `NEW` to the table's name, so that column references in the expression still resolve.
 fn sync_function_sql(create: &str, function: &Name, table: &Name, column: &str, value: &str) -> String {
     let delimiter = if value.contains("$$") { "$keep$" } else { "$$" };
     format!(

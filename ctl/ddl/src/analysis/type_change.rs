@@ -1,5 +1,8 @@
-//! Analyzes a change of a column's type and its effect on dependent indexes and constraints. Strings such as `H24` are
-//! lint rule IDs (see `docs/ddl-rules.md`).
+//! Analyzes a change of a column's type and its effect on dependent indexes and constraints, for the DDL linter.
+//! Strings such as `H24` are lint rule IDs (see `docs/ddl-rules.md`).
+//!
+//! The suggested alternative to a table rewrite is a shadow column: a second column of the new type that is filled in
+//! batches and then swapped in.
 
 use super::alter::Effect;
 use super::lock::LockMode::AccessExclusive;
@@ -9,6 +12,7 @@ use crate::catalog::{TypeChangeCost, type_change};
 use crate::model::{Constraint, ConstraintKind, Expr, Name, TypeName, identifier, quote};
 
 impl Analyzer<'_> {
+    /// Analyzes `ALTER COLUMN ... TYPE`. `sql` is the text of that subcommand.
     pub(super) fn set_type(
         &mut self,
         table: &Name,
@@ -19,19 +23,20 @@ impl Analyzer<'_> {
         sql: &str,
     ) -> Effect {
         let old = self.catalog.column(table, column).cloned();
+        // A USING clause that does more than cast the column itself always forces a rewrite.
         let plain_using = using.is_none_or(|expr| {
             let bare = expr.sql.split("::").next().unwrap_or_default().trim();
             identifier::is_identifier_for(bare, column) && expr.calls.is_empty()
         });
-        let change = if plain_using {
+        let cost = if plain_using {
             type_change(self.catalog, old.as_ref().map(|old| &old.ty), ty)
         } else {
             TypeChangeCost::Rewrite
         };
         let mut effect = Effect::brief(AccessExclusive);
         let mut rebuilds = DependentRebuilds::default();
-        let shadow = self.shadow_column(table, column, ty, collation, using);
-        match change {
+        let shadow_column_sql = self.shadow_column(table, column, ty, collation, using);
+        match cost {
             TypeChangeCost::Rewrite => {
                 let from = old
                     .as_ref()
@@ -39,7 +44,7 @@ impl Analyzer<'_> {
                 let message = format!(
                     "Changing {column}{from} to {ty} rewrites the table and its indexes while reads and writes are blocked."
                 );
-                self.danger(table, "H24", message, shadow.clone());
+                self.danger(table, "H24", message, shadow_column_sql.clone());
                 effect = Effect::rewriting();
             }
             TypeChangeCost::FreeInUtc if !self.context.utc => {
@@ -70,7 +75,7 @@ impl Analyzer<'_> {
                     "The current type of {column} is unknown. Unless it is {ty} with a smaller limit, the table is rewritten \
                      while reads and writes are blocked. Use --schema to check."
                 );
-                self.danger(table, "H24", message, shadow.clone());
+                self.danger(table, "H24", message, shadow_column_sql.clone());
                 effect = Effect::rewriting();
             }
         }
@@ -98,7 +103,7 @@ impl Analyzer<'_> {
         if !rebuilds.dangers.is_empty() {
             effect.scan = true;
             let safe = if effect.rewrite || rebuilds.needs_shadow_column {
-                shadow
+                shadow_column_sql
             } else {
                 rebuilds
                     .safe_form
@@ -113,13 +118,13 @@ impl Analyzer<'_> {
         effect
     }
 
-    /// Finds the indexes that are rebuilt although the table is not rewritten. `operators` is whether the type's
+    /// Finds the indexes that are rebuilt although the table is not rewritten. `operators_change` is whether the type's
     /// operators change.
     fn find_rebuilt_indexes(
         &self,
         table: &Name,
         column: &str,
-        operators: bool,
+        operators_change: bool,
         rebuilds: &mut DependentRebuilds,
     ) {
         for (name, index) in self.catalog.indexes_of(table) {
@@ -132,7 +137,7 @@ impl Analyzer<'_> {
                 "H26"
             } else if filtered {
                 "H27"
-            } else if keyed && operators {
+            } else if keyed && operators_change {
                 "H24"
             } else {
                 continue;
@@ -184,7 +189,9 @@ impl Analyzer<'_> {
         column: &str,
         rebuilds: &mut DependentRebuilds,
     ) {
-        let mut others: Vec<(Name, Name, Constraint)> = Vec::new();
+        // Collect the foreign keys that use the column on either side. Each entry holds the table at the other end, the
+        // referencing table and the constraint.
+        let mut foreign_keys: Vec<(Name, Name, Constraint)> = Vec::new();
         for constraint in self
             .catalog
             .table(table)
@@ -194,7 +201,7 @@ impl Analyzer<'_> {
             if let ConstraintKind::ForeignKey { columns, parent, .. } = &constraint.kind
                 && columns.iter().any(|name| name == column)
             {
-                others.push((parent.clone(), table.clone(), constraint.clone()));
+                foreign_keys.push((parent.clone(), table.clone(), constraint.clone()));
             }
         }
         for (child, constraint) in self
@@ -203,15 +210,18 @@ impl Analyzer<'_> {
             .filter(|(child, _)| *child != table)
         {
             if let ConstraintKind::ForeignKey { parent_columns, .. } = &constraint.kind {
-                let primary = self.catalog.table(table).is_some_and(|entry| {
+                // A foreign key without a column list references the primary key.
+                let in_primary_key = self.catalog.table(table).is_some_and(|entry| {
                     entry.constraints.iter().any(|declared| matches!(&declared.kind, ConstraintKind::PrimaryKey { columns, .. } if columns.iter().any(|name| name == column)))
                 });
-                if parent_columns.iter().any(|name| name == column) || parent_columns.is_empty() && primary {
-                    others.push((child.clone(), child.clone(), constraint.clone()));
+                if parent_columns.iter().any(|name| name == column)
+                    || parent_columns.is_empty() && in_primary_key
+                {
+                    foreign_keys.push((child.clone(), child.clone(), constraint.clone()));
                 }
             }
         }
-        for (other, referencing, constraint) in others {
+        for (other, referencing, constraint) in foreign_keys {
             self.lock(&other, AccessExclusive);
             self.scan_for_foreign_key(&referencing, &other);
             let message = format!(

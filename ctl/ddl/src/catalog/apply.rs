@@ -1,4 +1,5 @@
-//! Applies statements to the catalog. Only details that the analysis of later statements needs are tracked.
+//! Applies statements to the catalog, the DDL linter's in-memory model of the schema. Only details that the analysis of
+//! later statements needs are tracked.
 
 use super::{Catalog, Domain, Index, Kind, PendingNames, Sequence, Table, Trigger};
 use crate::model::{DomainAction, DroppedKind, IndexAction, Name, StatementKind, TypeAction, identifier};
@@ -69,10 +70,10 @@ impl Catalog {
                 ..
             } => {
                 let view = self.qualify_new(view);
-                let read: Vec<Name> = reads.iter().map(|name| self.resolve(name)).collect();
+                let source_relations: Vec<Name> = reads.iter().map(|name| self.resolve(name)).collect();
                 if *or_replace && self.tables.contains_key(&view) {
                     self.update_table(&view, |entry| {
-                        entry.reads = read;
+                        entry.reads = source_relations;
                         entry.body.clone_from(body);
                     });
                     return;
@@ -83,7 +84,7 @@ impl Catalog {
                     Kind::View
                 };
                 let mut table = Table::new(kind, self.file);
-                table.reads = read;
+                table.reads = source_relations;
                 table.body.clone_from(body);
                 self.put_table(view, table);
             }
@@ -163,6 +164,7 @@ impl Catalog {
             StatementKind::TableProperty { what, name, table } => {
                 let table = self.resolve(table);
                 match *what {
+                    // A rule is tracked as a statement-level trigger.
                     "CREATE RULE" => self.triggers.push(Trigger {
                         name: name.clone(),
                         table,

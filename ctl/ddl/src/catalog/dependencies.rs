@@ -1,5 +1,8 @@
-//! Determines which relations a query, view or function may access, following the views and functions in the catalog.
-//! The result decides whether an `UPDATE` can safely run in batches.
+//! Determines which relations a query, view or function may access, following the views and functions in the catalog
+//! (the in-memory model of the schema). The result decides whether an `UPDATE` can safely run in batches.
+//!
+//! The search is conservative. A `Body` is only the set of words in a piece of SQL, and any word that matches the name
+//! of a relation or function may be a use of it.
 
 use super::{Catalog, Kind};
 use crate::model::{Body, Name};
@@ -50,7 +53,7 @@ impl Catalog {
         let mut inheritance_tree = vec![table.clone()];
         let mut at = 0;
         while let Some(name) = inheritance_tree.get(at) {
-            let parents = self.tables.get(name).map(|known| known.parents.clone());
+            let parents = self.tables.get(name).map(|entry| entry.parents.clone());
             for parent in parents.into_iter().flatten() {
                 if !inheritance_tree.contains(&parent) {
                     inheritance_tree.push(parent);
@@ -104,11 +107,11 @@ impl Catalog {
     }
 
     /// Adds to `changed` the relations that `function` and its callees may write.
-    fn collect_writes(&self, function: &str, changed: &mut BTreeSet<String>, seen: &mut BTreeSet<String>) {
+    fn collect_writes(&self, function: &str, changed: &mut BTreeSet<String>, visited: &mut BTreeSet<String>) {
         let Some(definition) = self.functions.get(function) else {
             return;
         };
-        if !seen.insert(function.to_owned()) {
+        if !visited.insert(function.to_owned()) {
             return;
         }
         if definition.body.writes() {
@@ -120,7 +123,7 @@ impl Catalog {
             changed.extend(relations.cloned());
         }
         for word in &definition.body.words {
-            self.collect_writes(word, changed, seen);
+            self.collect_writes(word, changed, visited);
         }
     }
 
@@ -128,7 +131,7 @@ impl Catalog {
     /// of the SQL cannot be analyzed, returns a description of that instead.
     #[must_use]
     pub fn find_dependency(&self, body: &Body, names: &BTreeSet<String>) -> Option<String> {
-        let mut seen = BTreeSet::new();
+        let mut visited = BTreeSet::new();
         let mut todo = vec![body];
         while let Some(body) = todo.pop() {
             if body.opaque {
@@ -138,7 +141,7 @@ impl Catalog {
                 if body.has_query() && names.contains(word) {
                     return Some(word.clone());
                 }
-                if !seen.insert(word) {
+                if !visited.insert(word) {
                     continue;
                 }
                 todo.extend(self.functions.get(word).map(|function| &function.body));

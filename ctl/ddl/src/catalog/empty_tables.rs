@@ -8,7 +8,7 @@ impl Catalog {
     /// Whether the current file created the table and all of its partitions, and cannot have added rows to them.
     #[must_use]
     pub fn is_empty_table(&self, table: &Name) -> bool {
-        let empty = |name: &Name| self.is_new(name) && self.table(name).is_some_and(|known| known.empty);
+        let empty = |name: &Name| self.is_new(name) && self.table(name).is_some_and(|entry| entry.empty);
         empty(table) && self.descendants(table).iter().all(empty)
     }
 
@@ -25,6 +25,7 @@ impl Catalog {
             } => {
                 let table = self.resolve(table);
                 let view = self.table(&table).is_some_and(|entry| entry.kind == Kind::View);
+                // A write through a view or a trigger may add rows to any table.
                 if view || !self.triggers.is_empty() {
                     self.mark_all_filled();
                 } else {
@@ -40,6 +41,7 @@ impl Catalog {
                     }
                 }
             }
+            // A function, or a statement that cannot be analyzed, may also add rows to any table.
             StatementKind::Query { calls, .. } if !calls.is_empty() => self.mark_all_filled(),
             StatementKind::Opaque { .. } | StatementKind::PsqlCommand(_) | StatementKind::Unparsed { .. } => {
                 self.mark_all_filled()
@@ -50,8 +52,8 @@ impl Catalog {
 
     fn mark_filled(&mut self, table: &Name) {
         for name in self.descendants(table).iter().chain([table]) {
-            if let Some(known) = self.tables.get_mut(name) {
-                known.empty = false;
+            if let Some(entry) = self.tables.get_mut(name) {
+                entry.empty = false;
             }
         }
     }

@@ -14,6 +14,8 @@ pub enum FunctionKind {
     Volatile,
 }
 
+/// The contents of `functions.txt`, which lists space-separated names under the headings `grammar:` (keywords),
+/// `steady:` (functions that are not volatile) and `volatile:`.
 static BUILTINS: LazyLock<HashMap<&str, FunctionKind>> = LazyLock::new(|| {
     let mut kinds = HashMap::new();
     let mut kind = FunctionKind::Keyword;

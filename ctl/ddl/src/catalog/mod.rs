@@ -1,4 +1,5 @@
-//! An in-memory model of the schema, built from a dump and from the statements analyzed so far.
+//! The catalog: an in-memory model of the schema, built from a dump and from the statements analyzed so far. The DDL
+//! linter analyzes each statement against it and then applies the statement to it.
 
 pub(crate) mod apply;
 mod dependencies;
@@ -164,8 +165,8 @@ impl Catalog {
         if let Some(index) = self.indexes.get(name) {
             return self.created_in(&index.table);
         }
-        let sequence = self.sequences.get(name).map(|known| known.created_in);
-        let domain = || self.domains.get(name).map(|known| known.created_in);
+        let sequence = self.sequences.get(name).map(|entry| entry.created_in);
+        let domain = || self.domains.get(name).map(|entry| entry.created_in);
         let ty = || self.types.get(name).copied();
         sequence.or_else(domain).or_else(ty).unwrap_or(0)
     }
@@ -190,7 +191,7 @@ impl Catalog {
             .get(table)?
             .columns
             .iter()
-            .find(|known| known.name == column)
+            .find(|entry| entry.name == column)
     }
 
     /// Returns partitions and inheritance children, recursively.
@@ -227,7 +228,7 @@ impl Catalog {
     #[must_use]
     pub fn partitioned(&self, table: &Name) -> bool {
         self.table(table)
-            .is_some_and(|known| known.partition_by.is_some())
+            .is_some_and(|entry| entry.partition_by.is_some())
     }
 
     #[must_use]
@@ -344,7 +345,7 @@ impl Table {
         let by_column = self
             .columns
             .iter()
-            .any(|known| known.name == column && known.not_null());
+            .any(|entry| entry.name == column && entry.not_null());
         by_column
             || self.constraints.iter().any(|constraint| {
                 !constraint.not_valid

@@ -7,7 +7,9 @@ use crate::parse::key_parts;
 /// Names that the current statement assigns or frees, and that are not yet reflected in the catalog.
 #[derive(Debug, Clone, Default)]
 pub struct PendingNames {
+    /// Names that are already chosen for new objects and must not be chosen again.
     pub assigned: Vec<String>,
+    /// Names of constraints that the statement drops, which may be reused.
     pub dropped: Vec<String>,
     /// Columns that the statement adds.
     pub columns: Vec<String>,

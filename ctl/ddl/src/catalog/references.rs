@@ -1,5 +1,7 @@
-//! A reverse index of references between relations. Without it, every statement would need a search of the whole
-//! schema.
+//! A reverse index of references between the relations in the catalog, the DDL linter's in-memory model of the schema.
+//! Without it, every statement would need a search of the whole schema.
+//!
+//! The `put_`, `take_` and `update_` methods insert, remove and modify relations while keeping the index current.
 
 use super::{Catalog, Index, Kind, Table};
 use crate::model::{ConstraintKind, Name};
@@ -37,6 +39,7 @@ impl Links {
         self.incoming.get(&(link, name.clone())).into_iter().flatten()
     }
 
+    /// Replaces all outgoing links of the relation `from`.
     fn set(&mut self, from: &Name, links: Vec<(Link, Name)>) {
         for old in self.outgoing.remove(from).into_iter().flatten() {
             if let Some(sources) = self.incoming.get_mut(&old) {
@@ -62,10 +65,10 @@ impl Catalog {
     /// Modifies a table if it exists, and updates its links.
     pub(super) fn update_table<T>(&mut self, name: &Name, change: impl FnOnce(&mut Table) -> T) -> Option<T> {
         let table = self.tables.get_mut(name)?;
-        let changed = change(table);
+        let result = change(table);
         let links = links_of(name, table);
         self.links.set(name, links);
-        Some(changed)
+        Some(result)
     }
 
     pub(super) fn put_table(&mut self, name: Name, table: Table) {

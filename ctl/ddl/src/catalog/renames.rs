@@ -1,5 +1,5 @@
-//! Applies renames to the catalog. Every reference to the old name must be updated, or later statements would be
-//! analyzed against stale dependencies.
+//! Applies renames to the catalog, the DDL linter's in-memory model of the schema. Every reference to the old name must
+//! be updated, or later statements would be analyzed against stale dependencies.
 
 use super::references::Link;
 use super::{Catalog, Table};
@@ -38,6 +38,7 @@ impl Catalog {
         }
     }
 
+    /// Renames a column in the table and its descendants, in their indexes, and in the foreign keys that reference it.
     pub(super) fn rename_column(&mut self, table: &Name, from: &str, to: &str) {
         let mut tree = self.descendants(table);
         tree.push(table.clone());
@@ -136,6 +137,7 @@ impl Catalog {
     }
 }
 
+/// Makes the parents, view sources and foreign keys of `table` that name `from` name `to` instead.
 fn retarget_references(table: &mut Table, from: &Name, to: &Name) {
     for name in table.parents.iter_mut().chain(&mut table.reads) {
         if name == from {
@@ -166,13 +168,15 @@ fn retarget_references(table: &mut Table, from: &Name, to: &Name) {
     }
 }
 
+/// Renames a column of the constraint's own table. The SQL after `REFERENCES` names columns of the referenced table, so
+/// it is left unchanged.
 fn rename_in_constraint(constraint: &mut Constraint, from: &str, to: &str) {
-    let before = constraint
+    let references_at = constraint
         .body
         .to_ascii_lowercase()
         .find("references")
         .unwrap_or(constraint.body.len());
-    let (head, tail) = constraint.body.split_at(before);
+    let (head, tail) = constraint.body.split_at(references_at);
     constraint.body = format!("{}{tail}", rename_identifier(head, from, to));
     match &mut constraint.kind {
         ConstraintKind::NotNull { column } => rename_in_names([column].into_iter(), from, to),

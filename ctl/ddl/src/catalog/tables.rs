@@ -1,4 +1,5 @@
-//! Applies statements that create, alter or drop tables, columns and sequences to the catalog.
+//! Applies statements that create, alter or drop tables, columns and sequences to the catalog, the DDL linter's
+//! in-memory model of the schema.
 
 use super::naming::object_name;
 use super::{Catalog, Index, Kind, PendingNames, Sequence, Table};
@@ -81,6 +82,8 @@ impl Catalog {
         }
     }
 
+    /// Adds a constraint under its explicit or generated name. A UNIQUE or PRIMARY KEY constraint also gets an index of
+    /// that name, which replaces the index named in `USING INDEX`.
     fn add_constraint(&mut self, table: &Name, constraint: &Constraint) {
         let mut constraint = constraint.clone();
         let name = self.constraint_name(table, &constraint, &PendingNames::default());
@@ -112,6 +115,7 @@ impl Catalog {
         self.update_table(table, |entry| entry.constraints.push(constraint));
     }
 
+    /// Applies one subcommand. A rename updates `table`, so that later subcommands find the table under its new name.
     pub(super) fn alter_table(&mut self, kind: AlteredKind, table: &mut Name, action: &TableAction) {
         match action {
             TableAction::AddColumn {
@@ -169,6 +173,7 @@ impl Catalog {
         }
     }
 
+    /// Applies a subcommand that changes a column or constraint, then removes the indexes that are dropped with it.
     fn alter_columns(&mut self, table: &Name, action: &TableAction) {
         self.update_table(table, |entry| match action {
             TableAction::DropColumn { column, .. } => {
@@ -262,6 +267,7 @@ impl Catalog {
         }
     }
 
+    /// Removes an object and everything that PostgreSQL drops with it.
     pub(super) fn drop_object(&mut self, kind: DroppedKind, name: &Name) {
         match kind {
             DroppedKind::Index => {

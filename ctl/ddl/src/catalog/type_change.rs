@@ -3,6 +3,7 @@
 use super::{Catalog, Domain};
 use crate::model::TypeName;
 
+/// The work that `ALTER COLUMN ... TYPE` causes. "Free" means that the table is not rewritten.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TypeChangeCost {
     /// Only the system catalog changes. If `same_operators` is true, indexes on the column are not rebuilt.
@@ -71,13 +72,14 @@ fn scalar_cost(old: &TypeName, new: &TypeName) -> TypeChangeCost {
     if same_type(old, new) {
         return FREE;
     }
-    let longer = match (old.mods.first(), new.mods.first()) {
+    // `mods` holds the type modifiers, such as the 10 in `varchar(10)`. A type without a modifier has no limit.
+    let limit_not_reduced = match (old.mods.first(), new.mods.first()) {
         (_, None) => true,
         (Some(old), Some(new)) => new >= old,
         (None, Some(_)) => false,
     };
     match (old.base.as_str(), new.base.as_str()) {
-        ("varchar", "varchar") | ("varbit", "varbit") | ("text" | "citext", "varchar") if longer => FREE,
+        ("varchar", "varchar") | ("varbit", "varbit") | ("text" | "citext", "varchar") if limit_not_reduced => FREE,
         ("varchar", "text") => FREE,
         ("numeric", "numeric") => match (old.mods.as_slice(), new.mods.as_slice()) {
             (_, []) => FREE,
@@ -91,12 +93,12 @@ fn scalar_cost(old: &TypeName, new: &TypeName) -> TypeChangeCost {
         ("timestamp", "timestamp") | ("timestamptz", "timestamptz") | ("time", "time") | ("timetz", "timetz")
         | ("interval", "interval")
             // Six digits is the maximum precision.
-            if longer || new.mods.first() == Some(&6) =>
+            if limit_not_reduced || new.mods.first() == Some(&6) =>
         {
             FREE
         }
         ("timestamp", "timestamptz") | ("timestamptz", "timestamp") if new.mods.is_empty() => TypeChangeCost::FreeInUtc,
-        ("citext" | "xml", "text") | ("text" | "varchar", "citext") | ("citext", "varchar") if longer => {
+        ("citext" | "xml", "text") | ("text" | "varchar", "citext") | ("citext", "varchar") if limit_not_reduced => {
             FREE_OTHER_OPERATORS
         }
         ("cidr", "inet") => FREE,
@@ -104,7 +106,7 @@ fn scalar_cost(old: &TypeName, new: &TypeName) -> TypeChangeCost {
         ("regclass" | "regproc" | "regtype", "oid" | "int4") | ("oid" | "int4", "regclass" | "regproc" | "regtype") => {
             FREE_OTHER_OPERATORS
         }
-        ("bit", "varbit") if longer => FREE_OTHER_OPERATORS,
+        ("bit", "varbit") if limit_not_reduced => FREE_OTHER_OPERATORS,
         _ => TypeChangeCost::Rewrite,
     }
 }

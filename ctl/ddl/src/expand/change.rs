@@ -1,5 +1,9 @@
 //! Parses the input of `pgctl ddl expand`: a script of ordinary `ALTER TABLE` statements that change column types or
 //! rename columns and tables.
+//!
+//! That command makes the change in the expand and contract pattern: the database serves the old and the new schema
+//! concurrently until the old one is removed. Values are therefore converted in both directions, "up" from old to new
+//! and "down" from new to old.
 
 use crate::model::{AlteredKind, Name, Statement, StatementKind, TableAction, TablePart, identifier};
 use crate::parse::script;
@@ -68,8 +72,8 @@ pub fn changes(files: &[(String, String)]) -> Result<Change, Vec<String>> {
     let mut change = Change::default();
     let mut errors = Vec::new();
     for (path, text) in files {
-        let read = script(text);
-        for (statement, comments) in read.statements.iter().zip(&read.comments) {
+        let parsed = script(text);
+        for (statement, comments) in parsed.statements.iter().zip(&parsed.comments) {
             if let Err(why) = add_statement(&mut change, statement, comments) {
                 errors.push(format!("{path}:{}: {why}", statement.line));
             }
@@ -110,7 +114,7 @@ fn add_statement(
             line: *line,
             reason: reason.clone(),
         }),
-        // Ignore the script's transaction control. The rollout defines its own transactions.
+        // Ignore the script's transaction control. The generated steps define their own transactions.
         StatementKind::Begin | StatementKind::Commit => Ok(()),
         StatementKind::AlterTable {
             kind: AlteredKind::Table,
@@ -119,13 +123,13 @@ fn add_statement(
             only: false,
             ..
         } => {
-            let requested = change.tables.entry(table.clone()).or_default();
+            let table_change = change.tables.entry(table.clone()).or_default();
             for part in parts {
-                add_subcommand(requested, part)?;
+                add_subcommand(table_change, part)?;
             }
             for (_, comment) in comments {
                 if let Some(rest) = comment.trim().strip_prefix(DOWN_DIRECTIVE) {
-                    add_down_directive(requested, rest)?;
+                    add_down_directive(table_change, rest)?;
                 }
             }
             Ok(())
@@ -134,7 +138,7 @@ fn add_statement(
     }
 }
 
-fn add_subcommand(requested: &mut TableChange, part: &TablePart) -> Result<(), StatementError> {
+fn add_subcommand(table_change: &mut TableChange, part: &TablePart) -> Result<(), StatementError> {
     match &part.action {
         TableAction::SetType {
             column,
@@ -145,26 +149,26 @@ fn add_subcommand(requested: &mut TableChange, part: &TablePart) -> Result<(), S
             let collation = collation
                 .as_ref()
                 .map_or_else(String::new, |name| format!(" COLLATE {name}"));
-            let entry = requested.column(column);
+            let entry = table_change.column(column);
             entry.ty = Some(format!("{}{collation}", ty.without_serial()));
             entry.up = using
                 .as_ref()
                 .map(|expr| expr.sql.trim().to_owned())
                 .filter(|sql| sql.trim_matches(['(', ')', '"', ' ']) != column);
         }
-        TableAction::RenameColumn { from, to } => requested.column(from).rename = Some(to.clone()),
-        TableAction::SetNotNull(column) => requested.column(column).not_null = Some(true),
-        TableAction::DropNotNull(column) => requested.column(column).not_null = Some(false),
-        TableAction::DropDefault(column) => requested.column(column).default = Some(None),
+        TableAction::RenameColumn { from, to } => table_change.column(from).rename = Some(to.clone()),
+        TableAction::SetNotNull(column) => table_change.column(column).not_null = Some(true),
+        TableAction::DropNotNull(column) => table_change.column(column).not_null = Some(false),
+        TableAction::DropDefault(column) => table_change.column(column).default = Some(None),
         TableAction::SetDefault(column) => {
             let lower = part.sql.to_ascii_lowercase();
             let at = lower
                 .rfind("set default ")
                 .ok_or(StatementError::InvalidDefault)?;
             let value = part.sql[at + "set default ".len()..].trim().to_owned();
-            requested.column(column).default = Some(Some(value));
+            table_change.column(column).default = Some(Some(value));
         }
-        TableAction::Rename(to) => requested.rename = Some(to.clone()),
+        TableAction::Rename(to) => table_change.rename = Some(to.clone()),
         _ => {
             return Err(StatementError::UnsupportedSubcommand(part.sql.clone()));
         }
@@ -172,14 +176,14 @@ fn add_subcommand(requested: &mut TableChange, part: &TablePart) -> Result<(), S
     Ok(())
 }
 
-fn add_down_directive(requested: &mut TableChange, rest: &str) -> Result<(), StatementError> {
+fn add_down_directive(table_change: &mut TableChange, rest: &str) -> Result<(), StatementError> {
     let (column, value) = rest.split_once('=').ok_or(StatementError::InvalidDirective)?;
     let column = identifier::fold(column.trim());
     let value = value.trim().trim_end_matches(';').trim();
     if column.is_empty() || value.is_empty() {
         return Err(StatementError::InvalidDirective);
     }
-    requested.column(&column).down = Some(value.to_owned());
+    table_change.column(&column).down = Some(value.to_owned());
     Ok(())
 }
 

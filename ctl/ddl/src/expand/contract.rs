@@ -23,6 +23,8 @@ pub struct Contraction {
 /// Returns the contraction steps. Usage checks come first. Once the first table is converted, the contraction cannot be
 /// undone.
 ///
+/// `facts` is the server's current description of the tables, and `versions` lists all schema versions in the database.
+///
 /// # Errors
 /// Returns the reasons why the version cannot be contracted.
 pub fn contract(
@@ -53,6 +55,7 @@ pub fn contract(
         )]);
     }
     let mut errors = Vec::new();
+    // The tables that are still to be contracted, each with the views of earlier versions that must be dropped with it.
     let mut remaining = Vec::new();
     for table in &expansion.tables {
         let current = facts
@@ -64,8 +67,8 @@ pub fn contract(
                 let old_views = check_new_dependents(table, current, version, versions, &mut errors);
                 for partition in facts.partitions_of(&table.schema, &table.name) {
                     let is_replaced = |name: &str| table.shadows().any(|(column, _)| column.name == name);
-                    for (what, column) in local_dependents(partition, current, is_replaced) {
-                        errors.push(dependent_object_error(&partition.sql(), &what, &column));
+                    for (object, column) in local_dependents(partition, current, is_replaced) {
+                        errors.push(dependent_object_error(&partition.sql(), &object, &column));
                     }
                 }
                 if options.unused_for_s.is_some() {
@@ -92,6 +95,7 @@ pub fn contract(
         return Err(errors);
     }
     let mut steps = Vec::new();
+    // The steps are the usage checks, one transaction for each table, and a final cleanup.
     if let Some(seconds) = options.unused_for_s {
         steps.extend(watch(expansion, &remaining, options.keep, seconds, version.state));
     }
@@ -137,17 +141,17 @@ fn has_expected_columns(table: &Table, facts: &TableFacts) -> bool {
 /// manually.
 fn without_dropped_objects(table: &Table, facts: &TableFacts) -> Table {
     let mut table = table.clone();
-    let indexes = |name: &String| facts.indexes.iter().any(|index| index.name == *name);
-    let constraints = |name: &String| {
+    let has_index = |name: &String| facts.indexes.iter().any(|index| index.name == *name);
+    let has_constraint = |name: &String| {
         facts
             .constraints
             .iter()
             .any(|constraint| constraint.name == *name)
     };
-    table.indexes.retain(|index| indexes(&index.twin));
+    table.indexes.retain(|index| has_index(&index.twin));
     table
         .constraints
-        .retain(|constraint| constraints(&constraint.twin));
+        .retain(|constraint| has_constraint(&constraint.twin));
     table
 }
 
@@ -161,9 +165,9 @@ fn check_new_dependents(
     errors: &mut Vec<String>,
 ) -> Vec<String> {
     let mut old_views = Vec::new();
-    let mut not_valid = Vec::new();
-    let mut refuse = |what: String, column: &str| {
-        errors.push(dependent_object_error(&table.sql(), &what, column));
+    let mut invalid_index_errors = Vec::new();
+    let mut refuse = |object: String, column: &str| {
+        errors.push(dependent_object_error(&table.sql(), &object, column));
     };
     for (column, shadow) in table.shadows() {
         let number = facts.column(&column.name).map_or(0, |facts| facts.number);
@@ -175,7 +179,7 @@ fn check_new_dependents(
                 planned.and_then(|planned| facts.indexes.iter().find(|facts| facts.name == planned.twin));
             match twin {
                 Some(twin) if twin.valid => {}
-                Some(twin) => not_valid.push(format!(
+                Some(twin) => invalid_index_errors.push(format!(
                     "{}: index {}, which replaces index {}, is not valid; see `pgctl ddl janitor`",
                     table.sql(),
                     twin.name,
@@ -228,15 +232,15 @@ fn check_new_dependents(
             }
         }
     }
-    errors.extend(not_valid);
+    errors.extend(invalid_index_errors);
     old_views.sort();
     old_views.dedup();
     old_views
 }
 
-fn dependent_object_error(table: &str, what: &str, column: &str) -> String {
+fn dependent_object_error(table: &str, object: &str, column: &str) -> String {
     format!(
-        "{table}: {what} depends on column {column} and would be dropped with it; create an equivalent for the new column, then drop the original"
+        "{table}: {object} depends on column {column} and would be dropped with it; create an equivalent for the new column, then drop the original"
     )
 }
 
@@ -268,7 +272,8 @@ fn broken_trigger_errors(table: &Table, facts: &TableFacts) -> Vec<String> {
 }
 
 /// Returns SQL that locks the views and then the table exclusively, in the order in which applications lock them. It
-/// then checks again that the removed version is unused, because no write can intervene under the lock.
+/// then checks again that the removed version (`"old"` or `"new"`) is unused, because no write can intervene under the
+/// lock.
 fn lock_and_check_unused(
     expansion: &Expansion,
     table: &Table,
@@ -283,8 +288,8 @@ fn lock_and_check_unused(
         names.join(", ")
     )];
     if let Some(seconds) = unused_for_s.filter(|_| table.has_shadows()) {
-        let gate = recent_write_check(expansion, removed_version, seconds);
-        sql.push(pg_quote::do_block(&format!("BEGIN {gate} END")));
+        let usage_check = recent_write_check(expansion, removed_version, seconds);
+        sql.push(pg_quote::do_block(&format!("BEGIN {usage_check} END")));
     }
     sql
 }

@@ -1,8 +1,11 @@
 //! Generates the steps that open a new schema version, so that the new application can use it while the old one keeps
-//! running. The steps leave the old version unchanged, and each can be undone.
+//! running. The steps leave the old version unchanged, and each can be undone. The old version is the tables
+//! themselves, and the new version is a schema of views.
 //!
 //! A column whose type changes gets a shadow column of the new type, which is backfilled (filled for existing rows, in
-//! batches). A `twin` is the replacement of an index or constraint for the shadow columns.
+//! batches). A `twin` is the replacement of an index or constraint for the shadow columns. Two triggers, named "first"
+//! and "last" for their firing order, keep the columns in sync. The `up` conversion computes the new value from the old
+//! one, and `down` does the reverse.
 
 use super::functions::{self, backfill_function, conversion_sql, first_function, last_function};
 use super::{Expansion, Index, IndexPart, NO_UNDO, Table, basic_step, literal, transaction, views};
@@ -162,6 +165,7 @@ pub fn drop_shadow_columns(table: &Table) -> String {
     format!("ALTER TABLE {} {}", table.sql(), dropped.join(", "))
 }
 
+/// Lists an `ACCESS EXCLUSIVE` lock on the table and on each partition, as pairs of relation and lock mode.
 pub fn exclusive_locks(table: &Table) -> Vec<(String, String)> {
     with_partitions(table, "AccessExclusiveLock")
 }
@@ -181,11 +185,11 @@ fn backfill_step(table: &Table) -> Step {
         .shadows()
         .map(|(_, shadow)| format!("{} = NULL", quote(&shadow.name)))
         .collect();
-    let empty: Vec<String> = table
+    let null_tests: Vec<String> = table
         .shadows()
         .map(|(_, shadow)| format!("{} IS NULL", quote(&shadow.name)))
         .collect();
-    let (set, filter) = (set.join(", "), empty.join(" OR "));
+    let (set, filter) = (set.join(", "), null_tests.join(" OR "));
     let mut step = basic_step(
         vec![format!("UPDATE {name} SET {set} WHERE {filter}")],
         Class::Backfill {
@@ -198,6 +202,8 @@ fn backfill_step(table: &Table) -> Step {
     step
 }
 
+/// Builds the step that creates the index `twin` concurrently. `if_exists` is set for a partition, which may have been
+/// dropped by the time the step runs.
 fn index_step(table: &str, twin: &str, unique: bool, definition: &str, if_exists: bool) -> Step {
     let twin = quote(twin);
     let kind = if unique { "UNIQUE INDEX" } else { "INDEX" };
@@ -219,7 +225,11 @@ fn index_step(table: &str, twin: &str, unique: bool, definition: &str, if_exists
 /// new indexes. Failing this early loses no work.
 fn check_partitions_unchanged(table: &Table) -> String {
     let name = table.sql();
-    let planned: Vec<String> = table.partitions.iter().map(|it| literal(it)).collect();
+    let planned: Vec<String> = table
+        .partitions
+        .iter()
+        .map(|partition| literal(partition))
+        .collect();
     pg_quote::do_block(&format!(
         "BEGIN IF ARRAY(SELECT relid::pg_catalog.oid FROM pg_catalog.pg_partition_tree({}) WHERE level > 0 ORDER BY 1) <> \
          ARRAY(SELECT pg_catalog.to_regclass(it)::pg_catalog.oid FROM pg_catalog.unnest(ARRAY[{}]::text[]) it ORDER BY 1) THEN RAISE \
@@ -240,12 +250,12 @@ fn check_partitions_unchanged(table: &Table) -> String {
 /// the meantime get their index automatically.
 fn create_parent_indexes(table: &Table, index: &Index) -> Vec<String> {
     let kind = if index.unique { "UNIQUE INDEX" } else { "INDEX" };
-    let empty = |twin: &str, on: &str, definition: &str| {
+    let create_empty_index = |twin: &str, on: &str, definition: &str| {
         format!("CREATE {kind} {} ON ONLY {on} {definition}", quote(twin))
     };
-    let mut sql = vec![empty(&index.twin, &table.sql(), &index.definition)];
+    let mut sql = vec![create_empty_index(&index.twin, &table.sql(), &index.definition)];
     for part in index.parts.iter().filter(|part| !part.leaf) {
-        sql.push(empty(&part.twin_name, &part.table, &part.definition));
+        sql.push(create_empty_index(&part.twin_name, &part.table, &part.definition));
         sql.push(format!(
             "ALTER INDEX {} ATTACH PARTITION {}",
             part.above, part.twin
@@ -254,6 +264,8 @@ fn create_parent_indexes(table: &Table, index: &Index) -> Vec<String> {
     sql
 }
 
+/// Returns one step per leaf partition that builds its index concurrently, and a final step that attaches those indexes
+/// to their parent indexes (`above`).
 fn partition_index_steps(table: &Table, index: &Index) -> Vec<Step> {
     let leaves: Vec<&IndexPart> = index.parts.iter().filter(|part| part.leaf).collect();
     let mut steps: Vec<Step> = leaves
@@ -273,7 +285,7 @@ fn partition_index_steps(table: &Table, index: &Index) -> Vec<Step> {
         .map(|part| format!("[{}, {}]", literal(&part.above), literal(&part.twin)))
         .collect();
     // Skip partitions that have been dropped or detached in the meantime.
-    let attached = pg_quote::do_block(&format!(
+    let attach_sql = pg_quote::do_block(&format!(
         "DECLARE it text[]; BEGIN FOREACH it SLICE 1 IN ARRAY ARRAY[{}] LOOP \
          IF EXISTS (SELECT FROM pg_catalog.pg_index i JOIN pg_catalog.pg_inherits p ON p.inhrelid = i.indrelid \
          WHERE i.indexrelid = pg_catalog.to_regclass(it[2])) THEN \
@@ -286,7 +298,7 @@ fn partition_index_steps(table: &Table, index: &Index) -> Vec<Step> {
         quote(&table.schema),
         quote(&index.twin)
     );
-    steps.push(transaction(vec![attached], locks.collect(), vec![undo]));
+    steps.push(transaction(vec![attach_sql], locks.collect(), vec![undo]));
     steps
 }
 
@@ -312,6 +324,7 @@ fn check_indexes_valid(table: &Table) -> Option<String> {
 /// separate step.
 fn constraint_steps(table: &Table) -> Vec<Step> {
     let name = table.sql();
+    // Each tuple holds a constraint's name, its definition, the table that it references, and whether to validate it.
     let not_null = table.shadows().filter_map(|(_, shadow)| {
         let constraint = shadow.not_null.as_ref()?;
         Some((
@@ -363,7 +376,7 @@ fn analyze(table: &Table) -> Step {
 /// Builds a step that checks that every row, backfilled or written since, has the correct shadow value.
 fn verify(table: &Table) -> Step {
     let name = table.sql();
-    let differ: Vec<String> = table
+    let mismatch_tests: Vec<String> = table
         .shadows()
         .map(|(column, shadow)| {
             let value = format!("it.{}", quote(&column.name));
@@ -378,7 +391,7 @@ fn verify(table: &Table) -> Step {
     non_blocking_step(pg_quote::do_block(&format!(
         "DECLARE wrong bigint; BEGIN SELECT count(*) INTO wrong FROM {name} AS it WHERE {}; IF wrong > 0 THEN RAISE \
          EXCEPTION {}, wrong; END IF; END",
-        differ.join(" OR "),
+        mismatch_tests.join(" OR "),
         literal(&format!(
             "% rows of {} have a new column value that differs from the converted old value; check that the conversion is deterministic",
             name.replace('%', "%%")

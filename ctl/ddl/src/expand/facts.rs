@@ -1,5 +1,8 @@
 //! The server's description of tables and schema versions. It is the input for planning an expansion, which creates a
 //! schema of views for a new application while the old one keeps using the tables.
+//!
+//! The structs are deserialized from the JSON that two SQL queries return. The field names, such as `written`, `keyed`
+//! and `above`, are the keys of that JSON and must stay as released.
 
 use super::Expansion;
 use crate::model::{identifier, quote};
@@ -24,6 +27,7 @@ pub struct Facts {
     pub tables: Vec<TableFacts>,
 }
 
+/// The server's description of one table and the objects that depend on it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct TableFacts {
     /// The table name as given in the request.
@@ -84,6 +88,7 @@ pub struct ColumnFacts {
     pub grants: Vec<Grant>,
 }
 
+/// A privilege granted on a table or column.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     /// The grantee, as SQL.

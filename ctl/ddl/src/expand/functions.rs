@@ -32,8 +32,8 @@ pub fn function_name(expansion: &Expansion, number: usize, position: &str) -> St
     format!("{}.pgctl_{position}_{number}", expansion.schema())
 }
 
-/// Returns SQL for a function that stores the current time in a sequence, at most once per second. A sequence needs no
-/// row lock and is stored with the database.
+/// Returns SQL for the function `pgctl_note`, which records that a version is being written to. It stores the current
+/// time in a sequence, at most once per second. A sequence needs no row lock and is stored with the database.
 pub fn create_usage_recorder(expansion: &Expansion) -> String {
     format!(
         "CREATE FUNCTION {}.pgctl_note(marker pg_catalog.regclass) RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, \
@@ -58,18 +58,21 @@ pub fn backfill_function(expansion: &Expansion, table: &Table, number: usize) ->
 }
 
 /// Returns the trigger function that copies writes by the new application to the old columns.
+///
+/// In the generated code, `used` records that the write came through the new version, and `there_N` holds the old value
+/// converted to the new type.
 pub fn first_function(expansion: &Expansion, table: &Table, number: usize) -> String {
     let mut lines = Vec::new();
     let mut declarations = "  used boolean := false;".to_owned();
-    for (at, (column, shadow)) in table.shadows().enumerate() {
+    for (position, (column, shadow)) in table.shadows().enumerate() {
         let (old, new) = (quote(&column.name), quote(&shadow.name));
         let down = down(table, column, shadow);
         let mut assign_old = format!("NEW.{old} := {down};");
         if table.partitioned {
             // An update that moves a row to another partition inserts it there with both values already correct.
-            declarations.push_str(&format!("\n  there_{at} {}.{new}%TYPE;", table.sql()));
+            declarations.push_str(&format!("\n  there_{position} {}.{new}%TYPE;", table.sql()));
             assign_old = format!(
-                "there_{at} := {}; IF NEW.{old} IS NOT DISTINCT FROM NULL OR record_image_ne(ROW(NEW.{new}), ROW(there_{at})) THEN \
+                "there_{position} := {}; IF NEW.{old} IS NOT DISTINCT FROM NULL OR record_image_ne(ROW(NEW.{new}), ROW(there_{position})) THEN \
                  {assign_old} END IF;",
                 up(table, column, shadow)
             );
@@ -91,22 +94,25 @@ pub fn first_function(expansion: &Expansion, table: &Table, number: usize) -> St
 }
 
 /// Returns the trigger function that copies writes by the old application and its triggers to the shadow columns.
+///
+/// In the generated code, `used` records that the write came through the old version, and `back_N` holds the new value
+/// converted back to the old type.
 pub fn last_function(expansion: &Expansion, table: &Table, number: usize) -> String {
     let mut lines = Vec::new();
     let mut declarations = "  used boolean := false;".to_owned();
-    for (at, (column, shadow)) in table.shadows().enumerate() {
+    for (position, (column, shadow)) in table.shadows().enumerate() {
         let (old, new) = (quote(&column.name), quote(&shadow.name));
         let (up, down) = (up(table, column, shadow), down(table, column, shadow));
-        declarations.push_str(&format!("\n  back_{at} {}.{old}%TYPE;", table.sql()));
+        declarations.push_str(&format!("\n  back_{position} {}.{old}%TYPE;", table.sql()));
         // If both columns were written, the first trigger has already synchronized them, unless a later trigger changed
         // the old column.
-        let both = format!(
-            "back_{at} := {down};\n      IF record_image_ne(ROW(NEW.{old}), ROW(back_{at})) THEN NEW.{new} := {up}; END IF;"
+        let if_both_written = format!(
+            "back_{position} := {down};\n      IF record_image_ne(ROW(NEW.{old}), ROW(back_{position})) THEN NEW.{new} := {up}; END IF;"
         );
         lines.push(format!(
             "  IF TG_OP = 'INSERT' THEN\n    IF NEW.{new} IS NOT DISTINCT FROM NULL THEN\n      used := used OR NEW.{old} IS \
-             DISTINCT FROM NULL;\n      NEW.{new} := {up};\n    ELSE\n      {both}\n    END IF;\n  ELSIF {} THEN\n    IF NOT {} \
-             THEN\n      NEW.{new} := {up}; used := true;\n    ELSE\n      {both}\n    END IF;\n  END IF;",
+             DISTINCT FROM NULL;\n      NEW.{new} := {up};\n    ELSE\n      {if_both_written}\n    END IF;\n  ELSIF {} THEN\n    IF NOT {} \
+             THEN\n      NEW.{new} := {up}; used := true;\n    ELSE\n      {if_both_written}\n    END IF;\n  END IF;",
             changed_condition(&old),
             changed_condition(&new)
         ));
@@ -149,6 +155,7 @@ fn changed_condition(column: &str) -> String {
     format!("record_image_ne(ROW(NEW.{column}), ROW(OLD.{column}))")
 }
 
+/// Returns PL/pgSQL that records the time of the write for `version` (`"old"` or `"new"`) if `used` is set.
 fn record_usage_sql(expansion: &Expansion, version: &str) -> String {
     format!(
         "  IF used THEN PERFORM {}.pgctl_note({}); END IF;",

@@ -40,7 +40,8 @@ use crate::plan::{Class, Step};
 pub(crate) use pg_quote::literal;
 use serde::{Deserialize, Serialize};
 
-/// Describes the objects that exist while two versions are open. It is stored in the database.
+/// Describes the objects that exist while two versions are open. It is stored in the database as JSON, so the field
+/// names of this struct and its parts, such as `twin`, `above` and `put_off`, must stay as released.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expansion {
     /// The schema that holds the views.
@@ -236,6 +237,7 @@ fn transaction(sql: Vec<String>, locks: Vec<(String, String)>, undo: Vec<String>
     step
 }
 
+/// Builds a step without locks, settings or undo statements. It has no source file, so its path and line are empty.
 fn basic_step(sql: Vec<String>, class: Class) -> Step {
     Step {
         path: String::new(),

@@ -23,7 +23,7 @@ impl TableValidator<'_> {
             return;
         }
         table.partitioned = true;
-        let changed: BTreeMap<String, String> = table
+        let shadow_names: BTreeMap<String, String> = table
             .shadows()
             .map(|(column, shadow)| (column.name.clone(), shadow.name.clone()))
             .collect();
@@ -32,7 +32,7 @@ impl TableValidator<'_> {
             for column in relation
                 .partition_key
                 .iter()
-                .filter(|it| changed.contains_key(*it))
+                .filter(|it| shadow_names.contains_key(*it))
             {
                 self.reject(format!(
                     "{} is partitioned by {column}, and PostgreSQL cannot change the type of a partition key; create a new table and move the rows",
@@ -54,9 +54,10 @@ impl TableValidator<'_> {
                     partition.sql()
                 ));
             }
-            for (what, column) in local_dependents(partition, root, |name| changed.contains_key(name)) {
+            for (object, column) in local_dependents(partition, root, |name| shadow_names.contains_key(name))
+            {
                 self.reject(format!(
-                    "{what} of the partition {} is not inherited and depends on column {column}; drop it, or define it on the partitioned table",
+                    "{object} of the partition {} is not inherited and depends on column {column}; drop it, or define it on the partitioned table",
                     partition.sql()
                 ));
             }
@@ -73,23 +74,25 @@ impl TableValidator<'_> {
             }
             table.partitions.push(partition.sql());
         }
-        let mut taken = Vec::new();
+        // Walk down the partition tree for each index. `twin_of` maps each index found so far (schema and name) to the
+        // SQL name of its replacement.
+        let mut used_names = Vec::new();
         for index in &mut table.indexes {
             let twin = format!("{}.{}", quote(&root.schema), quote(&index.twin));
-            let mut above = BTreeMap::from([((root.schema.clone(), index.name.clone()), twin)]);
+            let mut twin_of = BTreeMap::from([((root.schema.clone(), index.name.clone()), twin)]);
             for partition in &partition_facts {
                 for part in &partition.indexes {
                     let Some(parent_index) = part
                         .above
                         .as_ref()
-                        .and_then(|parent_index| above.get(parent_index))
+                        .and_then(|parent_index| twin_of.get(parent_index))
                         .cloned()
                     else {
                         continue;
                     };
-                    let twin_name = replacement_name(&part.name, &mut taken);
+                    let twin_name = replacement_name(&part.name, &mut used_names);
                     let twin = format!("{}.{}", quote(&partition.schema), quote(&twin_name));
-                    above.insert((partition.schema.clone(), part.name.clone()), twin.clone());
+                    twin_of.insert((partition.schema.clone(), part.name.clone()), twin.clone());
                     index.parts.push(IndexPart {
                         table: partition.sql(),
                         leaf: !partition.partitioned(),
@@ -97,7 +100,7 @@ impl TableValidator<'_> {
                         twin,
                         twin_name,
                         above: parent_index,
-                        definition: rename_columns(&part.definition, |name| changed.get(name).cloned()),
+                        definition: rename_columns(&part.definition, |name| shadow_names.get(name).cloned()),
                     });
                 }
             }
@@ -151,9 +154,9 @@ pub fn local_dependents(
     root: &TableFacts,
     is_changed: impl Fn(&str) -> bool,
 ) -> Vec<(String, String)> {
-    let mut found = Vec::new();
+    let mut dependents = Vec::new();
     for column in partition.columns.iter().filter(|column| is_changed(&column.name)) {
-        let mut report = |object: String| found.push((object, column.name.clone()));
+        let mut report = |object: String| dependents.push((object, column.name.clone()));
         let uses_column = |numbers: &Option<Vec<i32>>| {
             numbers
                 .as_ref()
@@ -195,7 +198,7 @@ pub fn local_dependents(
             report("NOT NULL".to_owned());
         }
     }
-    found
+    dependents
 }
 
 /// Returns `table` updated with its current partitions and their index names, because partitions may have been added
@@ -206,6 +209,8 @@ pub fn with_current_partitions(table: &Table, facts: &Facts) -> Table {
     table.partitions = partitions.iter().map(|partition| partition.sql()).collect();
     for index in &mut table.indexes {
         index.parts.clear();
+        // Each pair holds an index and its replacement, both as schema and name. The partitions are listed parents
+        // first.
         let mut parent_pairs = vec![(
             (table.schema.clone(), index.name.clone()),
             (table.schema.clone(), index.twin.clone()),

@@ -5,10 +5,11 @@ use crate::model::{identifier, quote};
 /// Replaces each column name in `sql` for which `new_name` returns a new name. Strings, function names, types after `::`,
 /// collations and qualified names are unchanged. Syntax that the server never emits is not handled.
 pub fn rename_columns(sql: &str, mut new_name: impl FnMut(&str) -> Option<String>) -> String {
-    let mut text = String::with_capacity(sql.len());
+    let mut output = String::with_capacity(sql.len());
     let mut rest = sql;
-    let mut before = String::new();
+    let mut preceding = String::new();
     while let Some(first) = rest.chars().next() {
+        // Determine the length of the next token.
         let length = match first {
             '\'' => string_len(rest),
             '"' => quoted_identifier_len(rest),
@@ -29,29 +30,30 @@ pub fn rename_columns(sql: &str, mut new_name: impl FnMut(&str) -> Option<String
             c if identifier::is_start(c) && !word.ends_with('\'') => Some(identifier::fold(word)),
             _ => None,
         };
-        let may_be_column = !before.ends_with('.')
-            && !before.ends_with("::")
-            && !before.to_ascii_lowercase().ends_with("collate ")
+        let may_be_column = !preceding.ends_with('.')
+            && !preceding.ends_with("::")
+            && !preceding.to_ascii_lowercase().ends_with("collate ")
             && !after.trim_start().starts_with('(')
             && !after.starts_with('.');
         match folded
             .filter(|_| may_be_column)
             .and_then(|folded| new_name(&folded))
         {
-            Some(replacement) => text.push_str(&quote(&replacement)),
-            None => text.push_str(word),
+            Some(replacement) => output.push_str(&quote(&replacement)),
+            None => output.push_str(word),
         }
-        before.push_str(word);
-        if before.len() > 64 {
-            let keep = before.len() - 32;
-            let at = (keep..before.len())
-                .find(|at| before.is_char_boundary(*at))
+        preceding.push_str(word);
+        // Only the end of the preceding text is ever examined, so keep about 32 bytes of it.
+        if preceding.len() > 64 {
+            let keep = preceding.len() - 32;
+            let at = (keep..preceding.len())
+                .find(|at| preceding.is_char_boundary(*at))
                 .unwrap_or(keep);
-            before.drain(..at);
+            preceding.drain(..at);
         }
         rest = after;
     }
-    text
+    output
 }
 
 /// Returns the length of a string literal up to its next quote. A doubled quote is treated as two adjacent literals,
@@ -60,6 +62,7 @@ fn string_len(text: &str) -> usize {
     text[1..].find('\'').map_or(text.len(), |at| at + 2)
 }
 
+/// Returns the length of the quoted part of an `E'...'` literal, in which a backslash escapes the next character.
 fn escape_string_len(text: &str) -> usize {
     let mut skip = false;
     for (at, byte) in text.bytes().enumerate().skip(1) {

@@ -14,8 +14,11 @@ const MIN_WATCH_SECONDS: u64 = 10;
 /// Application names of sessions that do not count as usage.
 const IGNORED_APPLICATIONS: &str = "'pgctl-rollout', 'pgctl-agent', 'pg_dump'";
 
-/// Returns steps that poll ten times per second for sessions using the version to be removed. A query through the new
-/// version locks both the view and the table. A query through the old version locks only the table.
+/// Returns steps that poll ten times per second, for at least `seconds` in total, for sessions using the version to be
+/// removed. `keep` is the version that remains. Only the `Table` of each element of `tables` is used.
+///
+/// A query through the new version locks both the view and the table. A query through the old version locks only the
+/// table.
 pub fn watch(
     expansion: &Expansion,
     tables: &[(Table, Vec<String>)],
@@ -27,10 +30,11 @@ pub fn watch(
     if state == State::Expanding || tables.is_empty() {
         return Vec::new();
     }
-    let length = seconds
+    let step_seconds = seconds
         .div_ceil(MAX_WATCH_STEPS)
         .max(MIN_WATCH_SECONDS)
         .min(seconds.max(1));
+    // These become the SQL rows `pair(base, version)`: a table or partition, and the view of the new version.
     let pairs: Vec<String> = tables
         .iter()
         .flat_map(|(table, _)| {
@@ -52,16 +56,16 @@ pub fn watch(
         ),
         Keep::Old | Keep::Tables => ("new", "l.relation = pair.version"),
     };
-    let written = if keep == Keep::Tables {
+    let write_check = if keep == Keep::Tables {
         String::new()
     } else {
-        recent_write_check(expansion, removed_version, length)
+        recent_write_check(expansion, removed_version, step_seconds)
     };
     // Read `pg_locks` once per poll. With two reads, a session could appear to hold the table lock without the view
     // lock. ROW SHARE locks are ignored, because foreign key checks from other tables take them.
     let sql = pg_quote::do_block(&format!(
-        "DECLARE ends timestamptz := clock_timestamp() + interval '{length} seconds'; found text; BEGIN LOOP \
-         {written} PERFORM pg_stat_clear_snapshot(); WITH held AS MATERIALIZED (SELECT * FROM pg_locks) SELECT format('pid %s (role %s, application %s) uses %s', l.pid, a.usename, \
+        "DECLARE ends timestamptz := clock_timestamp() + interval '{step_seconds} seconds'; found text; BEGIN LOOP \
+         {write_check} PERFORM pg_stat_clear_snapshot(); WITH held AS MATERIALIZED (SELECT * FROM pg_locks) SELECT format('pid %s (role %s, application %s) uses %s', l.pid, a.usename, \
          coalesce(a.application_name, '?'), l.relation::regclass) INTO found FROM held l JOIN pg_stat_activity a ON a.pid = l.pid JOIN (VALUES \
          {}) pair(base, version) ON {condition} WHERE l.locktype = 'relation' AND l.granted AND l.mode IN ('AccessShareLock', \
          'RowExclusiveLock') AND l.database = (SELECT d.oid FROM pg_database d WHERE d.datname = current_database()) AND l.pid <> \
@@ -70,7 +74,7 @@ pub fn watch(
          pg_sleep(0.1); END LOOP; END",
         pairs.join(", ")
     ));
-    let count = seconds.div_ceil(length);
+    let count = seconds.div_ceil(step_seconds);
     (0..count)
         .map(|_| transaction(vec![sql.clone()], Vec::new(), vec![NO_UNDO.to_owned()]))
         .collect()

@@ -2,7 +2,8 @@
 //!
 //! The change creates a new version: a schema of views that the new application uses while the old one keeps using the
 //! tables. A column whose type changes gets a shadow column of the new type. Dependent indexes and constraints get
-//! replacements (`twin`) on that column.
+//! replacements (`twin`) on that column. The `up` conversion computes a new value from an old one, and `down` does the
+//! reverse. Contracting the version later makes the change permanent.
 
 use super::change::{Change, ColumnChange, TableChange};
 use super::facts::{ColumnFacts, ConstraintFacts, Facts, IndexFacts, State, TableFacts, Version};
@@ -123,6 +124,7 @@ impl TableValidator<'_> {
         self.errors.push(format!("{}: {why}", self.name));
     }
 
+    /// Validates the changes to this table, and describes the table's two versions.
     fn table(&mut self, requested: &TableChange) -> Table {
         let facts = self.table;
         let shadowed = requested.columns.values().any(|column| column.ty.is_some());
@@ -270,15 +272,16 @@ impl TableValidator<'_> {
                 "{name} is a generated column; change its expression with `pgctl ddl apply`"
             ));
         }
+        // A cast between types with and without a time zone depends on the zone, so it must be explicit.
         if change.up.is_none() || change.down.is_none() {
-            let zoned = |ty: &str| {
+            let is_date_or_time = |ty: &str| {
                 ty.starts_with("timestamp") || ty.starts_with("time ") || ty == "timetz" || ty == "date"
             };
-            let both = zoned(&column.ty) && zoned(&ty.to_ascii_lowercase());
-            let differs = column.ty.contains("with time zone")
+            let both_date_or_time = is_date_or_time(&column.ty) && is_date_or_time(&ty.to_ascii_lowercase());
+            let time_zone_differs = column.ty.contains("with time zone")
                 != (ty.to_ascii_lowercase().contains("with time zone")
                     || ty.to_ascii_lowercase().contains("tz"));
-            if both && differs {
+            if both_date_or_time && time_zone_differs {
                 self.reject(format!(
                     "converting column {name} requires a time zone in both directions; add USING {name} AT TIME ZONE 'UTC' \
                      and, above the statement, -- pgctl:down {name} = {name} AT TIME ZONE 'UTC'"
@@ -340,6 +343,7 @@ impl TableValidator<'_> {
         }
     }
 
+    /// Describes the column's identity, if it has one. In `column.identity`, `a` stands for ALWAYS.
     fn identity(&mut self, column: &ColumnFacts, change: &ColumnChange) -> Option<Identity> {
         if column.identity.is_empty() {
             return None;
@@ -386,6 +390,7 @@ impl TableValidator<'_> {
         for (clause, expression, allowed) in directions {
             let mut others = Vec::new();
             let columns = &self.table.columns;
+            // Nothing is renamed. The call only visits each column name in the expression.
             let _ = rename_columns(expression.as_deref().unwrap_or_default(), |word| {
                 if word != allowed && columns.iter().any(|column| column.name == word) {
                     others.push(word.to_owned());
@@ -403,6 +408,7 @@ impl TableValidator<'_> {
     /// Plans replacements for the indexes and constraints on changing columns, and rejects all other dependents.
     fn migrate_dependents(&mut self, table: &mut Table) {
         let facts = self.table;
+        // Maps the attribute number of each changing column to its name and the name of its shadow column.
         let changed: BTreeMap<i32, (String, String)> = facts
             .columns
             .iter()
@@ -412,7 +418,7 @@ impl TableValidator<'_> {
                 Some((facts.number, (column.name.clone(), shadow.name.clone())))
             })
             .collect();
-        let touched = |numbers: &[i32]| numbers.iter().find_map(|number| changed.get(number));
+        let first_changed_column = |numbers: &[i32]| numbers.iter().find_map(|number| changed.get(number));
         let shadow_name = |name: &str| {
             changed
                 .values()
@@ -437,7 +443,7 @@ impl TableValidator<'_> {
             }
         }
         for reference in &facts.referenced_by {
-            if let Some((column, _)) = touched(&reference.columns) {
+            if let Some((column, _)) = first_changed_column(&reference.columns) {
                 self.reject(format!(
                     "foreign key {} of {} references {column}; drop it, and add it again (NOT VALID, then VALIDATE) after the \
                      version is contracted",
@@ -447,7 +453,7 @@ impl TableValidator<'_> {
         }
         let mut taken = Vec::new();
         for index in &facts.indexes {
-            if let Some((column, _)) = touched(index.columns.as_deref().unwrap_or_default()) {
+            if let Some((column, _)) = first_changed_column(index.columns.as_deref().unwrap_or_default()) {
                 self.check_index(index, column);
                 table.indexes.push(Index {
                     name: index.name.clone(),
@@ -460,7 +466,7 @@ impl TableValidator<'_> {
             }
         }
         for constraint in &facts.constraints {
-            if touched(constraint.columns.as_deref().unwrap_or_default()).is_some() {
+            if first_changed_column(constraint.columns.as_deref().unwrap_or_default()).is_some() {
                 let definition = self.constraint_definition(constraint, &shadow_name);
                 table.constraints.push(Constraint {
                     name: constraint.name.clone(),
@@ -488,6 +494,8 @@ impl TableValidator<'_> {
         }
     }
 
+    /// Rewrites a constraint's definition for the shadow columns. In a foreign key (kind `f`), the part after
+    /// `REFERENCES` names another table's columns and is left unchanged.
     fn constraint_definition(
         &mut self,
         constraint: &ConstraintFacts,
@@ -512,7 +520,7 @@ impl TableValidator<'_> {
 
 fn key(name: &str, index: &IndexFacts) -> Key {
     let kind = if index.primary { "PRIMARY KEY" } else { "UNIQUE" };
-    let put_off = match (index.deferrable, index.deferred) {
+    let deferrable_clause = match (index.deferrable, index.deferred) {
         (true, true) => "DEFERRABLE INITIALLY DEFERRED",
         (true, false) => "DEFERRABLE",
         _ => "",
@@ -520,7 +528,7 @@ fn key(name: &str, index: &IndexFacts) -> Key {
     Key {
         name: name.to_owned(),
         kind: kind.to_owned(),
-        put_off: put_off.to_owned(),
+        put_off: deferrable_clause.to_owned(),
     }
 }
 

@@ -16,11 +16,11 @@ pub fn create_view(expansion: &Expansion, table: &Table) -> Vec<String> {
         .columns
         .iter()
         .map(|column| {
-            let real = column.shadow.as_ref().map_or(&column.name, |shadow| &shadow.name);
-            if *real == column.new_name {
-                quote(real)
+            let table_column = column.shadow.as_ref().map_or(&column.name, |shadow| &shadow.name);
+            if *table_column == column.new_name {
+                quote(table_column)
             } else {
-                format!("{} AS {}", quote(real), quote(&column.new_name))
+                format!("{} AS {}", quote(table_column), quote(&column.new_name))
             }
         })
         .collect();
@@ -43,15 +43,16 @@ pub fn create_view(expansion: &Expansion, table: &Table) -> Vec<String> {
             ));
         }
     }
-    let mut users = BTreeSet::new();
+    // Copy the table's privileges to the view. Every grantee also needs access to the version's schema.
+    let mut grantees = BTreeSet::new();
     for grant in &table.grants {
         sql.extend(grant_sql(grant, "", &view));
-        users.insert(grant.to.as_str());
+        grantees.insert(grant.to.as_str());
     }
     for column in &table.columns {
         for grant in &column.grants {
             sql.extend(grant_sql(grant, &column.new_name, &view));
-            users.insert(grant.to.as_str());
+            grantees.insert(grant.to.as_str());
             if let Some(shadow) = &column.shadow {
                 sql.extend(grant_sql(grant, &shadow.name, &table.sql()));
             }
@@ -64,7 +65,7 @@ pub fn create_view(expansion: &Expansion, table: &Table) -> Vec<String> {
             sql.push(format!("GRANT USAGE ON SEQUENCE {sequence} TO {grant}"));
         }
     }
-    for user in users {
+    for user in grantees {
         sql.push(format!("GRANT USAGE ON SCHEMA {} TO {user}", expansion.schema()));
     }
     sql

@@ -20,13 +20,14 @@ impl Savepoints {
                 StatementKind::Rollback | StatementKind::RollbackTo(_)
             )
         });
-        let begun = (enabled && in_transaction).then(|| (None, catalog.clone()));
+        let initial_snapshot = (enabled && in_transaction).then(|| (None, catalog.clone()));
         Savepoints {
             enabled,
-            snapshots: begun.into_iter().collect(),
+            snapshots: initial_snapshot.into_iter().collect(),
         }
     }
 
+    /// Takes, restores or discards snapshots if `kind` is a transaction control statement.
     pub fn apply(&mut self, kind: &StatementKind, catalog: &mut Catalog) {
         match kind {
             StatementKind::Begin if self.enabled && self.snapshots.is_empty() => {
@@ -36,8 +37,9 @@ impl Savepoints {
                 self.snapshots.push((Some(name.clone()), catalog.clone()))
             }
             StatementKind::RollbackTo(name) => {
-                let point = |(known, _): &(Option<String>, Catalog)| known.as_ref() == Some(name);
-                if let Some(at) = self.snapshots.iter().rposition(point) {
+                let has_name =
+                    |(snapshot_name, _): &(Option<String>, Catalog)| snapshot_name.as_ref() == Some(name);
+                if let Some(at) = self.snapshots.iter().rposition(has_name) {
                     self.snapshots.truncate(at + 1);
                     *catalog = self.snapshots[at].1.clone();
                 }

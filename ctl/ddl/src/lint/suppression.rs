@@ -7,9 +7,11 @@ use crate::rules;
 use crate::suppression::Suppression;
 
 impl Session<'_> {
+    /// Removes the suppressed findings and adjusts the severity of the rest. A suppression comment without a reason has
+    /// no effect, and the finding's message says so.
     pub(super) fn suppress(
         &self,
-        verdict: &mut Analysis,
+        analysis: &mut Analysis,
         file_wide: &[Suppression],
         statement_level: &[Suppression],
     ) {
@@ -19,9 +21,10 @@ impl Session<'_> {
                 without_reason.extend(&suppression.rules);
             }
         }
-        let matches_rule = |word: &String, id: &str| rules::find(word).is_some_and(|rule| rule.id == id);
-        let mut accepted = false;
-        verdict.findings.retain(|finding| {
+        let matches_rule =
+            |id_or_name: &String, id: &str| rules::find(id_or_name).is_some_and(|rule| rule.id == id);
+        let mut any_suppressed = false;
+        analysis.findings.retain(|finding| {
             let suppressed = statement_level
                 .iter()
                 .chain(file_wide)
@@ -32,14 +35,14 @@ impl Session<'_> {
                     .ignore
                     .iter()
                     .any(|rule| matches_rule(rule, finding.rule));
-            accepted |= !kept;
+            any_suppressed |= !kept;
             kept
         });
-        if accepted {
+        if any_suppressed {
             // Do not rewrite a statement whose finding was deliberately suppressed.
-            verdict.fix = None;
+            analysis.fix = None;
         }
-        for finding in &mut verdict.findings {
+        for finding in &mut analysis.findings {
             let severity = self
                 .options
                 .severity

@@ -1,4 +1,5 @@
-//! Expressions, and the bodies of views and functions.
+//! The DDL linter's model of SQL expressions and of the bodies of views and functions. It keeps the text and the names
+//! in it, but no syntax tree.
 
 use super::identifier;
 use std::collections::BTreeSet;
@@ -74,6 +75,7 @@ impl Expr {
     #[must_use]
     pub fn is_not_null_test_of(&self, column: &str) -> bool {
         let padding = |c: char| c.is_ascii_whitespace() || matches!(c, '(' | ')');
+        // Strip the keywords from the end, one at a time. The remaining text is the operand.
         let operand = ["null", "not", "is"]
             .iter()
             .try_fold(self.sql.as_str(), |sql, keyword| {
@@ -81,6 +83,7 @@ impl Expr {
                 let (rest, last) = sql.split_at_checked(sql.len().checked_sub(keyword.len())?)?;
                 last.eq_ignore_ascii_case(keyword).then_some(rest)
             });
+        // The expression must have exactly four names: the column and the three keywords.
         matches!(self.names.as_slice(), [name, _, _, _] if name == column)
             && operand
                 .is_some_and(|operand| identifier::is_identifier_for(operand.trim_matches(padding), column))

@@ -1,4 +1,5 @@
-//! The kinds of statement that the analysis distinguishes.
+//! The kinds of SQL statement that the DDL linter distinguishes. The `parse` module produces these values, and the
+//! `analysis` module derives locks and findings from them. A `reads` field lists the relations that a query reads.
 
 use super::{Body, Column, Constraint, Expr, Name, TablePart, TypeName};
 

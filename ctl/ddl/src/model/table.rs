@@ -1,4 +1,4 @@
-//! Columns, constraints and the subcommands of ALTER TABLE.
+//! The DDL linter's model of columns, constraints and the subcommands of ALTER TABLE.
 
 use super::{Expr, Name, TypeName};
 
@@ -26,6 +26,7 @@ impl Column {
     }
 }
 
+/// The `GENERATED` clause of a column.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Generated {
     Identity,

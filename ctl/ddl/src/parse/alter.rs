@@ -1,5 +1,8 @@
-//! Parses ALTER TABLE and the related commands for views and foreign tables. `Cursor::at` tests for keywords at the
-//! current token, and `Cursor::eat` also consumes them.
+//! Parses ALTER TABLE and the related commands for views and foreign tables.
+//!
+//! The parser is a `Cursor` over the statement's tokens. `at` tests for keywords at the current token, and `eat` also
+//! consumes them. `rest` returns the remaining tokens, `list` splits them at commas, and `parens` consumes a
+//! parenthesized group and returns its contents.
 
 use super::cursor::Cursor;
 use super::names::unquoted;
@@ -27,6 +30,7 @@ impl Cursor<'_, '_> {
         })
     }
 
+    /// Parses one subcommand. Longer keyword sequences are tried before their prefixes.
     fn table_action(&mut self) -> Option<TableAction> {
         Some(if self.eat("add") {
             self.add()?
@@ -128,6 +132,7 @@ impl Cursor<'_, '_> {
         })
     }
 
+    /// Parses the text after `ADD`, which is a constraint or a column.
     fn add(&mut self) -> Option<TableAction> {
         const CONSTRAINTS: &[&str] = &[
             "constraint",
@@ -178,6 +183,7 @@ impl Cursor<'_, '_> {
             .collect()
     }
 
+    /// Parses the text after `ALTER COLUMN name`.
     fn column_action(&mut self, column: String) -> Option<TableAction> {
         Some(if self.eat_any(&["set data type", "type"]) {
             let ty = self.type_name()?;

@@ -1,4 +1,5 @@
-//! Finds function calls. A name before a parenthesis may instead be a keyword, a type or an alias.
+//! Finds the function calls in a sequence of SQL tokens, so that the DDL linter can check their volatility and side
+//! effects. A name before a parenthesis may instead be a keyword, a type or an alias.
 
 use super::tokens::{SqlToken, SqlTokenKind};
 use crate::catalog::functions::{FunctionKind, function_kind};

@@ -1,4 +1,7 @@
 //! Parses column definitions in CREATE TABLE and ADD COLUMN.
+//!
+//! The parser is a `Cursor` over the definition's tokens. `at` tests for keywords at the current token, and `eat` also
+//! consumes them. `rest` returns the remaining tokens, and `step_over` skips one token or parenthesized group.
 
 use super::cursor::Cursor;
 use crate::model::{Column, Generated, TypeName};
@@ -57,19 +60,28 @@ impl Cursor<'_, '_> {
         if let Some(constraint) = self.column_constraint(&column.name, name) {
             column.constraints.push(constraint);
         } else if self.eat("default") {
-            let begin = self.rest();
+            // The expression consists of its first token and everything up to the next clause.
+            let from_start = self.rest();
             self.step_over();
-            let more = self.until(AFTER_DEFAULT).len();
-            let taken = begin.len() - self.rest().len();
-            debug_assert!(taken >= more, "the first word is the default's in any case");
+            let tokens_after_first = self.until(AFTER_DEFAULT).len();
+            let consumed = from_start.len() - self.rest().len();
+            debug_assert!(
+                consumed >= tokens_after_first,
+                "the first word is the default's in any case"
+            );
             // A bare `NULL` ends the default expression, unless it is the expression's first word.
-            let words = match begin[1..taken].iter().position(|word| word.is("null")) {
-                Some(at) if !begin[at].is("is") && !begin[at].is("not") && begin[at].text != "," => {
-                    &begin[..=at]
+            // A `NULL` after `IS`, `NOT` or a comma is part of the expression.
+            let expr_tokens = match from_start[1..consumed].iter().position(|word| word.is("null")) {
+                Some(at)
+                    if !from_start[at].is("is")
+                        && !from_start[at].is("not")
+                        && from_start[at].text != "," =>
+                {
+                    &from_start[..=at]
                 }
-                _ => &begin[..taken],
+                _ => &from_start[..consumed],
             };
-            column.default = Some(self.expr(words));
+            column.default = Some(self.expr(expr_tokens));
         } else if self.eat("generated") {
             self.eat_any(&["always as", "by default as"]);
             if self.eat("identity") {

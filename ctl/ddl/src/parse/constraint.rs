@@ -1,4 +1,8 @@
 //! Parses the constraints of tables, columns and domains.
+//!
+//! The parser is a `Cursor` over the statement's tokens. `at` tests for keywords at the current token, and `eat` also
+//! consumes them. `rest` returns the remaining tokens, and `parens` consumes a parenthesized group. A call whose result
+//! is unused skips syntax that the analysis does not need.
 
 use super::cursor::Cursor;
 use super::tokens::SqlToken;
@@ -146,7 +150,8 @@ impl<'w, 'a> Cursor<'w, 'a> {
         Some((parent, columns))
     }
 
-    /// Parses the trailing attributes of the constraint that started at `begin`, and builds the constraint.
+    /// Parses the trailing attributes of the constraint, and builds the constraint. `begin` holds all tokens from the
+    /// constraint's first keyword onward, so the part consumed since then is the constraint's text.
     fn finish_constraint(
         &mut self,
         name: Option<String>,

@@ -1,4 +1,8 @@
 //! Parses CREATE statements for relations, functions, operators and triggers.
+//!
+//! The parser is a `Cursor` over the statement's tokens. `at` tests for keywords at the current token, and `eat` also
+//! consumes them. `until` consumes the tokens before a keyword, and `parens` consumes a parenthesized group. A call
+//! whose result is unused skips syntax that the analysis does not need.
 
 use super::cursor::Cursor;
 use crate::model::{Body, Name, StatementKind};
@@ -97,6 +101,7 @@ impl Cursor<'_, '_> {
         let mut expressions = Vec::new();
         for mut part in self.subcursor(inner).list() {
             let key_tokens = part.rest();
+            // A key that starts with a name is a column, unless a parenthesis follows and makes it a function call.
             let is_column = key_tokens.first().is_some_and(super::tokens::SqlToken::is_name)
                 && !key_tokens
                     .get(1)
@@ -162,6 +167,7 @@ impl Cursor<'_, '_> {
         while self.eat(".") {
             parts.extend(self.ident());
         }
+        // Discard the column name.
         parts.pop();
         let table = parts.pop()?;
         Some(Name::new(parts.pop(), table))

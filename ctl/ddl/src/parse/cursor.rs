@@ -1,10 +1,11 @@
-//! A cursor over the tokens of a statement.
+//! A cursor over the tokens of an SQL statement. The other modules of `parse` add methods to it that parse each kind of
+//! statement. The syntax has already been checked, so they can skip whatever the analysis does not need.
 
 use super::calls::calls;
 use super::tokens::SqlToken;
 use crate::model::Expr;
 
-/// A position in a slice of a statement's tokens.
+/// A position in a slice of a statement's tokens. `'w` is the lifetime of the tokens, and `'a` that of the SQL text.
 #[derive(Clone, Copy)]
 pub struct Cursor<'w, 'a> {
     sql: &'a str,
@@ -34,6 +35,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
         self.tokens.get(self.at)
     }
 
+    /// Returns the remaining tokens without consuming them.
     pub fn rest(&self) -> &'w [SqlToken<'a>] {
         self.tokens.get(self.at..).unwrap_or_default()
     }

@@ -57,7 +57,7 @@ pub fn key_parts(body: &str) -> Option<KeyParts> {
     if !cursor.eat("alter table t add") || !cursor.eat_any(&["unique", "primary key"]) {
         return None;
     }
-    let nulls = cursor.eat("nulls not distinct");
+    let nulls_not_distinct = cursor.eat("nulls not distinct");
     cursor.eat("nulls distinct");
     let mut columns = plain_columns(&mut cursor)?;
     let mut definition = format!("({})", quote_list(&columns));
@@ -66,7 +66,7 @@ pub fn key_parts(body: &str) -> Option<KeyParts> {
         definition.push_str(&format!(" INCLUDE ({})", quote_list(&included)));
         columns.extend(included);
     }
-    if nulls {
+    if nulls_not_distinct {
         definition.push_str(" NULLS NOT DISTINCT");
     }
     if cursor.eat("with") {
@@ -168,7 +168,7 @@ pub fn update_parts(sql: &str) -> Option<UpdateParts> {
     let begin = cursor;
     cursor.eat("only");
     let name = cursor.name()?;
-    let written = cursor.text(&begin.rest()[..begin.rest().len() - cursor.rest().len()]);
+    let table_sql = cursor.text(&begin.rest()[..begin.rest().len() - cursor.rest().len()]);
     if !cursor.eat("set") {
         return None;
     }
@@ -191,7 +191,7 @@ pub fn update_parts(sql: &str) -> Option<UpdateParts> {
         String::new()
     };
     Some(UpdateParts {
-        table: written,
+        table: table_sql,
         columns,
         set,
         filter,
@@ -251,31 +251,33 @@ const CURRENT_TIME_FUNCTIONS: [(&str, &str); 8] = [
 /// Replaces every reference to the current time in a fragment of an UPDATE with the expression `start_time`.
 #[must_use]
 pub fn pin_current_time(part: &str, start_time: &str) -> String {
-    let before = "SELECT ";
-    let sql = format!("{before}{part}");
+    let prefix = "SELECT ";
+    let sql = format!("{prefix}{part}");
     // A SET list such as `a = 1, b = 2` also parses as a select list of comparisons.
     let Ok(tokens) = syntax::tokens(&sql) else {
         return part.to_owned();
     };
     let mut out = String::new();
-    let mut at = before.len();
+    let mut copied_to = prefix.len();
     for (index, word) in tokens.iter().enumerate() {
-        let known = CURRENT_TIME_FUNCTIONS.iter().find(|(name, _)| word.is(name));
+        let time_function = CURRENT_TIME_FUNCTIONS.iter().find(|(name, _)| word.is(name));
         let follows = |ahead: usize, what: &str| tokens.get(index + ahead).is_some_and(|next| next.is(what));
         let called = follows(1, "(");
+        // The first three entries are functions and need parentheses. The others are keywords.
         let is_function = CURRENT_TIME_FUNCTIONS[..3].iter().any(|(name, _)| word.is(name));
-        let Some((_, cast)) = known.filter(|_| called || !is_function) else {
+        let Some((_, cast)) = time_function.filter(|_| called || !is_function) else {
             continue;
         };
-        let schema = index >= 2 && tokens[index - 1].is(".");
-        if schema && !tokens[index - 2].is("pg_catalog") {
+        let has_schema = index >= 2 && tokens[index - 1].is(".");
+        if has_schema && !tokens[index - 2].is("pg_catalog") {
             continue;
         }
-        let start = if schema {
+        let start = if has_schema {
             tokens[index - 2].start
         } else {
             word.start
         };
+        // Find the end of the reference. A precision, as in `current_timestamp(3)`, moves into the cast.
         let (end, precision) = match (called, tokens.get(index + 2), tokens.get(index + 3)) {
             (true, Some(paren), _) if paren.is(")") => (paren.end(), String::new()),
             (true, Some(digits), Some(paren)) if paren.is(")") => {
@@ -289,11 +291,11 @@ pub fn pin_current_time(part: &str, start_time: &str) -> String {
         } else {
             precision.as_str()
         };
-        out.push_str(sql.get(at..start).unwrap_or_default());
+        out.push_str(sql.get(copied_to..start).unwrap_or_default());
         out.push_str(&format!("({start_time}{cast})"));
-        at = end;
+        copied_to = end;
     }
-    out.push_str(sql.get(at..).unwrap_or_default());
+    out.push_str(sql.get(copied_to..).unwrap_or_default());
     out
 }
 

@@ -79,6 +79,7 @@ impl Cursor<'_, '_> {
         let quoted = begin
             .first()
             .is_some_and(|word| word.kind == SqlTokenKind::Quoted);
+        // Collect the remaining words of a built-in type name with several words, such as `double precision`.
         match words[0].as_str() {
             _ if schema.is_some() || quoted => {}
             "double" if self.at("precision") => words.extend(self.ident()),
@@ -134,6 +135,7 @@ impl Cursor<'_, '_> {
             Some(schema) => format!("{schema}.{written}"),
             None => TypeName::canonical(&written).to_owned(),
         };
+        // `char` and `bit` without a length mean `char(1)` and `bit(1)`.
         if matches!(base.as_str(), "bpchar" | "bit") && mods.is_empty() && written != "bpchar" {
             mods.push(1);
         }
@@ -183,6 +185,7 @@ impl Cursor<'_, '_> {
         }
         let mut found = Vec::new();
         for (at, word) in words.iter().enumerate() {
+            // `IS DISTINCT FROM` is not followed by a table.
             if !(word.is("from") || word.is("join")) || at > 0 && words[at - 1].is("distinct") {
                 continue;
             }
@@ -225,6 +228,7 @@ impl Cursor<'_, '_> {
     }
 }
 
+/// Returns whether the next token is a keyword that follows a table in a FROM clause, and therefore not an alias.
 fn ends_from_item(cursor: &Cursor<'_, '_>) -> bool {
     [
         "where",

@@ -166,6 +166,7 @@ impl Cursor<'_, '_> {
                 self.eat_any(&["to", "="]);
                 name
             };
+            // An unquoted first schema in `search_path` is case-folded like any identifier.
             let mut value = self.text(self.rest()).trim_matches('\'').to_owned();
             if name == "search_path"
                 && let Some(first) = self.peek()
@@ -197,6 +198,7 @@ impl Cursor<'_, '_> {
             let table = if on_table.iter().any(|word| self.eat(word)) {
                 self.name()
             } else if self.eat("column") {
+                // `table.column` parses like a schema-qualified name, so the table ends up in `schema`.
                 let full = self.name()?;
                 full.schema.clone().map(Name::plain)
             } else if self.eat("constraint") {
@@ -213,7 +215,7 @@ impl Cursor<'_, '_> {
             if !self.eat("on") || self.at("all") {
                 return Some(StatementKind::Grant { tables: Vec::new() });
             }
-            let other = [
+            let non_table_kinds = [
                 "schema",
                 "database",
                 "function",
@@ -223,7 +225,7 @@ impl Cursor<'_, '_> {
                 "language",
                 "procedure",
             ];
-            if other.iter().any(|word| self.at(word)) {
+            if non_table_kinds.iter().any(|word| self.at(word)) {
                 return Some(StatementKind::Grant { tables: Vec::new() });
             }
             self.eat("table");
@@ -273,6 +275,7 @@ impl Cursor<'_, '_> {
         }
     }
 
+    /// Parses the main statement of a query. A leading WITH clause is skipped, except for the tables that it reads.
     fn plain_query(&mut self) -> Option<StatementKind> {
         let reads = self.reads();
         let strings = self.strings();

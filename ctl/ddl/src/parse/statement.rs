@@ -1,4 +1,7 @@
 //! Determines the kind of a statement from its leading keywords, and parses DROP and utility commands.
+//!
+//! The parser is a `Cursor` over the statement's tokens. `at` tests for keywords at the current token, and `eat` also
+//! consumes them. A method returns `None` for a statement that it does not recognize.
 
 use super::cursor::Cursor;
 use super::tokens::SqlToken;
@@ -160,7 +163,7 @@ impl Cursor<'_, '_> {
         }
     }
 
-    /// Parses `name ON table`.
+    /// Parses `name ON table`. `what` is the name of the command, such as `DROP POLICY`.
     fn on_table(&mut self, what: &'static str) -> Option<StatementKind> {
         self.eat("if exists");
         let name = self.ident()?;
@@ -285,6 +288,7 @@ impl Cursor<'_, '_> {
                 || self.at("analyze")
                 || self.at("analyse")
             {
+                // Consume one option keyword. Only FULL matters.
                 full |= self.eat("full") || self.next().is_none();
             }
             return Some(if full {

@@ -37,7 +37,7 @@ pub fn tokens(sql: &str) -> Result<Vec<SqlToken<'_>>, ParseError> {
     let mut parse = SourceFile::parse(sql);
     if !parse.errors().is_empty() {
         match reparse_keywords_as_names(sql) {
-            Some(read) => parse = read,
+            Some(reparsed) => parse = reparsed,
             None => {
                 let errors = parse.errors();
                 let (at, message) = errors.first().map_or((0, ""), |error| {
@@ -102,8 +102,9 @@ fn reparse_keywords_as_names(sql: &str) -> Option<squawk_syntax::Parse<SourceFil
             return Some(parse);
         };
         let at = usize::from(error.range().start()).min(patched.len());
+        // Try the word at the error and the word before it, replacing each with a run of `x`.
         let before = patched.get(..at)?.trim_end().len();
-        let name = [word_at(&patched, at), word_at(&patched, before.checked_sub(1)?)]
+        let improved = [word_at(&patched, at), word_at(&patched, before.checked_sub(1)?)]
             .into_iter()
             .flatten()
             .filter(|(from, to)| {
@@ -119,7 +120,7 @@ fn reparse_keywords_as_names(sql: &str) -> Option<squawk_syntax::Parse<SourceFil
                     .first()
                     .is_none_or(|next| next.range().start() > error.range().start())
             })?;
-        patched = name;
+        patched = improved;
     }
     None
 }
@@ -171,15 +172,16 @@ pub fn parse_error(sql: &str, at: usize, message: &str) -> ParseError {
     }
 }
 
+/// Counts the words and punctuation bytes, without running the lexer.
 fn estimate_token_count(sql: &str) -> usize {
     let mut count = 0;
-    let mut inside = false;
+    let mut in_word = false;
     for byte in sql.bytes() {
         let word = byte.is_ascii_alphanumeric() || byte == b'_' || byte >= 0x80;
-        if (word && !inside) || (!word && !byte.is_ascii_whitespace()) {
+        if (word && !in_word) || (!word && !byte.is_ascii_whitespace()) {
             count += 1;
         }
-        inside = word;
+        in_word = word;
     }
     count
 }

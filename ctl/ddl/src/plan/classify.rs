@@ -48,8 +48,8 @@ pub fn classify(
     if UNSUPPORTED_COMMANDS.contains(&command.to_ascii_lowercase().as_str()) {
         return Err(Unsupported::NotSchemaChange(command));
     }
-    let outside = classify_non_transactional(&statement.kind, &statement.sql, catalog, earlier)?;
-    if let Some((class, sql)) = outside {
+    let non_transactional = classify_non_transactional(&statement.kind, &statement.sql, catalog, earlier)?;
+    if let Some((class, sql)) = non_transactional {
         if in_transaction {
             return Err(Unsupported::InTransaction);
         }
@@ -66,6 +66,7 @@ pub fn classify(
             ),
         });
     }
+    // Run an UPDATE in batches if it is outside a transaction and batching cannot change its result.
     if let (StatementKind::Update { table, .. }, false, false) = (&statement.kind, in_transaction, as_written)
         && let table = catalog.resolve(table)
         && let Ok(parts) = batches::split_update(&statement.sql, &table, catalog)

@@ -76,6 +76,7 @@ pub enum Class {
 }
 
 impl Class {
+    /// Returns the name that identifies the class in output. `outside` means outside a transaction.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {

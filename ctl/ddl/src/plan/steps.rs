@@ -34,6 +34,7 @@ pub fn plan(
     catalog: &Catalog,
     options: &PlanOptions,
 ) -> Result<Vec<Step>, Vec<PlanError>> {
+    // Lint twice: first to obtain the automatic fixes, then to analyze the scripts with those fixes applied.
     let analyzed = lint(files, catalog.clone(), &options.lint);
     let fixed_scripts: Vec<FixedScript> = files
         .iter()
@@ -163,6 +164,7 @@ impl<'a> StepBuilder<'a> {
             settings: Vec::new(),
             open: None,
             open_undoable: true,
+            // No statement has this index, so the first step starts a new count.
             parts: (usize::MAX, 0),
         }
     }
@@ -211,6 +213,7 @@ impl<'a> StepBuilder<'a> {
         }
     }
 
+    /// Rejects unsupported statements, tracks transactions and settings, and adds any other statement to a step.
     fn process_statement(
         &mut self,
         analyzed: &AnalyzedStatement,
@@ -276,6 +279,7 @@ impl<'a> StepBuilder<'a> {
         }
     }
 
+    /// Appends the statement to the step of the open transaction, or makes it a step of its own.
     fn add_statement(
         &mut self,
         analyzed: &AnalyzedStatement,
@@ -296,7 +300,7 @@ impl<'a> StepBuilder<'a> {
             steps,
         )?;
         let undo_sql = undo::undo_statement(&statement.kind);
-        let inside = self.open.is_some();
+        let in_transaction = self.open.is_some();
         let mut step = match self.open.take() {
             Some(open) => open,
             None => self.empty_step(position.line),
@@ -321,7 +325,7 @@ impl<'a> StepBuilder<'a> {
         step.rewrites
             .extend(verdict.rewrites.iter().map(Name::display_name));
         step.scans.extend(verdict.scans.iter().map(Name::display_name));
-        if inside {
+        if in_transaction {
             match undo_sql {
                 Some(undo) if self.open_undoable => step.undo.insert(0, undo),
                 _ => {

@@ -1,4 +1,6 @@
-//! Generates the statement that reverts another, if that needs no knowledge of the previous schema.
+//! Generates the statement that reverts another, if that needs no knowledge of the previous schema. A rollout (a schema
+//! change run in steps) uses it to undo completed steps. `SELECT 1` is the undo statement when nothing needs to be
+//! reverted.
 
 use crate::model::{AlteredKind, ConstraintKind, StatementKind, TableAction, TablePart, quote};
 
@@ -72,13 +74,18 @@ fn undo_subcommand(part: &TablePart) -> Option<String> {
         } => format!("DROP COLUMN {}", quote(&column.name)),
         TableAction::AddConstraint(constraint) => {
             // With USING INDEX, the constraint takes over an existing index, and dropping it would drop that index too.
-            let index = match &constraint.kind {
-                ConstraintKind::Unique { index, .. } | ConstraintKind::PrimaryKey { index, .. } => {
-                    index.is_some()
+            let existing_index = match &constraint.kind {
+                ConstraintKind::Unique {
+                    index: existing_index,
+                    ..
                 }
+                | ConstraintKind::PrimaryKey {
+                    index: existing_index,
+                    ..
+                } => existing_index.is_some(),
                 _ => false,
             };
-            let name = constraint.name.as_ref().filter(|_| !index)?;
+            let name = constraint.name.as_ref().filter(|_| !existing_index)?;
             format!("DROP CONSTRAINT {}", quote(name))
         }
         TableAction::RenameColumn { from, to } => {

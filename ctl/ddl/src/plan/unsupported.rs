@@ -1,4 +1,5 @@
-//! The reasons why a rollout cannot run a statement.
+//! The reasons why a rollout cannot run a statement. A rollout is a schema change that pgctl runs in steps and can
+//! resume after an interruption.
 
 use crate::model::Name;
 

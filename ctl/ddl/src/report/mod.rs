@@ -1,4 +1,8 @@
 //! Formats lint results as text, JSON, GitHub annotations or SARIF.
+//!
+//! Some names in the output are released and must stay. `unreadable`, `unread` and `not read` mark a file or statement
+//! that could not be parsed. `not-judged` and `not judged` mark remarks, such as about SQL that was not checked. `safe`
+//! is the suggested safer SQL.
 
 use crate::analysis::Severity;
 use crate::lint::{AnalyzedFile, AnalyzedStatement, Remark};
@@ -52,13 +56,13 @@ pub fn json(files: &[AnalyzedFile]) -> Value {
             if matches!(analyzed.statement.kind, StatementKind::PsqlCommand(_)) {
                 continue;
             }
-            let verdict = &analyzed.verdict;
-            let locks: Map<String, Value> = verdict
+            let analysis = &analyzed.verdict;
+            let locks: Map<String, Value> = analysis
                 .locks
                 .iter()
                 .map(|(name, mode)| (name.display_name(), json!(mode.to_string())))
                 .collect();
-            let findings: Vec<Value> = verdict
+            let findings: Vec<Value> = analysis
                 .findings
                 .iter()
                 .map(|finding| {
@@ -75,8 +79,8 @@ pub fn json(files: &[AnalyzedFile]) -> Value {
                 "line": analyzed.statement.line,
                 "sql": analyzed.statement.sql,
                 "locks": locks,
-                "rewrites": !verdict.rewrites.is_empty(),
-                "scans_under_lock": !verdict.scans.is_empty(),
+                "rewrites": !analysis.rewrites.is_empty(),
+                "scans_under_lock": !analysis.scans.is_empty(),
                 "findings": findings,
             }));
         }
@@ -106,13 +110,13 @@ fn statement_text(out: &mut String, file: &AnalyzedFile, analyzed: &AnalyzedStat
         let _ = writeln!(out, "{}:{line}: not read: {reason}\n", file.path);
         return;
     }
-    let verdict = &analyzed.verdict;
-    if verdict.findings.is_empty() {
+    let analysis = &analyzed.verdict;
+    if analysis.findings.is_empty() {
         return;
     }
     let first = analyzed.statement.sql.split(NEWLINE).next().unwrap_or_default();
     let _ = writeln!(out, "{}:{}: {first}", file.path, analyzed.statement.line);
-    let locks: Vec<String> = verdict
+    let locks: Vec<String> = analysis
         .locks
         .iter()
         .map(|(name, mode)| format!("{} {mode}", name.display_name()))
@@ -120,13 +124,13 @@ fn statement_text(out: &mut String, file: &AnalyzedFile, analyzed: &AnalyzedStat
     if !locks.is_empty() {
         let _ = writeln!(out, "  locks: {}", locks.join(", "));
     }
-    for (what, relations) in [("rewrites", &verdict.rewrites), ("scans", &verdict.scans)] {
+    for (what, relations) in [("rewrites", &analysis.rewrites), ("scans", &analysis.scans)] {
         let names: Vec<String> = relations.iter().map(Name::display_name).collect();
         if !names.is_empty() {
             let _ = writeln!(out, "  {what}: {}", names.join(", "));
         }
     }
-    for finding in &verdict.findings {
+    for finding in &analysis.findings {
         let name = rules::find(finding.rule).map_or("", |rule| rule.name);
         let _ = writeln!(
             out,
@@ -198,6 +202,7 @@ pub fn github(files: &[AnalyzedFile]) -> String {
     out
 }
 
+/// Escapes text for the message of a GitHub Actions workflow command.
 fn escaped(text: &str) -> String {
     text.replace('%', "%25").replace('\r', "%0D").replace('\n', "%0A")
 }

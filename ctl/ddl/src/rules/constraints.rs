@@ -1,4 +1,7 @@
-//! Lint rules for constraints.
+//! The descriptions of the DDL lint rules for constraints. The checks themselves are in the `analysis` module.
+//!
+//! `example` is a statement to which the rule applies, and `setup` creates the objects that it needs. A `severity` of
+//! `None` marks a harmless operation.
 
 use super::Rule;
 use crate::analysis::Severity;

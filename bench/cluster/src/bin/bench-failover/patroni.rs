@@ -37,6 +37,7 @@ struct PatroniNode {
     postgres: SocketAddr,
     rest: SocketAddr,
     config: PathBuf,
+    /// The Patroni process, which the benchmark calls the agent. It is `None` while the node is powered off.
     agent: Option<Program>,
 }
 
@@ -256,12 +257,14 @@ impl System for Patroni {
     }
 }
 
+/// Returns the last 20 lines of a log file, or an empty string if the file cannot be read.
 pub fn tail(log: &Path) -> String {
     let text = fs::read_to_string(log).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(20)..].join("\n")
 }
 
+/// Returns the contents of one node's `patroni.yml`.
 fn yaml(
     name: &str,
     dir: &Path,

@@ -1,4 +1,4 @@
-//! Writes the results as JSON and prints them as a table.
+//! Writes the results of the failover benchmark as JSON and prints them as a table.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,8 @@ use serde_json::json;
 use crate::conditions::Conditions;
 use crate::sample::{Samples, Summary};
 
-/// The pairs to compare: a pgctl configuration and another system.
+/// The pairs to compare, by label: a pgctl configuration ("ours") and another system ("theirs"). The suffix of a pgctl
+/// label is its timing profile. `20/1/3` stands for Patroni's `ttl`, `loop_wait` and `retry_timeout`.
 const PAIRS: [(&str, &str); 5] = [
     ("pgctl", "Patroni"),
     ("pgctl", "bare PostgreSQL"),
@@ -56,11 +57,14 @@ pub fn print(samples: &Samples) {
     let is_compared = |system: &str| {
         systems
             .iter()
-            .any(|pair| pair.contains(&system) && pair.iter().all(|it| was_measured(it)))
+            .any(|pair| pair.contains(&system) && pair.iter().all(|label| was_measured(label)))
     };
     // A pair is shown if it is complete, or if one of its systems would otherwise be missing.
     let is_shown = |pair: &&[&str; 2]| {
-        pair.iter().all(|it| was_measured(it)) || pair.iter().any(|it| was_measured(it) && !is_compared(it))
+        pair.iter().all(|label| was_measured(label))
+            || pair
+                .iter()
+                .any(|label| was_measured(label) && !is_compared(label))
     };
     let systems: Vec<[&str; 2]> = systems.iter().filter(is_shown).copied().collect();
     print!("{:52}", "median (p99)");
@@ -109,6 +113,7 @@ fn find<'a>(summaries: &'a [Summary], measure: &str, system: &str) -> Option<&'a
         .find(|summary| summary.measure == measure && summary.system == system)
 }
 
+/// Formats one table cell as `median (p99)`. A leading `≥` marks a lower bound, and `-` a missing measurement.
 fn cell(summaries: &[Summary], measure: &str, system: &str) -> String {
     let Some(summary) = find(summaries, measure, system) else {
         return "-".to_owned();

@@ -1,5 +1,8 @@
-//! The benchmark scenarios: the fault that each injects and the values that it measures. The main result is the write
-//! gap, the longest time in which no write was acknowledged.
+//! The scenarios of the failover benchmark: the fault that each injects and the values that it measures. The main
+//! result is the write gap, the longest time in which no write was acknowledged.
+//!
+//! Every scenario runs against a `System`, such as pgctl or Patroni. An "agent" is that system's manager process on a
+//! node. Nodes are identified by index: `old` is the primary before the fault, and `new` is the primary after it.
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
@@ -150,10 +153,12 @@ async fn run_scenario<S: System>(
     }
 }
 
+/// Waits until all standbys are in sync, and returns the index of the primary.
 async fn in_sync<S: System>(system: &S) -> Result<usize> {
     wait_until("all nodes are in sync", TIMEOUT, || system.in_sync()).await
 }
 
+/// Lets the healthy cluster idle before the next fault. See `Plan::settle`.
 async fn settle<S: System>(system: &S, plan: &Plan) -> Result<()> {
     in_sync(system).await?;
     // A cluster always becomes healthy at the same point of its main loop, so wait for a random fraction of the loop's
@@ -179,19 +184,21 @@ async fn compare_busy<S: System>(system: &mut S, plan: &Plan, samples: &mut Samp
         settle(system, plan).await?;
         let baseline = change_primary(planned, &format!("pgbench {name}"), system, plan, samples).await?;
         let primary = servers[in_sync(system).await?];
+        // Repeat the measurement with the additional clients of the busy scenario.
         let clients = busy::start(&plan.postgres, &servers, primary, Box::pin(settle(system, plan))).await;
         let gap = match clients {
             Ok(_clients) => change_primary(planned, &format!("busy {name}"), system, plan, samples).await,
             Err(error) => Err(error),
         };
-        let cleaned = busy::clean_up(&servers).await;
+        let cleanup_result = busy::clean_up(&servers).await;
         samples.add(&format!("busy {name}: added write gap"), "ms", gap? - baseline);
-        cleaned?;
+        cleanup_result?;
     }
     Ok(())
 }
 
-/// Returns the write gap in milliseconds.
+/// Performs a switchover if `planned` is set, and otherwise powers off the primary. Returns the write gap in
+/// milliseconds.
 async fn change_primary<S: System>(
     planned: bool,
     label: &str,
@@ -237,7 +244,8 @@ async fn postmaster_kill<S: System>(system: &mut S, samples: &mut Samples) -> Re
     check_history("postmaster kill", system, new, &history, samples).await
 }
 
-/// Drops the node's packets first, because the kernel would reset the connections of killed processes.
+/// Powers off a node and returns the time of the fault. Drops the node's packets first, because the kernel would reset
+/// the connections of killed processes.
 fn power_off<S: System>(system: &mut S, node: usize, plan: &Plan) -> Result<Mono> {
     plan.lab
         .network()?
@@ -258,23 +266,24 @@ async fn node_kill<S: System>(
 ) -> Result<f64> {
     let old = in_sync(system).await?;
     let clients = start_warm_clients(system).await?;
-    let cut = power_off(system, old, plan)?;
+    let powered_off_at = power_off(system, old, plan)?;
     let resumed = clients.wait_for_acks(WARMUP_ROWS, TIMEOUT).await;
-    let restored = Mono::now();
+    let powered_on_at = Mono::now();
     power_on(system, old, plan).await?;
     let (resumed, new) = (resumed?, in_sync(system).await?);
     samples.add(
         &format!("{label}: back in sync after power-on"),
         "ms",
-        ms(Mono::now().since(restored)),
+        ms(Mono::now().since(powered_on_at)),
     );
     let history = clients.stop().await?;
-    let gap = ms(history.longest_gap_between(cut, resumed).length());
+    let gap = ms(history.longest_gap_between(powered_off_at, resumed).length());
     samples.add(&format!("{label}: write gap"), "ms", gap);
     check_history(label, system, new, &history, samples).await?;
     Ok(gap)
 }
 
+/// Powers off the only standby and measures how long commits on the primary wait for it.
 async fn silent_standby<S: System>(system: &mut S, plan: &Plan, samples: &mut Samples) -> Result<()> {
     let primary = in_sync(system).await?;
     let standby = 1 - primary;
@@ -285,7 +294,7 @@ async fn silent_standby<S: System>(system: &mut S, plan: &Plan, samples: &mut Sa
     };
     let writer = Writer::start(Target::One(system.servers()[primary]), options);
     writer.wait_for_acks(WARMUP_ROWS, TIMEOUT).await?;
-    let cut = power_off(system, standby, plan)?;
+    let powered_off_at = power_off(system, standby, plan)?;
     let resumed = writer.wait_for_acks(WARMUP_ROWS, TIMEOUT).await;
     let history = writer.stop().await;
     power_on(system, standby, plan).await?;
@@ -293,7 +302,7 @@ async fn silent_standby<S: System>(system: &mut S, plan: &Plan, samples: &mut Sa
     samples.add(
         "silent standby: write gap",
         "ms",
-        ms(history.longest_gap(cut).length()),
+        ms(history.longest_gap(powered_off_at).length()),
     );
     check_history(
         "silent standby",
@@ -392,6 +401,8 @@ async fn empty_table<S: System>(system: &S, primary: usize) -> Result<()> {
         .map(drop)
 }
 
+/// Compares the clients' record of their writes with the rows on the primary. Records the number of lost rows, and
+/// whether two servers acknowledged writes at the same time (1 or 0).
 async fn check_history<S: System>(
     label: &str,
     system: &S,

@@ -85,14 +85,14 @@ pub trait System {
 ///
 /// Describes the observed state if the servers are not in sync.
 pub async fn servers_in_sync(servers: &[SocketAddr]) -> Result<usize> {
-    let mut seen = Vec::new();
+    let mut observations = Vec::new();
     for (i, server) in servers.iter().enumerate() {
         let query = "SELECT pg_is_in_recovery(), count(*) FILTER (WHERE state = 'streaming' AND sync_state IN \
                      ('quorum', 'sync')) FROM pg_stat_replication";
         let rows = match lab::sql::query(*server, query).await {
             Ok(rows) => rows,
             Err(e) => {
-                seen.push(format!("{server}: {e:#}"));
+                observations.push(format!("{server}: {e:#}"));
                 continue;
             }
         };
@@ -104,11 +104,11 @@ pub async fn servers_in_sync(servers: &[SocketAddr]) -> Result<usize> {
         if field(0) == "f" && field(1) == (servers.len() - 1).to_string() {
             return Ok(i);
         }
-        seen.push(format!(
+        observations.push(format!(
             "{server}: in recovery: {}, synchronous standbys: {}",
             field(0),
             field(1)
         ));
     }
-    anyhow::bail!("{}", seen.join("; "))
+    anyhow::bail!("{}", observations.join("; "))
 }

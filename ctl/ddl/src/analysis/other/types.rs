@@ -1,34 +1,36 @@
-//! Analyzes `ALTER DOMAIN` and `ALTER TYPE`. Strings such as `H65` are lint rule IDs (see `docs/ddl-rules.md`).
+//! Analyzes `ALTER DOMAIN` and `ALTER TYPE` for the DDL linter. Strings such as `H65` are lint rule IDs (see
+//! `docs/ddl-rules.md`).
 
 use super::super::lock::LockMode::Share;
 use super::super::{Analyzer, Severity};
 use crate::model::{DomainAction, Name, TypeAction, quote};
 
 impl Analyzer<'_> {
-    pub(super) fn alter_domain(&mut self, domain: &Name, what: &DomainAction) {
-        let (scans, rule) = match what {
+    pub(super) fn alter_domain(&mut self, domain: &Name, action: &DomainAction) {
+        // `VALIDATE CONSTRAINT` also scans the tables, but it is already the recommended form and is not reported.
+        let (scans, report_scan) = match action {
             DomainAction::AddConstraint { not_valid: false, .. } | DomainAction::SetNotNull => (true, true),
             DomainAction::ValidateConstraint(_) => (true, false),
             _ => (false, false),
         };
         let domain = &self.catalog.resolve_type(domain);
-        if let DomainAction::Rename(_) | DomainAction::SetSchema(_) = what {
+        if let DomainAction::Rename(_) | DomainAction::SetSchema(_) = action {
             let message = format!("Clients that still use the old name of {domain} fail immediately.");
             self.danger(domain, "H65", message, String::new());
         }
         if !scans || self.catalog.is_new(domain) {
             return;
         }
-        let users = self.catalog.users_of_domain(domain);
-        if self.catalog.complete && users.iter().all(|table| self.catalog.is_new(table)) {
+        let tables_using_domain = self.catalog.users_of_domain(domain);
+        if self.catalog.complete && tables_using_domain.iter().all(|table| self.catalog.is_new(table)) {
             return;
         }
-        for table in &users {
+        for table in &tables_using_domain {
             self.lock(table, Share);
             self.scan(table);
         }
-        if rule {
-            let safe = match what {
+        if report_scan {
+            let safe = match action {
                 DomainAction::AddConstraint { name, body, .. } => {
                     let name = quote(&name.clone().unwrap_or_else(|| format!("{}_check", domain.name)));
                     format!(
@@ -50,14 +52,15 @@ impl Analyzer<'_> {
             );
             self.danger(domain, "H66", message, safe);
             if !self.catalog.complete {
+                // Without the whole schema, the scanned tables are unknown, so record the domain in their place.
                 self.analysis.scans.insert(domain.clone());
             }
         }
     }
 
-    pub(super) fn alter_type(&mut self, name: &Name, what: &TypeAction) {
+    pub(super) fn alter_type(&mut self, name: &Name, action: &TypeAction) {
         let name = self.catalog.resolve_type(name);
-        match what {
+        match action {
             TypeAction::RenameValue => {
                 let message =
                     format!("Clients that still use the old enum label of {name} fail immediately.");
