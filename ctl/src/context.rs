@@ -180,6 +180,7 @@ pub fn parse<'a>(given: impl IntoIterator<Item = &'a str>) -> Result<Vec<String>
     Ok(endpoints)
 }
 
+/// Validates one `host[:port]` and returns it as `host:port`, with the default port if it has none.
 fn endpoint(given: &str) -> Result<String, Failure> {
     let invalid = || {
         Failure::usage(format!(
@@ -192,15 +193,15 @@ fn endpoint(given: &str) -> Result<String, Failure> {
         Some((host, port)) => (host, Some(port)),
         None => (given, None),
     };
-    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-    let name = match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+    let is_host_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
+    let is_valid_host = match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
         Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
-        None => !host.is_empty() && host.chars().all(plain),
+        None => !host.is_empty() && host.chars().all(is_host_char),
     };
     let port = port.map_or(Ok(DEFAULT_PORT), |port| {
         port.parse::<u16>().map_err(|_| invalid())
     })?;
-    if name && port > 0 {
+    if is_valid_host && port > 0 {
         Ok(format!("{host}:{port}"))
     } else {
         Err(invalid())
@@ -214,13 +215,20 @@ mod tests {
     #[test]
     fn reads_local_endpoints_or_falls_back_to_localhost() {
         let file = tempfile::NamedTempFile::new().expect("could not create a temporary file");
-        let found = |text: &str| {
+        let endpoints_from = |text: &str| {
             std::fs::write(&file, text).expect("could not write the file");
             local_endpoints(file.path())
         };
-        assert_eq!(found("10.0.0.1:7432,n2:7432\n"), ["10.0.0.1:7432", "n2:7432"]);
-        for nothing in ["", "\n", "no endpoint at all\n"] {
-            assert_eq!(found(nothing), ["127.0.0.1:7432"], "{nothing:?}");
+        assert_eq!(
+            endpoints_from("10.0.0.1:7432,n2:7432\n"),
+            ["10.0.0.1:7432", "n2:7432"]
+        );
+        for invalid_text in ["", "\n", "no endpoint at all\n"] {
+            assert_eq!(
+                endpoints_from(invalid_text),
+                ["127.0.0.1:7432"],
+                "{invalid_text:?}"
+            );
         }
         assert_eq!(
             local_endpoints(Path::new("/nowhere/endpoints")),
@@ -231,7 +239,8 @@ mod tests {
 
     #[test]
     fn endpoints_with_and_without_a_port() {
-        let parsed = parse("n1, 10.0.0.2:17432,[::1]:7, [fe80::1]".split(',')).expect("endpoints");
+        let parsed =
+            parse("n1, 10.0.0.2:17432,[::1]:7, [fe80::1]".split(',')).expect("the endpoints should parse");
         assert_eq!(parsed, ["n1:7432", "10.0.0.2:17432", "[::1]:7", "[fe80::1]:7432"]);
     }
 
@@ -263,7 +272,7 @@ mod tests {
         ) {
             if let Ok(endpoints) = parse(given.split(',')) {
                 for endpoint in &endpoints {
-                    let (host, port) = endpoint.rsplit_once(':').expect("a port");
+                    let (host, port) = endpoint.rsplit_once(':').expect("the endpoint should have a port");
                     prop_assert!(!host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0));
                     let address = format!("http://{endpoint}");
                     prop_assert!(tonic::transport::Endpoint::from_shared(address).is_ok());
@@ -277,8 +286,8 @@ mod tests {
             text in prop_oneof![mangled::any_text(0..60), mangled::text("endpoints = [\"n1:7432\"]\n")],
         ) {
             if let Ok(context) = toml::from_str::<Context>(&text) {
-                let again = toml::to_string(&context).expect("plain data");
-                prop_assert_eq!(toml::from_str::<Context>(&again).expect("read back"), context);
+                let again = toml::to_string(&context).expect("the context should serialize");
+                prop_assert_eq!(toml::from_str::<Context>(&again).expect("should parse again"), context);
             }
         }
     }

@@ -79,8 +79,9 @@ impl Failure {
         }
     }
 
-    /// Converts an error returned by an agent. Returns `None` if the status did not come from an agent, as after a
-    /// broken connection or a timeout.
+    /// Converts an error returned by an agent, which sends the error ID in the metadata `pgctl-id` and the hint in
+    /// `pgctl-next-bin`. Returns `None` if the status did not come from an agent, as after a broken connection or a
+    /// timeout.
     pub fn from_agent_status(status: &Status) -> Option<Failure> {
         let id = status.metadata().get("pgctl-id")?.to_str().ok()?.to_owned();
         let hint = status

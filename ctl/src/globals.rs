@@ -1,4 +1,4 @@
-//! The global options, after parsing.
+//! The command-line options that apply to every `pgctl` command, and the session with the agents that they configure.
 
 use crate::failure::Failure;
 use crate::output::Format;
@@ -9,8 +9,11 @@ use std::time::Duration;
 /// The options that apply to every command.
 #[derive(Debug)]
 pub struct Globals {
+    /// The agents to contact, as a comma-separated list of `host[:port]`.
     pub endpoint: Option<String>,
+    /// The name under which the cluster's connection settings are saved in the context file.
     pub cluster: Option<String>,
+    /// The file with the cluster secret or a credential.
     pub secret_file: Option<PathBuf>,
     pub plaintext: bool,
     pub output: Format,

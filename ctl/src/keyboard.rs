@@ -1,4 +1,4 @@
-//! Reads single keys from the terminal.
+//! Reads single keys from the terminal, so that the user can quit a live view such as `pgctl top`.
 
 use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices, Termios, tcgetattr, tcsetattr};
 use std::io::{IsTerminal, Read, stdin};

@@ -35,6 +35,8 @@ pub fn unparsable(path: &Path, error: &toml::de::Error) -> Failure {
     ))
 }
 
+/// Builds the equivalent of `node.toml` from `PGCTL_SECTION__KEY` variables. A value that starts with `[` or `{` is
+/// parsed as TOML if possible, and any other is a string.
 fn from_environment() -> Table {
     let mut file = Table::new();
     for (name, text) in
@@ -77,15 +79,16 @@ impl LocalServer {
     /// Returns the local server if root runs the command on a data node and no libpq environment variable selects
     /// another server or user.
     pub fn for_root() -> Option<LocalServer> {
-        let is_chosen = ["PGHOST", "PGHOSTADDR", "PGPORT", "PGUSER", "PGSERVICE"]
+        let has_libpq_override = ["PGHOST", "PGHOSTADDR", "PGPORT", "PGUSER", "PGSERVICE"]
             .iter()
             .any(|name| std::env::var_os(name).is_some());
-        if !Uid::effective().is_root() || is_chosen {
+        if !Uid::effective().is_root() || has_libpq_override {
             return None;
         }
         let path = std::env::var_os("PGCTL_NODE_CONFIG").map_or(DEFAULT_CONFIG.into(), PathBuf::from);
         let file = read(&path).ok()?;
         let key = |key| text(&file, "postgres", key);
+        // A node without a data directory is a witness, which has no server.
         key("data_dir")?;
         Some(LocalServer {
             cluster: text(&file, "cluster", "name")?.to_owned(),

@@ -137,14 +137,14 @@ impl Meter {
 
     /// Updates the text. The line is redrawn at most once per `METER_INTERVAL`.
     pub fn update(&mut self, text: String) {
-        let written = match &self.last {
+        let last_redraw = match &self.last {
             Some((_, at)) if at.elapsed() < METER_INTERVAL => *at,
             _ => {
                 self.write(&text);
                 Instant::now()
             }
         };
-        self.last = Some((text, written));
+        self.last = Some((text, last_redraw));
     }
 
     fn write(&self, text: &str) {
@@ -224,8 +224,8 @@ mod tests {
         fn output_contains_no_terminal_control_characters(text in mangled::any_text(0..60)) {
             let escaped = escape_control(&text);
             prop_assert!(!escaped.chars().any(|c| c.is_control() && !matches!(c, '\n' | '\t')));
-            let json = serde_json::to_string(&text).expect("a text");
-            prop_assert_eq!(serde_json::from_str::<String>(&escape_control(&json)).expect("still JSON"), text);
+            let json = serde_json::to_string(&text).expect("a string should serialize");
+            prop_assert_eq!(serde_json::from_str::<String>(&escape_control(&json)).expect("invalid JSON"), text);
         }
 
         #[test]

@@ -31,8 +31,8 @@ impl LocalCluster {
     ///
     /// # Errors
     /// Fails if a state directory exists but cannot be read.
-    pub fn find(which: &RepositoryArgs) -> Result<Option<LocalCluster>, Failure> {
-        let machine = || {
+    pub fn find(repository_args: &RepositoryArgs) -> Result<Option<LocalCluster>, Failure> {
+        let default_state_dir = || {
             let path = std::env::var_os("PGCTL_NODE_CONFIG").map(PathBuf::from);
             let paths = path.into_iter().chain([DEFAULT_CONFIG.into()]);
             // Skip unreadable files: a user who cannot read `node.toml` is not acting for that node.
@@ -40,14 +40,14 @@ impl LocalCluster {
             files.find_map(|file| state_dir(&file))
         };
         let mut ids = Vec::new();
-        if let Some(directory) = state_dir(&local_node::read(&which.config)?) {
+        if let Some(directory) = state_dir(&local_node::read(&repository_args.config)?) {
             read_ids(&directory, &mut ids)?;
-            if ids.is_empty() && which.postgres()?.system_id().is_some() {
+            if ids.is_empty() && repository_args.postgres()?.system_id().is_some() {
                 return Ok(Some(LocalCluster { ids }));
             }
         }
         if ids.is_empty()
-            && let Some(directory) = machine()
+            && let Some(directory) = default_state_dir()
         {
             read_ids(&directory, &mut ids)?;
         }
@@ -58,22 +58,22 @@ impl LocalCluster {
         self.ids.iter().any(|own| own == id)
     }
 
-    /// Returns the failure to report if the incarnation `line` belongs to another cluster, or `None` if this cluster
-    /// may change it.
+    /// Returns the failure to report if the incarnation `key` belongs to another cluster, or `None` if this cluster may
+    /// change it.
     ///
     /// # Errors
     /// Fails if the owner cannot be read.
     pub async fn objection(
         &self,
         repository: &Repository,
-        line: &IncarnationKey,
+        key: &IncarnationKey,
     ) -> Result<Option<Failure>, Failure> {
-        let owner = foreign_owner(repository, line, &self.ids)
+        let owner = foreign_owner(repository, key, &self.ids)
             .await
             .map_err(repository_failure)?;
         Ok(owner.map(|owner| {
-            let (name, cluster, incarnation) = (repository.name(), line.cluster(), line.incarnation());
-            let (own, remedy) = match self.ids.last() {
+            let (name, cluster, incarnation) = (repository.name(), key.cluster(), key.incarnation());
+            let (membership, remedy) = match self.ids.last() {
                 Some(id) => (
                     format!("belongs to cluster {id}"),
                     format!(
@@ -89,8 +89,8 @@ impl LocalCluster {
             Failure::Refused {
                 id: "not-owner".to_owned(),
                 message: format!(
-                    "cannot change incarnation \"{line}\" in repository \"{name}\": its owner is cluster \
-                     {owner}, but this node {own}"
+                    "cannot change incarnation \"{key}\" in repository \"{name}\": its owner is cluster \
+                     {owner}, but this node {membership}"
                 ),
                 hint: format!("Nothing was changed. Run the command on a node of the owner. {remedy}"),
             }
@@ -103,14 +103,14 @@ impl LocalCluster {
 /// # Errors
 /// Fails if another cluster owns a target, or if the owner or the local cluster cannot be determined.
 pub async fn check_owner(
-    which: &RepositoryArgs,
+    repository_args: &RepositoryArgs,
     targets: &[(&Repository, &IncarnationKey)],
 ) -> Result<(), Failure> {
-    let Some(local) = LocalCluster::find(which)? else {
+    let Some(local) = LocalCluster::find(repository_args)? else {
         return Ok(());
     };
-    for (repository, line) in targets {
-        if let Some(objection) = local.objection(repository, line).await? {
+    for (repository, key) in targets {
+        if let Some(objection) = local.objection(repository, key).await? {
             return Err(objection);
         }
     }

@@ -1,4 +1,7 @@
 //! Finds and runs the PostgreSQL binaries that restores need.
+//!
+//! Under sudo, pgctl runs as root on behalf of the server's operating system account. It then takes care not to run, as
+//! root, a program or script that this account could have modified.
 
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
@@ -89,11 +92,11 @@ pub fn command(program: &Path) -> Command {
 /// Like [`command`], for a `psql` that reads a script from `pg_dump` or `pg_restore`. The server's account controls
 /// that script, which can run shell commands unless those programs are recent enough to write `\restrict`.
 pub fn script_runner(psql: &Path) -> Command {
-    let restricts = || {
+    let supports_restrict = || {
         let help = command(&psql.with_file_name("pg_restore")).arg("--help").output();
         help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains("--restrict-key"))
     };
-    if has_account() && !restricts() {
+    if has_account() && !supports_restrict() {
         return as_account(psql);
     }
     command(psql)
@@ -118,6 +121,7 @@ fn is_libpq_variable(name: &str) -> bool {
     name == "PGCONNECT_TIMEOUT" || (name.starts_with("PG") && !name.contains('_'))
 }
 
+/// Returns the major version that `postgres --version` in `bin_dir` prints, or `None` if it cannot be run.
 pub fn major_version(bin_dir: &Path) -> Option<u32> {
     let output = command(&bin_dir.join("postgres"))
         .arg("--version")

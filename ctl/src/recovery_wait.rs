@@ -45,6 +45,8 @@ impl RecoveryWait {
         self.advanced.elapsed() > self.timeout
     }
 
+    /// Returns whether `member` is making progress, and records its replay position. Its `trouble` field is its current
+    /// error, and `ailments` lists its health problems.
     fn is_recovering(&mut self, member: &Member) -> bool {
         match member.state.as_str() {
             // A server that is shutting down is also reported as starting.

@@ -37,6 +37,7 @@ impl Scan {
         scan
     }
 
+    /// Searches `path`, and records any error other than a missing file.
     fn visit(&mut self, path: &Path) {
         match self.search(path) {
             Err(error) if error.kind() != ErrorKind::NotFound => self.unreadable.push(HostFinding {
@@ -51,6 +52,7 @@ impl Scan {
         }
     }
 
+    /// Reads the file at `path`, or each matching file if its name contains a `*`.
     fn search(&mut self, path: &Path) -> io::Result<()> {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         if let Some(((prefix, suffix), directory)) = name.split_once('*').zip(path.parent()) {
@@ -66,6 +68,7 @@ impl Scan {
         self.read(path)
     }
 
+    /// Records pgctl's tables in one file and follows its includes. Each file is read only once.
     fn read(&mut self, path: &Path) -> io::Result<()> {
         if !self.visited.insert(path.canonicalize()?) {
             return Ok(());
@@ -115,9 +118,10 @@ mod tests {
             path("*.nft").display(),
             path("main.conf").display()
         );
-        fs::write(path("main.conf"), main).expect("written");
-        fs::write(path("saved.nft"), "table inet pgctl_forward_0a0b0c0d{\n}\n").expect("written");
-        fs::write(path("saved.bak"), "table inet pgctl_unused {\n}\n").expect("written");
+        fs::write(path("main.conf"), main).expect("could not write main.conf");
+        fs::write(path("saved.nft"), "table inet pgctl_forward_0a0b0c0d{\n}\n")
+            .expect("could not write saved.nft");
+        fs::write(path("saved.bak"), "table inet pgctl_unused {\n}\n").expect("could not write saved.bak");
         let scan = Scan::of(&[&path("main.conf"), &path("absent")]);
         let tables: Vec<_> = scan
             .tables

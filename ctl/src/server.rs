@@ -24,13 +24,13 @@ pub struct Server(Target, Option<LocalServer>);
 
 impl Server {
     /// Parses a connection string or a database name, without connecting. For root, the default is this node's server.
-    pub fn parse(string: &str) -> Result<Server, Failure> {
+    pub fn parse(connection_string: &str) -> Result<Server, Failure> {
         let resolve = || {
-            let mut given = Options::from_pairs([("dbname", string)])?;
-            let is_chosen = ["host", "hostaddr", "port", "user", "service"]
+            let mut given = Options::from_pairs([("dbname", connection_string)])?;
+            let names_server_or_user = ["host", "hostaddr", "port", "user", "service"]
                 .iter()
                 .any(|name| given.get(name).is_some());
-            let local = LocalServer::for_root().filter(|_| !is_chosen);
+            let local = LocalServer::for_root().filter(|_| !names_server_or_user);
             if let Some(local) = &local {
                 given.set("host", local.socket_dir.clone())?;
                 given.set("port", local.port.clone())?;
@@ -71,12 +71,12 @@ fn no_session(error: impl std::fmt::Display) -> Failure {
     }
 }
 
-/// See [`Client::rows`].
+/// Runs `sql` with `Client::rows`, and converts an error into a command failure.
 pub async fn rows(client: &Client, sql: &str) -> Result<Rows, Failure> {
     client.rows(sql).await.map_err(|error| rejected(&error))
 }
 
-/// See [`Client::rows_with_user_path`].
+/// Like `rows`, but runs `sql` with the user's `search_path`.
 pub async fn rows_with_user_path(client: &Client, sql: &str) -> Result<Rows, Failure> {
     client
         .rows_with_user_path(sql)

@@ -84,7 +84,8 @@ impl Session {
         .await
     }
 
-    /// Waits briefly until every agent reports the result of a finished operation.
+    /// Waits up to four seconds until every agent reports the result of a finished operation, that is, until
+    /// `visible_index` reaches the Raft log index that the responding agent has applied now.
     pub async fn wait_until_visible(&self) {
         let (begun, mut target) = (Instant::now(), None);
         while let Ok(cluster) = self.cluster().await {
@@ -133,8 +134,8 @@ impl Session {
         Err(tried.failure(intent))
     }
 
-    /// Opens a progress stream and follows it to its outcome, switching to another agent if the stream breaks. `on_progress`
-    /// receives each message.
+    /// Opens a progress stream and follows it to its outcome, switching to another agent if the stream breaks.
+    /// `on_progress` receives each message.
     pub async fn follow(
         &self,
         open: impl AsyncFn(Client) -> Result<Response<Streaming<Progress>>, Status>,
@@ -162,6 +163,8 @@ impl Session {
         }
     }
 
+    /// Follows the stream of one agent, and sets `opened` once the stream is open. The outer error comes from
+    /// `on_progress` and is final. The inner one describes why this attempt failed.
     async fn follow_one(
         &self,
         endpoint: &str,

@@ -29,7 +29,7 @@ pub fn parse_future_time(option: &str, text: Option<&str>) -> Result<Option<i64>
     Ok(Some(at))
 }
 
-/// Parses a duration option that has no default unit.
+/// Parses a duration option that has no default unit. It must be between one second and about 1,000 years.
 pub fn parse_duration(text: &str) -> Result<Duration, ArgError> {
     let seconds = Unit::Seconds.parse_with_unit(text)?;
     if !(1..=365_000 * 86_400).contains(&seconds) {

@@ -1,4 +1,8 @@
 //! `pgctl reinit`: replaces a standby's data directory with a new copy.
+//!
+//! The command sends the `CopyAnew` RPC (the released name of "reinitialize") to the standby's agent and waits for the
+//! result. It watches the procedure, which is the cluster's record of a long operation. If the feature level (the
+//! protocol version that all agents understand) is too low for such records, it polls the event log instead.
 
 use super::events::events;
 use super::{CommandContext, procedure, select_data_nodes};
@@ -47,7 +51,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
 async fn reinitialize(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let cluster = ctx.session.cluster().await?;
     let name = &args.node;
-    let peer = select_data_nodes(&cluster, std::slice::from_ref(name))?
+    let peer_address = select_data_nodes(&cluster, std::slice::from_ref(name))?
         .first()
         .map(|member| member.peer.clone())
         .unwrap_or_default();
@@ -62,7 +66,7 @@ async fn reinitialize(ctx: &CommandContext, args: &Args) -> Result<(), Failure> 
         name: name.clone(),
         delete_old_data: args.delete_old_data,
     };
-    let node_session = ctx.session.for_endpoint(peer, REQUEST_TIMEOUT);
+    let node_session = ctx.session.for_endpoint(peer_address, REQUEST_TIMEOUT);
     let rpc = async |mut client: Client| client.copy_anew(request.clone()).await;
     node_session.call(Intent::Write, rpc).await?;
     if args.no_wait {
@@ -76,16 +80,20 @@ async fn reinitialize(ctx: &CommandContext, args: &Args) -> Result<(), Failure> 
         .feature_level
         .is_some_and(|level| level.level >= PROCEDURE_LEVEL)
     {
+        // Look the procedure up by the ID of the request that started it.
         let selector = GetRequest {
             id: 0,
             request: request.request,
         };
-        let ended = procedure::watch(&ctx.session, selector, |_| Ok(())).await?;
-        if ended.state() != State::Succeeded {
+        let finished_procedure = procedure::watch(&ctx.session, selector, |_| Ok(())).await?;
+        if finished_procedure.state() != State::Succeeded {
             let prefix = format!("{name}: ");
             return Err(reinit_failed(
                 name,
-                ended.detail.strip_prefix(&prefix).unwrap_or(&ended.detail),
+                finished_procedure
+                    .detail
+                    .strip_prefix(&prefix)
+                    .unwrap_or(&finished_procedure.detail),
             ));
         }
     } else {
@@ -109,6 +117,7 @@ fn reinit_failed(name: &str, why: &str) -> Failure {
 /// Waits for a reinitialization that has no procedure record, because some agents are too old.
 async fn follow_events(ctx: &CommandContext, name: &str, next_event: u64) -> Result<(), Failure> {
     let mut meter = Meter::new(name);
+    // First read the events until the old data directory has been set aside, then poll until the standby streams.
     let (mut started, mut set_aside) = (false, false);
     let mut last_active = Instant::now();
     loop {

@@ -1,4 +1,8 @@
 //! `pgctl restart`: restarts servers one at a time. By default, the primary restarts last, after a switchover.
+//!
+//! The command asks an agent for a plan, has the user confirm it, submits it and follows its progress. The agents
+//! perform the restart. In a plan, `lowered` lists the parameters that must be lowered on the primary before the
+//! standbys, and `unconfirmed` lists the nodes that have not reported on the current settings.
 
 use super::{CommandContext, procedure, select_data_nodes};
 use crate::failure::Failure;
@@ -61,21 +65,21 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     }
     let due = parse_future_time("--at", args.at.as_deref())?;
     let plan = plan(&ctx.session, args).await?;
-    let (changed, unknown) = (!plan.nodes.is_empty(), &plan.unconfirmed);
+    let (changed, unconfirmed_nodes) = (!plan.nodes.is_empty(), &plan.unconfirmed);
     if changed {
         restart(ctx, args, &plan, due).await?;
-    } else if unknown.is_empty() {
+    } else if unconfirmed_nodes.is_empty() {
         reject_overridden_settings(&plan)?;
         output::step(ctx.format, "no restart is pending")?;
     }
-    if unknown.is_empty() {
+    if unconfirmed_nodes.is_empty() {
         return output::changed(ctx.format, changed);
     }
     Err(Failure::Refused {
         id: "settings-not-applied".to_owned(),
         message: format!(
             "could not determine whether a restart is pending on {}: no report confirms the current settings",
-            unknown.join(", ")
+            unconfirmed_nodes.join(", ")
         ),
         hint: "Check these nodes with \"pgctl explain\", then repeat the command.".to_owned(),
     })
@@ -117,13 +121,13 @@ async fn plan(session: &Session, args: &Args) -> Result<RestartPlan, Failure> {
         in_place: args.in_place,
     };
     let rpc = async |mut client: procedure::Client| client.plan_restart(request.clone()).await;
-    let is_current = cluster
+    let supports_procedures = cluster
         .feature_level
         .as_ref()
         .is_some_and(|level| level.level >= PROCEDURE_LEVEL);
     match procedure::call_procedures(&session.clone().with_min_timeout(PLAN_TIMEOUT), Intent::Read, rpc).await
     {
-        Err(Failure::Unreachable { .. }) if !is_current => plan_for_older_agents(&cluster, args),
+        Err(Failure::Unreachable { .. }) if !supports_procedures => plan_for_older_agents(&cluster, args),
         answer => answer,
     }
 }
@@ -194,6 +198,7 @@ async fn restart(
     }
 }
 
+/// Sends the request and returns whether it changed anything.
 async fn send_request(ctx: &CommandContext, request: &RestartServersRequest) -> Result<bool, Failure> {
     let rpc = async |mut client: Client| client.restart_servers(request.clone()).await;
     Ok(ctx.session.call(Intent::Write, rpc).await?.changed)
@@ -238,7 +243,7 @@ fn confirmation_prompt(plan: &RestartPlan, due: Option<i64>) -> String {
 }
 
 /// Waits for the restart to finish, and reports each server as it comes back.
-async fn follow(ctx: &CommandContext, request: &str, mut remaining: Vec<String>) -> Result<(), Failure> {
+async fn follow(ctx: &CommandContext, request_id: &str, mut remaining: Vec<String>) -> Result<(), Failure> {
     let session = &ctx.session;
     let mut last_progress = Instant::now();
     loop {
@@ -246,8 +251,8 @@ async fn follow(ctx: &CommandContext, request: &str, mut remaining: Vec<String>)
         let Ok(cluster) = session.cluster().await else {
             continue;
         };
-        let ended = cluster.last_restart.filter(|last| last.request == request);
-        let active = cluster.restart.filter(|active| active.request == request);
+        let ended = cluster.last_restart.filter(|last| last.request == request_id);
+        let active = cluster.restart.filter(|active| active.request == request_id);
         if active.is_none() && ended.is_none() {
             // The responding agent has not applied the request yet.
             continue;
@@ -284,7 +289,8 @@ async fn follow(ctx: &CommandContext, request: &str, mut remaining: Vec<String>)
     }
 }
 
-/// Summarizes a pending or running restart.
+/// Summarizes a pending or running restart. In the protobuf message, `left` lists the nodes that remain, and `turn`
+/// names the one that is restarting now.
 pub fn describe_restart(restart: &RestartOrder) -> String {
     let left = restart.left.join(", ");
     match (restart.turn.as_str(), restart.due_unix_ms) {

@@ -1,4 +1,8 @@
 //! `pgctl restore`: restores a backup into a data directory without an agent, or restores the running cluster in place.
+//!
+//! This file implements `--into` and `--preview`: it plans the restore (backup, timeline and WAL), restores the files
+//! and configures recovery. The user then starts the server. `in_place` handles the running cluster, and `table`
+//! handles `--scratch`. An incarnation is the archive of one cluster name and system identifier in a repository.
 
 mod account;
 mod in_place;
@@ -268,35 +272,38 @@ struct PreparedPlan {
     forecast: RestoreEstimate,
 }
 
+/// Chooses the backup, timeline and WAL that reach the recovery target.
 async fn plan_restore(args: &Args, opened: &OpenedRepository) -> Result<PreparedPlan, Failure> {
     let target = target(args)?;
-    let entries = opened.backups().await?;
+    let backups = opened.backups().await?;
     // Try with only the WAL since the most likely backup, which is usually enough. List all WAL only if that fails.
-    let likely = entries.iter().rfind(|entry| match (&args.backup, &target) {
+    let likely_backup = backups.iter().rfind(|entry| match (&args.backup, &target) {
         (Some(id), _) => entry.id == *id,
         (None, RecoveryTarget::Latest | RecoveryTarget::Immediate) => true,
-        (None, RecoveryTarget::Time(us)) => entry.ended_ms <= us / 1_000,
+        (None, RecoveryTarget::Time(micros)) => entry.ended_ms <= micros / 1_000,
         (None, RecoveryTarget::Lsn(lsn)) => entry.stop <= *lsn,
         (None, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_)) => false,
     });
-    if let Some(likely) = likely
-        && let Ok(wal_inventory) = inventory_from(&opened.repository, &opened.incarnation_key, likely).await
-        && let Ok(planned) = plan_with(args, opened, &target, &entries, wal_inventory).await
-        && planned.entry.id == likely.id
+    if let Some(likely_backup) = likely_backup
+        && let Ok(wal_inventory) =
+            inventory_from(&opened.repository, &opened.incarnation_key, likely_backup).await
+        && let Ok(planned) = plan_with(args, opened, &target, &backups, wal_inventory).await
+        && planned.entry.id == likely_backup.id
     {
         return Ok(planned);
     }
     let wal_inventory = inventory(&opened.repository, &opened.incarnation_key)
         .await
         .map_err(repository_failure)?;
-    plan_with(args, opened, &target, &entries, wal_inventory).await
+    plan_with(args, opened, &target, &backups, wal_inventory).await
 }
 
+/// Plans the restore from `backups` and the WAL in `wal_inventory`, and estimates its size and duration.
 async fn plan_with(
     args: &Args,
     opened: &OpenedRepository,
     target: &RecoveryTarget,
-    entries: &[BackupMetadata],
+    backups: &[BackupMetadata],
     wal_inventory: Inventory,
 ) -> Result<PreparedPlan, Failure> {
     let timeline = args.timeline.map(TimelineId);
@@ -310,11 +317,11 @@ async fn plan_with(
         backup: args.backup.as_deref(),
         timeline,
     };
-    let (repository, line) = (&opened.repository, &opened.incarnation_key);
+    let (repository, incarnation) = (&opened.repository, &opened.incarnation_key);
     let plan = plan_with_wal_search(
         repository,
-        line,
-        entries,
+        incarnation,
+        backups,
         &wal_inventory,
         &plan_request,
         |segment| {
@@ -322,7 +329,7 @@ async fn plan_with(
         },
     );
     let plan = match plan.await {
-        Ok(plan) => match check_commit_after_target(repository, line, &wal_inventory, &plan).await {
+        Ok(plan) => match check_commit_after_target(repository, incarnation, &wal_inventory, &plan).await {
             Some(why) => Err(why),
             None => Ok(plan),
         },
@@ -344,12 +351,12 @@ async fn plan_with(
              Otherwise, specify --backup to let the server search for the target.",
         ));
     }
-    let chain = chain(entries, &plan.backup);
+    let chain = chain(backups, &plan.backup);
     let chain = chain.ok_or_else(|| Failure::local("a backup required by the restore plan is missing"))?;
     let sizes = restored_sizes(&chain);
     let entry = chain.last().map(|entry| (*entry).clone());
     let entry = entry.ok_or_else(|| Failure::local("restore plan contains no backup"))?;
-    if let Some(warning) = repository::unreliable(entries, &entry.id) {
+    if let Some(warning) = repository::unreliable(backups, &entry.id) {
         eprintln!("warning: {warning}");
     }
     if entry.damaged_pages {
@@ -360,12 +367,15 @@ async fn plan_with(
     }
     // The time estimate uses the speed of the last restore drill (a test restore). An unreadable report must not
     // prevent the restore.
-    let pace = latest_drill_speed(&opened.repository, &opened.incarnation_key)
+    let drill_speed = latest_drill_speed(&opened.repository, &opened.incarnation_key)
         .await
         .ok()
         .flatten();
-    let all = sizes.1.iter().fold(sizes.0, |sum, space| sum + space.bytes);
-    let forecast = RestoreEstimate::new(&plan, &entry, all, &wal_inventory, pace.as_ref());
+    let total_bytes = sizes
+        .1
+        .iter()
+        .fold(sizes.0, |sum, tablespace| sum + tablespace.bytes);
+    let forecast = RestoreEstimate::new(&plan, &entry, total_bytes, &wal_inventory, drill_speed.as_ref());
     Ok(PreparedPlan {
         plan,
         entry,
@@ -419,13 +429,17 @@ async fn restore(
         .into_iter()
         .chain(tablespaces::describe(mappings));
     lines.for_each(|line| eprintln!("{line}"));
-    let all = mappings
+    let total_bytes = mappings
         .iter()
         .fold(planned.sizes.0, |sum, mapping| sum + mapping.bytes);
-    let mut done = 0;
+    let mut restored_bytes = 0;
     let progress = |delta_bytes| {
-        done += delta_bytes;
-        show_status_line(&format!("{} of about {}", bytes(done), bytes(all)));
+        restored_bytes += delta_bytes;
+        show_status_line(&format!(
+            "{} of about {}",
+            bytes(restored_bytes),
+            bytes(total_bytes)
+        ));
     };
     let setup = RecoverySetup {
         data: &into,
@@ -437,7 +451,7 @@ async fn restore(
         backup: entry,
         is_temporary: args.scratch.is_some(),
     };
-    let ready = |data: &Path| {
+    let configure_recovery = |data: &Path| {
         recovery_config::configure(&RecoverySetup { data, ..setup }, args, account)
             .map_err(|error| std::io::Error::other(format!("could not configure recovery: {error}")))
     };
@@ -447,7 +461,14 @@ async fn restore(
         delta: is_over_existing(args, &into),
         seed: None,
     };
-    let unpacked = repository::restore(&opened.repository, entry, destination, progress, ready).await;
+    let unpacked = repository::restore(
+        &opened.repository,
+        entry,
+        destination,
+        progress,
+        configure_recovery,
+    )
+    .await;
     show_status_line("");
     let unpacked = unpacked.map_err(repository_failure)?;
     if let Some(account) = account {
@@ -507,6 +528,7 @@ fn preview(
     lines.try_for_each(output::line)
 }
 
+/// Formats the plan for the user, including any gaps in the WAL archive (`holes`).
 fn describe(planned: &PreparedPlan) -> Vec<String> {
     let PreparedPlan {
         plan,

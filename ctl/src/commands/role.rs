@@ -1,4 +1,7 @@
 //! `pgctl role`: creates least-privilege roles for applications from a role file.
+//!
+//! The `spec` module turns the file into rules, each a check query with the statement that satisfies it. The command
+//! first runs the rules and rolls back, to list the statements. After confirmation it runs them again and commits.
 
 mod spec;
 
@@ -65,27 +68,30 @@ struct Report {
 pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     let Verb::Apply {
         file,
-        string,
+        string: connection_string,
         dry_run,
         yes,
     } = &args.verb;
     let spec = RoleSpec::read(&read(file)?)?;
-    let server = Server::parse(string)?;
+    let server = Server::parse(connection_string)?;
     let statements = apply_rules(&server, &spec, false).await?;
     if format == Format::Table {
         for statement in &statements {
             output::line(format!("{statement};"))?;
         }
     }
-    let done = !dry_run && !statements.is_empty();
-    if done {
+    let should_apply = !dry_run && !statements.is_empty();
+    if should_apply {
         confirm(&format!("Execute these {} statements?", statements.len()), *yes)?;
         apply_rules(&server, &spec, true).await?;
     }
     match format {
-        Format::Json => output::json(&Report { statements, done }),
+        Format::Json => output::json(&Report {
+            statements,
+            done: should_apply,
+        }),
         Format::Table if statements.is_empty() => output::line("roles and privileges are up to date"),
-        Format::Table if done => output::line("done"),
+        Format::Table if should_apply => output::line("done"),
         Format::Table => Ok(()),
     }
 }
@@ -139,8 +145,8 @@ async fn is_satisfied(client: &Client, rule: &Rule) -> Result<bool, Failure> {
 }
 
 async fn execute(client: &Client, statement: &str) -> Result<(), Failure> {
-    let done = client.rows(statement).await.map(drop);
-    done.map_err(|error| failed(statement, &error))
+    let result = client.rows(statement).await.map(drop);
+    result.map_err(|error| failed(statement, &error))
 }
 
 fn failed(statement: &str, error: &tokio_postgres::Error) -> Failure {

@@ -17,6 +17,7 @@ pub(super) fn check(cluster: Result<Cluster, Failure>) -> Result<ExitCode, Failu
     Ok(ExitCode::from(code))
 }
 
+/// Returns the Nagios exit code (0 OK, 1 WARNING, 2 CRITICAL, 3 UNKNOWN) and the text to print.
 fn nagios_status(cluster: &Result<Cluster, Failure>) -> (u8, String) {
     let cluster = match cluster {
         Ok(cluster) => cluster,
@@ -52,6 +53,7 @@ pub(super) fn facts(safety: &Safety) -> Vec<(&'static str, String)> {
         .iter()
         .map(|warning| ("WARNING", warning.clone()))
         .collect();
+    // Each entry of `losses` is a hypothetical failure: what is lost, whether the cluster survives, and the result.
     let mut consequences: Vec<(bool, &str)> = safety
         .losses
         .iter()
@@ -74,6 +76,7 @@ pub(super) fn facts(safety: &Safety) -> Vec<(&'static str, String)> {
             format!("{}: {consequence}", lost.join(" or ")),
         ));
     }
+    // Describe the recovery window, the last backup and the last restore drill (a test restore).
     if let Some(from) = safety.recoverable_from_unix_ms {
         let to = safety
             .recoverable_to_unix_ms

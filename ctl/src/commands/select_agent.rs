@@ -77,6 +77,7 @@ fn best_member(cluster: &Cluster) -> Result<&Member, Failure> {
         .iter()
         .filter(|member| member.role == "standby" && member.state == "streaming" && !member.maintenance);
     let standby = standbys.min_by_key(|member| (member.replay_lag_bytes.unwrap_or(u64::MAX), member.id));
+    // A former primary may still report that role, so also require `holder`: the node holds the lease to be primary.
     let primary = cluster
         .members
         .iter()
@@ -95,6 +96,7 @@ mod tests {
 
     #[test]
     fn a_former_primary_is_not_chosen() {
+        // Both members report the primary role, but only member 2 holds the lease.
         let primary = |id, holder| Member {
             id,
             holder,

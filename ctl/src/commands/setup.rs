@@ -169,6 +169,7 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
     if session.cluster().await.is_ok() {
         file.forbid_bootstrap()?;
     }
+    // Build the `pgctl join` command for the other machines, and print notes on what else they need.
     let mut command = format!(
         "pgctl join {} --token {}",
         file.peer()?,
@@ -184,8 +185,8 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
             );
         }
     }
-    if let Some(first) = file.repositories()?.first().filter(|it| it.encrypts()) {
-        match &first.key_file {
+    if let Some(first_repository) = file.repositories()?.first().filter(|it| it.encrypts()) {
+        match &first_repository.key_file {
             Some(path) => eprintln!(
                 "The repository is encrypted. Copy \"{}\" to each other data node before it joins.",
                 path.display()
@@ -221,6 +222,7 @@ pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
     let secret_file = existing
         .as_ref()
         .map_or_else(|| node_file::secret_file(config), NodeFile::secret_file);
+    // Fetch the cluster secret unless an earlier run has stored it.
     let mut secret = None;
     if !secret_file.exists() {
         let token = args
@@ -246,9 +248,10 @@ pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
     if is_new {
         network::check_ports(&file, Some((&session, &cluster))).await?;
     }
+    // A repository stores a cluster's archive under its name and system identifier, together called an incarnation.
     let incarnation = Some(cluster.system_id.as_str()).filter(|id| !id.is_empty());
-    let line = IncarnationKey::from_parts(&cluster.name, incarnation.unwrap_or("new"));
-    encryption::check(&file.repositories()?, &line).await?;
+    let incarnation_key = IncarnationKey::from_parts(&cluster.name, incarnation.unwrap_or("new"));
+    encryption::check(&file.repositories()?, &incarnation_key).await?;
     file.list_members(&cluster)?;
     file.install()?;
     if file.could_bootstrap_alone()? {
@@ -262,6 +265,7 @@ pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
     }
     secret.map(NewFile::finish).transpose()?;
     let name = file.name()?;
+    // Register the node with the cluster, unless an earlier run has done so.
     if cluster.members.iter().all(|member| member.name != name) {
         let request = AddMemberRequest {
             request: Session::request_id(),
@@ -305,6 +309,7 @@ fn new_secret_file(config: &Path, secret: &str) -> Result<Option<NewFile>, Failu
         .transpose()
 }
 
+/// Creates a file with permissions `mode`. It is removed on drop unless `finish` is called.
 fn private_file(path: &Path, text: &str, mode: u32) -> Result<NewFile, Failure> {
     let failed = |error| {
         setup_error(
@@ -321,6 +326,7 @@ fn private_file(path: &Path, text: &str, mode: u32) -> Result<NewFile, Failure> 
     Ok(file)
 }
 
+/// Uses the join token as a temporary credential to fetch the cluster secret from the agent at `member`.
 async fn fetch_secret(
     globals: &Globals,
     member: &str,
@@ -336,7 +342,8 @@ async fn fetch_secret(
         .secret)
 }
 
-/// Waits until `is_ready` holds. Copying the database has no time limit, but every other state times out after `STALL_TIMEOUT`.
+/// Waits until `is_ready` holds. Copying the database has no time limit, but every other state times out after
+/// `STALL_TIMEOUT`. A member's `trouble` field is its current error.
 async fn wait_until_ready(
     session: &Session,
     name: &str,

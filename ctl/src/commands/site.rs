@@ -1,5 +1,9 @@
 //! `pgctl site`: turns a cluster into a standby cluster, which is read-only and replicates from a cluster at another
 //! site, or promotes it.
+//!
+//! Both use the `DirectSite` RPC: a request with a connection string in `follow` makes this cluster a standby, and one
+//! without promotes it. Other released field names: `even_if_it_serves` means "force", `holder` is the primary,
+//! `follows` is the source cluster, and `lead` is the node that streams from it.
 
 use super::{CommandContext, procedure};
 use crate::failure::Failure;
@@ -243,8 +247,10 @@ async fn run_procedure(
     ctx: &CommandContext,
     request: &DirectSiteRequest,
     kind: Kind,
-    done: impl Fn(&Cluster) -> bool,
+    is_done: impl Fn(&Cluster) -> bool,
 ) -> Result<Cluster, Failure> {
+    // A procedure is the cluster's record of a long operation. Remember the newest finished one of this kind, so that
+    // an earlier cancellation is not mistaken for that of this request.
     let earlier = procedure::newest(&ctx.session, kind).await;
     let earlier = earlier.filter(|earlier| earlier.ended_unix_ms.is_some());
     send(ctx, request, SETTLE_TIMEOUT, None).await?;
@@ -253,7 +259,7 @@ async fn run_procedure(
     loop {
         // Keep waiting if no agent responds or the responding agent is behind.
         if let Ok(cluster) = ctx.session.cluster().await
-            && done(&cluster)
+            && is_done(&cluster)
         {
             ctx.session.wait_until_visible().await;
             return Ok(cluster);

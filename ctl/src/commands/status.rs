@@ -75,36 +75,38 @@ fn describe_fencing(member: &Member) -> Option<String> {
 /// Describes the feature level (the protocol version that all agents understand) and the members that hold it back.
 /// Returns `None` at the newest level.
 fn describe_feature_level(level: &FeatureLevel) -> Option<String> {
-    let by: Vec<String> = level
+    let blockers: Vec<String> = level
         .held_back_by
         .iter()
         .map(|member| format!("{} ({})", member.node, member.why))
         .collect();
-    let waits = match by.is_empty() {
+    let reason = match blockers.is_empty() {
         true => "about to be raised".to_owned(),
-        false => format!("held back by {}", by.join(", ")),
+        false => format!("held back by {}", blockers.join(", ")),
     };
-    (level.level < level.newest).then(|| format!("{} of {}, {waits}", level.level, level.newest))
+    (level.level < level.newest).then(|| format!("{} of {}, {reason}", level.level, level.newest))
 }
 
+/// Renders the status: a headline, then one labeled line per fact. `holder` denotes the primary, which holds the lease:
+/// the time-limited permission to be primary.
 pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
     let mut lines = vec![headline(cluster)];
-    let mut fact = |name: &str, value: String| lines.push(format!("  {name:<16} {value}"));
+    let mut add_line = |name: &str, value: String| lines.push(format!("  {name:<16} {value}"));
     let lease = cluster
         .members
         .iter()
         .find(|member| member.holder)
         .and_then(|member| member.lease_left_ms);
     if let Some(left) = lease {
-        fact("lease", format!("{} left", format_duration(left)));
+        add_line("lease", format!("{} left", format_duration(left)));
     }
     for (name, value) in cluster.safety.iter().flat_map(super::safety::facts) {
-        fact(name, value);
+        add_line(name, value);
     }
-    fact("timeline", cluster.timeline.to_string());
-    fact("system id", text_or_dash(&cluster.system_id));
-    fact("Raft leader", text_or_dash(&cluster.raft_leader));
-    fact(
+    add_line("timeline", cluster.timeline.to_string());
+    add_line("system id", text_or_dash(&cluster.system_id));
+    add_line("Raft leader", text_or_dash(&cluster.raft_leader));
+    add_line(
         "answered by",
         format!(
             "{} ({}), log index {}",
@@ -116,15 +118,15 @@ pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
         .iter()
         .filter(|member| !matches!(member.state.as_str(), "silent" | "unknown"))
         .count();
-    fact(
+    add_line(
         "members",
         format!("{reporting} of {} reporting", cluster.members.len()),
     );
     if let Some(level) = cluster.feature_level.as_ref().and_then(describe_feature_level) {
-        fact("feature level", level);
+        add_line("feature level", level);
     }
     if let Some(last) = cluster.history.last() {
-        fact(
+        add_line(
             "last change",
             format!(
                 "{} {} to {}: {}",
@@ -136,7 +138,7 @@ pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
         );
     }
     if let Some(pause) = &cluster.pause {
-        fact(
+        add_line(
             "paused",
             format!(
                 "since {}{}: {}",
@@ -150,13 +152,13 @@ pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
         );
     }
     if !cluster.clients_refused.is_empty() {
-        fact("clients", format!("refused: {}", cluster.clients_refused));
+        add_line("clients", format!("refused: {}", cluster.clients_refused));
     }
     if !cluster.restore.is_empty() {
-        fact("restore", format!("{}: pgctl restore --status", cluster.restore));
+        add_line("restore", format!("{}: pgctl restore --status", cluster.restore));
     }
     if let Some(running) = &cluster.switchover {
-        fact(
+        add_line(
             "switchover",
             format!("from {} to {}, {}", running.from, running.to, running.phase),
         );
@@ -167,16 +169,16 @@ pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
         } else {
             &planned.to
         };
-        fact(
+        add_line(
             "scheduled",
             format!("switchover to {to}, {}", utc(planned.due_unix_ms)),
         );
     }
     if let Some(request) = &cluster.restart {
-        fact("restart", describe_restart(request));
+        add_line("restart", describe_restart(request));
     }
     if let Some(request) = &cluster.failover_order {
-        fact(
+        add_line(
             "manual failover",
             format!("to {}, since {}", request.to, utc(request.since_unix_ms)),
         );
@@ -186,13 +188,13 @@ pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
         .members
         .iter()
         .filter(|member| member.report_age_ms.is_some());
-    let open: Vec<&str> = reporting
+    let unauthenticated: Vec<&str> = reporting
         .filter(|member| member.open_port.unwrap_or(true))
         .map(|member| member.name.as_str())
         .collect();
-    if !open.is_empty() {
-        let names = open.join(", ");
-        fact(
+    if !unauthenticated.is_empty() {
+        let names = unauthenticated.join(", ");
+        add_line(
             "open ports",
             format!(
                 "{names}: authentication is disabled, so any client has full control; see docs/security.md"
@@ -201,18 +203,18 @@ pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
     }
     for member in &cluster.members {
         if let Some(layers) = describe_fencing(member) {
-            fact(&format!("fencing of {}", member.name), layers);
+            add_line(&format!("fencing of {}", member.name), layers);
         }
     }
     for member in &cluster.members {
         for disk in &member.disks {
-            fact(&format!("disk of {}", member.name), describe_disk(disk));
+            add_line(&format!("disk of {}", member.name), describe_disk(disk));
         }
     }
     for member in &cluster.members {
         let notes = notes(member);
         if !notes.is_empty() {
-            fact(&member.name, notes.join(", "));
+            add_line(&member.name, notes.join(", "));
         }
     }
     lines
@@ -247,10 +249,10 @@ mod tests {
             line.contains("0 of 1, held back by n2 (upgrade its agent)"),
             "{line}"
         );
-        let nothing = lines(&Cluster::default()).join("\n");
+        let without_level = lines(&Cluster::default()).join("\n");
         assert!(
-            !nothing.contains("feature level"),
-            "an older agent reports no feature level: {nothing}"
+            !without_level.contains("feature level"),
+            "an older agent reports no feature level: {without_level}"
         );
     }
 }

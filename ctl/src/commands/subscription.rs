@@ -1,4 +1,7 @@
 //! `pgctl subscription`: creates and shows logical replication subscriptions, and copies sequence values.
+//!
+//! The command connects directly to the subscriber and the publisher. The argument `string` is the subscriber's
+//! connection string.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
@@ -80,6 +83,8 @@ struct Subscription {
     conflicts: Option<u64>,
 }
 
+/// Lists the subscriptions of the current database. The columns are: 0 name, 1 enabled, 2 apply worker running, 3
+/// number of tables, 4 number of tables that are ready, 5 publisher's connection string and 6 slot name.
 const STATES: &str = "SELECT s.subname, s.subenabled, w.pid IS NOT NULL, \
     (SELECT count(*) FROM pg_subscription_rel r WHERE r.srsubid = s.oid), \
     (SELECT count(*) FROM pg_subscription_rel r WHERE r.srsubid = s.oid AND r.srsubstate = 'r'), s.subconninfo, s.subslotname \
@@ -103,7 +108,11 @@ impl Create {
     async fn run(&self) -> Result<(), Failure> {
         let client = Server::parse(&self.string)?.connect(None).await?;
         let publisher = Server::parse(&self.from)?.connect(None).await?;
-        let names: Vec<String> = self.publications.iter().map(|one| literal(one)).collect();
+        let names: Vec<String> = self
+            .publications
+            .iter()
+            .map(|publication| literal(publication))
+            .collect();
         let names = names.join(", ");
         let existing = rows(
             &publisher,
@@ -149,7 +158,11 @@ impl Create {
                 ),
             });
         }
-        let publications: Vec<String> = self.publications.iter().map(|one| name(one)).collect();
+        let publications: Vec<String> = self
+            .publications
+            .iter()
+            .map(|publication| name(publication))
+            .collect();
         let sql = format!(
             "CREATE SUBSCRIPTION {} CONNECTION {} PUBLICATION {} WITH (copy_data = {})",
             name(&self.name),
@@ -166,28 +179,29 @@ impl Create {
     }
 }
 
-async fn show(format: Format, string: &str) -> Result<(), Failure> {
-    let client = Server::parse(string)?.connect(None).await?;
+async fn show(format: Format, connection_string: &str) -> Result<(), Failure> {
+    let client = Server::parse(connection_string)?.connect(None).await?;
     // The view does not exist before PostgreSQL 15.
     let statistics = rows(&client, STATISTICS).await.unwrap_or_default();
+    // Sums the statistics columns of a subscription whose names pass the filter. Yields `None` if there is none.
     let sum_counters = |subscription_name: &str, counts: &dyn Fn(&str) -> bool| {
         let row = statistics
             .iter()
             .find(|row| row[0].as_deref() == Some(subscription_name))?;
-        let found: serde_json::Map<String, serde_json::Value> =
+        let counters: serde_json::Map<String, serde_json::Value> =
             serde_json::from_str(row[1].as_deref()?).ok()?;
-        let counts: Vec<u64> = found
+        let counts: Vec<u64> = counters
             .iter()
             .filter(|(name, _)| counts(name))
             .filter_map(|(_, value)| value.as_u64())
             .collect();
         (!counts.is_empty()).then(|| counts.iter().sum())
     };
-    let mut all = Vec::new();
+    let mut subscriptions = Vec::new();
     for row in rows(&client, STATES).await? {
-        let text = |at: usize| row[at].clone().unwrap_or_default();
-        let number = |at: usize| text(at).parse().unwrap_or_default();
-        all.push(Subscription {
+        let text = |column: usize| row[column].clone().unwrap_or_default();
+        let number = |column: usize| text(column).parse().unwrap_or_default();
+        subscriptions.push(Subscription {
             behind_bytes: publisher_lag(&text(5), &text(6)).await,
             errors: sum_counters(&text(0), &|name| name.ends_with("_error_count")),
             conflicts: sum_counters(&text(0), &|name| name.starts_with("confl_")),
@@ -199,22 +213,24 @@ async fn show(format: Format, string: &str) -> Result<(), Failure> {
         });
     }
     if format == Format::Json {
-        return output::json(&all);
+        return output::json(&subscriptions);
     }
     let unknown = |count: Option<u64>| count.map_or_else(|| "unknown".to_owned(), |count| count.to_string());
-    let lines = all.into_iter().map(|one| {
-        let state = match (one.enabled, one.runs) {
+    let lines = subscriptions.into_iter().map(|subscription| {
+        let state = match (subscription.enabled, subscription.runs) {
             (false, _) => "disabled",
             (true, true) => "running",
             (true, false) => "not running: see the server log",
         };
         vec![
-            one.name,
+            subscription.name,
             state.to_owned(),
-            format!("{} of {}", one.ready, one.tables),
-            one.behind_bytes.map_or_else(|| "unknown".to_owned(), bytes),
-            unknown(one.errors),
-            unknown(one.conflicts),
+            format!("{} of {}", subscription.ready, subscription.tables),
+            subscription
+                .behind_bytes
+                .map_or_else(|| "unknown".to_owned(), bytes),
+            unknown(subscription.errors),
+            unknown(subscription.conflicts),
         ]
     });
     output::table(
@@ -247,8 +263,9 @@ async fn publisher_lag(conninfo: &str, slot: &str) -> Option<u64> {
         .ok()
 }
 
-async fn sequences(subscription: &str, string: &str, ahead: u32) -> Result<(), Failure> {
-    let client = Server::parse(string)?.connect(None).await?;
+/// Sets each sequence on the subscriber to the publisher's value plus `ahead` increments.
+async fn sequences(subscription: &str, connection_string: &str, ahead: u32) -> Result<(), Failure> {
+    let client = Server::parse(connection_string)?.connect(None).await?;
     let conninfo = format!(
         "SELECT subconninfo FROM pg_subscription WHERE subname = {}",
         literal(subscription)
@@ -265,14 +282,14 @@ async fn sequences(subscription: &str, string: &str, ahead: u32) -> Result<(), F
         hint: "List the subscriptions with \"pgctl subscription show\".".to_owned(),
     })?;
     let publisher = Server::parse(&conninfo)?.connect(None).await?;
-    let mut set = 0;
+    let mut updated_count = 0;
     for row in rows(&publisher, SEQUENCES).await? {
         let (Some(sequence), Some(value)) = (&row[0], &row[1]) else {
             continue;
         };
-        set += usize::from(advance(&client, sequence, value, ahead).await?);
+        updated_count += usize::from(advance(&client, sequence, value, ahead).await?);
     }
-    output::line(format!("{set} sequences were set"))
+    output::line(format!("{updated_count} sequences were set"))
 }
 
 /// Advances a sequence, but never lowers it, so that values used on the subscriber are not reused. Returns false if the

@@ -1,4 +1,7 @@
 //! `pgctl switchover`: a planned change of primary.
+//!
+//! The agents perform it. The command follows their progress, or schedules or cancels a switchover. `Cluster::holder`
+//! is the name of the current primary.
 
 use super::CommandContext;
 use crate::failure::Failure;

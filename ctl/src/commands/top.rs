@@ -66,13 +66,13 @@ impl Positions {
     /// Returns the WAL rate in bytes per second since the previous sample, or `None` for the first sample.
     fn rate(&mut self, member: &Member, now: Instant) -> Option<u64> {
         let end = parse_lsn(member.lsn.as_deref()?)?;
-        let (at, before) = self.last_seen.insert(member.name.clone(), (now, end))?;
-        let ms = u64::try_from(now.duration_since(at).as_millis())
+        let (previous_time, previous_end) = self.last_seen.insert(member.name.clone(), (now, end))?;
+        let ms = u64::try_from(now.duration_since(previous_time).as_millis())
             .ok()
             .filter(|ms| *ms > 0)?;
         // The position can move backward after a rewind.
-        end.checked_sub(before)
-            .map(|more| more.saturating_mul(1_000) / ms)
+        end.checked_sub(previous_end)
+            .map(|growth| growth.saturating_mul(1_000) / ms)
     }
 }
 
@@ -139,6 +139,7 @@ async fn show(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     }
 }
 
+/// Renders one screen, and records this refresh's samples in `positions`.
 fn page<'a>(
     cluster: &Cluster,
     events: impl Iterator<Item = &'a Event>,
@@ -160,6 +161,7 @@ fn page<'a>(
         let mut row = row(member);
         let rate = positions.rate(member, now);
         let rate = rate.map_or_else(|| "-".to_owned(), |rate| format!("{}/s", bytes(rate)));
+        // `row` has the columns of `pgctl list`. Insert the rate under the heading WAL.
         row.insert(5, rate);
         row
     });
@@ -197,8 +199,8 @@ fn page<'a>(
 
 /// Describes the lease and the operations in progress.
 fn activity_lines(cluster: &Cluster) -> Vec<String> {
-    let holder = cluster.members.iter().find(|member| member.holder);
-    let lease = holder.and_then(|member| member.lease_left_ms);
+    let primary = cluster.members.iter().find(|member| member.holder);
+    let lease = primary.and_then(|member| member.lease_left_ms);
     let mut lines = vec![format!(
         "lease: {} left, Raft leader: {}, log index {}",
         lease.map_or_else(|| "none".to_owned(), format_duration),
@@ -214,14 +216,14 @@ fn activity_lines(cluster: &Cluster) -> Vec<String> {
     if let Some(planned) = &cluster.planned_switchover {
         lines.push(format!("switchover scheduled for {}", utc(planned.due_unix_ms)));
     }
-    if let Some(order) = &cluster.restart {
-        lines.push(format!("restart of {}", describe_restart(order)));
+    if let Some(restart) = &cluster.restart {
+        lines.push(format!("restart of {}", describe_restart(restart)));
     }
     if !cluster.restore.is_empty() {
         lines.push(format!("restore of the cluster: {}", cluster.restore));
     }
-    let copying = cluster.members.iter().filter(|member| member.state == "busy");
-    lines.extend(copying.map(|member| format!("{} is busy: {}", member.name, member.trouble)));
+    let busy_members = cluster.members.iter().filter(|member| member.state == "busy");
+    lines.extend(busy_members.map(|member| format!("{} is busy: {}", member.name, member.trouble)));
     lines
 }
 
@@ -240,6 +242,7 @@ mod tests {
         let begun = Instant::now();
         let later = |seconds| begun + Duration::from_secs(seconds);
         assert_eq!(positions.rate(&member("0/FFFFFF00"), begun), None);
+        // The position advances by 512 bytes in two seconds, and then moves backward.
         assert_eq!(positions.rate(&member("1/100"), later(2)), Some(256));
         assert_eq!(positions.rate(&member("0/100"), later(3)), None);
         assert_eq!(positions.rate(&member("no LSN"), later(4)), None);

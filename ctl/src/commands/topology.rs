@@ -28,6 +28,7 @@ pub(super) fn tree(cluster: &Cluster) -> Vec<String> {
     let mut lines = Vec::new();
     let mut visited = vec![false; cluster.members.len()];
     let members = &cluster.members;
+    // The roots are the primary (`holder`) and any member that streams from no other member.
     let has_upstream = |member: &Member| {
         members
             .iter()
@@ -95,6 +96,7 @@ fn label(member: &Member) -> String {
 mod tests {
     use super::*;
 
+    /// Returns a member that streams from `upstream`, or from no member if that is empty. `n1` is always the primary.
     fn member(name: &str, upstream: &str) -> Member {
         Member {
             name: name.to_owned(),

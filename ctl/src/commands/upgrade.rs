@@ -1,5 +1,9 @@
 //! `pgctl upgrade`: upgrades PostgreSQL to a new major version. The agents build a new cluster next to the old one. The
 //! cutover switches clients to it, and a rollback switches them back.
+//!
+//! The command sends requests with the `Direct` RPC, whose `order` field names the action, and then polls the upgrade's
+//! phase. In phase `following`, the old cluster serves clients and the new one replicates from it. In `switched`, the
+//! new cluster serves them. An "in-place" upgrade uses `pg_upgrade` instead of logical replication.
 
 mod replacement;
 mod reports;
@@ -364,13 +368,13 @@ async fn start(globals: &Globals, args: &StartArgs) -> Result<(), Failure> {
         ..Default::default()
     };
     let rpc = async |mut client: Client| client.start(request.clone()).await;
-    let begun = call_upgrade(
+    let initial_status = call_upgrade(
         &globals.session()?.with_min_timeout(PLAN_TIMEOUT),
         Intent::Write,
         rpc,
     )
     .await?;
-    show(globals.output, &begun)
+    show(globals.output, &initial_status)
 }
 
 async fn send_command(globals: &Globals, command: &str) -> Result<(), Failure> {
@@ -387,36 +391,40 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
         batch: true,
         ..CompareRequest::default()
     };
-    let (mut all, mut differing) = (Vec::new(), 0);
+    let (mut results, mut differing) = (Vec::new(), 0);
     loop {
         let rpc = async |mut client: Client| client.compare(request.clone()).await;
         let reply = call_upgrade(&session, Intent::Read, rpc).await?;
         if reply.table.is_empty() {
             break;
         }
+        // A reply describes one table in its own fields and further ones in `more`. Each table is compared in 256
+        // parts.
         let more = reply.more.into_iter().map(|it| (it.table, it.rows, it.differing));
-        for (table, rows, parts) in std::iter::once((reply.table, reply.rows, reply.differing)).chain(more) {
-            differing += usize::from(parts > 0);
-            let verdict = match parts {
+        for (table, rows, differing_parts) in
+            std::iter::once((reply.table, reply.rows, reply.differing)).chain(more)
+        {
+            differing += usize::from(differing_parts > 0);
+            let verdict = match differing_parts {
                 0 => "equal".to_owned(),
-                parts => format!("DIFFERS in {parts} of 256 parts"),
+                differing_parts => format!("DIFFERS in {differing_parts} of 256 parts"),
             };
             if globals.output == Format::Table {
                 output::line(format!("{}: {table}, {rows} rows: {verdict}", reply.database))?;
             }
-            all.push(serde_json::json!({ "database": reply.database, "table": table, "rows": rows, "differing": parts }));
+            results.push(serde_json::json!({ "database": reply.database, "table": table, "rows": rows, "differing": differing_parts }));
             request.after_table = table;
         }
         request.after_database = reply.database;
     }
     if globals.output == Format::Json {
-        output::json(&all)?;
+        output::json(&results)?;
     }
     match differing {
         0 => Ok(()),
         _ => Err(Failure::Refused {
             id: "sides-differ".to_owned(),
-            message: format!("{differing} of {} tables differ", all.len()),
+            message: format!("{differing} of {} tables differ", results.len()),
             hint:
                 "Check whether a client wrote to the subscribing cluster. Run `pgctl upgrade abort` and start again."
                     .to_owned(),
@@ -426,8 +434,8 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
 
 /// Sends a request and waits for its result.
 ///
-/// The request succeeds when the phase is in `success_phases`, or, if `success_phases` is empty, when the upgrade no longer exists. It
-/// fails when the phase is in `reverted_phases` and the request is no longer pending.
+/// The request succeeds when the phase is in `success_phases`, or, if `success_phases` is empty, when the upgrade no
+/// longer exists. It fails when the phase is in `reverted_phases` and the request is no longer pending.
 async fn execute_request(
     session: &Session,
     request: DirectRequest,
@@ -435,7 +443,7 @@ async fn execute_request(
     reverted_phases: &[&str],
 ) -> Result<UpgradeState, Failure> {
     let rpc = async |mut client: Client| client.direct(request.clone()).await;
-    let mut last = match call_upgrade(session, Intent::Write, rpc).await {
+    let mut latest_status = match call_upgrade(session, Intent::Write, rpc).await {
         // The request ID makes a second attempt safe.
         Err(unknown @ Failure::Unknown { .. }) => {
             call_upgrade(session, Intent::Write, rpc).await.or(Err(unknown))?
@@ -443,14 +451,14 @@ async fn execute_request(
         answer => answer?,
     };
     let mut last_note = String::new();
-    let mut last_seen = None;
+    let mut last_upgrade_state = None;
     let mut reason_polls_left = REASON_POLLS;
-    let mut last_change = (String::new(), Instant::now());
+    let mut phase_and_notice_time = (String::new(), Instant::now());
     loop {
-        let Some(upgrade) = last.upgrade else {
+        let Some(upgrade) = latest_status.upgrade else {
             // After a finish, only an agent that has already moved to the new cluster reports no upgrade.
             if let Some(finishing) =
-                last_seen.filter(|it: &UpgradeState| it.replace && request.order == "finish")
+                last_upgrade_state.filter(|it: &UpgradeState| it.replace && request.order == "finish")
             {
                 return Ok(UpgradeState {
                     phase: "finished".to_owned(),
@@ -464,11 +472,11 @@ async fn execute_request(
             session.wait_until_visible().await;
             return Ok(UpgradeState::default());
         };
-        last_seen = Some(upgrade.clone());
-        if last_change.0 != upgrade.phase {
-            last_change = (upgrade.phase.clone(), Instant::now());
-        } else if last_change.1.elapsed() > WAIT_NOTICE_INTERVAL {
-            last_change.1 = Instant::now();
+        last_upgrade_state = Some(upgrade.clone());
+        if phase_and_notice_time.0 != upgrade.phase {
+            phase_and_notice_time = (upgrade.phase.clone(), Instant::now());
+        } else if phase_and_notice_time.1.elapsed() > WAIT_NOTICE_INTERVAL {
+            phase_and_notice_time.1 = Instant::now();
             eprintln!(
                 "still {}: see `pgctl explain` for the reason; the operation continues if you interrupt this command",
                 output::escape_control(&upgrade.phase)
@@ -493,7 +501,7 @@ async fn execute_request(
             if upgrade.note.is_empty() && reason_polls_left > 0 {
                 reason_polls_left -= 1;
                 tokio::time::sleep(POLL_INTERVAL).await;
-                last = progress(session).await?;
+                latest_status = progress(session).await?;
                 continue;
             }
             let message = match upgrade.note.as_str() {
@@ -507,7 +515,7 @@ async fn execute_request(
             });
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        last = progress(session).await?;
+        latest_status = progress(session).await?;
     }
 }
 
@@ -521,7 +529,9 @@ async fn wait_for_downtime(session: &Session, state: UpgradeState, max_polls: u3
         }
         tokio::time::sleep(POLL_INTERVAL).await;
         match status(session).await {
-            Ok(Status { upgrade: Some(now) }) if now.phase == state.phase => state = now,
+            Ok(Status {
+                upgrade: Some(latest),
+            }) if latest.phase == state.phase => state = latest,
             _ => break,
         }
     }

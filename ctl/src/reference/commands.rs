@@ -18,6 +18,8 @@ fn page_is_current() {
     check_page("commands.md", "Command reference", &page);
 }
 
+/// Renders the help of `command` and, recursively, of its subcommands. `path` is the full name, such as `pgctl wal
+/// get`.
 fn section(command: &Command, path: &str, parent: Option<&Command>) -> String {
     let level = "#".repeat(path.split(' ').count().max(2));
     let mut text = format!("\n{level} {path}\n\n```text\n");
@@ -64,6 +66,7 @@ fn section(command: &Command, path: &str, parent: Option<&Command>) -> String {
     text
 }
 
+/// Renders one argument: its names and defaults, its help, and its possible values.
 fn argument(arg: &Arg) -> String {
     let mut text = match (arg.get_short(), arg.get_long()) {
         (Some(short), Some(_)) => format!("  -{short}, {arg}"),

@@ -12,6 +12,7 @@ const INTERNAL: [&str; 2] = ["peer.proto", "supervision.proto"];
 #[test]
 fn page_is_current() {
     let mut files = sources(&root().join("proto/proto"), "proto");
+    // Put `control.proto` first and the internal protocols last.
     files.sort_by_key(|(path, _)| {
         (
             INTERNAL.iter().any(|name| path.ends_with(name)),
@@ -25,6 +26,7 @@ fn page_is_current() {
     check_page("grpc.md", "gRPC reference", &page.replace("\n\n\n", "\n\n"));
 }
 
+/// Renders one `.proto` file as Markdown. Comment lines accumulate until the declaration that they describe.
 fn package(file: &str, source: &str) -> String {
     let internal = INTERNAL.contains(&file);
     let mut text = String::new();

@@ -1,4 +1,5 @@
-//! Turns entries of a `pg_dump` archive into an SQL script.
+//! Turns entries of a `pg_dump` archive into an SQL script by running `pg_restore`, for restoring single tables. An
+//! entry is one item of the archive's table of contents (`Toc`).
 
 use super::toc::{Entry, Toc};
 use super::{could_not_run, succeeded};
@@ -25,13 +26,13 @@ enum Location {
 
 impl Archive {
     /// An archive in custom format. `work` is a private directory.
-    pub fn in_file(mut file: File, pg_restore: PathBuf, work: &Path) -> Result<Archive, Failure> {
+    pub fn in_file(mut file: File, pg_restore: PathBuf, work_dir: &Path) -> Result<Archive, Failure> {
         file.rewind().map_err(unreadable)?;
         Ok(Archive {
             toc: Toc::read(BufReader::new(&file)).map_err(unreadable)?,
             location: Location::File(file),
             pg_restore,
-            list: work.join("pgctl.list"),
+            list: work_dir.join("pgctl.list"),
         })
     }
 
@@ -80,9 +81,9 @@ impl Archive {
         let mut child = child.map_err(|error| could_not_run("pg_restore", &error))?;
         let script = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe.into());
         let counts = script.and_then(|script| count_rows(BufReader::new(script), output));
-        let ended = child.wait();
+        let exit_status = child.wait();
         let counts = counts.map_err(|error| Failure::local(format!("could not copy the rows: {error}")))?;
-        succeeded("pg_restore", ended)?;
+        succeeded("pg_restore", exit_status)?;
         let tables = entries.iter().copied().filter(|entry| entry.kind == "TABLE DATA");
         let tables: Vec<&Entry> = tables.collect();
         if tables.len() != counts.len() {
@@ -103,6 +104,7 @@ fn unreadable(error: io::Error) -> Failure {
 /// Copies a script, and counts the rows of each complete `COPY` statement. The text format has one line for each row.
 fn count_rows(mut script: impl BufRead, output: &mut impl Write) -> io::Result<Vec<u64>> {
     let mut counts = Vec::new();
+    // `rows` is the count so far inside a `COPY` block, and `None` outside one.
     let mut rows = None;
     let mut line = Vec::new();
     while script.read_until(b'\n', &mut line)? > 0 {
@@ -126,6 +128,8 @@ mod tests {
 
     #[test]
     fn counts_rows_that_resemble_statements_and_ignores_an_unfinished_copy() {
+        // Table `a` has three rows: one that resembles a `COPY`, an empty one and an escaped terminator. Table `b` has
+        // none, and the `COPY` of `c` is unfinished.
         let script = "-- Data for Name: a FROM stdin;\nCOPY a (x) FROM stdin;\nCOPY b FROM stdin;\n\n\\\\.\n\\.\n\n\
                       COPY b  FROM stdin;\n\\.\nCOPY c (x) FROM stdin;\n1\n";
         let mut copied = Vec::new();
@@ -135,6 +139,7 @@ mod tests {
 
     #[test]
     fn rejects_unknown_and_truncated_archives() {
+        // The cases are an unsupported version (1.17), a truncated header and a plain SQL script.
         for bytes in [
             &b"PGDMP\x01\x11\0\x04\x08\x01"[..],
             b"PGDMP\x01\x0e\0\x04\x08\x01\0",

@@ -1,4 +1,8 @@
 //! Loads tables into a database in one transaction, which commits only if the row counts match the source.
+//!
+//! The transaction is one script piped into `psql`: the table definitions, the rows, a check of the counts, and then
+//! indexes and constraints. An `Entry` is an item of a dump's table of contents (`Toc`), and a `Selection` is the set
+//! of entries that belong to the requested tables.
 
 use super::archive::Archive;
 use super::psql::{Psql, SETTINGS, objects};
@@ -25,7 +29,8 @@ pub enum Rows<'a> {
     },
 }
 
-/// Warns about everything that will be missing, and then loads `selection` into `target`.
+/// Warns about everything that will be missing, and then loads `selection` into `target`. With `clean`, existing
+/// relations of the same names are dropped first.
 pub fn load(
     archive: &Archive,
     mut selection: Selection<'_>,
@@ -62,6 +67,7 @@ pub fn load(
     for warning in selection.not_restored() {
         report.warn(warning);
     }
+    // Adapt to objects that the target lacks: create them if possible, or omit links to them, such as foreign keys.
     let prerequisites = selection.prerequisites().into_iter().map(|entry| entry.id);
     let (added, removed) = selection.adapt(&prerequisites.filter(|id| absent.contains(id)).collect());
     for (link, needed) in removed {
@@ -87,9 +93,10 @@ pub fn load(
     let (mut psql, input) = target.start(Stdio::null())?;
     // Without the final COMMIT, the server rolls everything back.
     let sent = send(archive, &selection, rows, &replaced, BufWriter::new(input));
-    let ended = psql.wait();
+    let exit_status = psql.wait();
+    // If `psql` lost its connection or was killed after the `COMMIT` was sent, the outcome is unknown.
     if sent.is_ok()
-        && !matches!(&ended, Ok(status) if status.code().is_some_and(|code| code != CONNECTION_LOST))
+        && !matches!(&exit_status, Ok(status) if status.code().is_some_and(|code| code != CONNECTION_LOST))
     {
         return Err(Failure::Unknown {
             message: "lost the connection to the target database".to_owned(),
@@ -97,7 +104,7 @@ pub fn load(
                 .to_owned(),
         });
     }
-    let counts = succeeded("psql", ended)
+    let counts = succeeded("psql", exit_status)
         .and(sent)
         .map_err(|failure| Failure::Refused {
             id: "local".to_owned(),
@@ -117,9 +124,9 @@ fn send<'a>(
     mut script: impl Write,
 ) -> Result<Vec<(&'a Entry, u64)>, Failure> {
     let toc = selection.toc;
-    let (before, after) = selection.definitions();
+    let (before_rows, after_rows) = selection.definitions();
     writeln!(script, "BEGIN;\n{SETTINGS}{}", drop_relations(toc, replaced)).map_err(unsent)?;
-    append("pg_restore", archive.script(&before)?, &mut script)?;
+    append("pg_restore", archive.script(&before_rows)?, &mut script)?;
     let counts = match rows {
         Rows::Archive => archive.copy_data(&selection.data(), &mut script)?,
         Rows::Server { psql, pg_dump } => {
@@ -131,10 +138,10 @@ fn send<'a>(
     };
     // Hash values can differ between databases, so pg_dump may route such rows through the partitioned table.
     let is_hashed = |entry: &&Entry| entry.definition.contains("\nPARTITION BY HASH ");
-    let check = check_counts(toc, &counts, !before.iter().any(is_hashed));
+    let check = check_counts(toc, &counts, !before_rows.iter().any(is_hashed));
     // Check the counts before the post-data entries enable row security, which could hide rows.
     writeln!(script, "{check}").map_err(unsent)?;
-    append("pg_restore", archive.script(&after)?, &mut script)?;
+    append("pg_restore", archive.script(&after_rows)?, &mut script)?;
     writeln!(script, "COMMIT;")
         .and_then(|()| script.flush())
         .map_err(unsent)?;
@@ -145,14 +152,15 @@ fn unsent(error: io::Error) -> Failure {
     Failure::local(format!("could not write to psql: {error}"))
 }
 
+/// Runs `command` and appends its output to `script`.
 fn append(program: &str, mut command: Command, script: &mut impl Write) -> Result<(), Failure> {
     let child = command.stdout(Stdio::piped()).spawn();
     let mut child = child.map_err(|error| could_not_run(program, &error))?;
     let output = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe.into());
     let copied = output.and_then(|mut output| io::copy(&mut output, script));
-    let ended = child.wait();
+    let exit_status = child.wait();
     copied.map_err(unsent)?;
-    succeeded(program, ended)
+    succeeded(program, exit_status)
 }
 
 /// Returns SQL that drops `relations`. It uses one `DROP` per kind of relation, so that references among the tables do

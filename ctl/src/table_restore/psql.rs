@@ -1,4 +1,5 @@
-//! Runs SQL through `psql`, which connects exactly as `pg_dump` and `pg_restore` do.
+//! Runs the SQL of a table restore through `psql`, which connects exactly as `pg_dump` and `pg_restore` do. An `Entry`
+//! is an object in a dump's table of contents (`Toc`).
 
 use super::toc::{Entry, Toc};
 use super::{could_not_run, succeeded};
@@ -12,7 +13,7 @@ use std::process::{Child, ChildStdin, Stdio};
 pub struct Psql {
     pub program: PathBuf,
     pub connection: String,
-    /// See [`pg_tools::PostgresSection::default_role`].
+    /// The environment variable (`PGUSER`) and value to set if root cannot log in otherwise.
     pub default_role: Option<(&'static str, String)>,
 }
 
@@ -98,6 +99,7 @@ impl Psql {
     }
 }
 
+/// The session settings that precede every script.
 pub(super) const SETTINGS: &str =
     "SET search_path = pg_catalog, pg_temp; SET statement_timeout = 0; SET client_min_messages = warning;\n";
 

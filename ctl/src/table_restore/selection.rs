@@ -1,4 +1,8 @@
-//! Decides which entries of an archive belong to a set of tables.
+//! Decides which entries of a `pg_dump` archive belong to a set of tables, so that only those tables are restored.
+//!
+//! An entry is one item of the archive's table of contents (`Toc`). A table's "parts" are the entries that are restored
+//! with it, such as its data, indexes and partitions. "Prerequisites" are the objects outside the selection on which it
+//! depends, such as types and schemas.
 
 use super::toc::{Entry, Section, Toc};
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +44,7 @@ impl<'a> Selection<'a> {
         selection
     }
 
+    /// Returns `root` and, transitively, all its parts.
     fn with_parts(&self, root: &'a Entry) -> impl Iterator<Item = &'a Entry> + use<'a> {
         let mut found = BTreeMap::new();
         let mut pending = vec![root];
@@ -129,6 +134,8 @@ impl<'a> Selection<'a> {
     /// Warnings about objects that depend on the selection and are not restored with it.
     pub fn not_restored(&self) -> Vec<String> {
         let mut warnings = Vec::new();
+        // Depending on an `affected` entry causes a warning. A `covered` entry needs none, because it is selected or
+        // part of an object that already has a warning.
         let mut affected = self.ids.clone();
         let mut covered = self.ids.clone();
         // An archive lists each object after its dependencies.
@@ -193,6 +200,7 @@ fn can_be_created(entry: &Entry) -> bool {
     CREATED_IF_ABSENT.contains(&entry.kind.as_str())
 }
 
+/// Returns whether the table has a column of type `oid` or `lo`, which may refer to large objects.
 fn has_oid_column(table: &Entry) -> bool {
     let words = table
         .definition

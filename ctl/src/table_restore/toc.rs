@@ -89,6 +89,8 @@ pub struct Toc {
 impl Toc {
     pub fn read(input: impl Read) -> io::Result<Toc> {
         let mut reader = Reader { input, int_size: 0 };
+        // The header starts with the magic bytes, a three-part version, the sizes of integers and offsets, and the
+        // format.
         let [magic @ .., major, minor, _, int_size, offset_size, format] = reader.array::<11>()?;
         if magic != *b"PGDMP" || !(1..=4).contains(&int_size) {
             return Err(invalid("not a pg_dump archive"));
@@ -105,6 +107,7 @@ impl Toc {
         let mut entries = Vec::new();
         for _ in 0..reader.int()? {
             entries.push(reader.entry(minor)?);
+            // Skip the location of the entry's data: a flag and an offset, or a file name in the directory format.
             if format == CUSTOM_FORMAT {
                 reader.bytes(u64::from(offset_size) + 1)?;
             } else {
@@ -144,6 +147,7 @@ struct Reader<R> {
 }
 
 impl<R: Read> Reader<R> {
+    /// Reads one entry. `minor` is the archive's minor version.
     fn entry(&mut self, minor: u8) -> io::Result<Entry> {
         let id = u32::try_from(self.int()?).map_err(|_| invalid("invalid entry ID"))?;
         // Skip the flag for whether the entry has data, and two OIDs.

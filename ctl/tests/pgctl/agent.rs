@@ -1,4 +1,7 @@
 //! Mock agents that respond from a script, and helpers that run `pgctl` against them.
+//!
+//! The protobuf messages keep some unusual released names: `holder` is the primary, a `Gate` is a check of `pgctl
+//! explain` (`open` means passed, `found` is the detail and `next` the hint), and `request` is a request ID.
 
 use proto::control::control_server::{Control, ControlServer};
 use proto::control::{
@@ -37,6 +40,7 @@ pub struct Script {
 }
 
 impl Agent {
+    /// Handles a request that changes state: records its ID, and returns the scripted error or success.
     fn write(&self, request: &str) -> Result<Response<Change>, Status> {
         let mut script = self.script.lock().expect("the script lock is poisoned");
         script.requests.push(request.to_owned());
@@ -46,6 +50,7 @@ impl Agent {
         }
     }
 
+    /// Like `write`, but responds with the next scripted progress stream.
     fn stream(&self, request: String) -> Result<Response<ReceiverStream<ProgressResult>>, Status> {
         let mut script = self.script.lock().expect("the script lock is poisoned");
         script.requests.push(request);
@@ -313,6 +318,7 @@ pub struct RunningAgent {
     _stop: oneshot::Sender<()>,
 }
 
+/// Serves `agent` on a free local port, in a thread of its own.
 pub fn start(agent: Agent) -> RunningAgent {
     let (stop, stopped) = oneshot::channel::<()>();
     let listener = TcpListener::bind("127.0.0.1:0").expect("could not bind a port");
@@ -372,6 +378,7 @@ pub fn unused_address() -> SocketAddr {
         .expect("could not bind a port")
 }
 
+/// Runs the `pgctl` binary against `endpoints`, with an otherwise empty environment.
 pub fn pgctl(endpoints: &[SocketAddr], args: &[&str]) -> Output {
     let endpoints: Vec<String> = endpoints.iter().map(SocketAddr::to_string).collect();
     Command::new(env!("CARGO_BIN_EXE_pgctl"))
@@ -383,7 +390,10 @@ pub fn pgctl(endpoints: &[SocketAddr], args: &[&str]) -> Output {
 }
 
 pub fn code(output: &Output) -> i32 {
-    output.status.code().expect("pgctl was not killed by a signal")
+    output
+        .status
+        .code()
+        .expect("pgctl should not be killed by a signal")
 }
 
 pub fn out(output: &Output) -> String {
@@ -398,6 +408,7 @@ pub fn json(output: &Output) -> serde_json::Value {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {}", out(output)))
 }
 
+/// Returns the status of one mechanism that stops a server if its agent fails to.
 fn fence_layer(state: &str, detail: &str) -> wire::FenceLayer {
     wire::FenceLayer {
         state: state.to_owned(),

@@ -35,7 +35,7 @@ fn sarif_lists_rules_locations_and_levels() {
     let danger = results
         .iter()
         .find(|result| result["ruleId"] == "H45")
-        .expect("H45");
+        .expect("rule H45 should be reported");
     assert_eq!(danger["level"], "error");
     let location = &danger["locations"][0]["physicalLocation"];
     assert_eq!(location["artifactLocation"]["uri"], "up.sql");
@@ -90,6 +90,7 @@ fn finds_config_file_and_options_override_it() {
         !by_file.contains("CONCURRENTLY;") && by_option.contains("CONCURRENTLY;"),
         "{by_file}{by_option}"
     );
+    // Each invalid configuration is listed with text that its error must contain.
     for (text, word) in [
         ("pg = 9", "13 to 18"),
         ("ignore = [\"H99\"]", "H99"),
@@ -102,6 +103,7 @@ fn finds_config_file_and_options_override_it() {
     }
 }
 
+/// With `--transaction`, the `UPDATE` runs while the lock of the `ALTER TABLE` is still held, which rule H75 reports.
 #[test]
 fn transaction_option_wraps_each_file() {
     let dir = script_dir();
@@ -115,7 +117,7 @@ fn transaction_option_wraps_each_file() {
 /// Invalid input is never ignored: every output format reports its location and the reason.
 #[test]
 fn reports_invalid_input_with_location_in_every_format() {
-    let words = |count: usize| format!("SELECT {};", vec!["1"; count].join(" + ")).into_bytes();
+    let long_select = |count: usize| format!("SELECT {};", vec!["1"; count].join(" + ")).into_bytes();
     let utf16: Vec<u8> = [0xff, 0xfe]
         .into_iter()
         .chain(
@@ -158,7 +160,7 @@ fn reports_invalid_input_with_location_in_every_format() {
             "unterminated",
             true,
         ),
-        ("long", words(30_000), 1, "too long", true),
+        ("long", long_select(30_000), 1, "too long", true),
         (
             "variable",
             b"ALTER TABLE :t ADD c int;".to_vec(),
@@ -228,7 +230,8 @@ fn reports_invalid_input_with_location_in_every_format() {
     }
 }
 
-/// The linter does not guess effects that the text does not show.
+/// The linter does not guess effects that the text does not show. Each case gives the expected severity of rule H74
+/// (opaque code), or an empty string for no finding.
 #[test]
 fn reports_blocks_and_function_calls_as_opaque() {
     for (sql, severity) in [
@@ -354,6 +357,7 @@ fn reads_directory_in_migration_order_without_down_migrations() {
         !all.contains("DROP TABLE") && all.contains("m/V11/down.sql:1: note: skipped"),
         "{all}"
     );
+    // Rule H63 reports the `DROP TABLE`.
     let down_only = out(&lint(dir.path(), &["m/V11/down.sql"]));
     assert!(down_only.contains("H63"), "{down_only}");
 }
@@ -418,7 +422,7 @@ fn fix_uses_new_syntax_only_for_a_known_target_version() {
         let directory = script_dir();
         let script = directory.path().join("up.sql");
         std::fs::write(&script, "ALTER TABLE t ALTER c SET NOT NULL;").expect("could not write the file");
-        std::fs::write(directory.path().join(".pgctl-ddl.toml"), config).expect("written");
+        std::fs::write(directory.path().join(".pgctl-ddl.toml"), config).expect("could not write the file");
         lint(directory.path(), &[flags, &["--fix", "up.sql"]].concat());
         let fixed = std::fs::read_to_string(script).expect("could not read the file");
         assert!(fixed.contains("VALIDATE"), "{fixed}");

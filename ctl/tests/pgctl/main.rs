@@ -1,4 +1,7 @@
 //! Runs the `pgctl` binary against scripted agents, and checks its output and exit codes.
+//!
+//! The helpers are in `agent`: `scripted` starts a mock agent, `cluster` describes a healthy cluster with the primary
+//! `n1` and the standby `n2`, and `code`, `out` and `err` return the exit code, standard output and standard error.
 
 mod agent;
 mod lint;
@@ -78,6 +81,7 @@ fn read_commands_support_table_and_json() {
         assert!(out(&table).contains(expected), "{args:?}: {}", out(&table));
         let document = pgctl(&[running.address], &[args.as_slice(), &["-o", "json"]].concat());
         assert_eq!(code(&document), 0, "{args:?}: {}", err(&document));
+        // `events` prints one JSON document per line. The other commands print a single document.
         for line in if args[0] == "events" {
             out(&document)
         } else {
@@ -142,6 +146,7 @@ fn aborted_switchover_exits_with_1() {
 
 #[test]
 fn switchover_continues_on_another_agent_with_same_request_id() {
+    // The first agent's stream ends without an outcome, as after a broken connection.
     let failing = scripted(Script {
         cluster: cluster(),
         streams: VecDeque::from([vec![stage("preparing", None)]]),
@@ -202,6 +207,7 @@ fn failover_shows_risk_and_requires_accepting_data_loss() {
         streams,
         ..Script::default()
     });
+    // Without `--accept-data-loss`, the command shows the risk and sends no failover request.
     let refused = pgctl(&[running.address], &["failover", "--to", "n2", "--yes"]);
     assert_eq!(code(&refused), 1);
     assert!(
@@ -305,7 +311,7 @@ fn skips_unreachable_and_partitioned_agents() {
         "no Raft leader within 10000 ms",
         "start the others",
     );
-    let cut_off = scripted(Script {
+    let partitioned = scripted(Script {
         refusal: Some(status),
         ..Script::default()
     });
@@ -313,9 +319,12 @@ fn skips_unreachable_and_partitioned_agents() {
         cluster: cluster(),
         ..Script::default()
     });
-    let output = pgctl(&[unused_address(), cut_off.address, healthy.address], &["pause"]);
+    let output = pgctl(
+        &[unused_address(), partitioned.address, healthy.address],
+        &["pause"],
+    );
     assert_eq!(code(&output), 0, "{}", err(&output));
-    let output = pgctl(&[unused_address(), cut_off.address], &["pause"]);
+    let output = pgctl(&[unused_address(), partitioned.address], &["pause"]);
     assert_eq!(code(&output), 1);
     assert!(err(&output).contains("no Raft leader"), "{}", err(&output));
 }
@@ -456,13 +465,20 @@ fn context_is_saved_shown_and_used() {
             .output()
             .expect("could not run pgctl")
     };
+    // No context is saved yet.
     assert_eq!(code(&pgctl(&["context", "show"])), 1);
-    let dead = unused_address().to_string();
-    let set = pgctl(&["context", "set", &dead, &running.address.to_string()]);
+    let unreachable_address = unused_address().to_string();
+    let set = pgctl(&[
+        "context",
+        "set",
+        &unreachable_address,
+        &running.address.to_string(),
+    ]);
     assert_eq!(code(&set), 0, "{}", err(&set));
-    assert!(out(&pgctl(&["context", "show"])).contains(&dead));
+    assert!(out(&pgctl(&["context", "show"])).contains(&unreachable_address));
     let list = pgctl(&["list"]);
     assert_eq!(code(&list), 0, "{}", err(&list));
+    // An invalid context file is a usage error.
     std::fs::write(dir.join("pgctl/context.toml"), "endpoint = 5").expect("could not write the context file");
     assert_eq!(code(&pgctl(&["list"])), 2);
     std::fs::remove_dir_all(&dir).expect("could not remove the directory");

@@ -17,11 +17,11 @@ impl Site {
     fn new(clusters: &[(&str, &str, &str)]) -> Site {
         let site = Site(tempfile::tempdir().expect("could not create a directory"));
         fs::write(site.path("old.key"), "0f".repeat(32)).expect("could not write the data");
-        fs::write(site.path("new.key"), "1f".repeat(32)).expect("is written");
+        fs::write(site.path("new.key"), "1f".repeat(32)).expect("could not write the key file");
         let runtime = tokio::runtime::Runtime::new().expect("could not start the async runtime");
         for name in ["near", "far"] {
             let directory = site.path("repositories").join(name);
-            fs::create_dir_all(&directory).expect("a directory");
+            fs::create_dir_all(&directory).expect("could not create a directory");
             let config = RepositoryConfig {
                 key_file: Some(site.path("old.key")),
                 ..RepositoryConfig::directory(name, directory)
@@ -31,16 +31,17 @@ impl Site {
                     .await
                     .expect("could not open the repository");
                 for (cluster, incarnation, id) in clusters {
-                    let line = IncarnationKey::from_parts(cluster, incarnation);
+                    let incarnation_key = IncarnationKey::from_parts(cluster, incarnation);
                     let owner = Owner {
                         cluster_id: (*id).to_owned(),
                         at_ms: 1,
                     };
                     let owned = [shared
-                        .owned_by(&line, &owner)
+                        .owned_by(&incarnation_key, &owner)
                         .await
                         .expect("could not claim the archive")];
-                    let writer = DumpWriter::begin(&owned, &line, Dump::new("d", &line)).await;
+                    let writer =
+                        DumpWriter::begin(&owned, &incarnation_key, Dump::new("d", &incarnation_key)).await;
                     let mut writer = writer.expect("could not begin the dump");
                     writer.write(b"rows").await.expect("could not write the data");
                     writer.finish(1).await.expect("could not finish the dump");
@@ -76,15 +77,17 @@ impl Site {
         file
     }
 
+    /// Returns the arguments that rotate the key from `old.key` to the configured one.
     fn rekey(&self) -> String {
         format!("repo rekey --old-key-file {}", self.path("old.key").display())
     }
 
+    /// Returns the contents of every file in the repositories.
     fn contents(&self) -> BTreeMap<PathBuf, Vec<u8>> {
         let (mut directories, mut found) = (vec![self.path("repositories")], BTreeMap::new());
         while let Some(directory) = directories.pop() {
             for entry in fs::read_dir(directory).expect("could not list the directory") {
-                let path = entry.expect("an entry").path();
+                let path = entry.expect("could not read the directory entry").path();
                 if path.is_dir() {
                     directories.push(path);
                 } else {
@@ -96,10 +99,10 @@ impl Site {
     }
 }
 
-/// Runs `pgctl` with the arguments `words` and `--config file`, on a machine whose own `node.toml` is `node`.
-fn run_on(node: &Path, file: &Path, words: &str) -> Output {
+/// Runs `pgctl` with the space-separated `arguments` and `--config file`, on a machine whose own `node.toml` is `node`.
+fn run_on(node: &Path, file: &Path, arguments: &str) -> Output {
     Command::new(env!("CARGO_BIN_EXE_pgctl"))
-        .args(words.split(' '))
+        .args(arguments.split(' '))
         .args(["-o", "json", "--config"])
         .arg(file)
         .env_clear()
@@ -109,23 +112,26 @@ fn run_on(node: &Path, file: &Path, words: &str) -> Output {
         .expect("could not run pgctl")
 }
 
+/// Asserts that the command succeeds on the machine that `file` describes.
 #[track_caller]
-fn succeeds(file: &Path, words: &str) {
-    let output = run_on(file, file, words);
-    assert_eq!(code(&output), 0, "{words}: {}{}", out(&output), err(&output));
+fn succeeds(file: &Path, arguments: &str) {
+    let output = run_on(file, file, arguments);
+    assert_eq!(code(&output), 0, "{arguments}: {}{}", out(&output), err(&output));
 }
 
+/// Asserts that the command fails with `not-owner` when it runs with `--config file` on the machine `node`.
 #[track_caller]
-fn is_refused(node: &Path, file: &Path, words: &str) {
-    let output = run_on(node, file, words);
+fn is_refused(node: &Path, file: &Path, arguments: &str) {
+    let output = run_on(node, file, arguments);
     let printed = out(&output) + &err(&output);
     assert!(
         code(&output) == 1 && printed.contains("id: not-owner"),
-        "{words}: {printed}"
+        "{arguments}: {printed}"
     );
 }
 
 const EXPIRE: &str = "backup expire --last 1 --grace 0s";
+/// Commands that modify a repository.
 const CHANGES: [&str; 3] = [EXPIRE, "backup verify --repair", "repo copy --from far --to near"];
 
 #[test]
@@ -133,25 +139,29 @@ fn a_clone_changes_nothing_until_it_takes_over() {
     let site = Site::new(&[("main", "7", "production")]);
     let [production, staging, workstation] =
         [Some("production"), Some("staging"), None].map(|id| site.file(id, "old.key"));
+    // The staging clone can read production's archive but not change it, even with a file that describes no node.
     let before = site.contents();
-    for words in CHANGES.into_iter().chain(["backup pin b", "backup unpin b"]) {
-        is_refused(&staging, &staging, words);
-        is_refused(&staging, &workstation, words);
+    for arguments in CHANGES.into_iter().chain(["backup pin b", "backup unpin b"]) {
+        is_refused(&staging, &staging, arguments);
+        is_refused(&staging, &workstation, arguments);
     }
     is_refused(&staging, &site.file(Some("staging"), "new.key"), &site.rekey());
     succeeds(&staging, "backup verify");
     succeeds(&staging, &format!("{EXPIRE} --preview"));
     assert!(site.contents() == before);
 
-    for words in CHANGES {
-        succeeds(&production, words);
-        succeeds(&workstation, words);
+    // The owner may change it, and so may a host without a cluster.
+    for arguments in CHANGES {
+        succeeds(&production, arguments);
+        succeeds(&workstation, arguments);
     }
+    // After staging takes over only "near", neither cluster may change both repositories at once.
     succeeds(&staging, "repo take-over --by staging --yes --repository near");
     succeeds(&staging, &format!("{EXPIRE} --repository near"));
     is_refused(&staging, &staging, EXPIRE);
     is_refused(&production, &production, EXPIRE);
 
+    // Only the owner may assign a new ID to a repository that has lost its `repository.json`.
     fs::remove_file(site.path("repositories/far/repository.json")).expect("could not remove repository.json");
     is_refused(&staging, &staging, "repo adopt --repository far");
     succeeds(&production, "repo adopt --repository far");
@@ -161,11 +171,14 @@ fn a_clone_changes_nothing_until_it_takes_over() {
 fn an_unknown_local_cluster_is_not_taken_for_none() {
     let site = Site::new(&[("main", "7", "production")]);
     let file = site.file(Some("staging"), "old.key");
+    // A node whose cluster ID is unreadable is refused.
     fs::write(site.path("staging/identity.json"), "").expect("could not truncate the file");
     is_refused(&file, &file, EXPIRE);
 
+    // Without a state directory, the host counts as having no cluster.
     fs::remove_dir_all(site.path("staging")).expect("could not remove the state directory");
     succeeds(&file, EXPIRE);
+    // A node that has a data directory but no cluster ID is refused too.
     fs::create_dir_all(site.path("data/global")).expect("could not create a directory");
     fs::write(site.path("data/global/pg_control"), 7_u64.to_ne_bytes()).expect("could not write the data");
     let text = fs::read_to_string(&file).expect("could not read the file");
@@ -173,7 +186,7 @@ fn an_unknown_local_cluster_is_not_taken_for_none() {
         &file,
         format!("{text}[postgres]\ndata_dir = {:?}\n", site.path("data")),
     )
-    .expect("is written");
+    .expect("could not write the configuration file");
     is_refused(&file, &file, EXPIRE);
 }
 
@@ -188,6 +201,7 @@ fn a_key_rotation_leaves_other_clusters_readable() {
         site.file(None, "old.key"),
         site.file(Some("production"), "new.key"),
     );
+    // Production rotates its key. Only its own archive (system identifier 7) then needs the new key.
     succeeds(&new, &site.rekey());
     succeeds(&new, "backup verify --incarnation 7");
     succeeds(&old, "backup verify --incarnation 8");

@@ -49,22 +49,27 @@ fn emptied_repository_is_reinitialized_and_refilled() {
     );
     fs::write(&file, entries).expect("could not write the file");
     let file = file.display().to_string();
-    let run = |words: &str, more: &[&str]| -> Output {
+    let run = |words: &str, extra_args: &[&str]| -> Output {
         let words: Vec<&str> = words.split(' ').chain(["--config", &file]).collect();
-        pgctl(&[unused_address()], &[words.as_slice(), more].concat())
+        pgctl(&[unused_address()], &[words.as_slice(), extra_args].concat())
     };
-    let run_ok = |words: &str, more: &[&str]| {
-        let output = run(words, more);
+    let run_ok = |words: &str, extra_args: &[&str]| {
+        let output = run(words, extra_args);
         assert_eq!(code(&output), 0, "{words}: {}", err(&output));
         output
     };
     let copy = "repo copy --from far --to near";
 
+    // Empty the repository "near". A copy into it fails until it is reinitialized.
     fs::remove_dir_all(&near).expect("could not remove the repository");
     fs::create_dir(&near).expect("could not create a directory");
-    let early = run(copy, &[]);
-    assert_eq!(code(&early), 1);
-    assert!(err(&early).contains("pgctl repo adopt"), "{}", err(&early));
+    let premature_copy = run(copy, &[]);
+    assert_eq!(code(&premature_copy), 1);
+    assert!(
+        err(&premature_copy).contains("pgctl repo adopt"),
+        "{}",
+        err(&premature_copy)
+    );
     let unconfirmed = run("repo adopt --repository near --lost", &[]);
     assert_eq!(
         code(&unconfirmed),
@@ -79,15 +84,17 @@ fn emptied_repository_is_reinitialized_and_refilled() {
         "--lost should require --repository if several are configured"
     );
 
+    // Reinitialize it, and refill it from "far".
     run_ok("repo adopt --repository near --lost --yes", &[]);
     let copied = json(&run_ok(copy, &["-o", "json"]));
     assert_eq!(copied[0]["dumps"][0], DUMP);
     run_ok("backup verify --repository near", &[]);
-    let again = json(&run_ok(copy, &["-o", "json"]));
+    let second_copy = json(&run_ok(copy, &["-o", "json"]));
     assert_eq!(
-        again[0]["objects"], 0,
+        second_copy[0]["objects"], 0,
         "existing objects should not be copied again"
     );
+    // The dump can be restored from the refilled repository.
     let restored = path_of("shop.dump");
     let words = format!(
         "dump restore {DUMP} --repository near -o json --file {}",

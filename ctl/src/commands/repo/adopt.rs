@@ -1,4 +1,7 @@
 //! `pgctl repo adopt`: recreates a lost `repository.json`, or reinitializes a lost repository.
+//!
+//! `repository.json` holds the ID of a backup repository. Agents remember that ID and reject a repository that no
+//! longer has it, so the command tries to keep the previous ID.
 
 use crate::commands::wal::status::fetch_archive_status;
 use crate::failure::Failure;
@@ -49,12 +52,12 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     }
     let config = configs.swap_remove(0);
     let adopted = if args.lost {
-        let known = match &args.id {
+        let previous_ids = match &args.id {
             Some(id) => vec![id.clone()],
             None => known_ids(globals, &config.name).await,
         };
         confirm(&confirmation_prompt(&config), args.yes)?;
-        reinitialize(&config, &known).await
+        reinitialize(&config, &previous_ids).await
     } else {
         if args.id.is_none() {
             check_new_id(&args.which, &config).await?;
@@ -86,13 +89,18 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
 
 /// Fails if the repository contains only other clusters' data. Agents that know the previous ID would reject the
 /// repository once it has a new one, so only a cluster that owns data in it may assign one.
-async fn check_new_id(which: &RepositoryArgs, config: &RepositoryConfig) -> Result<(), Failure> {
-    let Some(local) = LocalCluster::find(which)? else {
+async fn check_new_id(repository_args: &RepositoryArgs, config: &RepositoryConfig) -> Result<(), Failure> {
+    let Some(local) = LocalCluster::find(repository_args)? else {
         return Ok(());
     };
-    let found = inspect(config).await.map_err(repository_failure)?;
-    let owners: Vec<&str> = found.lines.iter().filter_map(|it| it.owner.as_deref()).collect();
-    if found.id.is_some() || owners.is_empty() || owners.iter().any(|id| local.has_id(id)) {
+    let summary = inspect(config).await.map_err(repository_failure)?;
+    // `lines` has one entry per incarnation (the archive of one cluster name and system identifier).
+    let owners: Vec<&str> = summary
+        .lines
+        .iter()
+        .filter_map(|incarnation| incarnation.owner.as_deref())
+        .collect();
+    if summary.id.is_some() || owners.is_empty() || owners.iter().any(|id| local.has_id(id)) {
         return Ok(());
     }
     Err(Failure::Refused {
@@ -126,7 +134,7 @@ async fn known_ids(globals: &Globals, name: &str) -> Vec<String> {
         Some(session) => session.cluster().await.ok().map(|cluster| cluster.members),
         None => None,
     };
-    let (mut known, mut unreachable) = (BTreeSet::new(), Vec::new());
+    let (mut ids, mut unreachable) = (BTreeSet::new(), Vec::new());
     for member in members.iter().flatten().filter(|member| member.kind == "data") {
         let Some(session) = &session else { break };
         match fetch_archive_status(session, &member.peer).await {
@@ -134,8 +142,8 @@ async fn known_ids(globals: &Globals, name: &str) -> Vec<String> {
                 let matching = status
                     .repositories
                     .into_iter()
-                    .filter(|it| it.name == name && !it.id.is_empty());
-                known.extend(matching.map(|it| it.id));
+                    .filter(|repository| repository.name == name && !repository.id.is_empty());
+                ids.extend(matching.map(|repository| repository.id));
             }
             Err(_) => unreachable.push(member.name.clone()),
         }
@@ -150,5 +158,5 @@ async fn known_ids(globals: &Globals, name: &str) -> Vec<String> {
              later, repeat this command with --id ID, using the ID in its error message"
         );
     }
-    known.into_iter().collect()
+    ids.into_iter().collect()
 }

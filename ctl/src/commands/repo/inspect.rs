@@ -1,4 +1,7 @@
-//! `pgctl repo inspect`: summarizes the contents of repositories.
+//! `pgctl repo inspect`: summarizes the contents of backup repositories, without an agent.
+//!
+//! The field names of `RepositorySummary` are released JSON keys: `lines` lists the incarnations (the archive of one
+//! cluster name and system identifier), `heaps` holds the totals per directory, and `strange` lists unexpected objects.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, or_dash};

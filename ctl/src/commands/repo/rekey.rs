@@ -28,39 +28,40 @@ pub async fn run(
     let text = limits::read_to_string(old_key_file)
         .map_err(|error| Failure::usage(format!("could not read key file \"{key_path}\": {error}")))?;
     // Do not include the file's contents in the error, because they may be most of a key.
-    let old = Secret::parse(&text).ok_or_else(|| {
+    let old_key = Secret::parse(&text).ok_or_else(|| {
         Failure::usage(format!(
             "invalid key in file \"{key_path}\": expected 64 hexadecimal digits"
         ))
     })?;
     let (configs, cluster) = repository_args.read_each()?;
     let local = LocalCluster::find(repository_args)?;
+    // Select in every repository first, so that a refusal comes before any key is changed.
     let mut selected = Vec::new();
     for config in configs.into_iter().filter(RepositoryConfig::encrypts) {
-        let lines = select(repository_args, &config, cluster.as_deref(), local.as_ref()).await?;
-        selected.push((config, lines));
+        let incarnations = select(repository_args, &config, cluster.as_deref(), local.as_ref()).await?;
+        selected.push((config, incarnations));
     }
-    let mut all = Vec::new();
-    for (config, lines) in selected {
+    let mut results = Vec::new();
+    for (config, incarnations) in selected {
         let mut meter = Meter::new(&config.name);
         let progress = |done: Rekeyed| meter.update(format!("{} data keys", done.changed + done.already));
-        let rekeyed = match &lines {
-            Some(lines) => rekey_only(&config, lines, &old, progress).await,
-            None => rekey(&config, &old, progress).await,
+        let rekeyed = match &incarnations {
+            Some(incarnations) => rekey_only(&config, incarnations, &old_key, progress).await,
+            None => rekey(&config, &old_key, progress).await,
         };
         let rekeyed = rekeyed.map_err(repository_failure)?;
         drop(meter);
-        all.push(RekeyResult {
+        results.push(RekeyResult {
             repository: config.name,
             rekeyed,
         });
     }
-    if all.is_empty() {
+    if results.is_empty() {
         return Err(Failure::usage("no selected repository has an encryption key"));
     }
     match format {
-        Format::Json => output::json(&all),
-        Format::Table => all.iter().try_for_each(|done| {
+        Format::Json => output::json(&results),
+        Format::Table => results.iter().try_for_each(|done| {
             output::line(format!(
                 "repository {}: {} data keys re-encrypted, {} already used the new key",
                 done.repository, done.rekeyed.changed, done.rekeyed.already
@@ -82,32 +83,33 @@ async fn select(
         return Ok(None);
     }
     let repository = Repository::open(config).await.map_err(repository_failure)?;
-    let all = repository.all_lines().await.map_err(repository_failure)?;
-    let named = all.iter().filter(|line| {
-        cluster.is_none_or(|name| line.cluster() == name)
+    let all_incarnations = repository.all_lines().await.map_err(repository_failure)?;
+    let named = all_incarnations.iter().filter(|incarnation| {
+        cluster.is_none_or(|name| incarnation.cluster() == name)
             && repository_args
                 .incarnation
                 .as_deref()
-                .is_none_or(|id| line.incarnation() == id)
+                .is_none_or(|id| incarnation.incarnation() == id)
     });
+    // `objection` is the error for an incarnation that the local cluster does not own.
     let (mut selected, mut objection) = (BTreeSet::new(), None);
-    for line in named {
+    for incarnation in named {
         if let Some(local) = local
-            && let Some(failure) = local.objection(&repository, line).await?
+            && let Some(failure) = local.objection(&repository, incarnation).await?
         {
             objection = Some(failure);
             continue;
         }
-        selected.insert(line.clone());
+        selected.insert(incarnation.clone());
         if repository_args.incarnation.is_none() {
             selected.extend(
-                predecessors(&repository, line)
+                predecessors(&repository, incarnation)
                     .await
                     .map_err(repository_failure)?,
             );
         }
     }
-    if selected.is_empty() && !all.is_empty() {
+    if selected.is_empty() && !all_incarnations.is_empty() {
         return Err(objection.unwrap_or_else(|| {
             let message = format!(
                 "repository \"{}\" has no data for the specified cluster",
@@ -116,9 +118,12 @@ async fn select(
             Failure::refused("nothing-archived", message)
         }));
     }
-    for line in all.iter().filter(|line| !selected.contains(*line)) {
+    for incarnation in all_incarnations
+        .iter()
+        .filter(|incarnation| !selected.contains(*incarnation))
+    {
         eprintln!(
-            "skipping incarnation \"{line}\" in repository \"{}\": its key stays the same, so keep that key for as \
+            "skipping incarnation \"{incarnation}\" in repository \"{}\": its key stays the same, so keep that key for as \
              long as you need its backups",
             config.name
         );

@@ -1,4 +1,7 @@
-//! `pgctl repo take-over`: transfers ownership of an archive to another cluster.
+//! `pgctl repo take-over`: transfers ownership of an archive (a cluster's backups and WAL) to another cluster.
+//!
+//! A repository rejects a restored copy that was bootstrapped under the name of its source cluster. This command makes
+//! the copy the owner once the source cluster is permanently retired.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
@@ -21,24 +24,24 @@ struct TakeOverResult {
 pub async fn run(
     format: Format,
     repository_args: &RepositoryArgs,
-    by: &str,
+    new_cluster_id: &str,
     yes: bool,
 ) -> Result<(), Failure> {
     let opened = repository_args.open().await?;
-    let last = owner(&opened.repository, &opened.incarnation_key)
+    let last_owner = owner(&opened.repository, &opened.incarnation_key)
         .await
         .map_err(repository_failure)?;
-    let from = last.map(|(_, owner)| owner.cluster_id).unwrap_or_default();
-    if from != by {
+    let previous_cluster_id = last_owner.map(|(_, owner)| owner.cluster_id).unwrap_or_default();
+    if previous_cluster_id != new_cluster_id {
         let question = format!(
-            "Cluster {from} owns archive {}. Continue only if none of its servers will ever run again. \
-             Transfer the archive to cluster {by}?",
+            "Cluster {previous_cluster_id} owns archive {}. Continue only if none of its servers will ever run again. \
+             Transfer the archive to cluster {new_cluster_id}?",
             opened.incarnation_key
         );
         confirm(&question, yes)?;
     }
     let new_owner = Owner {
-        cluster_id: by.to_owned(),
+        cluster_id: new_cluster_id.to_owned(),
         at_ms: now_ms(),
     };
     let taken = take_over(&opened.repository, &opened.incarnation_key, &new_owner)
@@ -46,14 +49,14 @@ pub async fn run(
         .map_err(repository_failure)?;
     let result = TakeOverResult {
         repository: opened.repository.name().to_owned(),
-        from,
-        by: by.to_owned(),
+        from: previous_cluster_id,
+        by: new_cluster_id.to_owned(),
         taken,
     };
     match format {
         Format::Json => output::json(&result),
         Format::Table if taken => output::line(format!(
-            "cluster {by} now owns archive {}",
+            "cluster {new_cluster_id} now owns archive {}",
             opened.incarnation_key
         )),
         Format::Table => output::line("the cluster already owns the archive: nothing to do"),

@@ -1,5 +1,11 @@
 //! Point-in-time recovery of the running cluster: `pgctl restore --in-place`, `--step`, `--commit`, `--abort` and
 //! `--status`.
+//!
+//! The agents do the work. They stop the cluster (phase `stopping`), recover one node to the target (`restoring`) and
+//! open it for reads (`inspecting`). The user then tries another target, commits or aborts.
+//!
+//! Some protobuf fields have unusual released names: `act` is the action, `holder` the primary, `trouble` an error,
+//! `last` the outcome of the previous restore and `next` a hint.
 
 use super::{Args, target};
 use crate::commands::select_agent;
@@ -35,11 +41,11 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     }
     let status = latest_status(&session, &cluster).await?;
     if args.step {
-        let to = RestoreClusterRequest {
+        let step_request = RestoreClusterRequest {
             target: Some(target_to_proto(args)?),
             ..new_request("step")
         };
-        let planned = send_to_any(&session, &cluster, to).await?;
+        let planned = send_to_any(&session, &cluster, step_request).await?;
         planned.lines.iter().for_each(|line| eprintln!("{line}"));
         return follow(globals, &session, &cluster).await;
     }
@@ -49,6 +55,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         eprintln!("{}", reply.last);
         return wait_until_writable(globals, &session).await;
     }
+    // The only remaining option is `--commit`.
     if status.phase != "inspecting" && status.phase != "committing" {
         return Err(Failure::refused(
             "not-inspecting",
@@ -69,6 +76,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         last_commit(&status)
     );
     confirm(&question, args.yes)?;
+    // `round` identifies the recovery attempt whose result the user has just confirmed.
     let commit = RestoreClusterRequest {
         round: status.round,
         ..new_request("commit")
@@ -79,6 +87,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Previews the restore on the chosen node and, unless `--preview` is given, starts it after confirmation.
 async fn begin(globals: &Globals, args: &Args, session: &Session, cluster: &Cluster) -> Result<(), Failure> {
     let member = match &args.node {
         Some(name) => select_agent::member_by_name(cluster, name)?,
@@ -180,7 +189,7 @@ async fn latest_status(session: &Session, cluster: &Cluster) -> Result<RestoreCl
             Ok(reply)
                 if newest
                     .as_ref()
-                    .is_none_or(|known| known.applied_index < reply.applied_index) =>
+                    .is_none_or(|newest_reply| newest_reply.applied_index < reply.applied_index) =>
             {
                 newest = Some(reply);
             }

@@ -1,4 +1,5 @@
-//! Prepares the recovery of a restored data directory.
+//! Writes the recovery settings of a data directory that `pgctl restore` has restored. If root performed the restore,
+//! it also gives the server's operating system account access to the WAL.
 
 use super::account::Account;
 use super::{Action, Args, temp_server};
@@ -26,13 +27,14 @@ pub(super) fn configure(
     let executable = std::env::current_exe()?;
     let config = account.is_none().then(|| args.which.config.canonicalize());
     let config = config.transpose()?;
-    let unreadable = setup.configure(&executable, config.as_deref(), settings(setup, args));
-    if let Some(file) = unreadable? {
+    let unreadable_ssl_file = setup.configure(&executable, config.as_deref(), settings(setup, args));
+    if let Some(file) = unreadable_ssl_file? {
         eprintln!("disabling SSL in the restored server: could not read file \"{file}\"");
     }
     Ok(())
 }
 
+/// Returns the PostgreSQL parameters for the restored server that follow from the command-line options.
 fn settings(setup: &RecoverySetup<'_>, args: &Args) -> Vec<(&'static str, String)> {
     let mut all = vec![
         ("cluster_name", "restored".to_owned()),
@@ -64,13 +66,13 @@ fn settings(setup: &RecoverySetup<'_>, args: &Args) -> Vec<(&'static str, String
 /// Gives `account` access to the WAL, and flushes the directory to disk.
 pub(super) async fn hand_over(setup: &RecoverySetup<'_>, account: &Account) -> Result<(), Failure> {
     let data = setup.data.display();
-    let copies = setup.copies_wal();
-    if copies {
+    let must_copy_wal = setup.copies_wal();
+    if must_copy_wal {
         let (user, repository) = (account.name(), &setup.config.name);
         eprintln!("copying WAL into \"{data}\": user \"{user}\" cannot read repository \"{repository}\"");
     }
     let copied = setup.hand_over().await.map_err(repository_failure)?;
-    if copies {
+    if must_copy_wal {
         eprintln!("copied {copied} WAL segments");
     }
     os_account::open(setup.data)

@@ -1,4 +1,8 @@
 //! Extracts tables or a database from a temporary point-in-time restore (`pgctl restore --scratch`).
+//!
+//! The backup is restored into a temporary server. `pg_dump` then extracts the data, which is either loaded into a live
+//! database (`--dbname`) or written to a file (`--dump`). Here an `Archive` is a custom-format dump, and an `Entry` is
+//! an item of its table of contents (`toc`).
 
 use super::Args;
 use super::temp_server::RestoredServer;
@@ -125,7 +129,8 @@ impl<'a> Source<'a> {
         )
     }
 
-    /// Dumps the definitions of the relations that match `patterns`, or of the whole database.
+    /// Dumps the definitions of the relations that match `patterns`, or of the whole database, into the temporary file
+    /// `name`.
     fn definitions(&self, name: &str, patterns: &[String]) -> Result<Archive, Failure> {
         let path = self.temp_server.socket_dir().join(name);
         let file = os_account::create(&path).map_err(|error| {
@@ -139,14 +144,22 @@ impl<'a> Source<'a> {
         self.open(os_account::open(&path))
     }
 
-    fn select<'b>(&self, all: &'b Archive, patterns: &[String]) -> Result<Selection<'b>, Failure> {
+    /// Selects the relations in `schema_dump` that match `patterns`, with their related objects. Each pattern is
+    /// resolved by running `pg_dump` with it.
+    fn select<'b>(&self, schema_dump: &'b Archive, patterns: &[String]) -> Result<Selection<'b>, Failure> {
         let mut roots = Vec::new();
         for pattern in patterns {
             let matched = self.definitions("matched.dump", std::slice::from_ref(pattern))?;
             let relations = matched.toc.entries.iter().filter(|entry| entry.is_relation());
             let keys: BTreeSet<_> = relations.map(Entry::key).collect();
             let before = roots.len();
-            roots.extend(all.toc.entries.iter().filter(|entry| keys.contains(&entry.key())));
+            roots.extend(
+                schema_dump
+                    .toc
+                    .entries
+                    .iter()
+                    .filter(|entry| keys.contains(&entry.key())),
+            );
             if roots.len() == before {
                 return Err(Failure::Refused {
                     id: "no-such-table".to_owned(),
@@ -157,11 +170,11 @@ impl<'a> Source<'a> {
                 });
             }
         }
-        Ok(Selection::of(&all.toc, roots))
+        Ok(Selection::of(&schema_dump.toc, roots))
     }
 
     fn load_tables(&self, patterns: &[String], target: &str, clean: bool) -> Result<Report, Failure> {
-        let all = self.definitions("definitions.dump", &[])?;
+        let schema_dump = self.definitions("definitions.dump", &[])?;
         let target = Psql {
             program: self.psql.program.clone(),
             connection: target.to_owned(),
@@ -171,13 +184,19 @@ impl<'a> Source<'a> {
             psql: &self.psql,
             pg_dump: &|relations| self.pg_dump(relations),
         };
-        table_restore::load(&all, self.select(&all, patterns)?, rows, &target, clean)
+        table_restore::load(
+            &schema_dump,
+            self.select(&schema_dump, patterns)?,
+            rows,
+            &target,
+            clean,
+        )
     }
 
     /// Writes the dump, and reads it back to check its objects and rows against the server.
     fn dump_tables(&self, patterns: &[String], path: &Path, file: &NewFile) -> Result<Report, Failure> {
-        let all = self.definitions("definitions.dump", &[])?;
-        let selection = self.select(&all, patterns)?;
+        let schema_dump = self.definitions("definitions.dump", &[])?;
+        let selection = self.select(&schema_dump, patterns)?;
         let mut command = self.custom_dump(&selection.relations());
         succeeded("pg_dump", command.stdout(file.output()?).status())?;
         let written = self.open(File::open(path))?;
@@ -196,6 +215,7 @@ impl<'a> Source<'a> {
         for warning in selection.not_restored() {
             report.warn(warning);
         }
+        // Compare the number of rows of each table in the dump with that on the server.
         let data = written
             .toc
             .entries
@@ -206,7 +226,7 @@ impl<'a> Source<'a> {
             .iter()
             .map(|(data, rows)| ((&data.schema, &data.name), rows))
             .collect();
-        let counts = self.psql.count(&all.toc, &selection.tables())?;
+        let counts = self.psql.count(&schema_dump.toc, &selection.tables())?;
         for (table, rows) in &counts {
             if table.is_unlogged() {
                 report.warn(format!(
@@ -248,7 +268,7 @@ fn selection(args: &Args) -> Result<(String, Vec<String>), Failure> {
     if let Some(database) = &args.database {
         return Ok((database.clone(), args.table.clone()));
     }
-    let mut found: Option<String> = None;
+    let mut selected_database: Option<String> = None;
     let mut tables = Vec::new();
     for table in &args.table {
         let (database, rest) = database_of(table)
@@ -259,15 +279,18 @@ fn selection(args: &Args) -> Result<(String, Vec<String>), Failure> {
                      --database, and quote names as in SQL"
                 ))
             })?;
-        if found.as_ref().is_some_and(|known| *known != database) {
+        if selected_database
+            .as_ref()
+            .is_some_and(|selected| *selected != database)
+        {
             return Err(Failure::usage(
                 "cannot extract tables from several databases: run the command once per database",
             ));
         }
-        found = Some(database);
+        selected_database = Some(database);
         tables.push(rest.to_owned());
     }
-    match found {
+    match selected_database {
         Some(database) => Ok((database, tables)),
         None => Err(Failure::usage("either --table or --database is required")),
     }
@@ -281,26 +304,27 @@ fn database_of(table: &str) -> Option<(String, &str)> {
         return Some((database.to_owned(), rest));
     };
     let mut name = String::new();
-    let mut left = quoted;
+    let mut remainder = quoted;
     loop {
-        let (part, after) = left.split_once('"')?;
+        let (part, after) = remainder.split_once('"')?;
         name.push_str(part);
         match after.strip_prefix('"') {
             Some(more) => {
                 name.push('"');
-                left = more;
+                remainder = more;
             }
             None => return Some((name, after.strip_prefix('.')?)),
         }
     }
 }
 
+/// Pipes the output of `dump` into `pg_restore`, which loads it into `target` in one transaction.
 fn load(temp_server: &RestoredServer, mut dump: Command, target: &str, args: &Args) -> Result<(), Failure> {
     let failed = |program: &'static str| {
         move |error: std::io::Error| Failure::local(format!("could not run {program}: {error}"))
     };
-    let mut dumping = dump.stdout(Stdio::piped()).spawn().map_err(failed("pg_dump"))?;
-    let dump_output = dumping
+    let mut dump_process = dump.stdout(Stdio::piped()).spawn().map_err(failed("pg_dump"))?;
+    let dump_output = dump_process
         .stdout
         .take()
         .ok_or_else(|| Failure::local("could not open a pipe from pg_dump"))?;
@@ -315,7 +339,7 @@ fn load(temp_server: &RestoredServer, mut dump: Command, target: &str, args: &Ar
         load.args(["--clean", "--if-exists"]);
     }
     let loaded = load.arg(format!("--dbname={target}")).stdin(dump_output).status();
-    let dumped = dumping.wait();
+    let dumped = dump_process.wait();
     // Report pg_restore's failure first, because its exit also makes pg_dump fail.
     succeeded("pg_restore", loaded)?;
     succeeded("pg_dump", dumped)

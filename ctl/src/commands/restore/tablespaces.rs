@@ -1,4 +1,7 @@
-//! Chooses the tablespace locations for a restore, and checks the free disk space.
+//! Chooses the tablespace locations for `pgctl restore`, and checks the free disk space.
+//!
+//! `PreparedPlan::sizes` is a pair: the size of the data directory in bytes, and the backup's tablespaces. The released
+//! error IDs `no-place` and `no-room` mean "unusable location" and "not enough disk space".
 
 use super::{Args, PreparedPlan};
 use crate::failure::Failure;
@@ -44,12 +47,12 @@ pub(super) fn map_locations(args: &Args, planned: &PreparedPlan) -> Result<Vec<T
 
 /// Maps all tablespaces to subdirectories of `dir`.
 pub(super) fn map_under(dir: &Path, planned: &PreparedPlan) -> Result<Vec<TablespaceMapping>, Failure> {
-    let spaces = &planned.sizes.1;
-    let remaps: Vec<TablespaceRemap> = spaces
+    let tablespaces = &planned.sizes.1;
+    let remaps: Vec<TablespaceRemap> = tablespaces
         .iter()
-        .map(|space| TablespaceRemap::new(&space.location, &dir.join(space.oid.to_string())))
+        .map(|tablespace| TablespaceRemap::new(&tablespace.location, &dir.join(tablespace.oid.to_string())))
         .collect();
-    repository::map_tablespaces(spaces, &remaps).map_err(|reason| {
+    repository::map_tablespaces(tablespaces, &remaps).map_err(|reason| {
         refused(
             "no-place",
             reason.to_string(),
@@ -102,6 +105,7 @@ pub(super) fn check(
 /// Fails if a delta restore could overwrite another data directory's tablespace. A data directory that was copied or
 /// renamed still links to the tablespaces of the original.
 fn reject_foreign(args: &Args, into: &Path, mappings: &[TablespaceMapping]) -> Result<(), Failure> {
+    // The directory has not been copied or renamed if its `hba_file` setting still points into it.
     let own_file = into.canonicalize().unwrap_or_default().join("pg_hba.conf");
     let setting = format!(
         "hba_file = {}",

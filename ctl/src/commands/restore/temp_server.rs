@@ -1,4 +1,6 @@
-//! A temporary server, restored from a backup so that data can be extracted from it.
+//! A temporary server, restored from a backup so that `pgctl restore --scratch` can extract data from it.
+//!
+//! The server listens only on a Unix socket in a private directory, which also holds its data and tablespaces.
 
 use super::account::Account;
 use super::{Args, plan_restore, restore, tablespaces};

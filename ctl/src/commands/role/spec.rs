@@ -82,7 +82,7 @@ impl RoleSpec {
             let unknown = definition
                 .databases
                 .iter()
-                .find(|one| !spec.databases.contains_key(*one));
+                .find(|database| !spec.databases.contains_key(*database));
             if let Some(unknown) = unknown {
                 return Err(Failure::usage(format!(
                     "logins.{login} refers to the missing section [databases.{unknown}]"
@@ -92,7 +92,8 @@ impl RoleSpec {
         Ok(spec)
     }
 
-    /// Returns the server-wide rules, in dependency order.
+    /// Returns the server-wide rules, in dependency order. `verifier` reads a password file and returns the SCRAM
+    /// verifier of the password.
     pub fn server_rules(
         &self,
         verifier: impl Fn(&PathBuf) -> Result<String, Failure>,
@@ -141,6 +142,7 @@ impl RoleSpec {
         Ok(rules)
     }
 
+    /// Appends the rules for one login: its existence, attributes, limits and group memberships.
     fn login(&self, login: &str, definition: &Login, rules: &mut Vec<Rule>) {
         let attribute_is = |column: &str, value: &str| {
             format!(
@@ -209,27 +211,34 @@ impl Database {
             "REVOKE CREATE ON SCHEMA public FROM PUBLIC".to_owned(),
         )];
         for schema in &self.schemas {
-            let (quoted, text) = (name(schema), literal(schema));
+            let (schema_identifier, schema_literal) = (name(schema), literal(schema));
             rules.push(rule(
-                format!("SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = {text})"),
-                format!("CREATE SCHEMA {quoted} AUTHORIZATION {}", name(&migrate)),
+                format!("SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = {schema_literal})"),
+                format!(
+                    "CREATE SCHEMA {schema_identifier} AUTHORIZATION {}",
+                    name(&migrate)
+                ),
             ));
             for (role, privilege) in [(&read, "USAGE"), (&migrate, "CREATE")] {
                 rules.push(rule(
                     format!(
-                        "SELECT has_schema_privilege({}, {text}, '{privilege}')",
+                        "SELECT has_schema_privilege({}, {schema_literal}, '{privilege}')",
                         literal(role)
                     ),
-                    format!("GRANT {privilege} ON SCHEMA {quoted} TO {}", name(role)),
+                    format!(
+                        "GRANT {privilege} ON SCHEMA {schema_identifier} TO {}",
+                        name(role)
+                    ),
                 ));
             }
-            for (role, kinds, privileges, on) in [
+            // Grant privileges on existing and future objects. The letters are values of `pg_class.relkind`.
+            for (role, kinds, privileges, object_type) in [
                 (&read, "'r', 'p', 'v', 'm', 'f'", &["SELECT"][..], "TABLES"),
                 (&write, "'r', 'p'", &["INSERT", "UPDATE", "DELETE"][..], "TABLES"),
                 (&read, "'S'", &["SELECT"][..], "SEQUENCES"),
                 (&write, "'S'", &["USAGE"][..], "SEQUENCES"),
             ] {
-                let function = match on {
+                let function = match object_type {
                     "SEQUENCES" => "has_sequence_privilege",
                     _ => "has_table_privilege",
                 };
@@ -241,12 +250,18 @@ impl Database {
                 rules.push(rule(
                     format!(
                         "SELECT NOT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-                         WHERE n.nspname = {text} AND CASE WHEN c.relkind IN ({kinds}) THEN {} ELSE false END)",
+                         WHERE n.nspname = {schema_literal} AND CASE WHEN c.relkind IN ({kinds}) THEN {} ELSE false END)",
                         missing.join(" OR ")
                     ),
-                    format!("GRANT {privileges} ON ALL {on} IN SCHEMA {quoted} TO {}", name(role)),
+                    format!("GRANT {privileges} ON ALL {object_type} IN SCHEMA {schema_identifier} TO {}", name(role)),
                 ));
-                rules.push(default_privileges_rule(&migrate, schema, role, &privileges, on));
+                rules.push(default_privileges_rule(
+                    &migrate,
+                    schema,
+                    role,
+                    &privileges,
+                    object_type,
+                ));
             }
         }
         rules
@@ -296,8 +311,14 @@ fn set_role_rule(login: &str, database: &str, group: &str) -> Rule {
 }
 
 /// Grants privileges on tables or sequences that are created in the future.
-fn default_privileges_rule(creator: &str, schema: &str, role: &str, privileges: &str, on: &str) -> Rule {
-    let kind = match on {
+fn default_privileges_rule(
+    creator: &str,
+    schema: &str,
+    role: &str,
+    privileges: &str,
+    object_type: &str,
+) -> Rule {
+    let kind = match object_type {
         "SEQUENCES" => "S",
         _ => "r",
     };
@@ -312,7 +333,7 @@ fn default_privileges_rule(creator: &str, schema: &str, role: &str, privileges: 
             literal(&name(role))
         ),
         format!(
-            "ALTER DEFAULT PRIVILEGES FOR ROLE {} IN SCHEMA {} GRANT {privileges} ON {on} TO {}",
+            "ALTER DEFAULT PRIVILEGES FOR ROLE {} IN SCHEMA {} GRANT {privileges} ON {object_type} TO {}",
             name(creator),
             name(schema),
             name(role)

@@ -1,4 +1,6 @@
-//! Checks that a new node has the key of each encrypted repository.
+//! Checks, for `pgctl init` and `pgctl join`, that a new node has the key of each encrypted backup repository.
+//!
+//! An `IncarnationKey` is not an encryption key: it identifies a cluster's archive by name and system identifier.
 
 use super::{absolute, setup_error};
 use crate::failure::Failure;
@@ -26,10 +28,13 @@ pub(super) fn key_file(path: &Path) -> Result<PathBuf, Failure> {
 
 /// Fails if a repository would reject this node's encryption key. An unavailable repository is not an error, because
 /// the agent waits for it.
-pub(super) async fn check(repositories: &[RepositoryConfig], line: &IncarnationKey) -> Result<(), Failure> {
+pub(super) async fn check(
+    repositories: &[RepositoryConfig],
+    incarnation: &IncarnationKey,
+) -> Result<(), Failure> {
     for config in repositories {
         let name = &config.name;
-        let checked = async { Repository::open(config).await?.check_key(line).await };
+        let checked = async { Repository::open(config).await?.check_key(incarnation).await };
         let message = match checked.await {
             // The first agent initializes a new repository.
             Ok(()) | Err(Error::WrongRepository { .. }) => continue,
@@ -81,17 +86,18 @@ mod tests {
         assert!(with_key("no").is_err());
         let (current, wrong) = (
             with_key("0f").expect("the key file should be valid"),
-            with_key("1f").expect("valid"),
+            with_key("1f").expect("the other key file should be valid"),
         );
-        let line = IncarnationKey::from_parts("main", "7");
+        let incarnation = IncarnationKey::from_parts("main", "7");
         let accepts =
-            async |config: &RepositoryConfig| check(std::slice::from_ref(config), &line).await.is_ok();
+            async |config: &RepositoryConfig| check(std::slice::from_ref(config), &incarnation).await.is_ok();
+        // A repository that is not initialized accepts a node without a key.
         assert!(accepts(&keyless).await);
         let repository = Repository::open_to_write(&current, None)
             .await
             .expect("could not open the repository");
         repository
-            .with_wal_data_key(&line)
+            .with_wal_data_key(&incarnation)
             .await
             .expect("could not record the key in the repository");
         assert!(accepts(&current).await && !accepts(&keyless).await && !accepts(&wrong).await);

@@ -1,4 +1,5 @@
-//! Detects this machine's name, address, PostgreSQL binaries and existing data.
+//! Detects this machine's name, address, PostgreSQL binaries and existing data, as defaults for `pgctl init` and `pgctl
+//! join`.
 
 use super::{NodeOptions, absolute, service, setup_error};
 use crate::failure::Failure;
@@ -9,6 +10,8 @@ use proto::control::Cluster;
 use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
+/// Derives a node name from the first label of the host name: lowercase, at most 40 characters, and with `-` in place
+/// of characters other than letters, digits and `_`.
 pub(super) fn name() -> String {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let short = host
@@ -50,6 +53,7 @@ pub(super) fn address(options: &NodeOptions, member: Option<&str>) -> Result<IpA
         .filter(|ip| !ip.is_loopback() && !ip.is_link_local())
         .map(IpAddr::from)
         .collect();
+    // 192.0.2.1 is reserved for documentation, so the route to it is the default route.
     let detected = match (member, local_ips.as_slice()) {
         (Some(member), _) => source_for(member),
         (None, [only]) => Some(*only),
@@ -73,6 +77,8 @@ pub(super) struct Server {
     pub adopted_port: Option<u16>,
 }
 
+/// Chooses the account, data directory and binaries, and checks that any existing data can be adopted. `cluster` is the
+/// cluster to join, or `None` for the first node.
 pub(super) fn server(
     options: &NodeOptions,
     cluster_name: &str,
@@ -154,6 +160,7 @@ fn existing_version(data_dir: &Path, cluster: Option<&Cluster>) -> Result<Option
     let version = os_account::read_to_string(data_dir.join("PG_VERSION"))
         .ok()
         .and_then(|text| text.trim().split('.').next()?.parse().ok());
+    // The system identifier is the first eight bytes of `pg_control`.
     let system_id = os_account::read(data_dir.join("global/pg_control"))
         .ok()
         .and_then(|it| it.first_chunk().copied().map(u64::from_ne_bytes));
@@ -174,6 +181,7 @@ fn existing_version(data_dir: &Path, cluster: Option<&Cluster>) -> Result<Option
 /// The port of the running server, or else the last `port` setting in its main configuration files.
 fn configured_port(data_dir: &Path, major: u32) -> u16 {
     let read = |path: PathBuf| os_account::read_to_string(path).unwrap_or_default();
+    // The fourth line of `postmaster.pid` is the port.
     let running = read(data_dir.join("postmaster.pid"))
         .lines()
         .nth(3)
@@ -196,6 +204,7 @@ fn configured_port(data_dir: &Path, major: u32) -> u16 {
     running.or(configured).unwrap_or(5432)
 }
 
+/// Returns whether the process named in `postmaster.pid` exists and has `data_dir` as its working directory.
 fn is_running(data_dir: &Path) -> bool {
     let pid = os_account::read_to_string(data_dir.join("postmaster.pid"))
         .ok()
@@ -204,6 +213,8 @@ fn is_running(data_dir: &Path) -> bool {
     directory.is_some() && directory == data_dir.canonicalize().ok()
 }
 
+/// Returns the directory of the newest supported PostgreSQL binaries, restricted to major version `required` if that is
+/// set. Searches only `given` if it is set, and otherwise `PATH` and the usual installation directories.
 fn binaries(given: Option<&Path>, required: Option<u32>) -> Result<PathBuf, Failure> {
     let bin_dirs_under = |parent: &str, prefix: &'static str| {
         let entries = std::fs::read_dir(parent).into_iter().flatten().flatten();

@@ -1,4 +1,8 @@
-//! Checks that a new node's ports are free, and that the node and the cluster's members can reach each other.
+//! Checks, for `pgctl init` and `pgctl join`, that a new node's ports are free, and that the node and the cluster's
+//! members can reach each other.
+//!
+//! The node's agent is not running yet, so this process listens on its ports during the check. The peer address is the
+//! one on which agents talk to each other, over TCP and UDP.
 
 use super::node_file::NodeFile;
 use super::setup_error;
@@ -53,6 +57,7 @@ pub(super) async fn check_ports(
             .and_then(|()| tokio::net::UdpSocket::from_std(it))
     });
     let socket = socket.map_err(|error| unusable(peer, error))?;
+    // Reply to UDP probes in place of the agent. This future never completes.
     let answer = async {
         let mut buffer = [0; 64];
         loop {
@@ -84,6 +89,7 @@ pub(super) async fn check_ports(
     }
 }
 
+/// Probes each responding member and has it probe `own_ports` in return. Returns a description of each failed probe.
 async fn reachability_failures(
     own_ports: CheckReachabilityRequest,
     cluster: Option<(&Session, &Cluster)>,
@@ -97,6 +103,7 @@ async fn reachability_failures(
         .iter()
         .filter(|member| !["silent", "unknown"].contains(&member.state.as_str()));
     for member in running.filter(|member| member.peer != own_ports.udp) {
+        // Probe PostgreSQL only on the primary (`holder`), and only if this node has a PostgreSQL port to check too.
         let check_postgres = !member.postgres.is_empty() && member.holder && own_ports.tcp.len() > 1;
         let tcp = std::iter::once(member.peer.clone())
             .chain(check_postgres.then(|| member.postgres.clone()))

@@ -1,4 +1,6 @@
-//! Builds and writes `node.toml`.
+//! Builds and writes `node.toml`, the agent's configuration file, for `pgctl init` and `pgctl join`.
+//!
+//! On a node that is already set up, it loads the existing file instead and checks it against the command-line options.
 
 use super::{NodeOptions, absolute, encryption, machine, private_file, service, setup_error};
 use crate::failure::Failure;
@@ -79,6 +81,7 @@ impl NodeFile {
                 .map(Value::to_string)
         };
         let given_list = |items: Vec<String>| (!items.is_empty()).then(|| Value::from(items).to_string());
+        // Each entry is an option, its value on the command line, and its value in the file.
         let pairs = [
             (
                 "--cluster-name",
@@ -191,6 +194,7 @@ impl NodeFile {
             ));
         }
         let (peer, http) = (address(options.peer_port, 7432), address(options.http_port, 8008));
+        // In `toml!`, the name on the right of each `=` is a Rust variable.
         let (state, secret, own_name, own_peer) = (
             path_string(&state_dir),
             path_string(&secret_file(path)),
@@ -276,6 +280,7 @@ impl NodeFile {
         self.required("node", "name")
     }
 
+    /// The address at which the other agents reach this node's agent.
     pub(super) fn peer(&self) -> Result<&str, Failure> {
         self.required("peer", "advertise")
             .or_else(|_| self.required("peer", "listen"))
@@ -304,6 +309,7 @@ impl NodeFile {
             .flatten()
             .filter_map(Value::as_str)
             .filter_map(|entry| {
+                // Invert `hba_entry`, whose fourth field is the network.
                 let candidates = [NO_NETWORK, entry.split(' ').nth(3)?];
                 candidates.into_iter().find(|network| hba_entry(network) == entry)
             });
@@ -385,6 +391,7 @@ impl NodeFile {
         section.system_id()
     }
 
+    /// Fails if the node is set up for another cluster, or if a member has only one of its name and its peer address.
     pub(super) fn check_belongs_to(&self, cluster: &Cluster) -> Result<(), Failure> {
         let (name, peer, configured_cluster) =
             (self.name()?, self.peer()?, self.required("cluster", "name")?);
@@ -420,6 +427,7 @@ impl NodeFile {
         }
     }
 
+    /// Sets a key in the `[cluster]` section.
     fn set(&mut self, key: &str, value: Value) {
         if let Some(Value::Table(cluster)) = self.table.get_mut("cluster") {
             cluster.insert(key.to_owned(), value);
@@ -477,6 +485,7 @@ fn hba_entry(network: &str) -> String {
     }
 }
 
+/// Converts the value of `--repository` into an `[[archive.repositories]]` entry.
 fn repository(location: &str) -> Result<Table, Failure> {
     let Some(bucket) = location.strip_prefix("s3://") else {
         if !Path::new(location).is_absolute() || !Path::new(location).is_dir() {

@@ -1,4 +1,4 @@
-//! Runs the agent's configuration check, and starts its systemd service.
+//! Runs the agent's configuration check, and starts its systemd service, for `pgctl init` and `pgctl join`.
 
 use super::{Options, absolute, setup_error};
 use crate::failure::Failure;
@@ -130,6 +130,7 @@ pub(super) fn start(options: &Options) -> Result<bool, Failure> {
     Ok(true)
 }
 
+/// Returns false only if the agent's systemd status says that it is still waiting for a cluster.
 fn has_cluster() -> bool {
     let status = Command::new("systemctl")
         .args(["show", "--property=StatusText", "pgctl-agent"])

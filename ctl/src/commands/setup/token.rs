@@ -8,10 +8,12 @@ use trust::Role;
 
 const VALID_FOR: Duration = Duration::from_secs(3600);
 
+/// Issues a token from the cluster secret in `secret_file`: the base64 bodies of the PEM blocks, joined with dots.
 pub(super) fn issue(secret_file: &Path) -> Result<String, Failure> {
     let until = UNIX_EPOCH + Duration::from_millis(crate::wall_time::now_ms().unsigned_abs()) + VALID_FOR;
     let credential = trust::issue_credential(secret_file, trust::ANY_NODE, Role::Joiner, until);
     let credential = credential.map_err(|error| Failure::local(error.to_string()))?;
+    // Splitting at the dashes yields four pieces per PEM block: a separator, BEGIN, the body and END.
     let blocks = credential.split("-----").skip(2).step_by(4);
     Ok(blocks
         .map(|block| block.split_whitespace().collect::<String>())

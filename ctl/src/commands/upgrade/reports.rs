@@ -1,10 +1,15 @@
-//! Formats the output of `pgctl upgrade`.
+//! Formats the output of `pgctl upgrade`, which upgrades PostgreSQL to a new major version.
+//!
+//! Some protobuf fields have unusual released names. In a check, `found` lists the findings and `next` is the hint. In
+//! the upgrade's state, `to` is the target version, `order` the pending request and `pause_ms` the write downtime of
+//! the last cutover or rollback.
 
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::wall_time::{format_duration, utc};
 use proto::upgrade::{PlanReply, Status, UpgradeState};
 
+/// Prints the prerequisite checks, and fails if any of them blocks the upgrade.
 pub(super) fn print_plan(format: Format, to: u32, reply: &PlanReply) -> Result<(), Failure> {
     if format == Format::Json {
         output::json(reply)?;
@@ -17,8 +22,8 @@ pub(super) fn print_plan(format: Format, to: u32, reply: &PlanReply) -> Result<(
         ))?;
         for check in &reply.checks {
             output::line(format!("{:<5}  {}", check.verdict.to_uppercase(), check.title))?;
-            for found in &check.found {
-                output::line(format!("         {found}"))?;
+            for finding in &check.found {
+                output::line(format!("         {finding}"))?;
             }
             if !check.next.is_empty() {
                 output::line(format!("       > {}", check.next))?;
@@ -89,40 +94,41 @@ pub(super) fn show(format: Format, status: &Status) -> Result<(), Failure> {
         );
     };
     output::line(format!("to PostgreSQL {}: {}", upgrade.to, upgrade.phase))?;
-    let fact = |name: &str, value: String| output::line(format!("  {name:<12} {value}"));
-    fact("begun", utc(upgrade.since_unix_ms))?;
+    let print_field = |name: &str, value: String| output::line(format!("  {name:<12} {value}"));
+    print_field("begun", utc(upgrade.since_unix_ms))?;
     if !upgrade.pg_upgrade.is_empty() {
-        fact("by", format!("pg_upgrade --{}", upgrade.pg_upgrade))?;
+        print_field("by", format!("pg_upgrade --{}", upgrade.pg_upgrade))?;
     }
     if !upgrade.order.is_empty() {
-        fact("ordered", upgrade.order.clone())?;
+        print_field("ordered", upgrade.order.clone())?;
     }
     if !upgrade.note.is_empty() {
-        fact("now", upgrade.note.clone())?;
+        print_field("now", upgrade.note.clone())?;
     }
     if !upgrade.error.is_empty() && upgrade.error != upgrade.note {
-        fact("error", upgrade.error.clone())?;
+        print_field("error", upgrade.error.clone())?;
     }
     if let Some(lag) = upgrade.lag_bytes {
         let lag_text = match lag {
             0 => "less than 1 MiB".to_owned(),
             bytes => agent_core::units::Size(bytes).to_string(),
         };
-        fact("lag", lag_text)?;
+        print_field("lag", lag_text)?;
     }
     if let Some(possible) = upgrade.can_roll_back {
-        fact(
+        print_field(
             "rollback",
             if possible { "possible" } else { "not possible" }.to_owned(),
         )?;
     }
     if let Some(pause) = upgrade.pause_ms {
-        fact("write pause", format_duration(pause))?;
+        print_field("write pause", format_duration(pause))?;
     }
-    fact("new agents", upgrade.agents.join(","))?;
-    fact("new servers", upgrade.servers.join(","))
+    print_field("new agents", upgrade.agents.join(","))?;
+    print_field("new servers", upgrade.servers.join(","))
 }
 
+/// Formats a `server_version_num`, for example 160004 as "16.4".
 fn version_name(number: u32) -> String {
     format!("{}.{}", number / 10_000, number % 10_000)
 }

@@ -14,6 +14,10 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
+/// Writes the WAL file `name` to `path`. With `is_background`, runs as the prefetch process instead.
+///
+/// Only a file that the plan does not include yields `WalNotFound`. Other failures yield `StopRecovery`, whose exit
+/// code stops the server, because PostgreSQL would treat an ordinary failure as the end of the WAL.
 pub async fn run(
     repository_args: &RepositoryArgs,
     plan_file: &Path,
@@ -38,22 +42,22 @@ pub async fn run(
             plan_file.display()
         ))
     })?;
-    let data = plan_file.parent().unwrap_or(Path::new("."));
+    let data_dir = plan_file.parent().unwrap_or(Path::new("."));
     if let WalName::Segment(segment) = name {
         if is_background {
-            return prefetch_process::serve(repository_args, plan, segment, data).await;
+            return prefetch_process::serve(repository_args, plan, segment, data_dir).await;
         }
         if !plan.next_segments(segment, 1).is_empty() {
-            prefetch_process::ensure_started(data);
+            prefetch_process::ensure_started(data_dir);
         }
-        if prefetch_process::request(segment, path, data) {
+        if prefetch_process::request(segment, path, data_dir) {
             return Ok(());
         }
     }
     let begun = Instant::now();
     let mut pause = FIRST_PAUSE;
     loop {
-        match fetch(repository_args, &plan, name, data).await {
+        match fetch(repository_args, &plan, name, data_dir).await {
             Ok(Some(fetched)) => {
                 return write_atomically(path, &fetched)
                     .map_err(|error| stop(format!("could not write file \"{}\": {error}", path.display())));
@@ -100,14 +104,14 @@ async fn fetch(
     repository_args: &RepositoryArgs,
     plan: &RecoveryPlan,
     name: WalName,
-    data: &Path,
+    data_dir: &Path,
 ) -> Result<Option<FetchedWal>, FetchError> {
     let (config, _) = repository_args.read().map_err(FetchError::Config)?;
     let attempt = async {
         let repository = Repository::open(&config).await?;
         let fetched = plan.fetch(&repository, name).await?;
         if let (WalName::Segment(segment), Some(fetched)) = (name, &fetched) {
-            plan.validate_segment(&repository, segment, &fetched.content, data)
+            plan.validate_segment(&repository, segment, &fetched.content, data_dir)
                 .await?;
         }
         Ok(fetched)

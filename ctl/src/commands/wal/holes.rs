@@ -1,4 +1,7 @@
 //! `pgctl wal holes`: lists the archived WAL ranges and the gaps between them.
+//!
+//! `holes` is the released name for gaps, also in the JSON output. A gap's `given_up` field gives the reason if its WAL
+//! was deliberately discarded.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, or_dash};
@@ -43,9 +46,9 @@ pub async fn run(format: Format, repository_args: &RepositoryArgs) -> Result<(),
     let wal_inventory = inventory(&opened.repository, &opened.incarnation_key)
         .await
         .map_err(repository_failure)?;
-    for note in &wal_inventory.damaged_discard_records {
+    for record in &wal_inventory.damaged_discard_records {
         eprintln!(
-            "record of discarded WAL \"{note}\" is damaged, so its segments are unknown: run `pgctl backup \
+            "record of discarded WAL \"{record}\" is damaged, so its segments are unknown: run `pgctl backup \
          verify`"
         );
     }
@@ -53,12 +56,12 @@ pub async fn run(format: Format, repository_args: &RepositoryArgs) -> Result<(),
     match format {
         Format::Json => output::json(&archived)?,
         Format::Table => {
-            let rows = archived.timelines.iter().map(|it| {
+            let rows = archived.timelines.iter().map(|range| {
                 vec![
-                    it.timeline.to_string(),
-                    it.first.clone(),
-                    it.last.clone(),
-                    it.segments.to_string(),
+                    range.timeline.to_string(),
+                    range.first.clone(),
+                    range.last.clone(),
+                    range.segments.to_string(),
                 ]
             });
             output::table(&["TIMELINE", "FIRST", "LAST", "SEGMENTS"], rows)?;

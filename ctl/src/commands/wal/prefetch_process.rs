@@ -27,21 +27,21 @@ const REQUEST_MAX: u64 = 4096;
 const WRITTEN: u8 = b'w';
 
 /// Whether the caller is the `restore_command` of a server on `data`.
-fn is_run_by_server(data: &Path) -> bool {
-    let is_here =
-        std::env::current_dir().is_ok_and(|here| data.canonicalize().is_ok_and(|data| data == here));
-    is_here && is_recovering(data)
+fn is_run_by_server(data_dir: &Path) -> bool {
+    let is_here = std::env::current_dir()
+        .is_ok_and(|here| data_dir.canonicalize().is_ok_and(|data_dir| data_dir == here));
+    is_here && is_recovering(data_dir)
 }
 
-fn is_recovering(data: &Path) -> bool {
+fn is_recovering(data_dir: &Path) -> bool {
     ["postmaster.pid", "recovery.signal"]
         .iter()
-        .all(|name| data.join(name).exists())
+        .all(|name| data_dir.join(name).exists())
 }
 
 /// Starts the background process unless it is running. Without it, the recovery is only slower.
-pub(super) fn ensure_started(data: &Path) {
-    if !is_run_by_server(data) || UnixStream::connect(SOCKET).is_ok() {
+pub(super) fn ensure_started(data_dir: &Path) {
+    if !is_run_by_server(data_dir) || UnixStream::connect(SOCKET).is_ok() {
         return;
     }
     let _ = std::fs::remove_file(SOCKET);
@@ -63,10 +63,10 @@ pub(super) fn ensure_started(data: &Path) {
 }
 
 /// Asks the background process to write `segment` to `path`, and returns whether it did.
-pub(super) fn request(segment: Segment, path: &Path, data: &Path) -> bool {
+pub(super) fn request(segment: Segment, path: &Path, data_dir: &Path) -> bool {
     // The background process writes a temporary file and only this process renames it, so a late reply cannot overwrite
     // a later segment.
-    let mut temporary = data.join(path).into_os_string();
+    let mut temporary = data_dir.join(path).into_os_string();
     temporary.push(format!(".pgctl-{}", std::process::id()));
     let try_request = || -> io::Result<bool> {
         let mut stream = UnixStream::connect(SOCKET)?;
@@ -78,7 +78,7 @@ pub(super) fn request(segment: Segment, path: &Path, data: &Path) -> bool {
         stream.read_exact(&mut answer)?;
         Ok(answer == [WRITTEN] && std::fs::rename(temporary, path).is_ok())
     };
-    is_run_by_server(data) && try_request().unwrap_or(false)
+    is_run_by_server(data_dir) && try_request().unwrap_or(false)
 }
 
 /// Runs the background process: answers requests until the recovery ends. Its standard input is the listening socket.
@@ -86,7 +86,7 @@ pub(super) async fn serve(
     repository_args: &RepositoryArgs,
     plan: RecoveryPlan,
     first: Segment,
-    data: &Path,
+    data_dir: &Path,
 ) -> Result<(), Failure> {
     let failed = |error: io::Error| Failure::local(format!("could not read WAL ahead: {error}"));
     let listener = std::os::fd::AsFd::as_fd(&io::stdin()).try_clone_to_owned();
@@ -96,9 +96,10 @@ pub(super) async fn serve(
     let (config, _) = repository_args.read()?;
     // Leave the data directory, because a process whose working directory is there would be mistaken for a running
     // server.
-    let data = &data.canonicalize().map_err(failed)?;
+    let data_dir = &data_dir.canonicalize().map_err(failed)?;
     std::env::set_current_dir("/").map_err(failed)?;
-    let socket = data.join(SOCKET);
+    let socket = data_dir.join(SOCKET);
+    // Identifies the socket file, to detect that it was removed or replaced by another process.
     let identity = || {
         std::fs::metadata(&socket)
             .ok()
@@ -109,10 +110,10 @@ pub(super) async fn serve(
     let mut wal = ReadAhead::new(plan, Repository::open(&config).await.map_err(repository_failure)?);
     wal.advance(first);
     let mut last_request = Instant::now();
-    while last_request.elapsed() < IDLE_TIMEOUT && is_recovering(data) && identity() == own_socket {
+    while last_request.elapsed() < IDLE_TIMEOUT && is_recovering(data_dir) && identity() == own_socket {
         if let Ok(accepted) = tokio::time::timeout(POLL, listener.accept()).await {
             // Ignore errors, because the client then reads the repository directly.
-            let _ = answer(accepted.map_err(failed)?.0, &mut wal, data).await;
+            let _ = answer(accepted.map_err(failed)?.0, &mut wal, data_dir).await;
             last_request = Instant::now();
         }
     }
@@ -122,7 +123,8 @@ pub(super) async fn serve(
     Ok(())
 }
 
-async fn answer(mut stream: tokio::net::UnixStream, wal: &mut ReadAhead, data: &Path) -> Option<()> {
+/// Serves one request, which is a segment name and a destination path separated by a space. Returns `None` on failure.
+async fn answer(mut stream: tokio::net::UnixStream, wal: &mut ReadAhead, data_dir: &Path) -> Option<()> {
     let mut request = String::new();
     (&mut stream)
         .take(REQUEST_MAX)
@@ -131,7 +133,7 @@ async fn answer(mut stream: tokio::net::UnixStream, wal: &mut ReadAhead, data: &
         .ok()?;
     let (segment, path) = request.split_once(' ')?;
     let fetched = wal
-        .serve(WalName::Segment(Segment::parse(segment)?), data)
+        .serve(WalName::Segment(Segment::parse(segment)?), data_dir)
         .await
         .ok()??;
     let written = fetched.write_to(Path::new(path));

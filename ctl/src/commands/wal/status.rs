@@ -1,4 +1,7 @@
 //! `pgctl wal status`: shows the archiving status of each data node.
+//!
+//! In the agents' replies, `ready` counts the WAL files that wait to be archived, and a repository's `trouble` is its
+//! current error.
 
 use crate::failure::Failure;
 use crate::globals::Globals;

@@ -1,7 +1,7 @@
-//! The log entry that an agent commits after each start.
+//! The Raft log entry that an agent commits after each start.
 //!
-//! Entries are applied in order. So once the agent has applied this one, its state includes every epoch that was
-//! granted to its node before the start.
+//! Entries are applied in order. So once the agent has applied this one, its state includes every epoch (a numbered
+//! period with at most one primary) that was granted to its node before the start.
 
 use super::outcome::Outcome;
 use super::{Applied, ClusterState};

@@ -1,4 +1,11 @@
-//! Applies committed commands to the replicated state.
+//! Applies committed Raft commands to the replicated state.
+//!
+//! An *epoch* is a numbered period in which only one node, the lease holder (`holder`), may be primary. A *grant*
+//! starts one, after the safety checks of the *promotion gate*. A *pledge* is a node's durable commitment never to
+//! support an earlier epoch. `level` is the feature level, the protocol version that all agents understand.
+//!
+//! Event and error IDs are released names: `creator` is the node that bootstraps the cluster, and `gate-opened` means
+//! that the primary accepts writes.
 
 use super::id_allocation::next_node_id;
 use super::outcome::{Applied, Outcome, conflict};
@@ -20,7 +27,7 @@ impl ClusterState {
     pub fn apply(&mut self, command: &Command) -> Outcome {
         let request = command.request().cloned();
         if let Some(id) = &request
-            && let Some((_, outcome)) = self.requests.iter().find(|(seen, _)| seen == id)
+            && let Some((_, outcome)) = self.requests.iter().find(|(earlier_id, _)| earlier_id == id)
         {
             return outcome.clone();
         }
@@ -98,7 +105,11 @@ impl ClusterState {
             }),
             Command::ChooseCreator { node, at } => self.choose_bootstrap_node(*node, *at),
             Command::AdoptSystem { node, system_id, at } => {
-                if self.system_id.is_some_and(|known| known != *system_id) || self.creator != Some(*node) {
+                if self
+                    .system_id
+                    .is_some_and(|recorded_id| recorded_id != *system_id)
+                    || self.creator != Some(*node)
+                {
                     return Err(conflict(
                         "not-the-creator",
                         "another node has bootstrapped the cluster",
@@ -251,12 +262,14 @@ impl ClusterState {
         Ok(Applied::Done)
     }
 
+    /// Applies a grant: starts the next epoch, installs its synchronous rule and records it in the history.
     fn change_epoch(&mut self, change: &EpochChange) -> Outcome {
-        let decided = self.gate_decision_for(change)?;
+        let decision = self.gate_decision_for(change)?;
         let rules_to_keep = promotion_gate::rules_with_possible_commits(self, change).len();
         let epoch = self.epoch.next();
+        // A pledge repair keeps the same primary running, so the timeline and the promotion record stay.
         let in_place = change.cause == Cause::PledgeRepair;
-        let timeline = decided.timeline;
+        let timeline = decision.timeline;
         let position = change
             .released
             .get(&change.to)
@@ -267,8 +280,8 @@ impl ClusterState {
             holder_name: self.name_of(change.to),
             cause: change.cause,
             why: change.why.clone(),
-            proof: decided.proof,
-            steps: decided.steps,
+            proof: decision.proof,
+            steps: decision.steps,
             timeline,
             position,
             granted_at: change.at,
@@ -286,8 +299,8 @@ impl ClusterState {
         // An accepted data loss covers only the commits that the new lease holder lacks. Its WAL position proves which
         // commits it has, and a node behind that position must not count as having them, so the old synchronous rules
         // stay. Feature level 0 has no such proof and drops the rules.
-        let accepted = change.may_lose_bytes.is_some() && change.cause == Cause::ManualFailover;
-        if (accepted && self.level == 0) || change.cause == Cause::Restore {
+        let loss_accepted = change.may_lose_bytes.is_some() && change.cause == Cause::ManualFailover;
+        if (loss_accepted && self.level == 0) || change.cause == Cause::Restore {
             // The operator has accepted the loss of commits that only the old synchronous standbys had.
             self.sync.clear();
         } else {
@@ -355,6 +368,7 @@ impl ClusterState {
         self.manual_failover = None;
     }
 
+    /// Records that the primary of the current epoch has begun to accept writes.
     fn record_promotion(&mut self, promotion: Promotion, at: WallTime) -> Outcome {
         if promotion.epoch != self.epoch {
             return Err(conflict(
@@ -362,7 +376,10 @@ impl ClusterState {
                 format!("epoch {} has ended", promotion.epoch),
             ));
         }
-        if self.promotion.is_some_and(|known| known.epoch == promotion.epoch) {
+        if self
+            .promotion
+            .is_some_and(|recorded| recorded.epoch == promotion.epoch)
+        {
             // A restarted agent repeats this command. The history keeps the first time.
             return Ok(Applied::Unchanged);
         }

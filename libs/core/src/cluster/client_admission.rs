@@ -1,4 +1,7 @@
-//! Whether the cluster's servers accept client connections.
+//! Whether the cluster's servers accept client connections, as part of the replicated state.
+//!
+//! A major upgrade uses this to keep clients on only one of its two clusters. The error ID `older-word-on-clients` is a
+//! released name that means "outdated change".
 
 use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState};

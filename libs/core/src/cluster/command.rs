@@ -6,6 +6,10 @@
 //! * A *pledge* is a node's durable commitment never to support an earlier epoch again.
 //! * The *promotion gate* is the set of checks that must pass before a grant.
 //! * A *synchronous rule* makes commits wait for `k` standbys out of a set.
+//! * The *feature level* is the protocol version that all agents understand.
+//! * The *coordinator* is the part of the Raft leader that makes cluster-wide decisions.
+//!
+//! The `serde` renames keep the names under which released versions store the commands.
 
 use super::{JobCommand, Member, Secrets, Settings, StonithProof, SyncRule};
 use crate::ids::{DataId, Epoch, NodeId, RequestId};

@@ -54,14 +54,16 @@ pub fn failover_risk(
     let bytes = target_position
         .zip(primary_position)
         .and_then(|(position_of_target, end)| state.missing_bytes(position_of_target, end));
-    let data = |node: NodeId| report(node)?.pg.as_ref()?.data;
+    let data_directory_id = |node: NodeId| report(node)?.pg.as_ref()?.data;
     let responding: Pledged = state
         .data_members()
         .map(|(node, _)| node)
         .filter(|node| fresh(*node) && position(*node).is_some())
-        .map(|node| (node, data(node)))
+        .map(|node| (node, data_directory_id(node)))
         .collect();
     let most_advanced = responding.keys().filter_map(|node| position(*node)).max();
+    // No acknowledged commit is lost if the target is the most advanced responding node and, for every synchronous rule
+    // (`k` standbys out of a set), the responding nodes must include one that has each commit.
     let acknowledged_is_safe = responding.contains_key(&target)
         && target_position >= most_advanced
         && state.settings.sync_mode != SyncMode::Async
@@ -83,7 +85,7 @@ pub fn failover_risk(
         Some(0) => primary_age,
         _ => replay_age
             .zip(age(target))
-            .map(|(replayed, reported)| replayed + reported)
+            .map(|(replay_lag, report_age)| replay_lag + report_age)
             .max(primary_age),
     };
     let target_ready = fresh(target)
@@ -123,6 +125,7 @@ mod tests {
     const N3: NodeId = NodeId(3);
     const W4: NodeId = NodeId(4);
 
+    /// Returns a WAL position.
     fn at(timeline: u32, lsn: u64) -> Position {
         Position {
             timeline: TimelineId(timeline),
@@ -232,7 +235,7 @@ mod tests {
         fn age(&self, node: NodeId) -> Option<Duration> {
             self.0
                 .iter()
-                .find(|(_, reports, _)| *reports == node)
+                .find(|(_, reporter, _)| *reporter == node)
                 .map(|(age, _, _)| Duration::from_secs(*age))
         }
         fn risk(&self, state: &ClusterState, target: NodeId) -> FailoverRisk {
@@ -323,7 +326,11 @@ mod tests {
         let mut restricted = state(1, &[N2, N3]);
         restricted.maintenance.insert(N3);
         assert_eq!(choose(&restricted), Ok(N2));
-        restricted.members.get_mut(&N2).expect("a member").nofailover = true;
+        restricted
+            .members
+            .get_mut(&N2)
+            .expect("n2 should be a member")
+            .nofailover = true;
         let rejection = choose(&restricted).expect_err("no standby is eligible");
         assert!(
             rejection.detail.contains("\"n2\" is marked nofailover")
@@ -350,14 +357,14 @@ mod tests {
             (vec![(1, N2, disconnected)], N2, "target-does-not-stream"),
         ] {
             let reports = Reports(reports);
-            let fit = check_switchover_target(
+            let result = check_switchover_target(
                 &state(1, &[N2]),
                 &reports.view(),
                 |node| reports.age(node),
                 target,
             )
             .map(|_| ());
-            assert_eq!(fit.map_err(|rejection| rejection.id), Err(id));
+            assert_eq!(result.map_err(|rejection| rejection.id), Err(id));
         }
     }
 }

@@ -110,6 +110,8 @@ impl ClusterState {
         }
     }
 
+    /// Returns the timeline of the epoch that `change` starts. A server that keeps running keeps its timeline, and a
+    /// promotion gets a new one.
     fn timeline_for(&self, change: &EpochChange) -> Result<TimelineId, Rejected> {
         match change.cause {
             Cause::PledgeRepair => Ok(self.timeline),
@@ -143,10 +145,11 @@ impl ClusterState {
             "feature-level-raised",
             format!("all agents support feature level {level}; older agents can no longer join"),
         );
-        let (number, by_size) = (self.settings.sync_standbys, self.auto_standbys_for_cluster());
-        if number != AUTO && number < by_size {
+        // Suggest `auto` if it would wait for more synchronous standbys than the configured number.
+        let (configured, automatic) = (self.settings.sync_standbys, self.auto_standbys_for_cluster());
+        if configured != AUTO && configured < automatic {
             let text = format!(
-                "\"sync_standbys\" remains {number}, but {by_size} would tolerate more simultaneous \
+                "\"sync_standbys\" remains {configured}, but {automatic} would tolerate more simultaneous \
                  node failures; consider \"pgctl config set sync_standbys=auto\""
             );
             self.record_event(at, "more-standbys-could-be-waited-for", text);

@@ -1,5 +1,9 @@
 //! Fences in the replicated state: manual fences of nodes, and proofs that a lease holder's machine was powered off
 //! (STONITH).
+//!
+//! To *fence* a server is to prevent it from acknowledging writes. The *lease holder* is the one node that may be
+//! primary in an *epoch*, a numbered period. A node has *pledged* once it has durably committed never to support an
+//! earlier epoch again.
 
 use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, Release};

@@ -1,10 +1,11 @@
 //! The timelines that grants have reserved, and what a WAL position on them proves.
 //!
-//! A *grant* is the log entry that makes a node the lease holder (the primary) and reserves a timeline for it. It is
-//! accepted only if the node, at WAL position `G`, has every commit acknowledged earlier. Any node at or beyond `G` has
-//! those commits too: on the same timeline it has all WAL up to `G`, and on a later granted timeline its WAL comes from
-//! a primary that passed the same check. A later failover can therefore rely on any node that has reached `G`, and
-//! needs neither that lease holder nor its standbys.
+//! A *grant* is the log entry that makes a node the lease holder (the primary) for a numbered period, an *epoch*, and
+//! reserves a timeline for it. `history` lists the recent grants. A grant is accepted only if the node, at WAL position
+//! `G`, has every commit acknowledged earlier. Any node at or beyond `G` has those commits too: on the same timeline it
+//! has all WAL up to `G`, and on a later granted timeline its WAL comes from a primary that passed the same check. A
+//! later failover can therefore rely on any node that has reached `G`, and needs neither that lease holder nor its
+//! standbys.
 //!
 //! See "Reusing a grant as proof" in `docs/safety.md`.
 
@@ -21,8 +22,9 @@ impl ClusterState {
             .history
             .iter()
             .filter(|record| record.epoch > self.granted_before);
-        let mut known = relevant_grants.map(|record| record.timeline);
-        known.next().is_none_or(|oldest| timeline <= oldest) || known.any(|granted| granted == timeline)
+        let mut granted_timelines = relevant_grants.map(|record| record.timeline);
+        granted_timelines.next().is_none_or(|oldest| timeline <= oldest)
+            || granted_timelines.any(|granted| granted == timeline)
     }
 
     /// Returns whether the timelines written without a grant, up to `timeline`, have numbers that no grant has.
@@ -32,9 +34,10 @@ impl ClusterState {
     /// checked.
     #[must_use]
     pub fn timelines_are_distinguishable(&self, last_good: Option<Epoch>, timeline: TimelineId) -> bool {
-        let good = last_good.and_then(|epoch| self.history.iter().find(|record| record.epoch == epoch));
-        let may_collide = |granted: TimelineId| match good {
-            Some(good) => good.timeline < granted && granted <= timeline,
+        let last_good_grant =
+            last_good.and_then(|epoch| self.history.iter().find(|record| record.epoch == epoch));
+        let may_collide = |granted: TimelineId| match last_good_grant {
+            Some(last_good_grant) => last_good_grant.timeline < granted && granted <= timeline,
             None => granted == timeline,
         };
         !self.history.iter().any(|record| may_collide(record.timeline))
@@ -49,22 +52,24 @@ impl ClusterState {
         if position >= end {
             return Some(0);
         }
-        let mut shared = position.lsn;
+        let mut shared_lsn = position.lsn;
         if position.timeline < end.timeline {
+            // Each grant in between started a new timeline, except a `PledgeRepair`, in which the primary keeps
+            // running.
             let forks = self.history.iter().filter(|record| {
                 let between = position.timeline < record.timeline && record.timeline <= end.timeline;
                 between && record.cause != Cause::PledgeRepair
             });
-            let mut known = false;
+            let mut found_fork = false;
             for fork in forks {
-                known = true;
-                shared = shared.min(fork.position?.lsn);
+                found_fork = true;
+                shared_lsn = shared_lsn.min(fork.position?.lsn);
             }
-            if !known {
+            if !found_fork {
                 return None;
             }
         }
-        Some(end.lsn.bytes_since(shared))
+        Some(end.lsn.bytes_since(shared_lsn))
     }
 
     /// Returns whether a node at `position` has every commit that was acknowledged under the rules of `epoch`.
@@ -119,7 +124,8 @@ impl ClusterState {
     /// the epoch.
     #[must_use]
     pub fn was_granted_with(&self, data: Option<DataId>) -> bool {
-        let granted = self.sync.iter().rev().find(|rule| rule.epoch == self.epoch);
-        granted.is_none_or(|rule| !rule.has_data_ids() || rule.data.get(&rule.primary).copied() == data)
+        // The epoch's synchronous rule records the data directory ID of its primary, unless it predates such IDs.
+        let current_rule = self.sync.iter().rev().find(|rule| rule.epoch == self.epoch);
+        current_rule.is_none_or(|rule| !rule.has_data_ids() || rule.data.get(&rule.primary).copied() == data)
     }
 }

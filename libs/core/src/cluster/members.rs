@@ -1,4 +1,7 @@
-//! Membership changes and node maintenance.
+//! Applies membership changes and node maintenance to the replicated state.
+//!
+//! `holder` is the primary. A synchronous rule states how many of which standbys must confirm a commit, and `sync`
+//! lists the rules that still apply. Maintenance excludes a node from those rules and from automatic promotion.
 
 use super::id_allocation::next_node_id;
 use super::outcome::{Outcome, conflict};
@@ -95,16 +98,17 @@ impl ClusterState {
         Ok(Applied::Done)
     }
 
+    /// Gives a new node ID to the member `old`, whose agent has lost its state.
     pub(super) fn replace_member(&mut self, old: NodeId, member: &Member, at: WallTime) -> Outcome {
         match self.members.get(&old) {
-            Some(known) if known.name == member.name && known.kind == member.kind => {}
-            Some(known) => {
+            Some(registered) if registered.name == member.name && registered.kind == member.kind => {}
+            Some(registered) => {
                 return Err(conflict(
                     "identity-differs",
                     format!(
                         "cannot change the name or kind of node {old}: registered as \"{}\", reported \
                          as \"{}\"",
-                        known.name, member.name
+                        registered.name, member.name
                     ),
                 ));
             }
@@ -130,26 +134,27 @@ impl ClusterState {
         Ok(added)
     }
 
+    /// Updates a member's record, such as its addresses, from what its agent reports. The name and kind cannot change.
     pub(super) fn announce(&mut self, node: NodeId, reported: &Member) -> Outcome {
-        let Some(known) = self.members.get_mut(&node) else {
+        let Some(registered) = self.members.get_mut(&node) else {
             return Err(conflict(
                 "not-a-member",
                 format!("node {node} is not a member; add it with \"pgctl member add\""),
             ));
         };
-        if known.name != reported.name || known.kind != reported.kind {
+        if registered.name != reported.name || registered.kind != reported.kind {
             return Err(conflict(
                 "identity-differs",
                 format!(
                     "cannot change the name or kind of node {node}: registered as \"{}\", reported as \"{}\"",
-                    known.name, reported.name
+                    registered.name, reported.name
                 ),
             ));
         }
-        if known == reported {
+        if registered == reported {
             return Ok(Applied::Unchanged);
         }
-        *known = reported.clone();
+        *registered = reported.clone();
         Ok(Applied::Done)
     }
 

@@ -34,6 +34,7 @@ pub enum Rejected {
     },
 }
 
+/// Lists the checks that did not pass (`open` is false), each with its detail (`found`).
 fn blocked_checks_text(checks: &[Reason]) -> String {
     let blocked: Vec<String> = checks
         .iter()
@@ -43,6 +44,7 @@ fn blocked_checks_text(checks: &[Reason]) -> String {
     blocked.join("; ")
 }
 
+/// Creates a `Rejected::Conflict`. `id` is the stable, machine-readable error ID.
 pub(super) fn conflict(id: &str, message: impl Into<String>) -> Rejected {
     Rejected::Conflict {
         id: id.to_owned(),

@@ -3,6 +3,8 @@
 //! An agent records the databases before it pauses them, and deletes its record after it has resumed them. So a crash
 //! leaves no database paused, and no agent resumes a database that an operator paused. If the primary changes first,
 //! another agent resumes them and records that, so that no agent later undoes a newer pause.
+//!
+//! An epoch is a numbered period with at most one primary, so a pause from an earlier epoch is a former primary's.
 
 use super::outcome::Outcome;
 use super::{Applied, ClusterState, SwitchoverPhase};
@@ -10,7 +12,7 @@ use crate::ids::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The feature level from which pauses are recorded.
+/// The feature level (the protocol version that all agents understand) from which pauses are recorded.
 pub const POOLER_PAUSE_LEVEL: u64 = 3;
 
 /// Database names by the address of their pooler.

@@ -37,18 +37,18 @@ const CONDITIONS: [Condition; 7] = [
     Condition::Pause,
 ];
 
-/// Returns the feature level from which `condition` blocks `procedure`; `None` if it never does. Released agents and
-/// logs contain only the entries of level 0.
+/// Returns the feature level (the protocol version that all agents understand) from which `condition` blocks
+/// `procedure`; `None` if it never does. Released agents and logs contain only the entries of level 0.
 fn blocks(condition: Condition, procedure: ProcedureKind) -> Option<u64> {
     use ProcedureKind::{
         Job, ManualFailover, PasswordRotation, Reinit, Restart, Restore, Rollout, SiteFollow, SitePromote,
         Switchover, Upgrade,
     };
-    let (always, new) = (Some(0), Some(PROCEDURE_LEVEL));
+    let (always, from_procedure_level) = (Some(0), Some(PROCEDURE_LEVEL));
     match condition {
         Condition::Restore => match procedure {
             Switchover | ManualFailover | Restore | Upgrade | SiteFollow => always,
-            Restart | Reinit | Rollout | Job(_) => new,
+            Restart | Reinit | Rollout | Job(_) => from_procedure_level,
             // Leaked passwords must be replaceable at any time.
             SitePromote | PasswordRotation => None,
         },
@@ -58,30 +58,30 @@ fn blocks(condition: Condition, procedure: ProcedureKind) -> Option<u64> {
             Rollout | SitePromote | PasswordRotation | Job(_) => None,
         },
         Condition::Cutover => match procedure {
-            Switchover | Restart | Reinit | Rollout => new,
+            Switchover | Restart | Reinit | Rollout => from_procedure_level,
             ManualFailover | Restore | Upgrade | SiteFollow => None,
             SitePromote | PasswordRotation | Job(_) => None,
         },
         Condition::Upgrade => match procedure {
             SiteFollow => always,
-            Restore => new,
+            Restore => from_procedure_level,
             Switchover | ManualFailover | Restart | Reinit | Upgrade => None,
             Rollout | SitePromote | PasswordRotation | Job(_) => None,
         },
         Condition::SiteChange => match procedure {
-            Switchover | ManualFailover | Restart | Reinit | Restore | Upgrade => new,
-            Rollout | SitePromote | Job(_) => new,
+            Switchover | ManualFailover | Restart | Reinit | Restore | Upgrade => from_procedure_level,
+            Rollout | SitePromote | Job(_) => from_procedure_level,
             SiteFollow | PasswordRotation => None,
         },
         Condition::StandbyCluster => match procedure {
-            Restart | Upgrade | Rollout | Job(_) => new,
+            Restart | Upgrade | Rollout | Job(_) => from_procedure_level,
             // A switchover, manual failover or restore needs a primary, and fails later with the error that there is
             // none.
             Switchover | ManualFailover | Restore | Reinit | SiteFollow => None,
             SitePromote | PasswordRotation => None,
         },
         Condition::Pause => match procedure {
-            Restart | Reinit | Job(_) => new,
+            Restart | Reinit | Job(_) => from_procedure_level,
             Switchover | ManualFailover | Restore | Upgrade | SiteFollow => None,
             Rollout | SitePromote | PasswordRotation => None,
         },

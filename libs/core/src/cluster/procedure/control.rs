@@ -1,5 +1,9 @@
 //! The commands that pause, resume, cancel and report on procedures (long operations, such as a switchover or backup)
 //! of every kind.
+//!
+//! Most are translated into the command of the procedure's own kind. A *rollout* is a schema change in resumable steps,
+//! a *reinit* replaces a standby's data directory, and `SiteFollow` and `SitePromote` turn the cluster into a standby
+//! cluster and back.
 
 use super::tracking::truncate_text;
 use super::{
@@ -136,6 +140,7 @@ impl ClusterState {
         Applied::Done
     }
 
+    /// Returns the node and the phase of the reinitialization that `key` identifies, if any.
     fn reinit_of(&self, key: &ProcedureKey) -> Option<(NodeId, ReinitPhase)> {
         let mut reinits = self.procedures.reinits.iter();
         reinits
@@ -298,6 +303,7 @@ impl ClusterState {
     }
 
     fn cancel_job_procedure(&mut self, record: &ProcedureRecord, kind: JobKind, at: WallTime) -> Outcome {
+        // A `sealed` job is already storing its result.
         match self.jobs.running.get(&kind).cloned() {
             Some(job) if !job.sealed => Ok(self.cancel_job(&job, CANCELED, at)),
             _ => Err(cannot("cancel", record, "its result is already being stored")),
