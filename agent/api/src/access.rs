@@ -1,4 +1,7 @@
-//! Handlers for credentials, joining nodes and the audit log.
+//! Handlers of the gRPC control service for user credentials, joining nodes and the audit log.
+//!
+//! The protobuf messages keep their released names: an `Access` is a credential, a `Visit` is an audit record, and
+//! `ServerAuthorities` holds CA certificates. In an error, `found` describes the problem and `next` is the hint.
 
 use super::errors::refuse;
 use super::request_state::RequestState;
@@ -14,6 +17,7 @@ use trust::Role;
 const DEFAULT_AUDIT_LIMIT: usize = 100;
 const MAX_AUDIT_LIMIT: usize = 10_000;
 
+/// Lists the credentials that have not expired, followed by the revoked ones.
 pub fn list(state: &ClusterState, now: WallTime) -> wire::Accesses {
     let granted = state.credentials.granted.iter();
     let granted = granted
@@ -52,6 +56,7 @@ pub fn change(request: &wire::ChangeAccessRequest, has_secret: bool) -> Result<C
             "List the credentials with \"pgctl access list\".",
         );
     }
+    // A request without a role revokes the credential.
     if request.role.is_empty() {
         return Ok(CredentialChange::Revoked);
     }
@@ -85,10 +90,11 @@ pub fn server_cas(request_state: &RequestState) -> Result<wire::ServerAuthoritie
     Ok(wire::ServerAuthorities { certificates })
 }
 
-/// Returns the cluster secret to an invited node. An invitation for a named node is single-use, which `redeem_invitation` enforces.
+/// Returns the cluster secret to an invited node. An invitation for a named node is single-use, which
+/// `redeem_invitation` enforces.
 pub async fn join<F: Future<Output = Result<(), Status>>>(
     request_state: &RequestState,
-    visitor: Option<&ClientIdentity>,
+    client: Option<&ClientIdentity>,
     redeem_invitation: impl FnOnce(String, WallTime) -> F,
 ) -> Result<wire::Secret, Status> {
     let missing_secret = || {
@@ -99,8 +105,8 @@ pub async fn join<F: Future<Output = Result<(), Status>>>(
             "Set \"security.secret_file\" first (docs/security.md).",
         )
     };
-    let caller = visitor
-        .map(|visitor| visitor.caller.clone())
+    let caller = client
+        .map(|client| client.caller.clone())
         .ok_or_else(missing_secret)?;
     let file = request_state.secret_file().ok_or_else(missing_secret)?;
     let name = caller.name.ok_or_else(missing_secret)?;
@@ -157,14 +163,14 @@ pub async fn audit(
             "Check the file's owner and its disk.",
         )
     })?;
-    let records = records.into_iter().map(|visit| wire::Visit {
-        at_unix_ms: visit.at_unix_ms,
-        by: visit.by,
-        from: visit.from,
-        method: visit.method,
-        arguments: visit.arguments,
-        what: agent_core::redact::record(&visit.what),
-        outcome: agent_core::redact::text(&visit.outcome),
+    let records = records.into_iter().map(|record| wire::Visit {
+        at_unix_ms: record.at_unix_ms,
+        by: record.by,
+        from: record.from,
+        method: record.method,
+        arguments: record.arguments,
+        what: agent_core::redact::record(&record.what),
+        outcome: agent_core::redact::text(&record.outcome),
     });
     Ok(wire::Audit {
         visits: records.collect(),

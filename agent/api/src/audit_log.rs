@@ -1,4 +1,4 @@
-//! The file `audit.log` in the state directory, with one JSON record per line.
+//! The audit log of API requests: the file `audit.log` in the state directory, with one JSON record per line.
 //!
 //! An accepted request is written twice with the same ID: before it runs, and with its outcome. Writing needs no
 //! quorum, and a full or stalled disk never prevents the request.
@@ -85,9 +85,9 @@ impl AuditLog {
         let _ = tokio::time::timeout(WRITE_TIMEOUT, writing).await;
     }
 
-    /// Returns the newest `most` requests since `unix_ms`, oldest first. Blocks on the disk.
-    pub fn since(&self, unix_ms: u64, most: usize) -> io::Result<Vec<AuditRecord>> {
-        let mut found: Vec<AuditRecord> = Vec::new();
+    /// Returns the newest `limit` requests since `unix_ms`, oldest first. Blocks on the disk.
+    pub fn since(&self, unix_ms: u64, limit: usize) -> io::Result<Vec<AuditRecord>> {
+        let mut records: Vec<AuditRecord> = Vec::new();
         let mut positions = BTreeMap::new();
         for path in [rotated(&self.path), self.path.clone()] {
             let file = match File::open(&path) {
@@ -101,20 +101,22 @@ impl AuditLog {
                 let Some(record) = record.filter(|record| record.at_unix_ms >= unix_ms) else {
                     continue;
                 };
-                let next = found.len();
+                // The two records of a request share one position in the result, and the final outcome replaces
+                // `started`.
+                let next = records.len();
                 let position = record
                     .id
                     .clone()
                     .map_or(next, |id| *positions.entry(id).or_insert(next));
                 if position == next {
-                    found.push(record);
+                    records.push(record);
                 } else if record.outcome != STARTED {
-                    found[position] = record;
+                    records[position] = record;
                 }
             }
         }
-        let excess = found.len().saturating_sub(most);
-        Ok(found.split_off(excess))
+        let excess = records.len().saturating_sub(limit);
+        Ok(records.split_off(excess))
     }
 }
 
@@ -164,11 +166,11 @@ mod tests {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let log = AuditLog::new(directory.path());
         let long = "a".repeat(120_000);
-        let released =
+        let old_format_record =
             format!(r#"{{"at_unix_ms":1,"by":"","from":"","method":"","what":"{long}","outcome":"taken"}}"#);
         std::fs::write(
             &log.path,
-            [released.as_bytes(), b"\n{\"by\":\"\xc3".as_slice()].concat(),
+            [old_format_record.as_bytes(), b"\n{\"by\":\"\xc3".as_slice()].concat(),
         )
         .expect("written");
         for (id, outcome) in [("1", STARTED), ("2", STARTED), ("2", "taken")] {

@@ -1,4 +1,5 @@
-//! Checks the credential, role and size of each request, and writes its audit record.
+//! Middleware for the agent's gRPC services. It checks the credential, role and size of each request, and writes its
+//! audit record.
 
 use super::audit_log::{AuditRecord, STARTED};
 use super::errors::refuse;
@@ -61,7 +62,7 @@ where
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let Some(visitor) = request.extensions().get::<ClientIdentity>().cloned() else {
+        let Some(client) = request.extensions().get::<ClientIdentity>().cloned() else {
             let unknown = refuse(
                 Code::Unauthenticated,
                 "nobody",
@@ -70,7 +71,8 @@ where
             );
             return Box::pin(std::future::ready(Ok(unknown.into_http())));
         };
-        if visitor.caller.role == Role::Agent && required_role(request.uri().path()).0 == Role::Agent {
+        // Internal RPCs between agents are neither checked further nor audited.
+        if client.caller.role == Role::Agent && required_role(request.uri().path()).0 == Role::Agent {
             return Box::pin(self.service.call(request));
         }
         // Take the instance for which `poll_ready` succeeded.
@@ -80,19 +82,19 @@ where
         Box::pin(async move {
             if is_reflection(service_and_method(request.uri().path()).0) {
                 // The request is a stream, so its body cannot be read in advance.
-                let permitted = match role_permits(visitor.caller.role, Role::Viewer) {
-                    true => request_state.verify(&visitor.caller),
-                    false => Err(permission_denied(&visitor, Role::Viewer, "ServerReflectionInfo")),
+                let permitted = match role_permits(client.caller.role, Role::Viewer) {
+                    true => request_state.verify(&client.caller),
+                    false => Err(permission_denied(&client, Role::Viewer, "ServerReflectionInfo")),
                 };
                 if let Err(status) = permitted {
                     return Ok(status.into_http());
                 }
                 let response = service.call(request).await?;
                 return Ok(
-                    response.map(|body| revocation::while_valid(body, request_state, visitor.caller, false))
+                    response.map(|body| revocation::while_valid(body, request_state, client.caller, false))
                 );
             }
-            let (request, call) = match check_request(request_state, visitor, request).await {
+            let (request, call) = match check_request(request_state, client, request).await {
                 Ok(admitted) => admitted,
                 Err(status) => return Ok(status.into_http()),
             };
@@ -112,39 +114,44 @@ struct Call {
     record: Option<AuditRecord>,
 }
 
+/// Reads the request body and checks the credential, the role, the field sizes and the rate limit. Writes the first
+/// audit record, and returns the rebuilt request if it is accepted.
 async fn check_request(
     request_state: Arc<RequestState>,
-    visitor: ClientIdentity,
+    client: ClientIdentity,
     request: http::Request<Body>,
 ) -> Result<(http::Request<Body>, Call), Status> {
     let (head, body) = request.into_parts();
     let (required, method) = required_role(head.uri.path());
     // `CheckSettings` changes nothing, but runs PostgreSQL programs on the caller's input.
     let mut audited = required != Role::Viewer || method == "CheckSettings";
-    let permitted = role_permits(visitor.caller.role, required);
-    let trusted = permitted && !request_state.is_revoked(&visitor.caller);
-    let read = arguments::read(head.uri.path(), body, trusted.then_some(visitor.caller.role)).await;
-    // A comparison takes one request per table. Only the first request is audited and counted against the rate limit.
+    let permitted = role_permits(client.caller.role, required);
+    let trusted = permitted && !request_state.is_revoked(&client.caller);
+    let read = arguments::read(head.uri.path(), body, trusted.then_some(client.caller.role)).await;
+    // Comparing the two clusters of an upgrade (`Compare`) takes one request per table. Only the first request is
+    // audited and counted against the rate limit.
     let continues =
         |fields: &serde_json::Value| fields["after_table"].as_str().is_some_and(|it| !it.is_empty());
     audited &= !(method == "Compare" && read.as_ref().is_ok_and(|(_, decoded)| continues(&decoded.fields)));
     // Verify after reading: a client can delay the body until its credential has expired.
-    let checked = request_state.verify(&visitor.caller).and_then(|()| {
+    let checked = request_state.verify(&client.caller).and_then(|()| {
         if !permitted {
-            return Err(permission_denied(&visitor, required, &method));
+            return Err(permission_denied(&client, required, &method));
         }
         let (bytes, decoded) = read.as_ref().map_err(Status::clone)?;
         arguments::check_sizes(&method, "", &decoded.fields)?;
-        if audited && !request_state.try_acquire_token(&visitor, Instant::now()) {
+        if audited && !request_state.try_acquire_token(&client, Instant::now()) {
             return Err(rate_limit_error());
         }
         Ok((bytes.clone(), decoded.streams))
     });
+    // Decide whether to write a record, with which outcome, and at what size. A rejection is recorded only while the
+    // client is within its rate limit.
     let (recorded, outcome, limit) = match &checked {
         Ok(_) if required == Role::Viewer => (audited, STARTED, UNPRIVILEGED_RECORDED_BYTES),
         Ok(_) => (audited, STARTED, RECORDED_BYTES),
         Err(status) => (
-            request_state.try_acquire_token(&visitor, Instant::now()),
+            request_state.try_acquire_token(&client, Instant::now()),
             status.message(),
             UNPRIVILEGED_RECORDED_BYTES,
         ),
@@ -154,8 +161,8 @@ async fn check_request(
         AuditRecord {
             id: Some(uuid::Uuid::new_v4().to_string()),
             at_unix_ms: agent_ports::wall_time::stamp().0,
-            by: visitor.caller.to_string(),
-            from: visitor.from.ip().to_string(),
+            by: client.caller.to_string(),
+            from: client.from.ip().to_string(),
             method,
             arguments: limits::truncate(&fields.unwrap_or_default(), limit),
             what: String::new(),
@@ -171,7 +178,7 @@ async fn check_request(
         request,
         Call {
             request_state,
-            visitor,
+            visitor: client,
             streams,
             record,
         },
@@ -179,10 +186,12 @@ async fn check_request(
 }
 
 impl Call {
+    /// Writes the outcome to the audit log. Wraps a streamed response so that it ends if the credential becomes
+    /// invalid.
     async fn finish(self, response: http::Response<Body>) -> http::Response<Body> {
         // A rejection is reported in the headers. The cluster's events report the result of a streamed operation.
         let refused = Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok);
-        let changes = self.record.is_some();
+        let is_audited = self.record.is_some();
         if let Some(mut record) = self.record {
             record.outcome = redact::text(refused.as_ref().map_or("taken", Status::message));
             if let Some(detail) = response.extensions().get::<AuditDetail>() {
@@ -194,7 +203,7 @@ impl Call {
             return response;
         }
         let (request_state, caller) = (self.request_state, self.visitor.caller);
-        response.map(|body| revocation::while_valid(body, request_state, caller, changes))
+        response.map(|body| revocation::while_valid(body, request_state, caller, is_audited))
     }
 }
 

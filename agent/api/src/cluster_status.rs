@@ -1,4 +1,14 @@
 //! Builds the cluster status for `pgctl` from the replicated state and each node's last report.
+//!
+//! The protobuf fields keep their released names:
+//!
+//! * `holder` is the node that holds the lease, the time-limited permission to be primary. An `epoch` is a numbered
+//!   period with at most one such node.
+//! * `gate_open` means that the primary accepts writes.
+//! * `trouble` is the last error, and `ailments` are health problems.
+//! * `failover_order` is a manual failover request, and `held_back` is the reason why a node is not promoted
+//!   automatically.
+//! * A `Gate` is a check: `open` means passed, `found` is the detail and `next` is the hint.
 
 use super::feature_level::feature_level;
 use super::{milliseconds, restarts, site};
@@ -26,7 +36,7 @@ const SILENT_AFTER: Duration = Duration::from_secs(10);
 pub(super) fn cluster(consensus: &dyn Consensus, overview: &dyn Overview) -> wire::Cluster {
     let state = consensus.state();
     let view = overview.view();
-    let facts = StatusInputs {
+    let inputs = StatusInputs {
         state: &state,
         view: &view,
         raft_leader: consensus.raft_leader(),
@@ -41,12 +51,12 @@ pub(super) fn cluster(consensus: &dyn Consensus, overview: &dyn Overview) -> wir
         epoch: state.epoch.0,
         holder: state.holder.map(name).unwrap_or_default(),
         timeline: state.timeline.0,
-        writable: facts.writable(),
-        raft_leader: facts.raft_leader.map(name).unwrap_or_default(),
+        writable: inputs.writable(),
+        raft_leader: inputs.raft_leader.map(name).unwrap_or_default(),
         members: state
             .members
             .iter()
-            .map(|(node, member)| facts.member(*node, member))
+            .map(|(node, member)| inputs.member(*node, member))
             .collect(),
         restore: state
             .restores
@@ -100,7 +110,7 @@ pub(super) fn cluster(consensus: &dyn Consensus, overview: &dyn Overview) -> wir
         restart,
         last_restart,
         site: site::describe(&state, &view),
-        safety: Some(facts.safety()),
+        safety: Some(inputs.safety()),
         clients_refused: state.clients.refused.clone().unwrap_or_default(),
         feature_level: Some(feature_level(&state, &view, consensus, |node| {
             overview.report_age(node)
@@ -120,6 +130,7 @@ impl StatusInputs<'_> {
         self.view.reports.get(&node).map(|(_, report)| &**report)
     }
 
+    /// Assesses which failures the cluster would survive and which period it can recover. Ignores outdated reports.
     fn safety(&self) -> wire::Safety {
         let recent = self
             .state
@@ -151,6 +162,7 @@ impl StatusInputs<'_> {
         }
     }
 
+    /// Returns whether the primary accepts writes, according to a report whose lease cannot have expired yet.
     fn writable(&self) -> bool {
         let Some(holder) = self.state.holder.filter(|_| self.state.clients.refused.is_none()) else {
             return false;
@@ -186,6 +198,7 @@ impl StatusInputs<'_> {
             .and_then(|report| report.holder)
             .filter(|lease| lease.epoch == self.state.epoch);
         let fencing = report.and_then(|report| report.fencing.as_ref());
+        // The remaining lease time of a node that has been replaced, but whose last report still shows a primary.
         let former_lease = report
             .and_then(|report| report.holder)
             .filter(|_| self.state.holder != Some(node) && matches!(server, Some(Server::Primary(_))))
@@ -295,6 +308,8 @@ fn sync_set(state: &ClusterState) -> wire::SyncSet {
     }
 }
 
+/// Converts an entry of the cluster's history, and adds the time from the start of the epoch until the primary accepted
+/// writes as the step `promotion`.
 fn epoch_record(record: &EpochRecord) -> wire::EpochRecord {
     let promotion = record
         .opened_at
@@ -422,8 +437,8 @@ fn role(kind: MemberKind, server: Option<&Server>) -> &'static str {
     }
 }
 
-/// The age at which a report is outdated. A replaced primary's report expires with the lease time that it had left. The lower
-/// bound keeps a server visible as running if its agent continues to report it as a primary.
+/// The age at which a report is outdated. A replaced primary's report expires with the lease time that it had left. The
+/// lower bound keeps a server visible as running if its agent continues to report it as a primary.
 fn silent_after(former_lease: Option<Duration>) -> Duration {
     former_lease.map_or(SILENT_AFTER, |left| {
         left.clamp(Duration::from_secs(1), SILENT_AFTER)

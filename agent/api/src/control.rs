@@ -69,6 +69,7 @@ impl Control for ControlService {
         } = request.into_inner();
         let request = request_id(request)?;
         let state = self.consensus.state();
+        // A retried request attaches to the switchover that it has already started, whether running or finished.
         let running = state
             .switchover
             .as_ref()
@@ -77,10 +78,10 @@ impl Control for ControlService {
             .last_switchover
             .as_ref()
             .filter(|last| last.request == request);
-        let joined = running
+        let existing = running
             .map(|it| (it.from, it.to))
             .or(finished.map(|it| (it.from, it.to)));
-        let (from, to) = match joined {
+        let (from, to) = match existing {
             Some((from, to)) => (Some(from), to),
             None => {
                 let to = switchover_target(self.consensus.as_ref(), self.overview.as_ref(), &to, lose_slots)
@@ -115,6 +116,7 @@ impl Control for ControlService {
         } = request.into_inner();
         let request = request_id(request)?;
         let state = self.consensus.state();
+        // A due time of zero cancels a switchover that is still preparing, or otherwise the scheduled one.
         if due_unix_ms == 0 && cancels_preparation(&state) {
             return self
                 .change(Command::CancelSwitchover { request, at: now() })
@@ -396,6 +398,7 @@ impl Control for ControlService {
         .await
     }
 
+    /// Lists the user credentials ("accesses" in the released API).
     async fn get_accesses(
         &self,
         _: Request<wire::GetAccessesRequest>,
@@ -433,7 +436,7 @@ impl Control for ControlService {
     }
 
     async fn join(&self, request: Request<wire::JoinRequest>) -> Result<Response<wire::Secret>, Status> {
-        let visitor = request.extensions().get::<ClientIdentity>().cloned();
+        let client = request.extensions().get::<ClientIdentity>().cloned();
         let redeem_invitation = async |name, invited| {
             let change = CredentialChange::Joined { invited };
             // Use a fresh request ID, so that a retry is not deduplicated: the secret is released only once.
@@ -447,7 +450,7 @@ impl Control for ControlService {
             };
             self.change(join).await.map(drop)
         };
-        access::join(&self.request_state, visitor.as_ref(), redeem_invitation)
+        access::join(&self.request_state, client.as_ref(), redeem_invitation)
             .await
             .map(Response::new)
     }
@@ -510,6 +513,7 @@ impl Control for ControlService {
         .await
     }
 
+    /// Records an operator's confirmation that the failed primary's machine is powered off.
     async fn confirm_off(
         &self,
         request: Request<wire::ConfirmOffRequest>,
@@ -557,6 +561,7 @@ impl Control for ControlService {
         Ok(reply)
     }
 
+    /// Reinitializes this node's standby, which replaces its data directory with a new copy.
     async fn copy_anew(
         &self,
         request: Request<wire::CopyAnewRequest>,
@@ -564,6 +569,7 @@ impl Control for ControlService {
         local_server::reinit(self, request.into_inner()).await
     }
 
+    /// Controls a standby cluster (`pgctl site`), which replicates from another cluster.
     async fn direct_site(
         &self,
         request: Request<wire::DirectSiteRequest>,
@@ -573,6 +579,7 @@ impl Control for ControlService {
         site::handle_command(self, request, &message).await
     }
 
+    /// Queries the fence device of a node, and powers the node off if `off` is set.
     async fn test_fence(
         &self,
         request: Request<wire::TestFenceRequest>,

@@ -14,12 +14,15 @@ use tonic::{Response, Status};
 
 /// How long a command may take to be committed and applied.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(10);
+/// How long `announce` waits for its event to be committed.
 const ANNOUNCE_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Serves `pgctl` requests on any node.
 pub struct ControlService {
     pub(super) consensus: Arc<dyn Consensus>,
+    /// The latest status report of each node.
     pub(super) overview: Arc<dyn Overview>,
+    /// The devices that can power off a node's machine.
     pub(super) devices: Arc<dyn FenceDevices>,
     pub(super) server: Arc<dyn LocalServerControl>,
     pub(super) request_state: Arc<RequestState>,
@@ -56,6 +59,7 @@ impl ControlService {
             .map_err(errors::from_propose_error)
     }
 
+    /// Commits `command`, waits until it is visible, and builds the response with the detail for the audit record.
     pub(super) async fn change(&self, command: Command) -> Result<Response<wire::Change>, Status> {
         let audit_detail = AuditDetail::command(&command);
         let applied = self.propose(command).await?;

@@ -57,6 +57,8 @@ pub(super) fn from_propose_error(error: ProposeError) -> Status {
     }
 }
 
+/// Converts the state machine's rejection of a command. `Rejected::Gate` lists the checks that must pass before a
+/// promotion. The hints (`next`) of those that failed (are not `open`) are combined.
 pub(super) fn from_rejection(rejected: Rejected) -> Status {
     match rejected {
         Rejected::Conflict { id, message } if id == "settings-changed" => refuse(

@@ -1,4 +1,7 @@
-//! Implements `pgctl explain` and `pgctl events`.
+//! Implements `pgctl explain`, which shows the checks behind the cluster's decisions, and `pgctl events`.
+//!
+//! The protobuf API calls a check a "gate". The coordinator is the part of the Raft leader that makes cluster-wide
+//! decisions.
 
 use super::cluster_status;
 use agent_core::cluster::ClusterState;

@@ -91,15 +91,15 @@ pub(super) async fn test(
     raft_leader: Option<NodeId>,
 ) -> wire::FenceTest {
     let results = devices.test(node).await;
-    let reached_device = |by: &DeviceTest| by.error.is_empty();
+    let reached_device = |attempt: &DeviceTest| attempt.error.is_empty();
     let mut turned_off = None;
     if off {
         // Prefer the Raft leader, whose coordinator would operate the device in a real failover.
         let leader = results
             .iter()
-            .find(|by| reached_device(by) && Some(by.by) == raft_leader);
-        if let Some(by) = leader.or_else(|| results.iter().find(|by| reached_device(by))) {
-            turned_off = Some(result(state, &devices.turn_off(node, by.by).await));
+            .find(|attempt| reached_device(attempt) && Some(attempt.by) == raft_leader);
+        if let Some(attempt) = leader.or_else(|| results.iter().find(|attempt| reached_device(attempt))) {
+            turned_off = Some(result(state, &devices.turn_off(node, attempt.by).await));
         }
     }
     wire::FenceTest {

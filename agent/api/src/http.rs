@@ -62,7 +62,8 @@ pub struct HttpServer {
 }
 
 impl HttpServer {
-    /// Starts serving on `listener` from the latest value of `snapshots`. If `tls_acceptor` is set, the port also accepts TLS.
+    /// Starts serving on `listener` from the latest value of `snapshots`. If `tls_acceptor` is set, the port also
+    /// accepts TLS.
     ///
     /// # Errors
     ///
@@ -157,6 +158,7 @@ async fn accept(
     }
 }
 
+/// Closes the oldest connections until there is room for one more.
 fn evict_oldest(open: &mut VecDeque<AbortHandle>, limit: usize) {
     if open.len() < limit {
         return;

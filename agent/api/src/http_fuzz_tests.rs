@@ -37,6 +37,7 @@ enum ClientBehavior {
     Idle,
 }
 
+/// Generates corrupted, valid, random and oversized requests. `mangled::bytes` corrupts valid input.
 fn request() -> impl Strategy<Value = Vec<u8>> {
     let valid = || prop::sample::select(FAILING_REQUESTS);
     prop_oneof![
@@ -76,11 +77,11 @@ fn standby(limits: HttpLimits) -> HttpFixture {
 /// Returns the response, and the connection if it must stay open.
 fn send(fixture: &HttpFixture, request: &[u8], behavior: ClientBehavior) -> (Vec<u8>, Option<TcpStream>) {
     let mut stream = fixture.connect();
-    let pieces = match behavior {
+    let piece_length = match behavior {
         ClientBehavior::Slow => request.len().div_ceil(4).max(1),
         _ => request.len().max(1),
     };
-    for piece in request.chunks(pieces) {
+    for piece in request.chunks(piece_length) {
         // The server may close the connection at any point.
         if stream.write_all(piece).is_err() {
             break;
@@ -129,12 +130,13 @@ fn survives_corrupt_requests_without_reporting_primary() {
     });
     let (stop, poll_count) = (AtomicBool::new(false), AtomicU64::new(0));
     let slowest = std::thread::scope(|scope| {
+        // A health check polls throughout, while the loop verifies that no request gets a success status.
         let watcher = scope.spawn(|| poll_liveness(&fixture, &stop, &poll_count));
         let mut runner = TestRunner::new(mangled::cases(3_000));
-        let (requests, mut silent) = ((request(), behavior()), VecDeque::new());
+        let (cases_strategy, mut idle_connections) = ((request(), behavior()), VecDeque::new());
         let cases = runner.config().cases;
         for _ in 0..cases {
-            let (request, behavior) = requests.new_tree(&mut runner).expect("a case").current();
+            let (request, behavior) = cases_strategy.new_tree(&mut runner).expect("a case").current();
             let (answer, kept_open) = send(&fixture, &request, behavior);
             let text = String::from_utf8_lossy(&answer);
             assert!(answer.is_empty() || text.starts_with("HTTP/1."), "{text}");
@@ -146,9 +148,10 @@ fn survives_corrupt_requests_without_reporting_primary() {
                     String::from_utf8_lossy(&request)
                 );
             }
-            silent.extend(kept_open);
-            if silent.len() > 40 {
-                silent.pop_front();
+            // Keep fewer idle connections than the server's limit.
+            idle_connections.extend(kept_open);
+            if idle_connections.len() > 40 {
+                idle_connections.pop_front();
             }
         }
         stop.store(true, Ordering::Relaxed);

@@ -1,4 +1,7 @@
-//! Tests of the HTTP server over real sockets, with a manual clock.
+//! Tests of the health check HTTP server over real sockets, with a manual clock.
+//!
+//! The clock starts at 1000 ms, with the snapshot of a primary whose lease (its permission to be primary) ends at 3000
+//! ms.
 
 use super::http::{Clock, HttpLimits, HttpServer};
 use super::listen;
@@ -244,6 +247,8 @@ fn supports_keep_alive() {
 #[test]
 fn garbage_does_not_affect_other_clients() {
     let fixture = http_fixture(HttpLimits::default());
+    // The inputs are a TLS ClientHello, a PostgreSQL SSLRequest, an incomplete request, blank lines and two oversized
+    // inputs.
     let long = [b"GET /".as_slice(), &[b'a'; 100_000], b" HTTP/1.1\r\n\r\n"].concat();
     for garbage in [
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03".as_slice(),
@@ -297,11 +302,13 @@ fn closes_idle_connections() {
 fn checks_fail_until_stale_snapshot_is_replaced() {
     let fixture = http_fixture(HttpLimits::default());
     assert_eq!(fixture.send_request("GET", "/primary").0, 200);
+    // Shortly before the lease ends, the node is still healthy but no longer reported as the primary.
     fixture.clock_ms.store(2_900, Ordering::SeqCst);
     let (status, response) = fixture.send_request("GET", "/primary");
     assert_eq!(status, 503);
     assert!(response.contains("lease-is-held"), "{response}");
     assert_eq!(fixture.send_request("GET", "/health").0, 200);
+    // Later, the snapshot itself is too old, so the other checks fail too.
     fixture.clock_ms.store(4_100, Ordering::SeqCst);
     assert_eq!(fixture.send_request("GET", "/health").0, 503);
     assert_eq!(fixture.send_request("GET", "/liveness").0, 503);

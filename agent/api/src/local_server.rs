@@ -1,4 +1,5 @@
-//! Requests that only the agent on the target server's node can execute.
+//! Requests that only the agent on the target server's node can execute: reloading the configuration, and
+//! reinitializing a standby (`CopyAnew` in the released API), which replaces its data directory with a new copy.
 
 use super::control_service::ControlService;
 use super::errors;
@@ -50,6 +51,8 @@ pub(super) async fn reinit(
         &name,
         service.server.check_reinit(delete_old_data).await,
     )?;
+    // If some agent is too old to understand procedures (long operations recorded in the Raft log), start the work
+    // without a record.
     if state.level < PROCEDURE_LEVEL {
         service.server.reinit_unrecorded(state.epoch, delete_old_data);
         return Ok(accepted);

@@ -36,6 +36,7 @@ impl AuditDetail {
                     return AuditDetail(String::new());
                 };
                 // The audit record already has the method name and the time.
+                // `do` is the JSON field that names the command.
                 let is_redundant = |name: &str| matches!(name, "do" | "request" | "at");
                 fields.retain(|name, value| !is_redundant(name) && !value.is_null());
                 match fields.is_empty() {
@@ -174,16 +175,16 @@ impl RequestState {
     /// Takes one token from the client's rate limit, and returns whether one was available. This keeps a runaway
     /// program from flooding the Raft log.
     #[must_use]
-    pub fn try_acquire_token(&self, visitor: &ClientIdentity, now: Instant) -> bool {
+    pub fn try_acquire_token(&self, identity: &ClientIdentity, now: Instant) -> bool {
         let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
         let refilled = |(buckets, at): (f64, Instant)| {
             let since = now.saturating_duration_since(at).as_secs_f64();
             (buckets + since * RATE_PER_SECOND).min(RATE_BURST)
         };
         if buckets.len() >= MAX_TRACKED_CLIENTS {
-            buckets.retain(|_, known| refilled(*known) < RATE_BURST);
+            buckets.retain(|_, bucket| refilled(*bucket) < RATE_BURST);
         }
-        let client = visitor.to_string();
+        let client = identity.to_string();
         let tokens = buckets.get(&client).copied().map_or(RATE_BURST, refilled);
         let allowed = tokens >= 1.0;
         buckets.insert(client, (if allowed { tokens - 1.0 } else { tokens }, now));
@@ -200,6 +201,7 @@ mod tests {
     use std::time::Duration;
     use trust::Role;
 
+    /// Returns a client named Ann whose credential was issued at `granted_ms`.
     fn ann(granted_ms: u64) -> ClientIdentity {
         ClientIdentity {
             caller: Caller {

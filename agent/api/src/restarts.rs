@@ -23,6 +23,7 @@ pub(super) fn command(
     } else {
         let nodes = message.nodes.iter().map(|name| member(state, name));
         let nodes: BTreeSet<_> = nodes.collect::<Result<_, Status>>()?;
+        // Only a new request for an immediate restart is checked against the operations in progress.
         if message.due_unix_ms == 0 && previous_result(state, &request)?.is_none() {
             state
                 .may_start(ProcedureKind::Restart)
@@ -41,7 +42,9 @@ pub(super) fn command(
     })
 }
 
-/// Returns the current restart and the outcome of the last one, for the cluster status.
+/// Returns the current restart and the outcome of the last one, for the cluster status. In the released API, a
+/// `RestartOrder` is a requested restart, `left` lists the remaining nodes, and `turn` is the node that is being
+/// restarted.
 pub(super) fn describe(state: &ClusterState) -> (Option<wire::RestartOrder>, Option<wire::RestartOutcome>) {
     let order = state.restart.as_ref().map(|order| wire::RestartOrder {
         request: order.request.0.clone(),

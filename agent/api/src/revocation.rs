@@ -1,4 +1,4 @@
-//! Ends response streams when a credential is revoked or expires.
+//! Decides whether a user's credential is revoked, and ends response streams when a credential is revoked or expires.
 
 use super::errors::unknown_outcome;
 use super::request_state::RequestState;
@@ -18,40 +18,46 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// An external CA may renew certificates automatically. Its newer certificates therefore count only after the name
 /// has been registered again.
-pub fn is_revoked(accesses: &CredentialRegistry, caller: &Caller) -> bool {
+pub fn is_revoked(registry: &CredentialRegistry, caller: &Caller) -> bool {
     let Some(name) = &caller.name else {
         return false;
     };
-    let mut revocations = accesses.revoked.iter();
-    revocations.any(|(revoked, at)| {
-        let mut grants = accesses.granted.iter();
+    let mut revocations = registry.revoked.iter();
+    revocations.any(|(revoked_name, revoked_at)| {
+        let mut grants = registry.granted.iter();
+        // `granted_ms` is the issue time that pgctl records in its own certificates. It is zero for an external CA's.
         let registered = caller.granted_ms == 0
-            && caller.not_before_ms.is_some_and(|start| start > at.0)
-            && grants.any(|(granted, grant)| granted.eq_ignore_ascii_case(name) && grant.at > *at);
-        revoked.eq_ignore_ascii_case(name) && caller.granted_ms <= at.0 && !registered
+            && caller.not_before_ms.is_some_and(|start| start > revoked_at.0)
+            && grants.any(|(granted_name, grant)| {
+                granted_name.eq_ignore_ascii_case(name) && grant.at > *revoked_at
+            });
+        revoked_name.eq_ignore_ascii_case(name) && caller.granted_ms <= revoked_at.0 && !registered
     })
 }
 
 /// Forwards `body` while the caller's credential is valid. `changes` is true if the stream reports on an operation,
 /// which may continue after the stream ends.
-pub fn while_valid(body: Body, visits: Arc<RequestState>, caller: Caller, changes: bool) -> Body {
-    let frames = futures::stream::unfold(Some((body, visits, caller)), move |open| async move {
-        let (mut body, visits, caller) = open?;
-        loop {
-            let next = tokio::time::timeout(CHECK_INTERVAL, body.frame()).await;
-            if let Err(mut status) = visits.verify(&caller) {
-                if changes {
-                    status = unknown_outcome(format!("{}; the operation may continue", status.message()));
+pub fn while_valid(body: Body, request_state: Arc<RequestState>, caller: Caller, changes: bool) -> Body {
+    let frames = futures::stream::unfold(
+        Some((body, request_state, caller)),
+        move |stream_state| async move {
+            let (mut body, request_state, caller) = stream_state?;
+            loop {
+                let next = tokio::time::timeout(CHECK_INTERVAL, body.frame()).await;
+                if let Err(mut status) = request_state.verify(&caller) {
+                    if changes {
+                        status = unknown_outcome(format!("{}; the operation may continue", status.message()));
+                    }
+                    let mut trailers = HeaderMap::new();
+                    let added = status.add_header(&mut trailers);
+                    let end = added.map(|()| Frame::trailers(trailers));
+                    return Some((end, None));
                 }
-                let mut trailers = HeaderMap::new();
-                let added = status.add_header(&mut trailers);
-                let end = added.map(|()| Frame::trailers(trailers));
-                return Some((end, None));
+                if let Ok(frame) = next {
+                    return Some((frame?, Some((body, request_state, caller))));
+                }
             }
-            if let Ok(frame) = next {
-                return Some((frame?, Some((body, visits, caller))));
-            }
-        }
-    });
+        },
+    );
     Body::new(StreamBody::new(futures::StreamExt::fuse(frames)))
 }

@@ -1,4 +1,8 @@
 //! Reads, validates and changes cluster settings by name, for `pgctl config`.
+//!
+//! The lease timing (how long a primary may act without a renewal) must satisfy several constraints, some of which
+//! involve the watchdog, a device that resets a machine whose agent hangs. The released field `arithmetic` shows the
+//! calculation of a constraint, and `holds` whether it is satisfied.
 
 use super::errors;
 use agent_core::cluster::{AssignError, ClusterState, SETTING_KEYS, Settings};
@@ -22,7 +26,7 @@ pub(super) fn to_proto(state: &ClusterState, settings: &Settings) -> wire::Setti
         allowed: key.allowed.to_owned(),
         doc: key.doc.to_owned(),
     });
-    let servers = settings.postgres.named().map(|(key, value)| wire::Setting {
+    let postgres_parameters = settings.postgres.named().map(|(key, value)| wire::Setting {
         value: redacted.show(settings.version, &key, &value),
         key,
         default: String::new(),
@@ -31,7 +35,7 @@ pub(super) fn to_proto(state: &ClusterState, settings: &Settings) -> wire::Setti
     });
     wire::Settings {
         version: settings.version,
-        settings: rows.chain(servers).collect(),
+        settings: rows.chain(postgres_parameters).collect(),
     }
 }
 
@@ -84,7 +88,8 @@ pub(super) async fn validate_on_server(
     }
 }
 
-/// Applies `assignments` in order and resolves placeholders. Returns the resulting settings and all validation errors.
+/// Applies `assignments` in order and replaces the placeholders of redacted secrets with their stored values. Returns
+/// the resulting settings and all validation errors.
 pub(super) fn apply_assignments(
     state: &ClusterState,
     assignments: &[wire::Assignment],
@@ -189,6 +194,7 @@ impl Watchdogs {
         found
     }
 
+    /// Yields each constraint with whether its watchdog is required and the names of its nodes.
     fn evaluate<'a>(&'a self, timing: &'a Timing) -> impl Iterator<Item = (bool, String, TimingCheck)> + 'a {
         self.0.iter().flat_map(|((timeout_s, required), nodes)| {
             let checks = timing.watchdog_check(*timeout_s).into_iter();

@@ -1,7 +1,10 @@
 //! Reports the status of a standby cluster, and runs the checks that guard moving writes between two sites (clusters).
 //!
-//! In a standby cluster, `creator` is the node that streams from the other site. `even_if_it_serves` is the `--force`
-//! option.
+//! A standby cluster is a read-only cluster that replicates from another one. `pgctl site follow` turns a cluster into
+//! a standby cluster, and `pgctl site promote` makes it writable. The request `DirectSiteRequest` serves both commands,
+//! and its `even_if_it_serves` is the `--force` option.
+//!
+//! In a standby cluster, `creator` (`lead` in the status) is the node that streams from the other site.
 
 use super::control_service::ControlService;
 use super::errors::{conflict, invalid};
@@ -31,9 +34,9 @@ pub(super) async fn handle_command(
     message: &wire::DirectSiteRequest,
 ) -> Result<Response<wire::Change>, Status> {
     let state = service.consensus.state();
-    let checked = !message.even_if_it_serves && previous_result(&state, &request)?.is_none();
+    let needs_checks = !message.even_if_it_serves && previous_result(&state, &request)?.is_none();
     let command = if message.follow.is_empty() && !message.verify_handover {
-        if checked {
+        if needs_checks {
             check_promotion(service, &state).await?;
         }
         SiteCommand::TakeOver
@@ -49,7 +52,7 @@ pub(super) async fn handle_command(
             verify_handover(service, &state, site).await?;
             return Ok(Response::new(wire::Change { changed: false }));
         }
-        if checked && state.following.is_none() {
+        if needs_checks && state.following.is_none() {
             check_successor(service, &state, &site).await?;
         }
         SiteCommand::Follow { site }
@@ -78,15 +81,17 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
     let (Some(following), Some(system)) = (following, state.system_id) else {
         return Ok(());
     };
+    // Probe the other site's servers. If they may only be restarting, give them time to return.
     let deadline = Instant::now() + RESTART_GRACE;
-    let others = loop {
-        let others = service.server.probe_site(following.site.clone()).await;
-        if !site_handover::may_be_restarting(&others) || Instant::now() >= deadline {
-            break others;
+    let remote_servers = loop {
+        let remote_servers = service.server.probe_site(following.site.clone()).await;
+        if !site_handover::may_be_restarting(&remote_servers) || Instant::now() >= deadline {
+            break remote_servers;
         }
         tokio::time::sleep(POLL).await;
     };
     let view = service.overview.view();
+    // Find the WAL position of the local node that would be promoted.
     let is_running = |node| {
         service
             .overview
@@ -106,14 +111,16 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
     let best = candidates
         .filter(|(_, node)| state.no_failover_reason(*node).is_none() || state.creator == Some(*node))
         .max_by_key(|(at, node)| (state.no_failover_reason(*node).is_none(), *at));
-    let Some((ours, _)) = best.filter(|_| !others.is_empty()) else {
+    let Some((ours, _)) = best.filter(|_| !remote_servers.is_empty()) else {
         return Err(conflict(
             "site-not-ready",
             "could not compare the two sites: no eligible node of this cluster has a running standby and a current agent",
             "Check the nodes with \"pgctl list\".",
         ));
     };
-    let mut verdict = site_handover::may_promote(system, ours, &others);
+    // Compare it with the other site, and then with the remaining local nodes. An active stream from the other site
+    // counts as a running primary there.
+    let mut verdict = site_handover::may_promote(system, ours, &remote_servers);
     if state.creator.is_some_and(is_running) && receiving_standby(state, &view).is_some_and(is_streaming) {
         verdict = Err(Obstacle::Primary(following.site.to_string()));
     }
@@ -124,6 +131,7 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
         let server = format!("node \"{}\"", state.name_of(node));
         verdict = verdict.and(Err(Obstacle::MissingWal { server, theirs, ours }));
     }
+    // A running node whose position is unknown may have WAL that the promotion would lose.
     for (node, _) in state.data_members() {
         let pg = view.reports.get(&node).and_then(|(_, report)| report.pg.as_ref());
         let unknown = pg.is_none_or(|pg| pg.diverged.is_none() && site_handover::has_unknown_wal(&pg.server));
@@ -169,10 +177,10 @@ async fn check_successor(
     };
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     loop {
-        let others = service.server.probe_site(site.clone()).await;
-        match site_handover::has_received(system, ours, &others) {
+        let remote_servers = service.server.probe_site(site.clone()).await;
+        match site_handover::has_received(system, ours, &remote_servers) {
             Ok(()) => return Ok(()),
-            Err(_) if site_handover::has_primary(system, &others) => return Ok(()),
+            Err(_) if site_handover::has_primary(system, &remote_servers) => return Ok(()),
             Err(_) if Instant::now() < deadline => tokio::time::sleep(POLL).await,
             Err(obstacle) => {
                 return Err(conflict(
@@ -199,10 +207,10 @@ async fn verify_handover(
             "Neither site accepts writes. Run \"pgctl site promote\" on this cluster to resume writes here.",
         )
     };
-    let others = service.server.probe_site(site).await;
+    let remote_servers = service.server.probe_site(site).await;
     if state
         .system_id
-        .is_some_and(|system| site_handover::has_primary(system, &others))
+        .is_some_and(|system| site_handover::has_primary(system, &remote_servers))
     {
         return Ok(());
     }
@@ -220,9 +228,8 @@ async fn verify_handover(
         _ => None,
     };
     match state.system_id.zip(former_primary()) {
-        Some((system, end)) => {
-            site_handover::has_received(system, end, &others).map_err(|why| incomplete(why.to_string()))
-        }
+        Some((system, end)) => site_handover::has_received(system, end, &remote_servers)
+            .map_err(|why| incomplete(why.to_string())),
         None => Err(incomplete(
             "the former primary has not restarted as a standby".to_owned(),
         )),

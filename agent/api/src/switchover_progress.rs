@@ -2,6 +2,10 @@
 //!
 //! The stages derive from the replicated state alone, so any agent can report them, even if the agent that received the
 //! request has died.
+//!
+//! A change of primary starts a new epoch (a numbered period with at most one primary), whose primary is the `holder`.
+//! The released phase name `ordered` means that a failover was requested, and `granted` that the target was given the
+//! new epoch and is being promoted.
 
 use super::control_service::ControlService;
 use super::{errors, milliseconds, visibility};
@@ -93,10 +97,12 @@ pub(super) fn stream_progress(service: &ControlService, watched: WatchedRequest)
                 let holder = state
                     .holder
                     .filter(|holder| overview.report_age(*holder).is_some_and(|age| age < GRACE_PERIOD));
+                // The primary counts as working while it prepares the switchover, while it shuts down (its check
+                // `server-free` fails), or while it holds the new lease but is still in recovery.
                 let working = holder
                     .and_then(|holder| reports.reports.get(&holder))
                     .is_some_and(|(_, report)| {
-                        let replays = report
+                        let in_recovery = report
                             .pg
                             .as_ref()
                             .is_some_and(|pg| matches!(pg.server, Server::Standby(_)));
@@ -107,8 +113,8 @@ pub(super) fn stream_progress(service: &ControlService, watched: WatchedRequest)
                         report.preparation.is_some()
                             || (stopping && busy)
                             || (promoting
-                                && replays
-                                && report.holder.is_some_and(|held| !held.left.is_zero()))
+                                && in_recovery
+                                && report.holder.is_some_and(|lease| !lease.left.is_zero()))
                     });
                 idle = if working { Duration::ZERO } else { idle + POLL };
             }
@@ -128,6 +134,7 @@ pub(super) fn stream_progress(service: &ControlService, watched: WatchedRequest)
     ReceiverStream::new(receiver)
 }
 
+/// Sends a message for each change of stage. Success is reported only after waiting for the other nodes to see it.
 async fn send_stages(
     consensus: &dyn Consensus,
     overview: &dyn Overview,
@@ -222,7 +229,7 @@ fn failover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<Stag
     if state
         .manual_failover
         .as_ref()
-        .is_some_and(|order| order.request == watched.request)
+        .is_some_and(|failover| failover.request == watched.request)
     {
         return Some(in_progress(
             "ordered",
@@ -267,7 +274,7 @@ fn failover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<Stag
 /// writes.
 fn stage_after_grant(state: &ClusterState, watched: &WatchedRequest, why: &str) -> Stage {
     let to = state.name_of(watched.to);
-    let opened = state
+    let accepts_writes = state
         .promotion
         .is_some_and(|promotion| promotion.epoch == state.epoch);
     if state.holder != Some(watched.to) {
@@ -277,7 +284,7 @@ fn stage_after_grant(state: &ClusterState, watched: &WatchedRequest, why: &str) 
             format!("{to} was granted an epoch, but {holder} has since replaced it: {why}"),
         );
     }
-    if opened {
+    if accepts_writes {
         finished(
             true,
             format!(

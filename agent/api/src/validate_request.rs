@@ -1,4 +1,7 @@
 //! Validates requests before any change is made, so that errors are immediate and include a hint.
+//!
+//! `state.holder` is the primary: the node that holds the lease, a time-limited permission that a majority of the
+//! voting agents renews. The synchronous set consists of the standbys that can confirm a commit.
 
 use super::errors;
 use agent_core::cluster::{
@@ -72,6 +75,8 @@ pub(super) async fn switchover_target(
     }
 }
 
+/// Checks the `named` target, or chooses one. Unless `lose_slots` is set, the target must have the logical replication
+/// slots.
 fn ready_target(
     overview: &dyn Overview,
     state: &ClusterState,
@@ -96,7 +101,7 @@ fn ready_target(
 ///
 /// Returns the original error if the request was rejected.
 pub(super) fn previous_result(state: &ClusterState, request: &RequestId) -> Result<Option<Applied>, Status> {
-    match state.requests.iter().find(|(seen, _)| seen == request) {
+    match state.requests.iter().find(|(id, _)| id == request) {
         None => Ok(None),
         Some((_, Ok(applied))) => Ok(Some(applied.clone())),
         Some((_, Err(rejected))) => Err(errors::from_propose_error(rejected.clone().into())),
@@ -179,13 +184,13 @@ pub(super) fn check_removable(
     let must_leave = |rule: &SyncRule| rule.members.contains(&node) && (responds || !rule.has_data_ids());
     if state.sync.iter().any(must_leave) {
         let message = format!("cannot remove node \"{name}\": it is in the synchronous set");
-        let next = if state.maintenance.contains(&node) {
+        let hint = if state.maintenance.contains(&node) {
             "The node is in maintenance, but the primary has not changed the set yet. Run \"pgctl explain\"."
                 .to_owned()
         } else {
             format!("Run \"pgctl member maintenance {name} on\" first.")
         };
-        return Err(errors::conflict("in-synchronous-set", message, &next));
+        return Err(errors::conflict("in-synchronous-set", message, &hint));
     }
     Ok(node)
 }
@@ -197,8 +202,8 @@ fn is_reporting(overview: &dyn Overview, node: NodeId) -> bool {
 /// Whether the primary has recently reported a valid lease. Only then can a change of voters complete.
 pub(super) fn lease_is_held(state: &ClusterState, overview: &dyn Overview) -> bool {
     let holder = state.holder.filter(|holder| is_reporting(overview, *holder));
-    let held = holder.and_then(|holder| overview.view().reports.get(&holder)?.1.holder);
-    held.is_some_and(|held| held.epoch == state.epoch && !held.left.is_zero())
+    let lease = holder.and_then(|holder| overview.view().reports.get(&holder)?.1.holder);
+    lease.is_some_and(|lease| lease.epoch == state.epoch && !lease.left.is_zero())
 }
 
 /// Rejects a manual failover if the target is ineligible, or if it risks data loss that was not accepted.
@@ -208,6 +213,7 @@ pub(super) fn check_failover_allowed(
     accept_data_loss: bool,
 ) -> Result<(), Status> {
     let to = state.name_of(risk.target);
+    // The lease holder is a valid target only if it is still a standby, may lack commits, and that loss is accepted.
     let is_blocked_standby = risk.target_ready && !risk.acknowledged_is_safe;
     if state.holder == Some(risk.target) && !(is_blocked_standby && accept_data_loss) {
         let message = format!("node \"{to}\" is already the lease holder");

@@ -90,7 +90,9 @@ pub struct ArchiveConfig {
 pub struct Archive {
     config: ArchiveConfig,
     source: Arc<dyn BackupSource>,
+    /// Stores the server's WAL files in the repositories.
     pusher: Arc<Pusher>,
+    /// Fetches WAL files for this node's standby.
     fetcher: Arc<Fetcher>,
     /// Limits concurrent transfers to other nodes, because each file is held in memory.
     peer_transfers: Arc<Semaphore>,

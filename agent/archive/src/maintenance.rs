@@ -1,4 +1,6 @@
 //! The scheduled jobs that involve only the repositories: retention and sampled verification.
+//!
+//! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier.
 
 use super::Archive;
 use super::error::OpenError;
@@ -60,6 +62,7 @@ pub(super) async fn expire_all(archive: Arc<Archive>) -> Result<String, Maintena
             }
         };
         messages.push(format!("{}: {}", repository.name(), summarize(&report)));
+        // Apply the same policy to the incarnations that preceded this one.
         let earlier = async {
             for old in predecessors(repository, &incarnation).await? {
                 let report = expire(repository, &old, policy, now_ms(), &[], false).await?;
@@ -77,6 +80,8 @@ pub(super) async fn expire_all(archive: Arc<Archive>) -> Result<String, Maintena
     combine_messages(messages, last_error)
 }
 
+/// Summarizes an expiry run. The report keeps its released field names: `going` lists the expired backups (`marked_ms` is
+/// set if an earlier run marked them), `put_off` the postponed deletions, and `beside` counts other deleted items.
 fn summarize(report: &ExpiryReport) -> String {
     let marked = report.going.iter().filter(|it| it.marked_ms.is_none()).count();
     let deleted = &report.deleted;
@@ -118,6 +123,7 @@ pub(super) async fn verify_sample(
                 continue;
             }
         };
+        // `mended_from` names the repository from which an object was repaired.
         let unrepaired: Vec<&str> = verified
             .findings
             .iter()

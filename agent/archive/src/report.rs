@@ -34,9 +34,9 @@ async fn report_keys(archive: Weak<Archive>) {
     while let Some(archive) = archive.upgrade() {
         // A data directory with another system identifier is about to be replaced, and must not get its own area
         // (incarnation) in the repository.
-        let own = archive.source.identity().map(|(system_id, _)| system_id);
+        let local_system_id = archive.source.identity().map(|(system_id, _)| system_id);
         let mut pause = REPORT_INTERVAL;
-        if let Some(system_id) = own.filter(|_| own == (archive.view)().system_id) {
+        if let Some(system_id) = local_system_id.filter(|_| local_system_id == (archive.view)().system_id) {
             archive
                 .repository_set
                 .usable(&IncarnationKey::new(&archive.config.cluster, system_id))
@@ -68,6 +68,7 @@ async fn report_backlog(archive: Weak<Archive>) {
             });
         }
         drop(archive);
+        // Pause ten times as long as the listing took, within limits.
         tokio::time::sleep((10 * begun.elapsed()).clamp(REPORT_INTERVAL, 10 * REPORT_INTERVAL)).await;
     }
 }
@@ -78,6 +79,7 @@ async fn report_gaps(archive: Weak<Archive>) {
     let mut searches = BTreeMap::new();
     let mut last_backup = 0;
     while let Some(archive) = archive.upgrade() {
+        // Search again as soon as a backup has completed. The lease holder (`is_holder`) is the primary.
         let view = (archive.view)();
         if std::mem::replace(&mut last_backup, view.last_backup_event) != last_backup {
             due = None;
@@ -95,6 +97,7 @@ async fn report_gaps(archive: Weak<Archive>) {
                     report.recoverable = recoverable;
                 });
             }
+            // Spend at most about 0.5% of the time searching.
             due = Some(Instant::now() + GAP_SEARCH_INTERVAL.max(200 * begun.elapsed()));
         }
         drop(archive);

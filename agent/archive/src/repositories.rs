@@ -1,5 +1,7 @@
 //! Opens the configured repositories lazily, and retries after failures. An unresponsive repository does not delay the
 //! others.
+//!
+//! A repository is opened for an `incarnation`: the part of it that belongs to one cluster name and system identifier.
 
 use super::ArchiveConfig;
 use super::cluster_view::ArchiveView;
@@ -182,6 +184,7 @@ impl RepositorySlot {
         let Ok(mut open) = tokio::time::timeout(timeout, Arc::clone(&self.open).lock_owned()).await else {
             return Err(self.mark_slow());
         };
+        // Reuse the open handle unless a write through it was rejected because of the encryption key or the owner.
         open.take_if(|opened| opened.plain.was_rejected());
         if let Some(opened) = open.as_ref().filter(|opened| opened.incarnation == *incarnation) {
             self.slow.store(false, Ordering::Relaxed);
@@ -352,6 +355,7 @@ mod tests {
                 .await
                 .map(|opened| opened[0].id().to_owned())
         };
+        // Open the repository, then empty it and wait until the periodic check notices.
         let first = open_id().await.expect("open the repository");
         std::fs::remove_dir_all(&store).expect("remove the repository directory");
         std::fs::create_dir(&store).expect("create a directory");
@@ -365,6 +369,7 @@ mod tests {
             .expect("the emptied repository should report an error")
             .to_string();
         assert_eq!(cached, repositories.rows()[0].2);
+        // After the repository is reinitialized, the same set opens it under its new ID.
         let lost = std::slice::from_ref(&first);
         let (second, _) = reinitialize(&config.repositories[0], lost)
             .await

@@ -1,4 +1,5 @@
-//! Converts the state of the scheduled jobs into the reply for `pgctl`.
+//! Converts the state of the scheduled jobs (such as backups and restore drills) into the reply for `pgctl`. The
+//! released protobuf API calls a job "work".
 
 use agent_core::cluster::{ClusterState, JobKind, JobOutcome, JobRecord};
 use agent_core::schedule::Schedule;

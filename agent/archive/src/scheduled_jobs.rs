@@ -1,4 +1,7 @@
 //! Runs the scheduled jobs that are assigned to this node, and reports their results.
+//!
+//! The coordinator, the decision-making part of the Raft leader, assigns each job (a backup, restore drill, dump,
+//! retention run or verification) to one node. That assignment is the node's claim. Logs call a job a `duty`.
 
 use super::backup::backups::{self, ScheduledBackup};
 use super::backup::error::BackupError;
@@ -96,8 +99,8 @@ impl JobExecutor {
         job: &JobRun,
         step: JobStep,
     ) -> Outcome {
-        let known = self.last().clone().filter(|(id, _)| *id == job.id);
-        match (known, step) {
+        let stored = self.last().clone().filter(|(id, _)| *id == job.id);
+        match (stored, step) {
             (Some((_, Ok(done))), _) => Ok(done),
             (_, JobStep::Abandon(why)) => Err(Arc::new(JobError::Abandoned(why))),
             (Some((_, failed)), JobStep::Run { .. }) => failed,
@@ -197,7 +200,7 @@ fn start_job(
             );
             let earlier = attempts().map(|record| record.id.clone()).collect();
             let (claim_consensus, claimed_job) = (Arc::clone(consensus), job.clone());
-            let claimed = ScheduledBackup {
+            let scheduled = ScheduledBackup {
                 earlier_attempts: earlier,
                 extent: scope,
                 meters: meters.clone(),
@@ -205,9 +208,10 @@ fn start_job(
                     confirm_claim(Arc::clone(&claim_consensus), claimed_job.clone()).boxed()
                 }),
             };
+            // Agents understand the `resumed` field only from feature level 3 (the cluster's protocol version).
             let records_id = state.level >= 3;
             async move {
-                let (id, text) = backups::run_scheduled(archive, job.id.clone(), rate, claimed).await?;
+                let (id, text) = backups::run_scheduled(archive, job.id.clone(), rate, scheduled).await?;
                 Ok(JobResult {
                     text,
                     resumed: Some(id).filter(|id| records_id && *id != job.id),
@@ -285,12 +289,12 @@ async fn report_result(
     job: &JobRun,
     outcome: Outcome,
 ) -> Result<(), StepError> {
-    let ended = match &outcome {
-        Ok(done) if done.alarm => JobOutcome::Alarm,
+    let job_outcome = match &outcome {
+        Ok(result) if result.alarm => JobOutcome::Alarm,
         Ok(_) => JobOutcome::Done,
         Err(_) => JobOutcome::Failed,
     };
-    let done = outcome.unwrap_or_else(|error| error.to_string().into());
+    let result = outcome.unwrap_or_else(|error| error.to_string().into());
     let record = JobRecord {
         kind: job.kind,
         id: job.id.clone(),
@@ -299,13 +303,14 @@ async fn report_result(
         attempt: job.attempt,
         began: job.claimed_at,
         ended: stamp(),
-        outcome: ended,
-        text: done.text,
-        drilled: done.drilled,
-        resumed: done.resumed,
+        outcome: job_outcome,
+        text: result.text,
+        drilled: result.drilled,
+        resumed: result.resumed,
     };
     let command = Command::Job(Box::new(JobCommand::End { record }));
     match consensus.propose(command, PROPOSAL_TIMEOUT).await {
+        // A rejection is final, so the report is not repeated.
         Ok(_) | Err(ProposeError::Rejected(_)) => Ok(()),
         Err(error) => Err(StepError::retry(format!(
             "could not report the job's result: {error}"

@@ -1,4 +1,9 @@
 //! The archive's gRPC service, which `pgctl` and the other agents call.
+//!
+//! The protobuf API keeps its released names: `order` asks the cluster to run a backup as a scheduled job, and the
+//! phase `ordered` confirms that request. `trouble` is a repository's last error. In the result of a restore drill (a
+//! test restore), `which` is `newest` or `older`, and `canary_unix_ms` is the latest probe timestamp in the restored
+//! data.
 
 use super::backup::backups;
 use super::drill::drill_target::DrillTarget;
@@ -180,9 +185,9 @@ impl Wire for ArchiveService {
         let (sender, receiver) = mpsc::channel(4);
         tokio::spawn(async move {
             loop {
-                let now = progress.borrow_and_update().clone();
-                let last = now.outcome.is_some();
-                if sender.send(Ok(now)).await.is_err() || last {
+                let current = progress.borrow_and_update().clone();
+                let is_last = current.outcome.is_some();
+                if sender.send(Ok(current)).await.is_err() || is_last {
                     return;
                 }
                 tokio::select! {
@@ -360,6 +365,7 @@ impl Wire for ArchiveService {
 
     type FetchWalStream = ReceiverStream<Result<WalPiece, Status>>;
 
+    /// Streams a WAL file from this node's `pg_wal` to another agent. The first chunk carries the file's hash.
     async fn fetch_wal(
         &self,
         request: Request<FetchWalRequest>,

@@ -32,6 +32,7 @@ pub(super) async fn admit(node: &Node, request: &JoinRequest) -> JoinReply {
     JoinReply { answer: Some(answer) }
 }
 
+/// Returns the ID that `pgctl member add` reserved, or a new ID if the member has lost its Raft state.
 async fn assign_node_id(node: &Node, request: &JoinRequest) -> Result<NodeId, ProposalFailure> {
     let member: Member = wire::from_json(&request.member, "member")
         .map_err(|error| ProposalFailure::conflict("unreadable", error.to_string()))?;
@@ -43,6 +44,7 @@ async fn assign_node_id(node: &Node, request: &JoinRequest) -> Result<NodeId, Pr
         ));
     }
     let state = node.view.state();
+    // The feature level is the protocol version that every agent of the cluster must understand.
     if request.feature_level < state.level {
         return Err(ProposalFailure::conflict(
             "agent-too-old",
@@ -115,6 +117,7 @@ async fn check_name_is_free(node: &Node, existing: &Member, start_id: u64) -> Re
         cluster_name: node.cluster_name.clone(),
         from: node.identity.name.clone(),
     };
+    // `start_id` identifies one agent process, so a match means that the joining agent itself has replied.
     match node.channels.hello(address, hello, HELLO_TIMEOUT).await {
         Ok(reply) if reply.start_id == start_id => Ok(()),
         // The address now belongs to a different node.

@@ -75,6 +75,7 @@ pub(super) async fn adopt_others(context: &RpcContext, identity: &Identity) {
     }
 }
 
+/// Sends one member its identity: the cluster's UUID, its node ID and the initial member list.
 async fn adopt(
     context: &RpcContext,
     identity: &Identity,

@@ -27,6 +27,8 @@ fn connect() -> (Client, Arc<RequestState>, TempDir) {
     (ControlClient::new(service), request_state, directory)
 }
 
+/// Returns the test user Ann, an operator. `not_before_ms` is the start of validity of a certificate from an external
+/// CA.
 fn ann(not_before_ms: Option<u64>) -> Caller {
     Caller {
         role: Role::Operator,
@@ -46,6 +48,7 @@ fn by_ann<T>(message: T) -> Request<T> {
     request
 }
 
+/// Returns a registry in which Ann's credential was revoked at time 7.
 fn revoked() -> CredentialRegistry {
     CredentialRegistry {
         revoked: [("ann".to_owned(), WallTime(7))].into(),
@@ -81,6 +84,7 @@ async fn revocation_ends_an_idle_stream() {
 
 #[test]
 fn an_external_certificate_needs_renewal_and_registration() {
+    // A certificate issued after the revocation (time 7) is accepted only once the credential is granted again.
     let mut accesses = revoked();
     assert!(revocation::is_revoked(&accesses, &ann(Some(8))));
     let grant = IssuedCredential {
@@ -148,6 +152,7 @@ async fn a_denied_request_is_recorded_without_its_password() {
     );
 }
 
+/// A gRPC service that never responds.
 #[derive(Clone)]
 struct Hung;
 

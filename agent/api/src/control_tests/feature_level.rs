@@ -1,4 +1,5 @@
-//! Tests reporting of the feature level and of the members that hold it back.
+//! Tests reporting of the feature level (the protocol version that all agents understand) and of the members that keep
+//! it from rising.
 
 use super::fixture::*;
 use crate::feature_level::Blocker;
@@ -16,6 +17,7 @@ fn set_reported_levels(rig: &ControlFixture, levels: &[(NodeId, u64)]) {
     }
 }
 
+/// Returns the cluster's level, the newest level that this agent supports, and each blocking member with its reason.
 async fn feature_level_status(rig: &ControlFixture) -> (u64, u64, Vec<(String, String)>) {
     let request = Request::new(wire::GetClusterRequest {});
     let cluster = rig

@@ -1,4 +1,7 @@
 //! Tests manual fencing, fence device tests, and the validation of settings against watchdog timeouts.
+//!
+//! Fencing keeps a server from acknowledging writes, and a fence device powers off its machine. In the fixture, n1 is
+//! the primary, and only n2 can reach the fence devices.
 
 use super::fixture::{N1, N2, assert_rejected, control_fixture};
 use agent_core::view::{WatchdogReport, WatchdogState};
@@ -7,6 +10,7 @@ use proto::control as wire;
 use proto::control::control_server::Control;
 use tonic::{Code, Request};
 
+/// Builds a request to fence a node. `even_primary` is the confirmation that fencing the primary requires.
 fn fence(name: &str, even_primary: bool) -> Request<wire::FenceNodeRequest> {
     Request::new(wire::FenceNodeRequest {
         request: format!("f-{name}-{even_primary}"),
@@ -52,6 +56,7 @@ async fn fences_and_unfences_a_standby() {
 #[tokio::test]
 async fn fencing_primary_requires_confirmation() {
     let rig = control_fixture();
+    // n1 is the primary, so the request fails until it is confirmed.
     let unconfirmed = rig.service.fence_node(fence("n1", false)).await;
     assert_rejected(unconfirmed, Code::FailedPrecondition, "is-the-primary");
     rig.service
@@ -87,6 +92,8 @@ async fn confirm_off_requires_unreachable_primary() {
     );
 }
 
+/// Builds a request that queries a node's fence device and, with `off`, powers the node off. `even_primary` is the
+/// confirmation that powering off the primary requires.
 fn test_fence_request(name: &str, off: bool, even_primary: bool) -> Request<wire::TestFenceRequest> {
     Request::new(wire::TestFenceRequest {
         name: name.to_owned(),
@@ -98,6 +105,7 @@ fn test_fence_request(name: &str, off: bool, even_primary: bool) -> Request<wire
 #[tokio::test]
 async fn fence_test_queries_peers_and_powers_off() {
     let rig = control_fixture();
+    // Without a power-off, the other agents only query the device.
     let status_test = rig
         .service
         .test_fence(test_fence_request("n1", false, false))
@@ -126,6 +134,7 @@ async fn fence_test_queries_peers_and_powers_off() {
         .turned_off
         .expect("done");
     assert_eq!((power_off.by.as_str(), power_off.power.as_str()), ("n2", "off"));
+    // A node must be powered off by another agent.
     let no_peer = rig
         .service
         .test_fence(test_fence_request("n2", true, false))

@@ -1,4 +1,7 @@
 //! Test fixture: a control service with fake consensus, node reports, fence devices and server.
+//!
+//! An epoch is a numbered period with at most one primary, the `holder` of the lease. The service under test runs on
+//! n3, and n2 is the Raft leader.
 
 use crate::RequestState;
 use crate::control::ControlService;
@@ -49,6 +52,7 @@ impl FakeConsensus {
         Ok(outcome?)
     }
 
+    /// Modifies the state directly, without a command.
     pub(super) fn change(&self, change: impl FnOnce(&mut ClusterState)) {
         let mut state = ClusterState::clone(&self.state.borrow());
         change(&mut state);
@@ -125,6 +129,7 @@ pub(super) struct FakeOverview {
 struct FakeDevices;
 
 impl FakeDevices {
+    /// Returns the result of agent `by`: the power state if it can reach the device, and otherwise an error.
     fn answer(by: NodeId, power: &str) -> DeviceTest {
         let reached = by == N2;
         DeviceTest {
@@ -138,6 +143,7 @@ impl FakeDevices {
     }
 }
 
+/// A local PostgreSQL server that refuses to be reinitialized and rejects only the misspelled parameter `wrok_mem`.
 struct FakeServer;
 
 impl LocalServerControl for FakeServer {
@@ -218,6 +224,7 @@ pub(super) fn member(name: &str, kind: MemberKind) -> Member {
     }
 }
 
+/// Returns a minimal report of a node in epoch 5 that runs PostgreSQL 15.
 pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
     NodeReport {
         node,
@@ -251,6 +258,7 @@ pub(super) fn at(lsn: u64) -> Position {
     }
 }
 
+/// Returns the report of n1 as a primary that holds the lease and accepts writes.
 pub(super) fn primary(lsn: u64) -> NodeReport {
     let history = TimelineHistory {
         timeline: TimelineId(3),
@@ -405,11 +413,11 @@ impl ControlFixture {
             .map(tonic::Response::into_inner)
     }
 
-    pub(super) async fn failover(&self, to: &str, accept: bool) -> Result<ProgressStream, Status> {
+    pub(super) async fn failover(&self, to: &str, accept_data_loss: bool) -> Result<ProgressStream, Status> {
         let request = wire::FailoverRequest {
             request: "f1".to_owned(),
             to: to.to_owned(),
-            accept_data_loss: accept,
+            accept_data_loss: accept_data_loss,
         };
         self.service
             .failover(Request::new(request))
@@ -423,6 +431,7 @@ pub(super) async fn next(stream: &mut ProgressStream) -> wire::Progress {
     item.expect("in time").expect("a message").expect("no error")
 }
 
+/// Asserts that a request failed with this gRPC code and error ID.
 #[track_caller]
 pub(super) fn assert_rejected<T>(result: Result<T, Status>, code: Code, id: &str) {
     let Err(status) = result else {

@@ -67,11 +67,11 @@ async fn recording_proxy(server: SocketAddr) -> (SocketAddr, Arc<Mutex<Vec<u8>>>
 /// Returns the bytes that a client sends for each kind of request.
 async fn record_requests(server: SocketAddr) -> Vec<Vec<u8>> {
     let mut recorded = Vec::new();
-    for which in 0..7 {
+    for request_kind in 0..7 {
         let (address, captured) = recording_proxy(server).await;
         let mut client = client(address).await;
         // Only the request matters, so the result is ignored.
-        match which {
+        match request_kind {
             0 => drop(client.get_cluster(wire::GetClusterRequest {}).await),
             1 => drop(client.explain(wire::ExplainRequest {}).await),
             2 => drop(
@@ -150,6 +150,8 @@ async fn corrupt_traffic_affects_neither_clients_nor_state() {
     let rig = control_fixture();
     let address = serve(rig.service).await;
     let recorded = record_requests(address).await;
+    // The inputs are corrupted recordings, random bytes, random bytes after the HTTP/2 preface, and random frames. The
+    // `mangled` crate provides the strategies that corrupt valid input.
     let inputs = prop_oneof![
         6 => prop::sample::select(recorded).prop_flat_map(|bytes| mangled::bytes(&bytes)),
         1 => prop::collection::vec(any::<u8>(), 0..400),
@@ -175,6 +177,7 @@ async fn corrupt_traffic_affects_neither_clients_nor_state() {
 
 /// Encodes well-formed HTTP/2 frames from arbitrary (type, flags, stream, payload) tuples.
 fn frames(frames: Vec<(u8, u8, u32, Vec<u8>)>) -> Vec<u8> {
+    // Start with the connection preface and an empty SETTINGS frame.
     let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
     for (kind, flags, stream, payload) in frames {
         let length = u32::try_from(payload.len()).unwrap_or_default().to_be_bytes();

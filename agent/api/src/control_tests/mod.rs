@@ -1,4 +1,7 @@
-//! Tests of the control service against fake ports.
+//! Tests of the gRPC control service against fakes of the rest of the agent.
+//!
+//! In the fixture, n1 is the primary (the lease `holder`) in epoch 5, n2 and n3 are synchronous standbys, and w4 is a
+//! witness without PostgreSQL. n3 serves the requests, and n2 is the Raft leader.
 
 mod access;
 mod feature_level;
@@ -200,6 +203,7 @@ async fn settings_changes_are_versioned_and_atomic() {
         .into_inner();
     assert_eq!(changed.version, 1);
     assert_eq!(fixture.consensus.state().settings.timing.lease_ms, 8_000);
+    // A retry with the same request ID succeeds, but a new request based on the outdated version is rejected.
     let again = fixture
         .service
         .change_settings(change("c1", 0, wan()))
@@ -212,6 +216,7 @@ async fn settings_changes_are_versioned_and_atomic() {
         Code::Aborted,
         "settings-changed",
     );
+    // One invalid assignment rejects the whole change.
     let partly_invalid = vec![
         assignment("sync_mode", "async"),
         assignment("timing.promise_ms", "100"),
@@ -309,6 +314,7 @@ async fn validates_member_addition_and_removal() {
         Code::FailedPrecondition,
         "name-taken",
     );
+    // Neither the primary nor a synchronous standby can be removed.
     let remove = |name: &str| {
         Request::new(wire::RemoveMemberRequest {
             request: format!("remove-{name}"),

@@ -1,4 +1,9 @@
 //! Tests switchover and manual failover requests.
+//!
+//! In the fixture, n1 is the primary in epoch 5, n3 has all of its WAL, n2 is 256 bytes behind, and w4 is a witness.
+//! The tests play the part of the cluster: `grant` names the primary of a new epoch, and `open_gate` records that it
+//! accepts writes. The progress phase `ordered` means that a failover was requested, and `granted` that the new primary
+//! was named.
 
 use crate::switchover_progress::{Kind, WatchedRequest, stage};
 use agent_core::cluster::{Cause, ClusterState, Command};
@@ -16,6 +21,7 @@ use super::fixture::*;
 #[tokio::test]
 async fn switchover_picks_most_advanced_standby_and_streams_progress() {
     let rig = control_fixture();
+    // An empty target lets the service choose one.
     let mut stream = rig.switchover("s1", "").await.expect("started");
     let progress = next(&mut stream).await;
     assert_eq!(progress.phase, "preparing");
@@ -153,6 +159,7 @@ async fn lossy_failover_requires_accepting_data_loss() {
     let rig = control_fixture();
     rig.make_report_stale(N1);
     rig.make_report_stale(N3);
+    // Only n2 still reports, and it lacks WAL that the other two nodes have.
     let preview = wire::PreviewFailoverRequest { to: "n2".to_owned() };
     let risk = rig
         .service
@@ -165,6 +172,7 @@ async fn lossy_failover_requires_accepting_data_loss() {
         (Some(0x100), Some(60_000))
     );
     assert!(!risk.acknowledged_is_safe && risk.target_ready);
+    // The last argument is `accept_data_loss`.
     let status = rig.failover("n2", false).await.expect_err("refused");
     assert!(status.message().contains("256 B"), "{}", status.message());
     assert_rejected(

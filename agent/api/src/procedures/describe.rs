@@ -17,6 +17,7 @@ pub(super) fn procedure(
 ) -> wire::Procedure {
     let status = state.procedure_status(record);
     let view = overview.view();
+    // Use the progress of the executing node only if its report is recent.
     let node = status.executor.filter(|node| {
         overview
             .report_age(*node)
@@ -25,6 +26,7 @@ pub(super) fn procedure(
     let report = node
         .and_then(|node| view.reports.get(&node))
         .map(|(_, report)| &**report);
+    // A time of zero means that the time is unknown.
     let known = |time: WallTime| Some(time.0).filter(|ms| *ms > 0);
     wire::Procedure {
         id: record.id,

@@ -51,6 +51,7 @@ impl ProcedureService {
         &self,
         selector: &wire::GetRequest,
     ) -> Result<(Arc<ClusterState>, ProcedureRecord), Status> {
+        // Exactly one of the two IDs must be set. Zero and the empty string mean that an ID is not set.
         if (selector.id == 0) == selector.request.is_empty() {
             return Err(errors::invalid(
                 "bad-procedure",
@@ -89,6 +90,8 @@ impl ProcedureService {
         Ok(describe::procedure(&state, &record, self.overview.as_ref()))
     }
 
+    /// Pauses, resumes or cancels a procedure, and returns its resulting state. A retried request is not proposed
+    /// again.
     async fn control(
         &self,
         request: Request<wire::ControlRequest>,
@@ -114,10 +117,10 @@ impl ProcedureService {
             ));
         }
         if previous_result(&state, &request)?.is_none() {
-            let act = Box::new(ProcedureCommand::Control { id, control });
+            let action = Box::new(ProcedureCommand::Control { id, control });
             let command = Command::Procedure {
                 request: Some(request.clone()),
-                action: act,
+                action: action,
                 at: stamp(),
             };
             self.consensus
@@ -125,7 +128,12 @@ impl ProcedureService {
                 .await
                 .map_err(errors::from_propose_error)?;
             let mut states = self.consensus.watch();
-            let applied = states.wait_for(|state| state.requests.iter().any(|(seen, _)| *seen == request));
+            let applied = states.wait_for(|state| {
+                state
+                    .requests
+                    .iter()
+                    .any(|(applied_request, _)| *applied_request == request)
+            });
             let _ = timeout(APPLIED_WITHIN, applied).await;
             visibility::wait_until_visible(self.consensus.as_ref(), self.overview.as_ref()).await;
         }

@@ -1,4 +1,8 @@
 //! Plans a rolling restart: selects and orders the servers, from reports that reflect the current settings.
+//!
+//! A member's `lowered` lists the parameters, such as `max_connections`, that await a restart with a lower value. A
+//! standby cannot run with a lower value than its primary, so the primary then restarts first. The `holder` is the
+//! primary.
 
 use crate::{cluster_status, errors};
 use agent_core::cluster::{RestartCandidate, RestartPlan, RestartSelection};
@@ -15,6 +19,7 @@ const SETTINGS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The age of a report excludes its time in transit, so the report can be this much older.
 const REPORT_TRANSIT: Duration = Duration::from_millis(500);
 
+/// Returns the plan once every selected node has confirmed the current settings, or after `SETTINGS_TIMEOUT`.
 pub(super) async fn plan(
     consensus: &dyn Consensus,
     overview: &dyn Overview,
@@ -61,11 +66,13 @@ fn plan_for(members: &[Member], request: &wire::PlanRestartRequest, waited: Dura
     let primary = members
         .iter()
         .find(|member| Some(&member.name) == plan.primary.as_ref());
+    // These are the selected nodes whose reports cannot yet show whether a restart is pending.
     let unconfirmed = members
         .iter()
         .filter(|member| request.nodes.is_empty() || request.nodes.contains(&member.name))
         .filter(|member| request.pending && !has_current_report(member, waited))
         .filter(|member| !member.maintenance && member.fenced.is_none());
+    // A cluster setting that every node overrides has no effect, so the plan reports it.
     let everywhere = |name: &&String| {
         members
             .iter()

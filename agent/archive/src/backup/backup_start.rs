@@ -1,5 +1,8 @@
 //! Starts a base backup: decides which already stored blocks it can reuse, and asks the server to stream its data
 //! directory.
+//!
+//! An incremental backup reuses blocks of its chain: its parent and the parent's ancestors. An `incarnation` is the
+//! part of a repository that belongs to one cluster name and system identifier.
 
 use crate::backup::backups::{BackupJob, StartedBackup};
 use crate::backup::error::BackupError;
@@ -28,6 +31,7 @@ impl BackupJob {
             Some(previous) => Some(previous),
             None => self.find_resumable(repositories, incarnation).await,
         };
+        // Whether this server has replayed past the end of each backup in the chain that another node took.
         let follows = |source: &SourceFacts, chain: &[BackupMetadata]| {
             let mut foreign = chain.iter().filter(|entry| entry.node != config.node);
             !source.standby || foreign.all(|entry| entry.stop <= source.min_recovery)
@@ -39,6 +43,7 @@ impl BackupJob {
             source = self.archive.source.facts().await?;
         }
 
+        // `packs_backups` is set once all agents understand the backup format that incremental backups need.
         if !chain.is_empty() && !(self.archive.view)().packs_backups {
             self.fall_back_to_full("not all agents are upgraded yet".to_owned());
             chain.clear();
@@ -59,7 +64,7 @@ impl BackupJob {
             begun_ms: now_ms(),
             parent: chain.last().map(|parent| parent.id.clone()),
         };
-        let full = BlockReuse {
+        let no_reuse = BlockReuse {
             checksums: Some(source.checksums),
             temp_dir: config.data_dir.clone(),
             ..BlockReuse::default()
@@ -68,14 +73,15 @@ impl BackupJob {
             follows_chain: follows(&source, &chain),
             chain,
             interrupted,
-            ..full.clone()
+            ..no_reuse.clone()
         };
+        // If an earlier backup cannot be read, start again as a full backup that reuses nothing.
         let writer = match BackupWriter::begin_with_reuse(repositories, identity.clone(), reuse).await {
             Err(error @ (Error::Damaged { .. } | Error::Missing { .. })) => {
                 self.fall_back_to_full(format!("could not read an earlier backup: {error}"));
                 (identity.id, identity.parent) = (self.id.clone(), None);
                 self.set_resumed_id(None);
-                BackupWriter::begin_with_reuse(repositories, identity, full).await
+                BackupWriter::begin_with_reuse(repositories, identity, no_reuse).await
             }
             writer => writer,
         }?;

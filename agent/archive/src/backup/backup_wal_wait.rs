@@ -1,4 +1,7 @@
 //! Determines whether the WAL that a finished backup needs is archived, may still arrive, or never will.
+//!
+//! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier. A node discards
+//! WAL that it cannot archive before its queue limit is reached, and records that in the repository.
 
 use crate::cluster_view::ArchiveView;
 use crate::wal::timeline_check::{TimelineStatus, classify_segment};
@@ -27,28 +30,28 @@ pub(crate) enum BackupWalStatus {
     Lost(String),
 }
 
-/// Checks whether every repository has the WAL that the backup `entry` needs. Only a persistent gap triggers a listing
+/// Checks whether every repository has the WAL that `backup` needs. Only a persistent gap triggers a listing
 /// of all WAL, which searches for later segments.
 pub(crate) async fn check_wal(
     repositories: &[Repository],
     incarnation: &IncarnationKey,
-    entry: &BackupMetadata,
+    backup: &BackupMetadata,
     view: &ArchiveView,
     now: WallTime,
 ) -> Result<BackupWalStatus, Error> {
-    let mut found = BackupWalStatus::Archived;
+    let mut status = BackupWalStatus::Archived;
     for repository in repositories {
-        let mut wal = inventory_for(repository, incarnation, entry).await?;
+        let mut wal = inventory_for(repository, incarnation, backup).await?;
         let waited_ms = i64::try_from(now.0)
             .unwrap_or(i64::MAX)
-            .saturating_sub(entry.ended_ms);
-        if waited_ms >= MISSING_WAL_TIMEOUT_MS && !entry.missing_wal(&wal).is_empty() {
+            .saturating_sub(backup.ended_ms);
+        if waited_ms >= MISSING_WAL_TIMEOUT_MS && !backup.missing_wal(&wal).is_empty() {
             wal = inventory(repository, incarnation).await?;
         }
-        let Some(gap) = entry.missing_wal(&wal).into_iter().next() else {
+        let Some(gap) = backup.missing_wal(&wal).into_iter().next() else {
             continue;
         };
-        if let Some(why) = permanent_loss_reason(entry, &wal, view, now) {
+        if let Some(why) = permanent_loss_reason(backup, &wal, view, now) {
             return Ok(BackupWalStatus::Lost(format!(
                 "WAL segments {} to {} are permanently missing from repository \"{}\": {why}",
                 gap.first,
@@ -64,30 +67,30 @@ pub(crate) async fn check_wal(
             .flatten()
             .filter(|number| Some(**number) <= last)
             .count();
-        found = BackupWalStatus::Missing {
+        status = BackupWalStatus::Missing {
             repository,
             gap,
             stored,
         };
     }
-    Ok(found)
+    Ok(status)
 }
 
 /// Returns why the backup's missing WAL will never be archived, or `None` while it still may be.
 fn permanent_loss_reason(
-    entry: &BackupMetadata,
+    backup: &BackupMetadata,
     wal: &Inventory,
     view: &ArchiveView,
     now: WallTime,
 ) -> Option<String> {
-    let gaps = entry.missing_wal(wal);
+    let gaps = backup.missing_wal(wal);
     let history = |timeline| wal.histories.get(&timeline).cloned();
     if !gaps.is_empty()
-        && classify_segment(entry.timeline, entry.stop, view, history) == TimelineStatus::Diverged
+        && classify_segment(backup.timeline, backup.stop, view, history) == TimelineStatus::Diverged
     {
         return Some(format!(
             "the cluster left timeline {} before {}, where the backup ends",
-            entry.timeline, entry.stop
+            backup.timeline, backup.stop
         ));
     }
     gaps.iter().find_map(|gap| {
@@ -176,37 +179,41 @@ mod tests {
             ..archived(&[(6, 0)])
         };
         let cases = [
-            ("it is there", archived(&[(7, 0)]), None),
+            ("the segment is archived", archived(&[(7, 0)]), None),
             (
-                "it is there, and was given up by one node",
+                "the segment is archived, although one node discarded it",
                 with_discarded(7, archived(&[(7, 0)])),
                 None,
             ),
             ("nothing is archived", archived(&[(6, 0)]), None),
             (
-                "it was given up",
+                "the segment was discarded",
                 with_discarded(7, archived(&[(6, 0)])),
                 Some("discarded by n3"),
             ),
             (
-                "another one was given up",
+                "another segment was discarded",
                 with_discarded(6, archived(&[(5, 0)])),
                 None,
             ),
-            ("what was given up cannot be read", damaged_record, None),
-            ("the next one has just come", archived(&[(8, 31 * MINUTE)]), None),
+            ("a record of discarded WAL is damaged", damaged_record, None),
             (
-                "the next one came long ago",
+                "the next segment was archived 29 minutes ago",
+                archived(&[(8, 31 * MINUTE)]),
+                None,
+            ),
+            (
+                "the next segment was archived 30 minutes ago",
                 archived(&[(8, 30 * MINUTE)]),
                 Some("later WAL was archived"),
             ),
             (
-                "its timeline was left after its end",
+                "the cluster left the timeline at the backup's end",
                 with_fork_at(end, archived(&[(6, 0)])),
                 None,
             ),
             (
-                "its timeline was left before its end",
+                "the cluster left the timeline before the backup's end",
                 with_fork_at(end - 1, archived(&[(6, 0)])),
                 Some("left timeline 1"),
             ),

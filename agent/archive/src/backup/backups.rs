@@ -1,4 +1,8 @@
 //! Runs base backups, one at a time, and reports their progress.
+//!
+//! A backup copies the server's data into every repository, and then waits until the WAL that it needs is archived. A
+//! scheduled backup runs under a claim: the cluster's record that the job is assigned to this node. An `incarnation` is
+//! the part of a repository that belongs to one cluster name and system identifier.
 
 use crate::Archive;
 use crate::backup::backup_wal_wait::{self, BackupWalStatus};
@@ -92,6 +96,7 @@ pub(crate) struct ScheduledBackup {
     /// Whether the backup is full or incremental.
     pub extent: BackupScope,
     pub check_claim: ClaimCheck,
+    /// Reports the number of copied bytes to the cluster.
     pub meters: agent_runner::Meters,
 }
 
@@ -229,7 +234,7 @@ impl BackupJob {
         let earlier_attempts = self
             .scheduled
             .as_ref()
-            .map(|claimed| claimed.earlier_attempts.clone());
+            .map(|scheduled| scheduled.earlier_attempts.clone());
         let mut earlier_attempts = earlier_attempts.unwrap_or_default();
         while !earlier_attempts.is_empty() {
             let found = finish_backup(repositories, incarnation, &earlier_attempts).await?;
@@ -249,6 +254,8 @@ impl BackupJob {
         Ok(None)
     }
 
+    /// Checks whether the WAL of the backup `entry` is archived. Retries while a repository is unavailable, up to
+    /// `OUTAGE_TIMEOUT`.
     async fn check_wal(
         &self,
         repositories: &[Repository],
@@ -267,6 +274,8 @@ impl BackupJob {
         }
     }
 
+    /// Streams the server's data into the repositories and finishes the backup. Repeats the copy if `pg_control` was
+    /// torn (read while the server was writing it), reusing the parts that are already stored.
     async fn copy(
         &self,
         repositories: &[Repository],
@@ -290,9 +299,9 @@ impl BackupJob {
                 if last_report.elapsed() >= PROGRESS_INTERVAL {
                     last_report = Instant::now();
                     let done = writer.progress();
-                    if let Some(claimed) = &self.scheduled {
+                    if let Some(scheduled) = &self.scheduled {
                         let kind = ProcedureKind::Job(JobKind::Backup);
-                        claimed.meters.update(kind, WorkUnit::Bytes, received, None);
+                        scheduled.meters.update(kind, WorkUnit::Bytes, received, None);
                     }
                     self.update_progress(|progress| {
                         progress.bytes = done.bytes;
@@ -300,6 +309,7 @@ impl BackupJob {
                     });
                 }
             }
+            // Reusing parts needs the packed backup format, which all agents must understand.
             let can_repeat = attempt < CONTROL_FILE_ATTEMPTS && (self.archive.view)().packs_backups;
             match writer.check_control_file() {
                 ControlCheck::Valid => break (writer, stream),
@@ -326,8 +336,8 @@ impl BackupJob {
             writer.mark_damaged();
         }
         self.warnings.get_or_init(|| warnings);
-        if let Some(claimed) = &self.scheduled {
-            (claimed.check_claim)().await.map_err(BackupError::ClaimLost)?;
+        if let Some(scheduled) = &self.scheduled {
+            (scheduled.check_claim)().await.map_err(BackupError::ClaimLost)?;
         }
         let entry = writer.finish(now_ms()).await?;
         self.update_progress(|progress| {
@@ -426,6 +436,7 @@ impl BackupJob {
     /// Asks the primary to switch to a new WAL segment, optionally after a checkpoint.
     pub(crate) async fn switch_wal(&self, checkpoint: bool) -> Result<(), SwitchWalError> {
         let view = (self.archive.view)();
+        // The lease holder is the primary. Another node must ask the primary's agent.
         if view.is_holder {
             if checkpoint {
                 self.archive.source.checkpoint().await?;

@@ -1,4 +1,4 @@
-//! The errors of a base backup. A failed backup is never repeated on this node: the coordinator schedules the next
+//! The errors of a base backup. A node never retries a failed backup on its own: the Raft leader schedules the next
 //! attempt of a scheduled one, whatever the cause.
 
 use agent_core::cluster::Rejected;

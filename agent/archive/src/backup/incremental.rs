@@ -1,4 +1,7 @@
 //! Decides whether a backup is incremental, and chooses its parent.
+//!
+//! A chain is a full backup followed by the incremental backups that build on it. An `incarnation` is the part of a
+//! repository that belongs to one cluster name and system identifier.
 
 use agent_core::pg::{TimelineHistory, TimelineId};
 use repository::{
@@ -97,6 +100,8 @@ fn reason_for_full(entries: &[BackupMetadata], id: &str, chain_max: usize) -> Op
     (length >= chain_max).then_some(NoParent::ChainTooLong { length })
 }
 
+/// Returns whether `entry` has all of its ancestors and WAL, is in the history of `timeline`, has no damaged pages, and
+/// is not marked for deletion in `expiring`.
 fn can_be_parent(
     entry: &BackupMetadata,
     entries: &[BackupMetadata],
@@ -175,6 +180,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_parent_is_complete_unexpired_and_in_the_timeline_history() {
+        // Timeline 2 forks in segment 6, so the backup in segment 7 of timeline 1 is not in its history.
         let fork = TimelineSwitch {
             timeline: TimelineId(1),
             end: Lsn(6 * MIB + 50),
@@ -216,6 +222,7 @@ pub(crate) mod tests {
 
     #[test]
     fn scheduled_backup_is_incremental_only_if_configured_and_safe() {
+        // The arguments are `full_every`, `requested` and `is_retry`.
         assert_eq!(scheduled_scope(1, false, false), BackupScope::Full(None));
         assert_eq!(
             scheduled_scope(7, false, false),

@@ -1,4 +1,4 @@
-//! Chooses the repository, backup and recovery target of a restore drill.
+//! Chooses the repository, backup and recovery target of a restore drill (a test restore into a temporary directory).
 
 use super::error::DrillError;
 use agent_core::pg::Lsn;
@@ -40,27 +40,30 @@ pub(crate) fn choose(
     let planned = |target: RecoveryTarget, id: Option<&str>| {
         plan(entries, archived, &target, id, None).map_err(DrillError::Plan)
     };
-    let segment = archived.segment_bytes.max(1);
+    // A plan's `reach_at` is the timeline and the number of the last WAL segment that recovery can reach.
+    let segment_bytes = archived.segment_bytes.max(1);
     if which == DrillTarget::Newest {
         let newest = planned(RecoveryTarget::Latest, None)?;
-        let expected = Lsn(newest.reach_at.1.saturating_mul(segment));
+        let expected = Lsn(newest.reach_at.1.saturating_mul(segment_bytes));
         return Ok((newest, expected));
     }
+    // Pick any complete backup except the newest, unless that is the only one.
     let complete = complete_backups(entries, archived);
-    let older = complete.len().saturating_sub(2) as u64;
-    let at = usize::try_from(random(0..=older)).unwrap_or(0);
-    let chosen = complete.get(at).ok_or(DrillError::NoCompleteBackup)?;
+    let last_older_index = complete.len().saturating_sub(2) as u64;
+    let index = usize::try_from(random(0..=last_older_index)).unwrap_or(0);
+    let chosen = complete.get(index).ok_or(DrillError::NoCompleteBackup)?;
     // Plan to the backup's end first, because a later gap would reject a plan to the end of the archive.
     let immediate = planned(RecoveryTarget::Immediate, Some(&chosen.id))?;
     let next = complete
-        .get(at + 1)
+        .get(index + 1)
         .map(|next| archived.segment_number(next.stop));
+    // The target is the start of a random segment after this backup, and no later than the end of the next backup.
     let first = archived.segment_number(chosen.stop) + 1;
     let last = immediate.reach_at.1.min(next.unwrap_or(u64::MAX));
     if first > last {
         return Ok((immediate, chosen.stop));
     }
-    let target = Lsn(random(first..=last).saturating_mul(segment));
+    let target = Lsn(random(first..=last).saturating_mul(segment_bytes));
     Ok((planned(RecoveryTarget::Lsn(target), Some(&chosen.id))?, target))
 }
 

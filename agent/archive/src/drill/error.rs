@@ -1,4 +1,5 @@
-//! The errors of a restore drill. Their messages become part of the drill's result.
+//! The errors of a restore drill (a test restore into a temporary directory). Their messages become part of the drill's
+//! result.
 
 use crate::error::FileError;
 use crate::wal::command::ProgramError;
@@ -33,6 +34,7 @@ pub(crate) enum DrillError {
     NoSpace { dir: PathBuf, needed: Size, free: Size },
     #[error(transparent)]
     File(#[from] FileError),
+    /// The `pgctl` program, which the recovery needs, was not found.
     #[error(transparent)]
     NoPgctl(#[from] ProgramError),
     #[error(transparent)]
@@ -45,6 +47,7 @@ pub(crate) enum DrillError {
     Check { program: &'static str, output: String },
     #[error(transparent)]
     Query(#[from] QueryError),
+    /// The operator's own check, the setting `drill_sql`, failed.
     #[error("drill_sql: {0}")]
     DrillSql(#[source] QueryError),
     #[error("invalid LSN {0:?}")]
@@ -54,6 +57,8 @@ pub(crate) enum DrillError {
     #[error(
         "the restored database has no record of epoch {epoch}, written before {lsn}; its latest epoch is {found}"
     )]
+    /// Each new primary records its epoch (its numbered term of office) in the database, and the restored data lacks
+    /// such a record.
     EpochMissing { epoch: u64, lsn: Lsn, found: u64 },
 }
 

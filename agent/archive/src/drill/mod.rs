@@ -1,5 +1,7 @@
 //! Restore drills. A drill restores a backup into a temporary directory, recovers it, checks it and deletes it. The
 //! result is stored in the repository.
+//!
+//! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier.
 
 pub(super) mod drill_target;
 mod error;
@@ -93,8 +95,8 @@ fn prefixed(prefix: &str, text: &str) -> String {
     }
 }
 
-/// Runs a scheduled drill on the first usable repository of `rotation`: the newest backup to the end of the archive, then
-/// an older one to a random point. Returns a summary and the results.
+/// Runs a scheduled drill on the first usable repository of `rotation`: the newest backup to the end of the archive,
+/// then an older one to a random point. Returns a summary and the results.
 pub(super) async fn run_scheduled(
     archive: &Arc<Archive>,
     id: &str,
@@ -228,6 +230,7 @@ async fn execute(
     result_target: &mut Option<(Repository, IncarnationKey)>,
     on_phase: impl Fn(&str),
 ) -> Result<(), DrillError> {
+    // Choose the first usable repository, in the order of `candidates`.
     let (system_id, _) = archive.source.identity().ok_or(DrillError::NoDataDirectory)?;
     let incarnation = IncarnationKey::new(&archive.config.cluster, system_id);
     let (usable, last_error) = archive.repository_set.usable(&incarnation).await;
@@ -241,6 +244,7 @@ async fn execute(
     };
     repository.name().clone_into(&mut result.repository);
     *result_target = Some((repository.clone(), incarnation.clone()));
+    // Choose the backup and the recovery target.
     let archived = inventory(&repository, &incarnation).await?;
     let entries = backups(&repository, &incarnation).await?;
     let (plan, expected) = choose(&entries, &archived, which, rand::random_range)?;
@@ -256,9 +260,10 @@ async fn execute(
     if let RecoveryTarget::Lsn(lsn) = &plan.target {
         result.target_lsn = lsn.to_string();
     }
+    // Prepare the temporary directory, and check that the restored data will fit.
     let mut temp_server = TempServer::create(&archive.config, archive.source.superuser(), lock)?;
-    let parts = chain(&entries, &entry.id).ok_or(DrillError::ParentMissing)?;
-    let bytes = parts
+    let backup_chain = chain(&entries, &entry.id).ok_or(DrillError::ParentMissing)?;
+    let bytes = backup_chain
         .iter()
         .map(|part| part.bytes)
         .sum::<u64>()
@@ -277,7 +282,7 @@ async fn execute(
     };
     let pgctl = command::installed_program("pgctl", "restore drills")?;
     check_free_space(&setup, bytes)?;
-    let mappings = temp_server.tablespace_mappings(&restored_sizes(&parts).1)?;
+    let mappings = temp_server.tablespace_mappings(&restored_sizes(&backup_chain).1)?;
     on_phase("restoring");
     let begun = Instant::now();
     let restored = restore_into(
@@ -298,6 +303,7 @@ async fn execute(
     setup.configure(&pgctl, None, settings(&temp_server, &plan.target))?;
     on_phase("recovering");
     let begun = Instant::now();
+    // Give the recovering server access to the WAL that it needs.
     setup.hand_over().await?;
     temp_server.start(archive.source.as_ref())?;
     let server = wait_for_recovery(&mut temp_server).await?;
@@ -329,6 +335,8 @@ fn elapsed_ms(begun: Instant) -> u64 {
     u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
+/// Checks that the volume has space for `bytes` of restored data plus 20%, the WAL of the recovery, and
+/// `RESERVED_BYTES`.
 fn check_free_space(setup: &RecoverySetup<'_>, bytes: u64) -> Result<(), DrillError> {
     let (dir, plan, archived) = (setup.data, setup.plan, setup.inventory);
     let last = match plan.target {
@@ -380,6 +388,8 @@ async fn verify(archive: &Archive, data: &Path) -> Result<String, DrillError> {
     }
 }
 
+/// Checks the restored databases for corruption with `pg_amcheck`. A missing program or extension is reported, but is
+/// not an error.
 async fn amcheck(archive: &Archive, temp_server: &TempServer) -> Result<String, DrillError> {
     let mut command = archive.source.low_priority_command("pg_amcheck");
     command
@@ -442,7 +452,7 @@ async fn check_epoch(
 }
 
 /// Determines how recent the restored data is. The agent's commit probe records the time every second on a primary,
-/// regardless of client activity.
+/// regardless of client activity. The probe is called `pulse` in the database and `canary` in the result.
 async fn find_newest_commit(server: &TempServerClient, result: &mut DrillResult) -> Result<(), DrillError> {
     // Accept only a table, because a view of that name could run untrusted functions.
     let table_exists =

@@ -1,5 +1,5 @@
-//! A temporary server for restore drills. It runs in a directory next to the data directory, without a network and at
-//! the lowest priority.
+//! A temporary server for restore drills (test restores of a backup). It runs in a directory next to the data
+//! directory, without a network and at the lowest priority.
 //!
 //! The server and its files are removed on drop, or at the next start of the agent.
 
@@ -77,7 +77,8 @@ impl TempServer {
         repository::map_tablespaces(tablespaces, &remaps)
     }
 
-    /// Returns the directory for the server's socket and for the socket that serves its WAL.
+    /// Returns the directory for the server's socket and for the socket that serves its WAL. Its name is short because
+    /// the length of a socket path is limited.
     pub(crate) fn sockets(&self) -> PathBuf {
         self.dir.join("s")
     }

@@ -1,4 +1,4 @@
-//! Sessions with the temporary server of a restore drill.
+//! Sessions with the temporary server of a restore drill (a test restore of a backup).
 
 use crate::drill::error::{DrillError, QueryError};
 use crate::drill::temp_server::{PORT, TempServer};

@@ -4,8 +4,8 @@ use crate::Archive;
 use std::path::PathBuf;
 use std::process::Command;
 
-/// Builds a command for a PostgreSQL client program that connects to the local server. The server's socket directory
-/// and port are taken from the directory and the extension of the archive's socket path.
+/// Builds a command for a PostgreSQL client program that connects to the local server. The archive's own socket is in
+/// the server's socket directory and has the server's port as its extension, so both are taken from its path.
 pub(crate) fn client_command(archive: &Archive, program: &str) -> Command {
     let socket: &PathBuf = &archive.config.socket;
     let mut command = archive.source.low_priority_command(program);

@@ -70,7 +70,8 @@ impl Drop for DumpProcess {
     }
 }
 
-/// Dumps one database with `jobs` connections.
+/// Dumps one database with `jobs` connections. Cancels the dump if the volume is about to fill up. `incarnation`
+/// selects this cluster's part of the repositories.
 pub(crate) async fn dump_in_parallel(
     archive: &Archive,
     repositories: &[Repository],

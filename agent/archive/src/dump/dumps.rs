@@ -1,4 +1,6 @@
 //! Takes logical dumps of this node's server: each database in turn, then the global objects.
+//!
+//! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier.
 
 use crate::dump::client::{client_command, conninfo};
 use crate::dump::error::DumpError;
@@ -86,6 +88,7 @@ pub(crate) async fn run_scheduled(
     Ok(summary)
 }
 
+/// Deletes old scheduled dumps in every repository. Returns the largest number deleted from one repository.
 async fn expire_scheduled(archive: &Archive, keep: usize) -> Result<u64, DumpError> {
     let (incarnation, repositories) = archive.all_repositories().await?;
     let mut deleted = 0;
@@ -103,6 +106,7 @@ async fn expire_scheduled(archive: &Archive, keep: usize) -> Result<u64, DumpErr
     Ok(deleted)
 }
 
+/// Takes the selected dumps and appends each to `done`, so that the caller has the finished ones even after an error.
 async fn dump_all(
     archive: &Arc<Archive>,
     options: &DumpOptions,
@@ -116,6 +120,7 @@ async fn dump_all(
         databases = all_databases(archive).await?;
     }
     let globals = options.globals || options.databases.is_empty();
+    // An empty name stands for the global objects.
     let all = databases.into_iter().chain(globals.then(String::new));
     for database in all {
         let label = if database.is_empty() { "globals" } else { &database };

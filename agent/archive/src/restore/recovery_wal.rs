@@ -177,7 +177,7 @@ impl RecoveryWalSource {
             .plan
             .next_segments(segment, usize::try_from(count).unwrap_or(1));
         let mut ahead = active.lock_ahead();
-        ahead.retain(|known, _| next.iter().any(|next| next.to_string() == *known));
+        ahead.retain(|name, _| next.iter().any(|next| next.to_string() == *name));
         for segment in next {
             let key = segment.to_string();
             if ahead.contains_key(&key) {
@@ -283,16 +283,16 @@ async fn plan_repository(
 /// stopped may not have been archived.
 async fn read_set_aside_wal(active: &ActiveRecovery, name: WalName) -> Option<Vec<u8>> {
     let plan = &active.plan;
-    let continues = match name {
-        // Only continue the plan's last timeline past the end of the archive. Earlier segments must come from the
-        // repository, and nothing may be served beyond a gap.
+    let may_serve = match name {
+        // Only continue the plan's last timeline past the end of the archive (`reach`). Earlier segments must come from
+        // the repository, and nothing may be served beyond a gap (`hole_beyond`).
         WalName::Segment(segment) => plan.reach.0 == segment.timeline && !plan.hole_beyond,
         // The timeline may predate the archive. The next history file must list its ancestors, or standbys cannot be
         // rewound.
         WalName::History(timeline) => plan.spans.iter().any(|span| span.timeline == timeline),
         WalName::Partial(_) | WalName::Label(..) => false,
     };
-    let dir = active.aside_wal.clone().filter(|_| continues)?;
+    let dir = active.aside_wal.clone().filter(|_| may_serve)?;
     let system_id = plan.incarnation.parse().ok().map(agent_core::pg::SystemId)?;
     let reading =
         tokio::task::spawn_blocking(move || os_account::read_large(dir.join(name.to_string())).ok());

@@ -1,5 +1,11 @@
 //! Plans an in-place restore (point-in-time recovery of the running cluster), and handles the requests of `pgctl
 //! restore --in-place`.
+//!
+//! One node restores a backup and pauses at the recovery target. The operator inspects the data, and then commits the
+//! restore, aborts it, or steps to another target, which starts a new round.
+//!
+//! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier. The released
+//! field `act` is the requested action, `trouble` the last error, and `next` a hint.
 
 use crate::Archive;
 use crate::restore::error::{RestoreError, SpaceError};
@@ -64,8 +70,8 @@ impl Archive {
     }
 
     /// Sets the plan by which WAL is served to the restored server, or clears it with `None`.
-    pub(crate) fn recover_in_place(&self, order: Option<ActiveRecoveryPlan>) -> Result<(), RestoreError> {
-        self.recovering.set(order)
+    pub(crate) fn recover_in_place(&self, plan: Option<ActiveRecoveryPlan>) -> Result<(), RestoreError> {
+        self.recovering.set(plan)
     }
 
     /// Maps a tablespace to its location on this node.
@@ -163,6 +169,7 @@ fn with_headroom(bytes: u64) -> u64 {
     bytes.saturating_add(bytes / 5)
 }
 
+/// Plans the restore from one repository. If `major` is set, the backup must be of that PostgreSQL major version.
 async fn plan_with(
     repository: &Repository,
     incarnation: &IncarnationKey,
@@ -209,6 +216,7 @@ async fn plan_with(
     let estimate = RestoreEstimate::new(&planned, entry, total_bytes, &archived, speed.as_ref());
     let mut lines = [describe(&planned, entry, &archived), estimate.lines()].concat();
     lines.extend(repository::unreliable(&entries, &entry.id).map(|found| format!("WARNING   {found}")));
+    // Store the choices of this plan in the target, so that planning it again needs no WAL search.
     let mut resolved = target.clone();
     if matches!(point, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_)) {
         if target.backup.is_none() && planned.target_at.is_none() {
@@ -229,6 +237,7 @@ async fn plan_with(
     if let Some(TimelineNote::Abandoned { timeline }) = planned.timeline_note {
         resolved.timeline = Some(timeline);
     }
+    // The replicated state cannot hold microseconds, so convert such a target time to an LSN.
     if let (RecoveryTarget::Time(us), 1..) = (&point, requested.microseconds) {
         // Recovery to a time stops before the first later commit, so that position is an equivalent target.
         let until = us - i64::from(target.exclusive);
@@ -275,6 +284,7 @@ fn settings(target: &RestoreTarget, planned: &RestorePlan, archived: &Inventory)
         .collect()
 }
 
+/// Formats the plan for the operator: its backup, timeline and WAL range, then warnings and WAL gaps (`holes`).
 fn describe(planned: &RestorePlan, entry: &BackupMetadata, archived: &Inventory) -> Vec<String> {
     let mut lines = vec![
         format!(
@@ -325,6 +335,7 @@ fn parse_target(wire: Option<RestoreClusterTarget>) -> Result<Requested, Status>
     let point = match wire.kind.as_str() {
         "immediate" => RestorePoint::Immediate,
         "time" => {
+            // The value is in Unix milliseconds, optionally followed by a period and three digits of microseconds.
             let (ms, fraction) = wire.value.split_once('.').unwrap_or((wire.value.as_str(), "000"));
             if fraction.len() != 3 || !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
                 return Err(invalid());

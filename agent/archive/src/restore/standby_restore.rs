@@ -1,4 +1,7 @@
-//! Restores a backup for a standby that has no data directory.
+//! Restores a backup for a standby that has no data directory, and implements `Restores`, the trait through which the
+//! rest of the agent uses the archive for restores.
+//!
+//! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier.
 
 use crate::Archive;
 use crate::error::FileError;
@@ -38,6 +41,7 @@ impl Archive {
         last_error.map_or(Ok(None), Err)
     }
 
+    /// Restores backup `id`, trying each repository that has it.
     async fn restore_backup(
         &self,
         system_id: SystemId,
@@ -49,6 +53,7 @@ impl Archive {
             create_tablespace_dir: place_tablespace,
             previous,
         } = target;
+        // A seed is an earlier data directory whose unchanged contents the restore can reuse.
         let seed = previous.map(|(data_dir, suffix)| Seed { data_dir, suffix });
         let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
         let (usable, last_error) = self.repository_set.usable(&incarnation).await;
@@ -97,7 +102,7 @@ async fn restore_with_retries(
     entry: &BackupMetadata,
     destination: Destination<'_>,
 ) -> Result<RestoreStats, Error> {
-    let (mut furthest, mut advanced) = (0, None);
+    let (mut most_bytes, mut last_progress) = (0, None);
     loop {
         let mut done = 0;
         let result = restore(
@@ -108,11 +113,13 @@ async fn restore_with_retries(
             |_| Ok(()),
         )
         .await;
-        if done > furthest {
-            (furthest, advanced) = (done, Some(Instant::now()));
+        if done > most_bytes {
+            (most_bytes, last_progress) = (done, Some(Instant::now()));
         }
         match result {
-            Err(error) if error.is_outage() && advanced.is_some_and(|at| at.elapsed() < OUTAGE_TIMEOUT) => {
+            Err(error)
+                if error.is_outage() && last_progress.is_some_and(|at| at.elapsed() < OUTAGE_TIMEOUT) =>
+            {
                 tracing::warn!(%error, "could not read the backup; retrying");
                 tokio::time::sleep(RETRY_AFTER).await;
             }
@@ -149,6 +156,8 @@ fn map_tablespaces(
     placed.collect()
 }
 
+/// Returns whether a standby of version `major` can be created from `entry`: the backup must be undamaged, have all of
+/// its ancestors, and not be known to restore incorrectly.
 fn can_seed_standby(entry: &BackupMetadata, entries: &[BackupMetadata], major: u32) -> bool {
     entry.server_version / 10_000 == major
         && !entry.damaged_pages
@@ -232,8 +241,8 @@ impl Restores for Archive {
         async move { Ok(self.plan_in_place(system_id, Some(major), &target).await?.planned) }.boxed()
     }
 
-    fn set_recovery_plan(&self, order: Option<ActiveRecoveryPlan>) -> Result<(), PortError> {
-        self.recover_in_place(order).map_err(PortError::from)
+    fn set_recovery_plan(&self, plan: Option<ActiveRecoveryPlan>) -> Result<(), PortError> {
+        self.recover_in_place(plan).map_err(PortError::from)
     }
 }
 

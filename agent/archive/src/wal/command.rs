@@ -31,6 +31,8 @@ pub fn socket_path(socket_dir: &Path, port: u16) -> PathBuf {
 pub fn wal_commands(socket: &Path) -> Result<WalCommands, ProgramError> {
     let helper = installed_program("pgctl-wal", "WAL archiving")?;
     let command = |arguments: &str| format!("{} {} {arguments}", quoted(&helper), quoted(socket));
+    // `push` is the `archive_command`. The others are the `restore_command` of a standby (`follow`), of a rewind
+    // (`exact`), and of an in-place restore (`recover`).
     Ok(WalCommands {
         push: command("push %p"),
         follow: command("get-or-stream %f %p"),

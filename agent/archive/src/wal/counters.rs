@@ -77,6 +77,7 @@ pub(crate) async fn publish_events(archive: Weak<Archive>, consensus: Arc<dyn Co
                 text: text.clone(),
                 at,
             };
+            // If the event was not committed, queue it again for the next round.
             if !propose(&consensus, note).await {
                 archive.pusher.record(kind, text);
             }
@@ -86,6 +87,7 @@ pub(crate) async fn publish_events(archive: Weak<Archive>, consensus: Arc<dyn Co
     }
 }
 
+/// The hint in errors about a file that cannot be archived.
 const REMEDY: &str = "see \"Rejected WAL files\" in docs/repository-maintenance.md";
 
 /// The reason why a file was not archived.

@@ -2,6 +2,8 @@
 //!
 //! A discard is recorded durably on this node before the server is allowed to recycle the segment. It is then reported
 //! to the cluster, recorded in the repositories once they are reachable, and followed by a full backup.
+//!
+//! In the released file and event names, `given-up` means discarded, and `told` means reported.
 
 use crate::Archive;
 use crate::error::{FileError, OpenError};
@@ -174,6 +176,7 @@ pub(crate) async fn run(archive: Weak<Archive>, consensus: Arc<dyn Consensus>) {
     }
 }
 
+/// Records a cluster event for `count` new discards, and returns whether it was committed.
 async fn report_discards(
     archive: &Archive,
     consensus: &Arc<dyn Consensus>,

@@ -3,6 +3,9 @@
 //! Fetched files and the prefetched following segments are cached in memory briefly. A miss is remembered for only a
 //! second.
 //!
+//! The cluster reserves a timeline (in `view.grants`) when it chooses a primary. That timeline starts only if the
+//! promotion happens. An `incarnation` is this cluster's part of a repository.
+//!
 //! Invariant: WAL past a fork, the point where the cluster left a timeline, is never served.
 
 use crate::ArchiveConfig;
@@ -260,6 +263,7 @@ impl Fetcher {
         self.lock_cache().files.get(&name.to_string())?.peek().cloned()
     }
 
+    /// Waits for a fetch until it ends, `timeout` passes, or this node stops following a primary.
     async fn wait(&self, pending: PendingFetch, timeout: Duration) -> Outcome {
         let begun = Instant::now();
         loop {
@@ -318,6 +322,8 @@ impl Fetcher {
         let pending = pending.boxed().shared();
         cache.files.insert(key.clone(), pending.clone());
         drop(cache);
+        // A second task evicts the entry: after `CACHE_TTL` if the file was found, and otherwise immediately, as a
+        // miss.
         let (fetcher, watched) = (Arc::clone(self), pending.clone());
         tokio::spawn(async move {
             let outcome = watched.await;
@@ -405,19 +411,19 @@ impl Fetcher {
         system_id: SystemId,
         mut last_error: Option<Error>,
     ) -> (Option<Vec<u8>>, Option<Error>) {
-        let mut next = repositories.iter();
+        let mut untried = repositories.iter();
         let mut requests = FuturesUnordered::new();
         let mut needing_repair: Vec<Repository> = Vec::new();
         loop {
             if requests.is_empty() {
-                match next.next() {
+                match untried.next() {
                     Some(repository) => requests.push(get_checked(repository, incarnation, name, system_id)),
                     None => return (None, last_error),
                 }
             }
             let answer = tokio::select! {
                 answer = requests.next() => answer,
-                () = tokio::time::sleep(HEDGE_DELAY), if next.len() > 0 => None,
+                () = tokio::time::sleep(HEDGE_DELAY), if untried.len() > 0 => None,
             };
             match answer {
                 Some((repository, Ok(content))) => {
@@ -435,7 +441,8 @@ impl Fetcher {
                     last_error = Some(error);
                 }
                 None => requests.extend(
-                    next.next()
+                    untried
+                        .next()
                         .map(|repository| get_checked(repository, incarnation, name, system_id)),
                 ),
             }
@@ -477,17 +484,18 @@ impl Fetcher {
         view: &ArchiveView,
         incarnation: &IncarnationKey,
     ) -> BTreeMap<agent_core::pg::TimelineId, TimelineHistory> {
-        let mut known = BTreeMap::new();
+        let mut histories = BTreeMap::new();
         let Some((system_id, _)) = self.source.identity() else {
-            return known;
+            return histories;
         };
         let later = view
             .grants
             .iter()
-            .filter(|(granted, _)| *granted > segment.timeline);
-        for (granted, _) in later {
-            let name = WalName::History(*granted);
-            let mut content = local_wal::history(&self.config.data_dir, *granted).map(|(_, content)| content);
+            .filter(|(timeline, _)| *timeline > segment.timeline);
+        for (timeline, _) in later {
+            let name = WalName::History(*timeline);
+            let mut content =
+                local_wal::history(&self.config.data_dir, *timeline).map(|(_, content)| content);
             if content.is_none() {
                 content = self.peers.fetch(view, name, system_id).await;
             }
@@ -500,10 +508,10 @@ impl Fetcher {
                 }
             }
             let history = content
-                .and_then(|content| TimelineHistory::parse(*granted, &String::from_utf8_lossy(&content)));
-            known.extend(history.map(|history| (*granted, history)));
+                .and_then(|content| TimelineHistory::parse(*timeline, &String::from_utf8_lossy(&content)));
+            histories.extend(history.map(|history| (*timeline, history)));
         }
-        known
+        histories
     }
 }
 

@@ -1,5 +1,9 @@
 //! Archives WAL files into every repository. While the server waits for one file, the following ones are already being
 //! archived.
+//!
+//! Standbys archive too, so the code checks `view.is_holder`, which means that this node is the primary. `view.grants`
+//! lists the timelines that the cluster has reserved for its primaries. An `incarnation` is this cluster's part of a
+//! repository.
 
 use crate::ArchiveConfig;
 use crate::cluster_view::ArchiveView;
@@ -159,6 +163,8 @@ impl Pusher {
             backlog.after(&self.config.data_dir, name, MAX_PUSH_AHEAD)
         };
         self.push_ahead(&next);
+        // Limit the wait if the server is shutting down, or if the backlog is so large that the segment may be
+        // discarded.
         let is_stopping = self.source.identity().is_some_and(|(_, stopping)| stopping);
         let is_over_limit = self.exceeds_queue_limit(segments);
         let outcome = if is_stopping {
@@ -303,8 +309,8 @@ impl Pusher {
     /// push.
     fn take_or_begin(self: &Arc<Self>, name: WalName) -> PendingPush {
         let fingerprint = self.file_fingerprint(name);
-        let known = self.lock_ahead().remove(&name.to_string());
-        match known {
+        let early_push = self.lock_ahead().remove(&name.to_string());
+        match early_push {
             // An earlier failure is not reused; the push is retried.
             Some(ahead)
                 if ahead.fingerprint == fingerprint && !matches!(ahead.pending.peek(), Some(Err(_))) =>
@@ -330,7 +336,7 @@ impl Pusher {
     /// Starts archiving the files that the server will request next.
     fn push_ahead(self: &Arc<Self>, next: &[WalName]) {
         let mut ahead = self.lock_ahead();
-        ahead.retain(|known, _| next.iter().any(|next| next.to_string() == *known));
+        ahead.retain(|file_name, _| next.iter().any(|next| next.to_string() == *file_name));
         for &name in next {
             ahead.entry(name.to_string()).or_insert_with(|| EarlyPush {
                 fingerprint: self.file_fingerprint(name),
@@ -340,11 +346,12 @@ impl Pusher {
     }
 
     fn file_fingerprint(&self, name: WalName) -> Option<(u64, u64, i64)> {
-        let found = std::fs::metadata(self.path(name)).ok()?;
+        let metadata = std::fs::metadata(self.path(name)).ok()?;
         Some((
-            found.len(),
-            found.ino(),
-            found.mtime_nsec() ^ (found.mtime() << 30),
+            metadata.len(),
+            metadata.ino(),
+            // Pack seconds and nanoseconds, which fit in 30 bits, into one number.
+            metadata.mtime_nsec() ^ (metadata.mtime() << 30),
         ))
     }
 
@@ -414,6 +421,7 @@ impl Pusher {
             now: wall_clock(),
             diverged: false,
         };
+        // A segment past the end of its timeline is stored separately. Otherwise, a standby lets the primary go first.
         if let WalName::Segment(segment) = name {
             let end = Lsn(segment.start(file.segment_bytes).0 + file.segment_bytes);
             source.diverged = self
@@ -433,6 +441,7 @@ impl Pusher {
         let puts = repositories
             .iter()
             .map(|repository| repository.put_wal(file, &source));
+        // Combine the results of all repositories, and report any damage that they found or repaired (`wal-mended`).
         let mut outcome = PutOutcome::AlreadyStored;
         for (stored, repository) in join_all(puts).await.into_iter().zip(&repositories) {
             match stored {
@@ -492,19 +501,19 @@ impl Pusher {
         let later = view
             .grants
             .iter()
-            .map(|(granted, _)| *granted)
-            .filter(|granted| *granted > timeline);
+            .map(|(later_timeline, _)| *later_timeline)
+            .filter(|later_timeline| *later_timeline > timeline);
         let mut histories = BTreeMap::new();
-        for granted in later {
-            let mut history = self.source.history_of(granted);
+        for later_timeline in later {
+            let mut history = self.source.history_of(later_timeline);
             for repository in repositories
                 .iter()
                 .take_while(|_| history.is_none())
                 .collect::<Vec<_>>()
             {
-                history = history.or(history_in(repository, incarnation, granted).await?);
+                history = history.or(history_in(repository, incarnation, later_timeline).await?);
             }
-            histories.extend(history.map(|history| (granted, history)));
+            histories.extend(history.map(|history| (later_timeline, history)));
         }
         Ok(
             match classify_segment(timeline, end, view, |of| histories.get(&of).cloned()) {
@@ -559,6 +568,7 @@ async fn history_in(
     }
 }
 
+/// Returns the current time as text, for the metadata of an archived file.
 pub(crate) fn wall_clock() -> String {
     let since = now().duration_since(UNIX_EPOCH).unwrap_or_default();
     show_time(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))

@@ -47,6 +47,8 @@ impl Backlog {
     /// missing from the cache.
     pub fn after(&mut self, data_dir: &Path, name: WalName, limit: usize) -> (Vec<WalName>, usize) {
         let is_segment = |name: &WalName| matches!(name, WalName::Segment(_));
+        // The first entry is the previous request. If this request is for the second, drop the first instead of listing
+        // the directory again.
         if self.reuses_left > 0 && self.waiting.get(1) == Some(&name) {
             self.reuses_left -= 1;
             self.segments -= self
@@ -58,6 +60,7 @@ impl Backlog {
         } else {
             self.waiting = ready_files(data_dir).into_iter().map(|it| it.name).collect();
             self.segments = self.waiting.iter().filter(|it| is_segment(it)).count();
+            // The number of reuses grows with the list, which bounds the listing cost per file.
             self.reuses_left = self.waiting.len() / 64;
         }
         let position = self.waiting.iter().position(|it| *it == name);

@@ -1,7 +1,7 @@
 //! Handles a file that the server wants archived, but whose content does not match its name.
 //!
 //! PostgreSQL archives in order, so such a file blocks all later ones. It is reported as archived only if no recovery
-//! needs this copy.
+//! needs this copy. A fork is the point where the cluster left a timeline, and recovery needs no WAL past it.
 
 use crate::wal::counters::PushError;
 use crate::wal::push::{Pusher, wall_clock};
@@ -44,6 +44,8 @@ impl Pusher {
         let (usable, last_error) = self.repository_set.usable(&incarnation).await;
         let repositories: Vec<Repository> = usable.into_iter().map(|opened| opened.wal).collect();
 
+        // Decide whether any recovery needs a file of this name. If so, every repository must already have an intact
+        // copy.
         let is_needed = match name {
             WalName::Segment(segment) => {
                 let end = Lsn(segment.start(segment_bytes).0.saturating_add(segment_bytes));
@@ -72,6 +74,7 @@ impl Pusher {
                 return Err(PushError::Rejected(Arc::clone(rejection)));
             }
         }
+        // Keep this node's invalid file in the quarantine area of each repository, and report the damage.
         let source = WalSource {
             incarnation,
             node: self.config.node.clone(),

@@ -1,5 +1,8 @@
-//! Serves `pgctl-wal` on a Unix socket. Each connection carries a one-line request and a one-line reply, followed by
-//! the content if a file is returned.
+//! Serves `pgctl-wal`, the server's `archive_command` and `restore_command`, on a Unix socket. Each connection carries
+//! a one-line request and a one-line reply, followed by the content if a file is returned.
+//!
+//! The requests are `push PATH` (archive a file), `get NAME` (fetch a file and wait for it) and `follow NAME` (fetch
+//! for a standby, without a long wait). The reply is `ok`, `absent`, `content LENGTH` or an error message.
 
 use crate::restore::recovery_wal::RecoveryWalSource;
 use crate::wal::fetch::{FetchError, Fetcher};
@@ -45,6 +48,7 @@ pub(crate) async fn serve(
             }
         }
     };
+    // Only root, the server's user (`owner`) and the agent's own user may connect.
     let allowed = [0, owner.0, nix::unistd::Uid::effective().as_raw()];
     loop {
         match listener.accept().await {

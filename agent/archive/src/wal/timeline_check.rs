@@ -3,6 +3,9 @@
 //!
 //! An old primary may have written WAL that no other node received. That WAL must not be archived under the regular
 //! names, because a node that has not seen the new timeline's history yet could replay it.
+//!
+//! A grant is the cluster's choice of a primary. It reserves a timeline, which begins at or after the grant's LSN if
+//! the promotion happens.
 
 use crate::cluster_view::ArchiveView;
 use agent_core::pg::{Lsn, TimelineHistory, TimelineId};
@@ -29,6 +32,7 @@ pub(crate) fn classify_segment(
         .iter()
         .rev()
         .filter(|(granted, _)| *granted > timeline);
+    // The newest timeline with a known history decides. Without one, only WAL up to the lowest granted LSN is certain.
     let mut unknown_from = None;
     for (granted, granted_lsn) in later {
         // A skipped timeline number has an empty history file. A timeline that was reserved but never used has no file.
@@ -80,6 +84,8 @@ mod tests {
         };
         let second = || history(2, &[(1, 1000)]);
         let fourth = || history(4, &[(1, 1000), (2, 3000)]);
+        // Each case has a label, the grants as (timeline, LSN), the segment's timeline and end, the known histories,
+        // and the expected status.
         type Histories = Vec<TimelineHistory>;
         let cases: [(&str, ArchiveView, u32, u64, Histories, TimelineStatus); 12] = [
             (
@@ -115,7 +121,7 @@ mod tests {
                 TimelineStatus::InHistory,
             ),
             (
-                "it ends at the fork",
+                "the segment ends at the fork",
                 view(&[(1, 0), (2, 990)]),
                 1,
                 1000,
@@ -123,7 +129,7 @@ mod tests {
                 TimelineStatus::InHistory,
             ),
             (
-                "the fork is within it",
+                "the segment contains the fork",
                 view(&[(1, 0), (2, 990)]),
                 1,
                 1001,
@@ -139,7 +145,7 @@ mod tests {
                 TimelineStatus::Diverged,
             ),
             (
-                "the fork is not known, and it is before it",
+                "the fork is unknown, but the segment ends at the granted LSN",
                 view(&[(1, 0), (2, 990)]),
                 1,
                 990,
@@ -155,7 +161,7 @@ mod tests {
                 TimelineStatus::Pending,
             ),
             (
-                "a grant that came to nothing, and the next one",
+                "an empty history, followed by a known one",
                 view(&[(1, 0), (2, 990), (4, 2990)]),
                 1,
                 1000,
@@ -171,7 +177,7 @@ mod tests {
                 TimelineStatus::Diverged,
             ),
             (
-                "a timeline that the cluster's line does not go through",
+                "a timeline that is not in the cluster's history",
                 view(&[(1, 0), (3, 990), (4, 2990)]),
                 3,
                 500,

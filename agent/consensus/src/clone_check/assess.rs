@@ -1,6 +1,8 @@
-//! Decides whether this agent's state directory is a clone, based on the other agents' replies. Performs no I/O.
+//! Decides whether this agent's state directory is a clone, such as that of a copied virtual machine, based on the
+//! other agents' replies. Performs no I/O.
 //!
-//! Each reply contains *sightings*: the last status report that the replying agent has seen from each member.
+//! Each reply contains *sightings*: the last status report that the replying agent has seen from each member, and
+//! whether that member may still hold the lease (the permission to be primary).
 
 use super::location::Start;
 use proto::peer::{HelloReply, Sighting};
@@ -56,6 +58,7 @@ pub(super) enum Verdict {
 }
 
 impl IdentityClaim {
+    /// Returns the replies of the other members of this cluster.
     fn members<'a>(&self, replies: &'a Replies) -> impl Iterator<Item = &'a HelloReply> {
         let replies = replies.values();
         replies.filter(|reply| reply.cluster_id == self.cluster_id && reply.node_id != self.node_id)
@@ -103,6 +106,7 @@ impl IdentityClaim {
         if matches!(start, Start::Restart | Start::Unrecorded) {
             return Verdict::Proceed;
         }
+        // After a reboot or a move, wait until the previous agent of this node has stopped reporting and has no lease.
         let recent = self.sightings(replies).find(|(_, sighting)| {
             let report = sighting.report.as_ref();
             report.is_some_and(|it| Duration::from_millis(it.age_ms) < QUIET_PERIOD)

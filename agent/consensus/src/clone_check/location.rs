@@ -80,6 +80,7 @@ impl Location {
         durable::replace(&state_dir.join(FILE), text.as_bytes())
     }
 
+    /// Classifies this start by comparing its location with that of the previous start.
     pub fn start_after(&self, previous: Option<&Location>) -> Start {
         let Some(previous) = previous else {
             return Start::Unrecorded;
@@ -131,6 +132,7 @@ mod tests {
         first.store(dir.path()).expect("writable");
         let stored = Location::load(dir.path()).expect("readable");
 
+        // Classifies a start at a modified location, during the same boot or a later one.
         let start = |is_same_boot: bool, change: fn(&mut Location)| {
             let mut now = first.clone();
             if !is_same_boot {

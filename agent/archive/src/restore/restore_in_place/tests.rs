@@ -1,5 +1,8 @@
+//! Tests the parsing of recovery targets in requests for an in-place restore.
+
 use super::*;
 
+/// Builds a protobuf target. A time is in Unix milliseconds, with an optional fraction of exactly three digits.
 fn wire(kind: &str, value: &str) -> Option<RestoreClusterTarget> {
     Some(RestoreClusterTarget {
         kind: kind.to_owned(),
@@ -32,11 +35,11 @@ fn parses_valid_targets_and_rejects_others() {
         assert!(parse_target(wire(kind, value)).is_err(), "{kind} {value:?}");
     }
     assert!(parse_target(None).is_err());
-    let latest = parse_target(wire("immediate", ""))
+    let target = parse_target(wire("immediate", ""))
         .expect("the target should parse")
         .target;
     assert_eq!(
-        (latest.backup, latest.timeline),
+        (target.backup, target.timeline),
         (None, None),
         "empty fields mean no choice"
     );
