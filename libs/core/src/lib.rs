@@ -1,5 +1,8 @@
 //! The pure core of pgctl: the replicated state and the decisions derived from it.
 //!
+//! A node may be primary only while it holds a *lease*, a time-limited permission that a majority of the voting nodes
+//! keeps renewing. Each lease belongs to an *epoch*, a numbered period with at most one primary.
+//!
 //! This crate reads no clock, does no I/O and never blocks. Time is passed as an argument, and every function returns
 //! the same result for the same arguments on every node, so the whole crate can run in the simulator
 //! (`tests/simulation`). The one exception is a [`schedule`] with a time zone: validating user input and computing due

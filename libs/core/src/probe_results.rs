@@ -72,7 +72,7 @@ pub struct Disk {
     pub data: bool,
     /// The directory that was probed.
     pub path: String,
-    /// The status of the write probe, which flushes to disk.
+    /// The status of the write probe, which flushes to disk. `pulse` is its released name in JSON.
     #[serde(rename = "pulse")]
     pub write_probe: ProbeStatus,
     /// The space available to the server; `None` while unknown.
@@ -162,8 +162,12 @@ impl ProbeResults {
 
     /// Returns how long there has been evidence that the server serves no client, in milliseconds.
     ///
-    /// The evidence is that no existing connection is in use, and either no WAL is written while probes are unanswered
-    /// or commits are stuck, or no connection can be accepted. A failing login alone is not evidence.
+    /// No application query may have been seen to run in that time. In addition, one of these must hold:
+    ///
+    /// * The WAL has not grown, and either both query probes are unanswered or commits are stuck.
+    /// * The postmaster cannot run, and the probe on a new session is unanswered.
+    ///
+    /// A failing login alone is not evidence.
     #[must_use]
     pub fn unavailable_ms(&self) -> u64 {
         let stuck = if self.clients_wait_for_wal {
@@ -182,12 +186,14 @@ impl ProbeResults {
     /// Returns how long `disk` has stalled with no sign that the server can still use it, in milliseconds.
     #[must_use]
     pub fn stalled_ms(&self, disk: &Disk) -> u64 {
-        let used = if disk.wal {
+        let last_used_ms_ago = if disk.wal {
             self.wal_advanced_ms_ago
         } else {
             self.client_served_ms_ago
         };
-        disk.write_probe.silent_ms.min(used.unwrap_or(u64::MAX))
+        disk.write_probe
+            .silent_ms
+            .min(last_used_ms_ago.unwrap_or(u64::MAX))
     }
 
     /// Returns whether no server or disk probe is late.

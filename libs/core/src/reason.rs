@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The result of one check of a decision, with a detail and a hint.
+/// The result of one check of a decision, with a detail and a hint. The field names are released JSON keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reason {
     /// A stable kebab-case ID that has a heading in `docs/reasons.md`.

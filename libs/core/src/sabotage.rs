@@ -1,5 +1,9 @@
 //! Switches that disable individual safety rules, to prove that the fault injection tests detect the resulting
-//! violations. `docs/safety.md` explains the rules and their terms.
+//! violations.
+//!
+//! Most rules protect the *lease*: the time-limited permission to be primary, which a majority of the voting nodes
+//! (*voters*) keeps renewing. *Fencing* stops a server from acknowledging writes by killing it. `docs/safety.md`
+//! explains the rules in full.
 //!
 //! The switches work only with the `sabotage` feature, which release builds reject. In all other builds
 //! [`Rule::is_off`] is constant `false`, and the compiler removes the branches.

@@ -1,7 +1,8 @@
 //! Schedules of recurring jobs: `every 6h`, or a cron expression with an optional time zone (UTC by default).
 //!
-//! [`Schedule::normalize`] converts user input to the stored form, which [`Schedule::parse`] reads. Raft's `apply` calls
-//! `parse`, so `parse` never looks up a time zone, and any change to the text it accepts needs a new feature level.
+//! [`Schedule::normalize`] converts user input to the stored form, which [`Schedule::parse`] reads. Raft's `apply`
+//! calls `parse`, and must give the same result on every node. So `parse` never looks up a time zone, and any change to
+//! the text it accepts needs a new feature level (the protocol version that all agents of a cluster understand).
 
 use crate::units::{Unit, utc};
 use jiff::Timestamp;
@@ -250,6 +251,7 @@ impl Cron {
             if let Some(minute) = self.last_minute(day, latest) {
                 return Some(day * DAY_MS + minute * MINUTE_MS);
             }
+            // On earlier days, search from the last minute of the day, 23:59.
             latest = 1439;
         }
         None
@@ -267,6 +269,7 @@ impl Cron {
         None
     }
 
+    /// Returns whether the expression matches `day`, which is counted from 1970-01-01.
     fn matches_day(&self, day: u64) -> bool {
         // The calendar repeats every 400 years, so any clock reading maps into jiff's range.
         const CYCLE_DAYS: u64 = 146_097;
@@ -288,12 +291,14 @@ impl Cron {
         has(self.hours, minute / 60) && has(self.minutes, minute % 60)
     }
 
+    /// Returns the last matching minute of `day` up to `latest`. Minutes are counted from midnight.
     fn last_minute(&self, day: u64, latest: u64) -> Option<u64> {
         let fits = self.matches_day(day);
         fits.then(|| (0..=latest).rev().find(|minute| self.matches_minute(*minute)))
             .flatten()
     }
 
+    /// Returns the first matching minute of `day` from `earliest` onward. Minutes are counted from midnight.
     fn first_minute(&self, day: u64, earliest: u64) -> Option<u64> {
         let fits = self.matches_day(day);
         fits.then(|| (earliest..1440).find(|minute| self.matches_minute(*minute)))
@@ -306,6 +311,7 @@ fn has(bits: u64, value: u64) -> bool {
     bits >> value & 1 == 1
 }
 
+/// Returns the UTC offset of `zone` at the given time, in milliseconds.
 fn offset_ms(zone: &TimeZone, unix_ms: u64) -> Option<i64> {
     let at = Timestamp::from_millisecond(i64::try_from(unix_ms).ok()?).ok()?;
     Some(i64::from(zone.to_offset(at).seconds()) * 1_000)
@@ -414,6 +420,7 @@ fn weekdays(text: &str) -> Result<u64, ScheduleError> {
         },
         other => other,
     })?;
+    // Copy bit 7 to bit 0, because both mean Sunday.
     Ok(bits | bits >> 7 & 1)
 }
 

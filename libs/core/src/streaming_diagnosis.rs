@@ -2,6 +2,9 @@
 //!
 //! PostgreSQL reports the cause only in its log, in localized text. The agent therefore sends the upstream the same
 //! requests as the WAL receiver does, so that decisions can rely on error codes instead of messages.
+//!
+//! Agents exchange these types in their status reports. The serialized names, including those in `serde(rename)` and
+//! the tag `is`, are released and cannot change.
 
 use crate::pg::{Lsn, Position, SystemId};
 use serde::{Deserialize, Serialize};

@@ -31,12 +31,13 @@ impl MonoTime {
 #[serde(transparent)]
 pub struct WallTime(pub u64);
 
-/// One reading of the two lease clocks, in nanoseconds. `CLOCK_BOOTTIME` counts suspend but may be slewed by NTP.
-/// `CLOCK_MONOTONIC_RAW` is never slewed but stops in suspend.
+/// One reading, in nanoseconds, of the two clocks that time the lease (the primary's time-limited permission to accept
+/// writes). `CLOCK_BOOTTIME` counts the time in which the host is suspended, but may be slewed by NTP.
+/// `CLOCK_MONOTONIC_RAW` is never slewed, but stops while the host is suspended.
 ///
-/// Neither is trusted alone. The primary's lease expires as soon as *either* clock reaches its deadline. A voter's
-/// *promise* to support no other primary expires only when *both* have. Slew and suspend therefore only add safety
-/// margin.
+/// Neither is trusted alone. The primary's lease expires as soon as *either* clock reaches its deadline. A voting
+/// node's *promise* to support no other primary expires only when *both* have. Slewing and suspension therefore only
+/// add safety margin.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockReading {
     /// `CLOCK_BOOTTIME`, nanoseconds.

@@ -94,7 +94,7 @@ impl TimingProfile {
 pub struct TimingCheck {
     /// The constraint, in words.
     pub rule: String,
-    /// The constraint with the actual values.
+    /// The constraint with the actual values. `arithmetic` is its released name in JSON.
     pub arithmetic: String,
     /// Whether the constraint is met.
     pub holds: bool,
@@ -184,11 +184,12 @@ impl Timing {
     }
 
     /// Returns the keepalive window (`P`) for a watchdog with a timeout of `timeout_s` seconds (`W`), or `None` if the
-    /// parameters cannot accommodate that watchdog. The window starts when the latest renewal that a majority
+    /// parameters cannot accommodate that watchdog. A watchdog is a device that resets the machine when keepalives
+    /// stop. Keepalives may be sent only within the window, which starts when the latest renewal that a majority
     /// acknowledged was sent.
     ///
     /// `P` is the largest value that satisfies `L_w / (1 + rho) >= (P + W) / (1 - rho) + eps`, so the machine resets
-    /// before a majority of the voters can release the epoch.
+    /// before a majority of the voters can support another primary.
     #[must_use]
     pub fn watchdog_keepalive_window(&self, timeout_s: u64) -> Option<Duration> {
         let checks = self.watchdog_check(timeout_s);
@@ -339,12 +340,12 @@ mod tests {
                 .as_millis();
             // Compare (P + W) / (1 - rho) + eps with L_w / (1 + rho), both multiplied by (1 - rho)(1 + rho) and 10^12.
             let (million, rho) = (1_000_000, u128::from(rho));
-            let latest = |window: u128| {
+            let latest_reset = |window: u128| {
                 (window + 1_000) * (million + rho) * million + 100 * (million - rho) * (million + rho)
             };
-            let free = 30_000 * (million - rho) * million;
-            assert!(latest(window) <= free, "{timing:?}");
-            assert!(latest(window + 3) > free, "{timing:?}");
+            let earliest_failover = 30_000 * (million - rho) * million;
+            assert!(latest_reset(window) <= earliest_failover, "{timing:?}");
+            assert!(latest_reset(window + 3) > earliest_failover, "{timing:?}");
         }
     }
 

@@ -131,6 +131,7 @@ impl Unit {
         }
     }
 
+    /// Divides `amount` by `per_unit`, and fails unless the result is a whole number.
     fn exact_count(self, amount: Fixed, per_unit: u128) -> Result<u128, ValueError> {
         let unit = per_unit * ONE;
         amount
@@ -145,11 +146,13 @@ type Fixed = u128;
 /// The value 1 as a `Fixed`.
 const ONE: Fixed = 1_000_000_000;
 
+/// Removes surrounding whitespace and a leading plus sign.
 fn unsigned(text: &str) -> &str {
     let text = text.trim();
     text.strip_prefix('+').unwrap_or(text)
 }
 
+/// Parses a number without a sign or unit that has at most nine decimal places.
 fn decimal(text: &str) -> Option<Fixed> {
     let (integer, fraction) = text.split_once('.').unwrap_or((text, ""));
     let digits = integer
@@ -172,6 +175,7 @@ fn term(text: &str) -> Option<(Fixed, &str, &str)> {
     Some((decimal(number.trim())?, unit, rest))
 }
 
+/// Parses a duration with one or more terms, such as `1h 30min`.
 fn milliseconds(mut text: &str) -> Result<Fixed, ValueError> {
     const DAY: u128 = 86_400_000;
     let mut total: Fixed = 0;
@@ -198,7 +202,7 @@ fn milliseconds(mut text: &str) -> Result<Fixed, ValueError> {
     }
 }
 
-/// Rounds up to a whole byte, so that `1.1GB` is valid.
+/// Parses a size with a unit. Rounds up to a whole byte, so that `1.1GB` is valid.
 fn bytes(text: &str) -> Result<Fixed, ValueError> {
     let Some((number, unit, "")) = term(text) else {
         return Err(ValueError::Size);

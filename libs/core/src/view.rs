@@ -2,9 +2,15 @@
 //!
 //! Terms (see section 2 of `docs/safety.md`):
 //!
-//! * An *epoch* is a numbered period in which only one node, the *lease holder*, may be primary. A *grant* starts one.
-//! * Each lease renewal *binds* a voter for a fixed time (its *promise*) to support no other primary.
+//! * An *epoch* is a numbered period in which only one node, the *lease holder*, may be primary. A *grant* is the Raft
+//!   log entry that starts one.
+//! * The *lease* is the holder's time-limited permission to write. A majority of the voting nodes (*voters*) keeps
+//!   renewing it. Each renewal *binds* a voter for a fixed time (its *promise*) to support no other primary.
 //! * To *fence* a server is to stop it from acknowledging writes, normally by killing it.
+//! * The *coordinator* is the part of the Raft leader that makes cluster-wide decisions.
+//!
+//! Agents of different versions exchange these types. The serialized names, including older words such as `trouble` and
+//! `vitals` in `serde(rename)`, are released and cannot change.
 
 use crate::ids::{DataId, Epoch, NodeId};
 use crate::pg::{ControlFile, Lsn, Position, SystemId, TimelineHistory, WalScan};

@@ -42,6 +42,7 @@ pub enum WatchdogAction {
 /// the machine, and the watchdog could not guarantee a timely reset anyway.
 #[must_use]
 pub fn decide(armed: Option<Epoch>, lease: &LeaseObservation) -> WatchdogAction {
+    // The epoch of the latest renewal, if its server has not stopped and its keepalive window is still open.
     let fresh = lease
         .renewed
         .filter(|(epoch, _)| *epoch > lease.fenced)
@@ -129,22 +130,22 @@ mod tests {
 
     #[test]
     fn disarms_only_after_server_has_stopped() {
-        let over = LeaseObservation {
+        let lease_ended = LeaseObservation {
             renewed: None,
             ..observation()
         };
         assert_eq!(
-            decide(Some(Epoch(5)), &over),
+            decide(Some(Epoch(5)), &lease_ended),
             WatchdogAction::Idle,
             "the lease has ended, but the server may still be running"
         );
-        let receipt = LeaseObservation {
+        let server_stopped = LeaseObservation {
             fenced: Epoch(5),
             ..observation()
         };
-        assert_eq!(decide(Some(Epoch(5)), &receipt), WatchdogAction::Disarm);
+        assert_eq!(decide(Some(Epoch(5)), &server_stopped), WatchdogAction::Disarm);
         assert_eq!(
-            decide(None, &receipt),
+            decide(None, &server_stopped),
             WatchdogAction::Idle,
             "the watchdog is not armed for an epoch that has ended"
         );

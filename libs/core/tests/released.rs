@@ -135,6 +135,7 @@ fn shapes_of(dir: &Path) -> Shapes {
     let mut shapes = Shapes::new();
     for path in sources(dir) {
         let text = fs::read_to_string(&path).expect("readable");
+        // `item` is the serialized type being read: its released name, and whether it is an enum.
         let (mut item, mut variant, mut attributes) = (None::<(String, bool)>, String::new(), String::new());
         // Whether a multi-line attribute is still open.
         let mut in_attribute = false;
@@ -176,6 +177,7 @@ fn shapes_of(dir: &Path) -> Shapes {
                         .take_while(|c| c.is_alphanumeric() || *c == '_')
                         .collect();
                     let word = listed_name(&word, &shape.attributes, kebab_case && *is_enum && indent == 4);
+                    // Struct fields and enum variants are indented by 4 columns, and the fields of a variant by 8.
                     match (is_enum, indent) {
                         (_, _) if word.is_empty() => {}
                         (false, 4) => drop(shapes.insert(format!("{name}.{word}"), shape)),
@@ -236,14 +238,17 @@ fn write_the_list_of_this_commit() {
 fn new_fields_are_hidden_from_older_agents() {
     let released: BTreeSet<&str> = RELEASED.lines().collect();
     assert!(released.len() > 300, "only {} names", released.len());
-    let now = current_shapes();
-    let removed: Vec<&&str> = released.iter().filter(|name| !now.contains_key(**name)).collect();
+    let current = current_shapes();
+    let removed: Vec<&&str> = released
+        .iter()
+        .filter(|name| !current.contains_key(**name))
+        .collect();
     assert!(
         removed.is_empty(),
         "released fields or variants were removed, but older agents need them: {removed:?}"
     );
     let types: BTreeSet<&str> = released.iter().map(|name| type_of(name)).collect();
-    for (name, shape) in &now {
+    for (name, shape) in &current {
         // A new type is reachable only through a new field or variant.
         if released.contains(name.as_str()) || !types.contains(type_of(name)) {
             continue;
@@ -264,9 +269,9 @@ fn new_fields_are_hidden_from_older_agents() {
 
 #[test]
 fn no_released_field_or_variant_is_removed() {
-    let now = current_shapes();
+    let current = current_shapes();
     let released = include_str!("released/869b924.txt").lines().chain(FROZEN.lines());
-    let removed: Vec<&str> = released.filter(|name| !now.contains_key(*name)).collect();
+    let removed: Vec<&str> = released.filter(|name| !current.contains_key(*name)).collect();
     assert!(removed.is_empty(), "released agents write {removed:?}");
 }
 
@@ -349,6 +354,7 @@ fn additions_to_replicated_types_are_detected() {
     }
 }
 
+/// Returns the type in a name such as `Type.field` or `Type::Variant`.
 fn type_of(name: &str) -> &str {
     name.split(['.', ':']).next().unwrap_or_default()
 }
@@ -367,6 +373,8 @@ fn keys(value: &serde_json::Value, into: &mut BTreeSet<String>) {
     }
 }
 
+/// A grant (`ChangeEpoch`) is the log entry that names a new primary. This one sets fields that were added later, such
+/// as `data`, which must be omitted at level 0.
 #[test]
 fn level_0_grant_has_only_released_fields() {
     let data = Some(DataId(7));

@@ -1,5 +1,7 @@
 //! Replays commands and states that released versions wrote, and checks that the current code handles them identically.
-//! `released/README.md` describes the corpora.
+//!
+//! Each corpus is named after the Git commit of its release, and has one JSON test case per line. `released/README.md`
+//! describes the corpora. A feature level is the protocol version that all agents of a cluster understand.
 
 use agent_core::cluster::{ClusterState, Command};
 use serde_json::Value;
@@ -52,6 +54,7 @@ fn without_messages(mut value: Value) -> Value {
 /// Agents of two versions apply the same log at level 3, so any difference would make their states diverge.
 #[test]
 fn commands_at_feature_level_3_have_the_released_effect() {
+    // Each case stores only differences: `before` from the previous case's `before`, and `after` from its own.
     let mut before = serde_json::json!({});
     for (line, case) in (1..).zip(corpus("48344fd7")) {
         patch(&mut before, &case["before"]);
@@ -83,6 +86,8 @@ fn each_corpus_has_every_released_command() {
     check_commands("48344fd7", include_str!("released/48344fd7.txt"));
 }
 
+/// Asserts that the corpus of `commit` covers exactly the `Command` variants listed in `names`. In JSON, the key `do`
+/// holds the variant's name.
 fn check_commands(commit: &str, names: &str) {
     let variants = names
         .lines()

@@ -1,5 +1,12 @@
-//! The checks that decide whether an HTTP health endpoint returns 200 or 503. Each failed check is a [`Reason`] with
-//! its own ID.
+//! The checks that decide whether an HTTP health endpoint returns 200 or 503.
+//!
+//! The lease is the time-limited permission to be primary. It is granted for an epoch, a numbered period with at most
+//! one primary. A node fences its server by killing it when the lease has ended.
+//!
+//! Each failed check is a [`Reason`] with its own ID. The IDs are released names, and state the condition that should
+//! have held: `clients-are-let-in` (the cluster accepts connections), `client-gate-is-open` (the synchronous standbys
+//! have confirmed a write in this epoch), `receives-from-another-site` (this node is the standby leader), `takes-load`
+//! (no tag excludes the node from read load balancing), `loop-turns` (the agent's control loop runs).
 
 use super::last_known::Streaming;
 use super::{Endpoint, HealthSnapshot, Query, RequestTime};
@@ -29,27 +36,29 @@ pub(super) fn first_failed_check(
     snapshot: &HealthSnapshot,
     now: RequestTime,
 ) -> Option<Reason> {
-    let facts = RequestContext { snapshot, now };
-    if let Err(reason) = facts.member(endpoint) {
+    let context = RequestContext { snapshot, now };
+    if let Err(reason) = context.member(endpoint) {
         return Some(reason);
     }
     let result = match endpoint {
         // As in Patroni, tags only select among standbys and do not apply to the primary.
-        Endpoint::Primary => facts.primary(),
-        Endpoint::Leader => facts.leader(),
-        Endpoint::StandbyLeader => facts.standby_leader().map(drop),
-        Endpoint::Replica => facts.matches_tags(query).and_then(|()| facts.replica(query)),
-        Endpoint::ReadOnly => facts
+        Endpoint::Primary => context.primary(),
+        Endpoint::Leader => context.leader(),
+        Endpoint::StandbyLeader => context.standby_leader().map(drop),
+        Endpoint::Replica => context.matches_tags(query).and_then(|()| context.replica(query)),
+        Endpoint::ReadOnly => context
             .matches_tags(query)
-            .and_then(|()| facts.primary().or_else(|_| facts.replica(query))),
-        Endpoint::Sync | Endpoint::Quorum => facts.matches_tags(query).and_then(|()| facts.sync(query)),
-        Endpoint::ReadOnlySync | Endpoint::ReadOnlyQuorum => facts
+            .and_then(|()| context.primary().or_else(|_| context.replica(query))),
+        Endpoint::Sync | Endpoint::Quorum => context.matches_tags(query).and_then(|()| context.sync(query)),
+        Endpoint::ReadOnlySync | Endpoint::ReadOnlyQuorum => context
             .matches_tags(query)
-            .and_then(|()| facts.primary().or_else(|_| facts.sync(query))),
-        Endpoint::Async => facts.matches_tags(query).and_then(|()| facts.asynchronous(query)),
-        Endpoint::Health => facts.server_responds(),
-        Endpoint::Liveness => facts.loop_is_alive(),
-        Endpoint::Readiness => facts.ready(query),
+            .and_then(|()| context.primary().or_else(|_| context.sync(query))),
+        Endpoint::Async => context
+            .matches_tags(query)
+            .and_then(|()| context.asynchronous(query)),
+        Endpoint::Health => context.server_responds(),
+        Endpoint::Liveness => context.loop_is_alive(),
+        Endpoint::Readiness => context.ready(query),
         Endpoint::Node
         | Endpoint::Cluster
         | Endpoint::History
@@ -61,6 +70,7 @@ pub(super) fn first_failed_check(
     result.err()
 }
 
+/// Builds the reason for a failed check from its ID and a description of the problem. It has no hint.
 fn blocked(id: &str, found: impl Into<String>) -> Reason {
     Reason::blocked(id, found, "")
 }
@@ -159,6 +169,7 @@ impl<'a> RequestContext<'a> {
         }
     }
 
+    /// Checks that this node holds the lease and is ready for clients that write.
     fn primary(&self) -> Check {
         self.leader()?;
         self.accepts_clients()?;
@@ -177,25 +188,26 @@ impl<'a> RequestContext<'a> {
         Ok(())
     }
 
+    /// Checks that this node holds the lease, and that the lease is not about to expire.
     fn leader(&self) -> Check {
         const ID: &str = "lease-is-held";
         let state = &self.snapshot.state;
         if self.snapshot.fencing {
             return Err(blocked("not-fencing", "this node is fencing its server"));
         }
-        let Some(left) = self.lease_remaining() else {
+        let Some(remaining) = self.lease_remaining() else {
             let holder = state
                 .holder
                 .map_or_else(|| "no node".to_owned(), |node| state.name_of(node));
             return Err(blocked(ID, format!("epoch {} is held by {holder}", state.epoch)));
         };
         let margin = state.settings.timing.lease() / LEASE_MARGIN_DIVISOR;
-        if left <= margin {
+        if remaining <= margin {
             return Err(blocked(
                 ID,
                 format!(
                     "the lease expires in {} ms, too soon to accept clients",
-                    left.as_millis()
+                    remaining.as_millis()
                 ),
             ));
         }
@@ -207,6 +219,7 @@ impl<'a> RequestContext<'a> {
     pub(super) fn standby_leader(&self) -> Result<&'a StandbyView, Reason> {
         const ID: &str = "receives-from-another-site";
         let state = &self.snapshot.state;
+        // In a standby cluster, `creator` names the standby leader.
         match state.creator {
             _ if !state.is_standby_cluster() => Err(blocked(ID, "this cluster is not a standby cluster")),
             Some(lead) if lead == self.snapshot.node => self.standby(),
@@ -253,6 +266,7 @@ impl<'a> RequestContext<'a> {
         let report = state
             .holder
             .and_then(|holder| self.snapshot.view.reports.get(&holder));
+        // If the primary of the same epoch still served well after streaming stopped, the fault is this standby's.
         let same_primary_serves = report.is_some_and(|(at, report)| {
             at.since(last.at) > self.max_age()
                 && report
@@ -263,6 +277,7 @@ impl<'a> RequestContext<'a> {
         (!same_primary_serves && self.now.mono.since(last.at) <= READER_GRACE).then_some(last)
     }
 
+    /// Checks that the standby is streaming, or is still within `READER_GRACE`.
     fn streams_for_readers(&self, standby: &StandbyView) -> Check {
         match self.reader_grace() {
             Some(_) => Ok(()),
@@ -374,6 +389,7 @@ impl<'a> RequestContext<'a> {
         ))
     }
 
+    /// Evaluates `/readiness`. A standby's lag limit defaults to the cluster setting `max_lag_bytes`.
     fn ready(&self, query: &Query) -> Check {
         if self.is_witness() {
             return self.loop_is_alive();
@@ -410,6 +426,8 @@ impl<'a> RequestContext<'a> {
         Ok(())
     }
 
+    /// Checks the standby's lag: that of its received WAL if `by_received` is set, and otherwise that of its replayed
+    /// WAL.
     fn lag_within_limit(
         &self,
         standby: &StandbyView,

@@ -1,5 +1,8 @@
 //! Renders `/metrics` in the Prometheus text format. Metric names end in their unit, and every series has the labels
 //! `scope` (the cluster name) and `name` (the node name).
+//!
+//! Each function adds one group of series. Metric names and label values are released names, so some use older words,
+//! such as `given_up` for discarded. The help text of each metric states its meaning.
 
 use super::checks::RequestContext;
 use super::prometheus::{MetricsPage, count, from_bool, seconds};
@@ -12,20 +15,20 @@ use std::time::Duration;
 
 /// Renders all series of this node.
 pub(super) fn text(snapshot: &HealthSnapshot, now: RequestTime) -> String {
-    let facts = RequestContext { snapshot, now };
+    let context = RequestContext { snapshot, now };
     let mut page = MetricsPage::new(&snapshot.state.name, &snapshot.name);
-    agent(&mut page, &facts);
-    lease(&mut page, &facts);
-    server(&mut page, &facts);
-    archive(&mut page, &facts);
-    cluster(&mut page, &facts);
-    procedures(&mut page, &facts);
-    upgrade(&mut page, &facts);
+    agent(&mut page, &context);
+    lease(&mut page, &context);
+    server(&mut page, &context);
+    archive(&mut page, &context);
+    cluster(&mut page, &context);
+    procedures(&mut page, &context);
+    upgrade(&mut page, &context);
     page.into_text()
 }
 
-fn agent(page: &mut MetricsPage, facts: &RequestContext<'_>) {
-    let snapshot = facts.snapshot;
+fn agent(page: &mut MetricsPage, context: &RequestContext<'_>) {
+    let snapshot = context.snapshot;
     page.labeled(
         "pgctl_agent_info",
         "The agent's version.",
@@ -34,9 +37,9 @@ fn agent(page: &mut MetricsPage, facts: &RequestContext<'_>) {
     page.gauge(
         "pgctl_loop_age_seconds",
         "Time since the agent's control loop last ran.",
-        seconds(facts.loop_age()),
+        seconds(context.loop_age()),
     );
-    if let Some(age) = facts.probe_age() {
+    if let Some(age) = context.probe_age() {
         page.gauge(
             "pgctl_probe_age_seconds",
             "Time since PostgreSQL was last probed.",
@@ -76,6 +79,7 @@ fn agent(page: &mut MetricsPage, facts: &RequestContext<'_>) {
             report
                 .explain
                 .iter()
+                // `open` means that the check passed.
                 .any(|reason| reason.id == id && !reason.open)
         };
         page.labeled(
@@ -88,8 +92,9 @@ fn agent(page: &mut MetricsPage, facts: &RequestContext<'_>) {
     page.gauge("pgctl_raft_leader", "1 on the Raft leader.", from_bool(is_leader));
 }
 
-fn procedures(page: &mut MetricsPage, facts: &RequestContext<'_>) {
-    let state = &facts.snapshot.state;
+/// Adds a series for each unfinished procedure, which is a long operation that the agents execute in steps.
+fn procedures(page: &mut MetricsPage, context: &RequestContext<'_>) {
+    let state = &context.snapshot.state;
     let series = state.procedures.unfinished().map(|record| {
         let labels = vec![
             ("id", record.id.to_string()),
@@ -107,8 +112,8 @@ fn procedures(page: &mut MetricsPage, facts: &RequestContext<'_>) {
 
 /// Adds the series of a major upgrade. Both clusters report them, because the old HTTP port is forwarded to the new
 /// cluster after the cutover.
-fn upgrade(page: &mut MetricsPage, facts: &RequestContext<'_>) {
-    let state = &facts.snapshot.state;
+fn upgrade(page: &mut MetricsPage, context: &RequestContext<'_>) {
+    let state = &context.snapshot.state;
     let health = match (&state.upgrade, &state.predecessor) {
         (Some(upgrade), _) => upgrade.current_health(),
         (None, Some(predecessor)) => predecessor.health.as_ref(),
@@ -136,9 +141,11 @@ fn upgrade(page: &mut MetricsPage, facts: &RequestContext<'_>) {
     }
 }
 
-fn lease(page: &mut MetricsPage, facts: &RequestContext<'_>) {
-    let snapshot = facts.snapshot;
-    let left = facts.lease_remaining();
+/// Adds the series about the lease (the time-limited permission to be primary) and its epoch (a numbered period with at
+/// most one primary).
+fn lease(page: &mut MetricsPage, context: &RequestContext<'_>) {
+    let snapshot = context.snapshot;
+    let remaining = context.lease_remaining();
     page.gauge(
         "pgctl_epoch",
         "Latest epoch known to this node.",
@@ -147,12 +154,12 @@ fn lease(page: &mut MetricsPage, facts: &RequestContext<'_>) {
     page.gauge(
         "pgctl_lease_held",
         "1 if this node holds the lease.",
-        from_bool(left.is_some_and(|left| !left.is_zero())),
+        from_bool(remaining.is_some_and(|remaining| !remaining.is_zero())),
     );
     page.gauge(
         "pgctl_lease_left_seconds",
         "Time until the lease expires; 0 without a lease.",
-        seconds(left.unwrap_or_default()),
+        seconds(remaining.unwrap_or_default()),
     );
     page.gauge(
         "pgctl_client_gate_open",
@@ -166,8 +173,8 @@ fn lease(page: &mut MetricsPage, facts: &RequestContext<'_>) {
     );
 }
 
-fn server(page: &mut MetricsPage, facts: &RequestContext<'_>) {
-    let server_state = facts.fresh_server().ok();
+fn server(page: &mut MetricsPage, context: &RequestContext<'_>) {
+    let server_state = context.fresh_server().ok();
     let running = matches!(server_state, Some(Server::Primary(_) | Server::Standby(_)));
     page.gauge(
         "pgctl_postgres_running",
@@ -180,7 +187,7 @@ fn server(page: &mut MetricsPage, facts: &RequestContext<'_>) {
         "1 if the server is out of recovery.",
         from_bool(primary),
     );
-    if let Some(probe) = &facts.snapshot.probe {
+    if let Some(probe) = &context.snapshot.probe {
         page.gauge(
             "pgctl_postgres_version_num",
             "server_version_num.",
@@ -193,7 +200,7 @@ fn server(page: &mut MetricsPage, facts: &RequestContext<'_>) {
             count(waiting),
         );
     }
-    if let Some(probe) = &facts.snapshot.probe {
+    if let Some(probe) = &context.snapshot.probe {
         probe_metrics(page, &probe.pg.probes);
     }
     match server_state {
@@ -208,7 +215,7 @@ fn server(page: &mut MetricsPage, facts: &RequestContext<'_>) {
                 "End of the durable WAL.",
                 count(view.position.lsn.0),
             );
-            let state = &facts.snapshot.state;
+            let state = &context.snapshot.state;
             let name = |standby: &StandbyConnection| {
                 // Label by member name, because a standby's `application_name` changes with each epoch.
                 let member = state.members.iter().find(|(id, _)| {
@@ -262,7 +269,7 @@ fn server(page: &mut MetricsPage, facts: &RequestContext<'_>) {
                 "1 if replay is paused.",
                 from_bool(view.replay_paused),
             );
-            if let Some(end) = facts.primary_lsn(view) {
+            if let Some(end) = context.primary_lsn(view) {
                 let lag = end.bytes_since(view.replay);
                 page.gauge(
                     "pgctl_postgres_replay_lag_bytes",
@@ -283,9 +290,10 @@ fn server(page: &mut MetricsPage, facts: &RequestContext<'_>) {
     }
 }
 
-fn archive(page: &mut MetricsPage, facts: &RequestContext<'_>) {
-    let snapshot = facts.snapshot;
-    let done = &snapshot.state.jobs.last_done;
+/// Adds the series about scheduled backup jobs and WAL archiving. A restore drill is a test restore.
+fn archive(page: &mut MetricsPage, context: &RequestContext<'_>) {
+    let snapshot = context.snapshot;
+    let last_successes = &snapshot.state.jobs.last_done;
     for (kind, metric, help) in [
         (
             JobKind::Backup,
@@ -313,11 +321,11 @@ fn archive(page: &mut MetricsPage, facts: &RequestContext<'_>) {
             "Unix time of the last successful scheduled repository verification.",
         ),
     ] {
-        if let Some(record) = done.get(&kind) {
+        if let Some(record) = last_successes.get(&kind) {
             page.gauge(metric, help, count(record.ended.0 / 1_000));
         }
     }
-    if let Some(record) = done.get(&JobKind::Drill) {
+    if let Some(record) = last_successes.get(&JobKind::Drill) {
         page.gauge(
             "pgctl_drill_last_duration_seconds",
             "Duration of the last restore drill.",
@@ -400,7 +408,8 @@ fn probe_metrics(page: &mut MetricsPage, probe_metrics: &ProbeResults) {
         clippy::cast_precision_loss,
         reason = "a silence of 2^53 ms is longer than any clock runs"
     )]
-    let silence = |write_probe: &ProbeStatus| write_probe.silent_ms as f64 / 1000.0;
+    let silence = |status: &ProbeStatus| status.silent_ms as f64 / 1000.0;
+    // `kept` probes over a persistent connection, `fresh` opens a new connection, and `commit` tests a write.
     let probes = [
         ("kept", &probe_metrics.kept),
         ("fresh", &probe_metrics.fresh),
@@ -409,7 +418,7 @@ fn probe_metrics(page: &mut MetricsPage, probe_metrics: &ProbeResults) {
     page.labeled(
         "pgctl_probe_silent_seconds",
         "Time that a health probe has been without a response; 0 if the last probe succeeded.",
-        probes.map(|(name, write_probe)| (vec![("probe", name.to_owned())], silence(write_probe))),
+        probes.map(|(name, status)| (vec![("probe", name.to_owned())], silence(status))),
     );
     if let Some(connections) = probe_metrics.connections {
         page.gauge(
@@ -457,8 +466,8 @@ fn probe_metrics(page: &mut MetricsPage, probe_metrics: &ProbeResults) {
     );
 }
 
-fn cluster(page: &mut MetricsPage, facts: &RequestContext<'_>) {
-    let state = &facts.snapshot.state;
+fn cluster(page: &mut MetricsPage, context: &RequestContext<'_>) {
+    let state = &context.snapshot.state;
     page.gauge(
         "pgctl_paused",
         "1 while automatic failover is paused.",
@@ -478,17 +487,17 @@ fn cluster(page: &mut MetricsPage, facts: &RequestContext<'_>) {
     page.gauge(
         "pgctl_receives_from_site",
         "1 if this node receives from the source cluster.",
-        from_bool(facts.standby_leader().is_ok_and(receives)),
+        from_bool(context.standby_leader().is_ok_and(receives)),
     );
     page.gauge(
         "pgctl_maintenance",
         "1 while this node is in maintenance.",
-        from_bool(state.maintenance.contains(&facts.snapshot.node)),
+        from_bool(state.maintenance.contains(&context.snapshot.node)),
     );
     page.gauge(
         "pgctl_in_synchronous_set",
         "1 if this node is in the synchronous set.",
-        from_bool(facts.in_synchronous_set()),
+        from_bool(context.in_synchronous_set()),
     );
     if let Some(rule) = state.sync_rule() {
         page.gauge(
@@ -539,10 +548,10 @@ fn cluster(page: &mut MetricsPage, facts: &RequestContext<'_>) {
         "pgctl_member_up",
         "1 if the member has reported recently.",
         state.members.iter().map(|(node, member)| {
-            let fresh = facts
+            let fresh = context
                 .snapshot
                 .view
-                .fresh(*node, facts.now.mono, facts.max_age())
+                .fresh(*node, context.now.mono, context.max_age())
                 .is_some();
             (vec![("member", member.name.clone())], from_bool(fresh))
         }),

@@ -112,12 +112,13 @@ pub struct Probe {
     pub pg: Arc<PgObservation>,
 }
 
-/// A lease that this node holds.
+/// A lease that this node holds: its time-limited permission to be primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeldLease {
-    /// The epoch that the lease belongs to.
+    /// The epoch (a numbered period with at most one primary) that the lease belongs to.
     pub epoch: Epoch,
-    /// The lease's deadline on each of the two lease clocks. It expires when either clock reaches its value.
+    /// The deadline on each of the two system clocks that time the lease. It expires when either clock reaches its
+    /// value.
     pub deadline: ClockReading,
 }
 

@@ -10,6 +10,7 @@ pub(super) const VERSION: &str = "4.1.0";
 /// `VERSION` as Patroni's `patroni_version` metric shows it.
 pub(super) const VERSION_NUMBER: f64 = 40_100.0;
 
+/// Formats a time as Patroni's API does, in ISO 8601 with a UTC offset.
 pub(super) fn time(at: WallTime) -> String {
     let time = crate::units::utc((at.0 / 1000).cast_signed());
     time.strftime("%Y-%m-%dT%H:%M:%S+00:00").to_string()
@@ -40,6 +41,8 @@ pub(super) fn config(snapshot: &HealthSnapshot) -> Value {
     let native = super::body::settings(snapshot);
     let or_default = |value: &Value, empty: Value| if value.is_null() { empty } else { value.clone() };
     json!({
+        // The equivalent of Patroni's leader key TTL is the time for which voters refuse a new primary after a lease
+        // renewal.
         "ttl": settings.timing.promise().as_millis().div_ceil(1000),
         "loop_wait": settings.timing.renew_ms.div_ceil(1000),
         "maximum_lag_on_failover": settings.max_lag_bytes,

@@ -7,11 +7,11 @@ use crate::view::Server;
 
 /// Renders the series. Unknown values are omitted instead of being reported as 0.
 pub(super) fn text(snapshot: &HealthSnapshot, now: RequestTime) -> String {
-    let facts = RequestContext { snapshot, now };
+    let context = RequestContext { snapshot, now };
     let mut page = MetricsPage::new(&snapshot.state.name, &snapshot.name);
-    let server_state = facts.fresh_server().ok();
+    let server_state = context.fresh_server().ok();
     let state = &snapshot.state;
-    let held = facts.lease_remaining().is_some_and(|left| !left.is_zero());
+    let holds_lease = context.lease_remaining().is_some_and(|left| !left.is_zero());
     let (primary, standby) = match server_state {
         Some(Server::Primary(view)) => (Some(view), None),
         Some(Server::Standby(view)) => (None, Some(view)),
@@ -33,7 +33,11 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: RequestTime) -> String {
         "1 if PostgreSQL is responding.",
         flag(primary.is_some() || standby.is_some()),
     );
-    gauge("patroni_primary", "1 if this node holds the lease.", flag(held));
+    gauge(
+        "patroni_primary",
+        "1 if this node holds the lease.",
+        flag(holds_lease),
+    );
     gauge(
         "patroni_xlog_location",
         "End of the primary's WAL; 0 on a standby.",
@@ -42,18 +46,18 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: RequestTime) -> String {
     gauge(
         "patroni_standby_leader",
         "1 on the leader of a standby cluster.",
-        flag(facts.standby_leader().is_ok()),
+        flag(context.standby_leader().is_ok()),
     );
     gauge("patroni_replica", "1 on a standby.", flag(standby.is_some()));
     gauge(
         "patroni_sync_standby",
         "1 if this node is in the synchronous set.",
-        flag(facts.in_synchronous_set()),
+        flag(context.in_synchronous_set()),
     );
     gauge(
         "patroni_quorum_standby",
         "1 if this node is in the synchronous set.",
-        flag(facts.in_synchronous_set()),
+        flag(context.in_synchronous_set()),
     );
     gauge(
         "patroni_xlog_received_location",
@@ -116,7 +120,7 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: RequestTime) -> String {
         flag(state.pause.is_some()),
     );
     let seconds = |ms: u64| count(ms) / 1000.0;
-    let ago = |age_ms: u64| seconds(snapshot.taken.0.saturating_sub(age_ms));
+    let unix_time_of_age = |age_ms: u64| seconds(snapshot.taken.0.saturating_sub(age_ms));
     let millis = |age: std::time::Duration| u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
     gauge(
         "patroni_postmaster_start_time",
@@ -126,7 +130,7 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: RequestTime) -> String {
     gauge(
         "patroni_xlog_replayed_timestamp",
         "Commit time of the last replayed transaction; 0 on a primary.",
-        standby.map_or(Some(0.0), |view| view.replay_age_ms.map(ago)),
+        standby.map_or(Some(0.0), |view| view.replay_age_ms.map(unix_time_of_age)),
     );
     let leader = snapshot
         .raft_leader
@@ -134,7 +138,7 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: RequestTime) -> String {
     gauge(
         "patroni_dcs_last_seen",
         "When the Raft leader last reported, in seconds since 1970.",
-        leader.map(|(at, _)| ago(millis(now.mono.since(*at)))),
+        leader.map(|(at, _)| unix_time_of_age(millis(now.mono.since(*at)))),
     );
     gauge(
         "patroni_failsafe_mode_is_active",

@@ -27,6 +27,7 @@ impl MetricsPage {
         self.labeled(metric, help, [(Vec::new(), value)]);
     }
 
+    /// Writes a gauge with several series, each given as its additional labels and its value.
     pub(super) fn labeled(
         &mut self,
         metric: &str,
@@ -46,6 +47,7 @@ impl MetricsPage {
     }
 }
 
+/// Escapes a label value.
 fn escaped(text: &str) -> String {
     text.replace('\\', "\\\\")
         .replace('"', "\\\"")
@@ -69,6 +71,7 @@ pub(super) fn seconds(duration: Duration) -> f64 {
     clippy::cast_precision_loss,
     reason = "Prometheus has floats only; beyond 2^53 the last digits do not matter"
 )]
+/// Converts an integer to a sample value.
 pub(super) fn count(number: u64) -> f64 {
     number as f64
 }

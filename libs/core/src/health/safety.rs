@@ -1,7 +1,8 @@
 //! Answers "is the cluster safe right now?" for `/ui`, `pgctl top` and `pgctl status`.
 //!
-//! This predicts what the coordinator would do, and decides nothing. Its texts contain only node and site names, because
-//! the HTTP port shows them without authentication.
+//! This predicts what the coordinator (the part of the Raft leader that decides on failovers) would do, and decides
+//! nothing. Its texts contain only node and site names, because the HTTP port shows them without authentication. A site
+//! is the set of nodes that have the same `site` tag.
 
 use crate::cluster::{ClusterState, JobKind, JobOutcome, MemberKind, SyncMode};
 use crate::decide::node::HEALTH_CHECKS;
@@ -55,6 +56,7 @@ pub fn assess<'a>(state: &'a ClusterState, recent: impl Fn(NodeId) -> Option<&'a
         state,
         reports: reports.collect(),
     };
+    // The groups whose loss is simulated: first each responding node alone, then each site.
     let mut groups: Vec<(String, BTreeSet<NodeId>)> = Vec::new();
     let mut sites: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
     for (node, member) in &state.members {
@@ -65,6 +67,7 @@ pub fn assess<'a>(state: &'a ClusterState, recent: impl Fn(NodeId) -> Option<&'a
             sites.entry(format!("site {site}")).or_default().insert(*node);
         }
     }
+    // The number of groups that consist of a single node.
     let nodes = groups.len();
     if sites.len() > 1 {
         groups.extend(sites);
@@ -117,6 +120,7 @@ enum Consequence {
 }
 
 impl Cluster<'_> {
+    /// Returns the recent report of the lease holder, the node that is allowed to be primary.
     fn holder(&self) -> Option<&NodeReport> {
         self.reports.get(&self.state.holder?).copied()
     }
@@ -162,6 +166,7 @@ impl Cluster<'_> {
             };
         };
         let fails_over = lost.contains(&holder);
+        // The synchronous rule: each commit waits for `k` of the standbys in `members`.
         let rule = state.sync_rule().filter(|rule| rule.k > 0);
         if fails_over {
             let is_eligible = |node: &NodeId| {
@@ -197,6 +202,7 @@ impl Cluster<'_> {
                 false => state.may_be_synchronous(**node),
             })
             .count();
+        // In a failover, one of these standbys becomes the primary and no longer confirms commits.
         let is_short = confirming < state.required_standbys() as usize + usize::from(fails_over);
         match (state.settings.sync_mode, fails_over, is_short) {
             (SyncMode::Async, true, _) => {
@@ -232,6 +238,7 @@ impl Cluster<'_> {
             let is_unhealthy = report
                 .explain
                 .iter()
+                // `open` means that the check passed.
                 .any(|reason| !reason.open && HEALTH_CHECKS.contains(&reason.id.as_str()));
             warn(is_unhealthy, "fails a health probe");
             let is_archived = self.reports.values().any(|report| report.archive.is_some());

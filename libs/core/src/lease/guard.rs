@@ -1,7 +1,10 @@
-//! The state machine of the guard: a separate process that kills or freezes the primary's server when its lease
-//! expires, even if the agent is hung.
+//! The state machine of the guard: a separate process that kills or freezes the primary's server when its lease (the
+//! time-limited permission to be primary) expires, even if the agent is hung.
 //!
-//! An *epoch* is one term of a primary. See "The guard" and "Suspension" in `docs/safety.md`.
+//! An *epoch* is one term of a primary. The guard is *armed* while it watches a deadline. Freezing pauses the server's
+//! processes, so that they can be thawed with their sessions intact if the lease is renewed in time. A `ClockReading`
+//! holds the values of two system clocks, and a deadline has passed when either reaches it. See "The guard" and
+//! "Suspension" in `docs/safety.md`.
 
 use crate::ids::Epoch;
 use crate::time::ClockReading;
@@ -54,6 +57,8 @@ impl GuardState {
         self.kill_at.is_some_and(|kill_at| !now.any_reached(kill_at))
     }
 
+    /// Returns whether the server must be frozen now: its lease has expired, the kill is deferred, and it is not frozen
+    /// yet.
     #[must_use]
     pub fn must_freeze(&self, now: ClockReading) -> bool {
         let has_expired = self.armed.is_some_and(|(_, until)| now.any_reached(until));
@@ -195,6 +200,7 @@ mod tests {
     fn kill_is_due_when_either_clock_expires() {
         let mut guard = GuardState::default();
         guard.arm(Epoch(3), at(100), at(0));
+        // The host was suspended, which only the boot clock counts.
         let resumed = ClockReading {
             boot_ns: 100_000_000,
             raw_ns: 0,

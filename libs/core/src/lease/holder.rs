@@ -156,6 +156,7 @@ impl Holder {
             self.probe_answered = true;
             return false;
         }
+        // Only tests turn this safety rule off, to show that they detect the violation.
         let sent_at = match Rule::DeadlineFromSendTime.is_off() {
             true => now,
             false => pending.sent_at,
@@ -292,6 +293,7 @@ mod tests {
         assert!(holder.is_valid(at(429)) && !holder.is_valid(at(430)));
     }
 
+    /// A pledge is a voter's durable commitment to a later epoch. The voter then refuses renewals.
     #[test]
     fn a_suspension_ends_at_its_limit_or_with_a_pledge() {
         assert!(suspended().is_over(at(600)));

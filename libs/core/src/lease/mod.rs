@@ -18,8 +18,8 @@
 //! * **L-5** An expired lease resumes only if the server was frozen meanwhile. Otherwise the holder needs a new epoch.
 //! * **L-6** The holder relies on its lease only up to the deadline that its guard, a separate process, has confirmed
 //!   ([`GuardState`]). So the server is killed at the deadline even if the agent cannot kill it.
-//! * **L-7** Former voters are dropped only when the new voters have given every deadline that may still be in use
-//!   ([`Support`]).
+//! * **L-7** After a membership change, the former voters are dropped only when no lease deadline that depends on their
+//!   promises can still be in use ([`Support`]).
 //!
 //! The design follows Gray and Cheriton (1989) and PaxosLease (Trencseni et al., 2012).
 

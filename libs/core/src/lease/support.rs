@@ -59,6 +59,7 @@ mod tests {
 
     #[test]
     fn first_renewal_by_new_voters_takes_over() {
+        // In these tests, 7 is the version of the old voter set and 8 that of the new one.
         let mut support = Support::unknown(at(0));
         support.record_deadline(at(2_000), 7);
         assert_eq!(support.version(), 7);
@@ -79,6 +80,7 @@ mod tests {
         assert_eq!(support.version(), 8);
     }
 
+    /// An incarnation is one run of the agent, from its start to its exit.
     #[test]
     fn waits_out_deadlines_of_earlier_incarnation() {
         let mut support = Support::unknown(at(9_000));

@@ -115,6 +115,8 @@ impl Voter {
         }
         // A shorter promise never replaces a longer one: the holder may miss this reply and keep relying on the earlier
         // promise.
+        // A shorter promise never replaces a longer one: the holder may miss this reply and keep relying on the earlier
+        // promise. (Only tests turn a `Rule` off, to show that they detect the violation.)
         let until = match Rule::Promise.is_off() {
             true => now.plus(promise / 4),
             false => now.plus(promise),
@@ -172,7 +174,7 @@ impl Voter {
         self.pledge = self.pledge.max(next);
     }
 
-    /// Returns this voter's status for the coordinator.
+    /// Returns this voter's status with regard to the epoch `next`. The Raft leader uses it to decide on a failover.
     #[must_use]
     pub fn report(&self, next: Epoch, now: ClockReading) -> VoterReport {
         VoterReport {
@@ -207,6 +209,7 @@ mod tests {
     #[test]
     fn promise_binds_for_its_full_duration() {
         let mut voter = new_voter();
+        // Here and below, the number after the epoch is the incarnation of the holder's agent.
         assert_eq!(voter.renew(Epoch(1), 1, PROMISE, at(200)), RenewAnswer::Granted);
         assert_eq!(voter.bound_for(Epoch(2), at(299)), Duration::from_millis(1));
         assert_eq!(voter.bound_for(Epoch(2), at(300)), Duration::ZERO);
@@ -326,6 +329,7 @@ mod tests {
     fn promise_expires_only_on_both_clocks() {
         let mut voter = new_voter();
         voter.renew(Epoch(1), 1, PROMISE, at(200));
+        // The host was suspended, which only the boot clock counts.
         let suspended = ClockReading {
             boot_ns: 900_000_000,
             raw_ns: 250_000_000,

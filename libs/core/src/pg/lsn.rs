@@ -87,6 +87,7 @@ mod tests {
                 any::<u64>().prop_flat_map(|lsn| mangled::text(&Lsn(lsn).to_string())),
             ],
         ) {
+            // Normalizes one half of an LSN: uppercase, without leading zeros. Returns `None` unless it is hexadecimal.
             let digits = |half: &str| {
                 (!half.is_empty() && half.chars().all(|c| c.is_ascii_hexdigit()))
                     .then(|| half.trim_start_matches('0').to_ascii_uppercase())

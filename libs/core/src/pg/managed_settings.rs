@@ -44,8 +44,8 @@ const MINIMUMS: [(&str, u64); 5] = [
 #[must_use]
 pub fn overrides_setting(name: &str, value: &str) -> Option<String> {
     let (name, value) = (name.to_ascii_lowercase(), value.trim());
-    let is_any_of = |values: &[&str]| values.iter().any(|it| it.eq_ignore_ascii_case(value));
-    if let Some((_, minimum)) = MINIMUMS.iter().find(|(known, _)| *known == name) {
+    let is_any_of = |values: &[&str]| values.iter().any(|allowed| allowed.eq_ignore_ascii_case(value));
+    if let Some((_, minimum)) = MINIMUMS.iter().find(|(parameter, _)| *parameter == name) {
         let mib = || Some(crate::units::Unit::Bytes.parse(value).ok()? >> 20);
         let is_enough = value
             .parse()

@@ -20,6 +20,8 @@ pub fn first_page(path: &str) -> Option<u32> {
 pub fn is_intact(page: &[u8], number: u32, backup_start: Lsn) -> Option<bool> {
     let read_u16 = |at: usize| u16::from_le_bytes([page[at], page[at + 1]]);
     let read_u32 = |at: usize| u32::from_le_bytes([page[at], page[at + 1], page[at + 2], page[at + 3]]);
+    // The page header has `pd_lsn` at offset 0, `pd_checksum` at 8 and `pd_upper` at 14. `pd_upper` is zero in an
+    // unused page.
     let page_lsn = Lsn(u64::from(read_u32(0)) << 32 | u64::from(read_u32(4)));
     (read_u16(14) != 0 && page_lsn < backup_start).then(|| checksum(page, number) == read_u16(8))
 }
@@ -83,11 +85,14 @@ pub fn checksum(page: &[u8], number: u32) -> u16 {
             sums[column] = mix(sums[column], word);
         }
     }
+    // As in PostgreSQL, two rounds of zeros complete the mixing.
     for _ in 0..2 {
         for sum in &mut sums {
             *sum = mix(*sum, 0);
         }
     }
+    // Mix in the block number, which detects a page in the wrong place, and reduce the result to a nonzero 16-bit
+    // value.
     let folded = sums.iter().fold(0, |folded, sum| folded ^ sum) ^ number;
     u16::try_from(folded % 65_535 + 1).unwrap_or(u16::MAX)
 }

@@ -157,9 +157,9 @@ mod tests {
             prop_assert!(history.switches.is_sorted_by_key(|switch| switch.end));
             // PostgreSQL uses the latest timeline that starts at or before the position.
             let newest = (0..ends.len()).rev().find(|before| ends[*before] <= at);
-            let on = newest.map_or(0, |before| before + 1);
+            let expected_index = newest.map_or(0, |before| before + 1);
             let found = history.switches.iter().position(|switch| at < switch.end.0);
-            prop_assert_eq!(found.unwrap_or(ends.len()), on);
+            prop_assert_eq!(found.unwrap_or(ends.len()), expected_index);
         }
     }
 }

@@ -36,6 +36,7 @@ impl WalEnd {
         // Two promotions can pick the same timeline ID, so the fork points must match too.
         let (ours, theirs) = (&self.history.switches, &other.history.switches);
         let same_ancestors = ours.iter().zip(theirs).all(|(a, b)| a == b);
+        // If both end at the same position, their last records must not have different checksums.
         let same_record = self.position() != other.position()
             || self.last_crc.zip(other.last_crc).is_none_or(|(a, b)| a == b);
         let end = self.history.end_of(other.history.timeline)?;

@@ -85,12 +85,12 @@ pub fn has_placeholder(input: &str) -> bool {
 
 /// Returns the number of words before the first one that contains a secret.
 fn public_words(name: &str, words: &[String]) -> usize {
-    let public = scan::command(name, &words.join(" "));
-    let mut next = 0;
+    let public_len = scan::command(name, &words.join(" "));
+    let mut word_start = 0;
     let secret = words.iter().position(|word| {
-        let end = next + word.len();
-        next = end + 1;
-        end > public
+        let end = word_start + word.len();
+        word_start = end + 1;
+        end > public_len
     });
     secret.unwrap_or(words.len())
 }
@@ -98,8 +98,8 @@ fn public_words(name: &str, words: &[String]) -> usize {
 /// Redacts the program and arguments in setting `name`, from the first secret onward.
 #[must_use]
 pub fn arguments(name: &str, words: &[String]) -> Vec<String> {
-    let public = public_words(name, words);
-    let mut redacted = words[..public].to_vec();
+    let public_count = public_words(name, words);
+    let mut redacted = words[..public_count].to_vec();
     redacted.resize(words.len(), MASK.to_owned());
     redacted
 }
@@ -198,7 +198,8 @@ pub fn server_log(log: &str) -> String {
     log.lines().map(redact).collect::<Vec<_>>().join("\n")
 }
 
-/// Redacts the status or error of a procedure, which can include the error output of `psql` or `pg_dump`.
+/// Redacts the status or error of a procedure (a long operation that the agents execute). It can include the error
+/// output of `psql` or `pg_dump`.
 #[must_use]
 pub fn status_message(message: &str) -> String {
     let lines = message.split('\n').map(|line| match line.split_once(": ...") {
@@ -209,10 +210,13 @@ pub fn status_message(message: &str) -> String {
     text(&lines.collect::<Vec<_>>().join("\n"))
 }
 
-/// Redacts a stored event or audit record. Released versions wrote `KEY: OLD -> NEW; ...` in cleartext.
+/// Redacts a stored event or audit record. Records that older versions stored list setting changes in cleartext, as
+/// `KEY: OLD -> NEW; ...`. Each value is redacted according to its key, and the rest as arbitrary text.
 #[must_use]
 pub fn record(input: &str) -> String {
     let mut output = String::new();
+    // `key` is the setting whose values are being read, `start` is where they begin, and `at` is the offset of the
+    // current word.
     let (mut key, mut start, mut at) = (None, 0, 0);
     for word in input.split_inclusive(' ') {
         let name = word.strip_suffix(": ").filter(|name| {
@@ -220,6 +224,8 @@ pub fn record(input: &str) -> String {
         });
         if name.is_some() {
             let before = &input[start..at];
+            // A new key ends the previous part. After another key, it counts only if `; ` precedes it. Otherwise it is
+            // part of a value.
             let finished = match key {
                 None => Some(text(before)),
                 Some(key) => before.strip_suffix("; ").map(|values| change(key, values) + "; "),
@@ -237,6 +243,7 @@ pub fn record(input: &str) -> String {
     output
 }
 
+/// Redacts the `OLD -> NEW` part of a recorded change to the setting `key`.
 fn change(key: &str, values: &str) -> String {
     let redact_value = |value: &str| match value {
         "not set" | "empty" => value.to_owned(),

@@ -1,5 +1,8 @@
 //! Finds the byte ranges of secrets in settings, SQL, shell commands and free text. The ranges are in order and do not
 //! overlap.
+//!
+//! The caller replaces each range with a placeholder: `<redacted>`, or a form such as `<redacted:7.2>` that refers to a
+//! stored value.
 
 use std::ops::Range;
 
@@ -11,6 +14,7 @@ pub(super) const PLACEHOLDER: &str = "<redacted";
 /// Whether an option, parameter or field with this name holds a secret.
 #[must_use]
 pub fn is_secret_name(name: &str) -> bool {
+    // These mark a secret wherever they occur in the name.
     const ANYWHERE: [&str; 7] = [
         "passw",
         "passphrase",
@@ -20,9 +24,11 @@ pub fn is_secret_name(name: &str) -> bool {
         "apikey",
         "authorization",
     ];
+    // These mark a secret only as a whole word of the name.
     const WORDS: [&str; 11] = [
         "pass", "pw", "pwd", "key", "keys", "salt", "pepper", "jwt", "sig", "cookie", "webhook",
     ];
+    // Names with these endings describe a secret, such as its location, but do not hold it.
     const PUBLIC_ENDINGS: [&str; 6] = [
         "file",
         "_variable",
@@ -64,6 +70,7 @@ pub(super) fn replace(input: &str, spans: Spans, mask: &str) -> String {
     output + &input[at..]
 }
 
+/// Returns the single range from `start` to the end of `input`, or no range if that is empty.
 fn rest_from(start: usize, input: &str) -> Spans {
     (start < input.len())
         .then_some(start..input.len())
@@ -115,12 +122,14 @@ const PASSWORD_OPTIONS: [(&str, &str); 8] = [
 /// secret ends.
 pub(super) fn command(name: &str, input: &str) -> usize {
     let end = text(input).first().map_or(input.len(), |span| span.start);
+    // `at` is the offset of the current word. `options` collects the password options of the programs seen so far.
     let (mut at, mut previous) = (0, "");
     let mut options: Vec<&str> = Vec::new();
     for piece in input[..end].split_inclusive(char::is_whitespace) {
         let word = piece.trim().trim_matches(['"', '\'']);
         let program = word.rsplit('/').next().unwrap_or(word);
         let (flag, value) = word.split_once('=').unwrap_or((previous, word));
+        // The word itself contains a secret: `user:password`, a webhook URL, or an option with its value attached.
         let is_login = matches!(flag, "-u" | "--user") && value.contains(':');
         let is_webhook = word.contains("://hooks.") || (word.contains("://") && word.contains("webhook"));
         let is_attached = options
@@ -130,6 +139,7 @@ pub(super) fn command(name: &str, input: &str) -> usize {
             return at;
         }
         at += piece.len();
+        // The next word is a secret: it follows a secret option or header name, or is printed by `echo` or `printf`.
         let is_label = (word.starts_with('-') && !word.starts_with("--no-")) || word.ends_with(':');
         if (is_label && !word.contains(['=', '/']) && is_secret_name(word))
             || options.contains(&word)
@@ -137,10 +147,10 @@ pub(super) fn command(name: &str, input: &str) -> usize {
         {
             return at;
         }
-        let known = PASSWORD_OPTIONS
+        let program_options = PASSWORD_OPTIONS
             .iter()
             .filter(|(start, _)| program.starts_with(*start));
-        options.extend(known.map(|(_, option)| *option));
+        options.extend(program_options.map(|(_, option)| *option));
         previous = word;
     }
     end
@@ -148,6 +158,7 @@ pub(super) fn command(name: &str, input: &str) -> usize {
 
 /// Finds the values of secret options, and the passwords in URIs, in arbitrary text.
 pub(super) fn text(input: &str) -> Spans {
+    // Read one name at a time. `rest` is the text after it, and `found` is a range within `rest`.
     let (mut spans, mut at) = (Spans::new(), 0);
     while let Some(skipped) = input[at..].find(is_name_char) {
         let start = at + skipped;
@@ -195,6 +206,7 @@ fn uri_password(rest: &str) -> Option<Range<usize>> {
 
 /// The value that follows a name: `= value`, SQL's `[TO] 'value'`, or JSON's `": "value"`.
 fn assigned_value(rest: &str) -> Option<Range<usize>> {
+    // Skip the closing quote of a quoted name, which may be escaped.
     let after = rest.trim_start_matches(['\\', '"']).trim_start();
     let value = if let Some(value) = after.strip_prefix('=') {
         value.trim_start()
@@ -208,6 +220,7 @@ fn assigned_value(rest: &str) -> Option<Range<usize>> {
         let is_constant = ["'", "$", "E'", "e'", "U&'"]
             .iter()
             .any(|open| value.starts_with(open));
+        // In English text such as "the token's owner", the apostrophe does not start a string.
         (is_constant && !rest.starts_with("'s ")).then_some(value)?
     };
     let start = rest.len() - value.len();
@@ -220,6 +233,7 @@ fn value_len(value: &str) -> usize {
     if value.starts_with(['\\', '$']) || value.starts_with("''") {
         return value.len();
     }
+    // `quote` is the quote that is currently open. The start of the value is treated as if it followed a comma.
     let (mut quote, mut previous) = (None, ',');
     let mut chars = value.char_indices();
     while let Some((at, c)) = chars.next() {

@@ -11,10 +11,12 @@ const STATEMENTS: [&str; 4] = [
 ];
 
 /// Hides the secret options of foreign objects and the connection strings of subscriptions. The result is valid SQL.
-/// Defaults, views and functions remain exact, because rollout plans copy them.
+/// Defaults, views and functions remain exact, because the plans of schema changes copy them.
 #[must_use]
 pub fn schema_dump(dump: &str) -> String {
     let mut output = String::with_capacity(dump.len());
+    // `foreign` is set within one of `STATEMENTS`, and `hiding` from its `OPTIONS` or `CONNECTION` keyword onward.
+    // `option` is the previous token, which names the option that a string belongs to.
     let (mut rest, mut foreign, mut hiding) = (dump, false, false);
     let mut option = "";
     while !rest.is_empty() {
@@ -61,6 +63,7 @@ fn token_len(rest: &str) -> Option<usize> {
             Some(end)
         }
         '-' if rest.starts_with("--") => rest.find('\n'),
+        // A dollar-quoted string, or a parameter such as `$1`.
         '$' => {
             let end = 1 + rest[1..].find(ends_word)?;
             match rest[end..].starts_with('$') {

@@ -68,7 +68,7 @@ impl RedactedSettings {
             if spans.is_empty() {
                 return entry.to_owned();
             }
-            let first = stored.iter().find(|(_, _, known)| *known == entry);
+            let first = stored.iter().find(|(_, _, stored_entry)| *stored_entry == entry);
             let (version, number) = first.map_or((version, number), |first| (first.0, first.1));
             scan::replace(entry, spans, &placeholder(version, number))
         });
@@ -100,6 +100,8 @@ impl RedactedSettings {
         Ok(())
     }
 
+    /// Returns `entry` with its secrets restored, or `None` if its placeholder does not identify exactly one stored
+    /// value.
     fn restore_entry(&self, key: &str, entry: &str) -> Option<String> {
         let found = entry.find(PLACEHOLDER).map(|start| &entry[start..]);
         let Some(rest) = found else {
@@ -155,12 +157,16 @@ fn merge(key: &str, edited: &str, source: &str) -> Option<String> {
     if key != HBA {
         return None;
     }
+    // Split the stored entry at its authentication method. The part before it, which selects the clients, may be
+    // edited.
     let method = [" ldap ", " radius "]
         .iter()
         .find_map(|method| source.replace('\t', " ").find(method))?;
     let options = &source[method..];
     let clients = edited.strip_suffix(super::text(options).as_str())?;
     let merged = format!("{clients}{options}");
-    let plain = !clients.contains(['=', '#', '\\', '<']) && clients.matches('"').count().is_multiple_of(2);
-    (plain && super::text(&merged) == edited).then_some(merged)
+    // The edited part must not add an option, a comment, a line continuation, a placeholder or an unclosed quote.
+    let is_safe_edit =
+        !clients.contains(['=', '#', '\\', '<']) && clients.matches('"').count().is_multiple_of(2);
+    (is_safe_edit && super::text(&merged) == edited).then_some(merged)
 }

@@ -1,4 +1,7 @@
 //! Tests that secrets are redacted from all output, and that placeholders are restored correctly.
+//!
+//! A placeholder such as `<redacted:1.2>` stands for the secret in entry 2 of a setting, as of settings version 1. When
+//! a client sends it back, the stored secret is put in its place.
 
 use super::*;
 use crate::cluster::Settings;
@@ -51,6 +54,7 @@ const SECRET_SETTINGS: [(&str, &str); 18] = [
     ("drill_sql", "ALTER ROLE a PASSWORD /* new */ $x$MARKER$x$"),
 ];
 
+/// Returns default settings with the given version number, in which `key` is set to `value`.
 fn version(version: u64, key: &str, value: &str) -> Settings {
     let mut settings = Settings {
         version,
@@ -75,14 +79,18 @@ fn secrets_are_hidden_and_survive_round_trip() {
         let redacted = view.show(1, key, value);
         let mut request = serde_json::json!([{ "key": key, "value": value }, settings]);
         json(&mut request);
-        let released = record(&format!(
+        // Older versions stored changes in this cleartext form.
+        let stored_event = record(&format!(
             "version 1, by a: {key}: not set -> {value}; sync_mode: quorum -> strict"
         ));
-        assert!(released.ends_with("; sync_mode: quorum -> strict"), "{released}");
+        assert!(
+            stored_event.ends_with("; sync_mode: quorum -> strict"),
+            "{stored_event}"
+        );
         let change = Settings::default().changes_to(&settings).remove(0);
         let error = setting_error(key, value, "invalid value \"MARKER\"");
         let all = format!(
-            "{redacted} {request} {released} {change} {error} {:?}",
+            "{redacted} {request} {stored_event} {change} {error} {:?}",
             settings.postgres
         );
         assert!(!all.contains("MARKER"), "{all}");
@@ -132,6 +140,7 @@ fn placeholders_follow_reordering_and_rollback_but_cannot_be_moved() {
         restored(&view, HBA, &narrow(&redacted)),
         Some(narrow(&entry("c")))
     );
+    // An ambiguous placeholder is rejected, as is any edit that could disclose the secret.
     for edited in [
         entry(MASK),
         redacted.replace("ldapserver=a", "ldapserver=b"),

@@ -1,5 +1,5 @@
-//! Lock timeouts and retries for schema changes. Timeouts are short because other sessions queue behind a waiting lock
-//! request.
+//! Lock timeouts and retries for rollouts, which are schema changes in resumable steps. Timeouts are short because
+//! other sessions queue behind a waiting lock request.
 
 /// How a server error affects a rollout step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

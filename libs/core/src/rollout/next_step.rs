@@ -42,6 +42,7 @@ pub fn next_move(state: &ClusterState, me: NodeId, writable: Option<Epoch>) -> R
     if rollout.phase == RolloutPhase::Aborted {
         return RolloutAction::Idle;
     }
+    // The progress rows are verified once in each epoch, because a new primary may lack some.
     if rollout.verified != state.epoch {
         return RolloutAction::Verify;
     }
@@ -51,6 +52,7 @@ pub fn next_move(state: &ClusterState, me: NodeId, writable: Option<Epoch>) -> R
             RolloutAction::Idle
         }
         RolloutPhase::Running if rollout.next_step().is_none() => RolloutAction::Finish,
+        // The intent is the record that a step is about to start. It counts only for the node and epoch that wrote it.
         RolloutPhase::Running => match rollout.intent {
             Some(intent) if intent.step == next && intent.epoch == state.epoch && intent.node == me => {
                 RolloutAction::Execute(next)

@@ -13,6 +13,7 @@ fn schedule(text: &str) -> Schedule {
 
 #[test]
 fn computes_last_and_next_due_times() {
+    // Each case has the schedule, the current time, and the expected last and next due times.
     let cases = [
         ("0 2 * * *", DAY + 3 * HOUR, DAY + 2 * HOUR, DAY + 26 * HOUR),
         ("0 2 * * *", DAY + 2 * HOUR, DAY + 2 * HOUR, DAY + 26 * HOUR),
@@ -142,6 +143,7 @@ fn the_stored_grammar_does_not_depend_on_the_version_or_host() {
     let unknown = schedule("0 2 * * * Mars/Olympus");
     assert!(unknown.zone_is_missing());
     assert_eq!(unknown.next_after(DAY), Some(DAY + 2 * HOUR));
+    // A step of `u64::MAX` must not overflow.
     assert_eq!(schedule("1/18446744073709551615 * * * *"), schedule("1 * * * *"));
 }
 
@@ -170,6 +172,7 @@ fn time_zones_are_checked_on_input() {
 #[test]
 fn daylight_saving_transitions_run_a_job_once() {
     let (paris, new_york) = ("CET-1CEST,M3.5.0,M10.5.0/3", "EST5EDT,M3.2.0,M11.1.0");
+    // Each case lists three consecutive due times in 2026, in UTC, around a change of the clocks.
     for (zone, text, runs) in [
         (paris, "30 2 * * *", ["03-28T01:30", "03-29T01:00", "03-30T00:30"]),
         (paris, "30 2 * * *", ["10-24T00:30", "10-25T00:30", "10-26T01:30"]),

@@ -1,5 +1,9 @@
 //! Simulates address changes. Each other node finds the new address only when its own name lookup completes. A resolver
 //! may hang, and a DNS record may disappear.
+//!
+//! `World` is the simulated cluster. A `Mutant` is a deliberate bug that the simulator must detect. A renewal is the
+//! message with which the primary extends its lease, its permission to accept writes in an epoch (one term of a
+//! primary).
 
 use crate::clock::{MS, Time};
 use crate::event::Msg;

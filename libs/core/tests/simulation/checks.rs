@@ -1,8 +1,16 @@
 //! The simulator's safety invariants, and its definition of a healthy (converged) cluster.
 //!
-//! An epoch is a numbered period with at most one primary. A grant is the Raft log entry that starts an epoch and names
-//! its lease holder. A synchronous rule states which standbys, and how many, must confirm a commit. See
-//! `docs/safety.md`, sections 2 to 4.
+//! * An *epoch* is a numbered period with at most one primary. A *grant* is the Raft log entry that starts an epoch and
+//!   names its *lease holder*, the node that may be primary while a majority keeps renewing its lease.
+//! * A *pledge* is a node's durable commitment never to support an earlier epoch. `PledgeRepair` is a grant that only
+//!   brings the epoch up to date with such a pledge.
+//! * A *synchronous rule* states which standbys, and how many (`k`), must confirm a commit. The *client gate* opens
+//!   once they have confirmed the epoch's first commit.
+//! * To *fence* a server is to kill it. The *guard* is a separate process that does so when the lease expires. A node
+//!   is `unguarded` if nothing could have fenced it, which exempts it from the checks for two primaries.
+//! * A *mutant* is a deliberate bug that the simulator must detect.
+//!
+//! See `docs/safety.md`, sections 2 to 4.
 
 use crate::clock::{MS, Time};
 use crate::losses::Losses;
@@ -100,7 +108,7 @@ impl World {
         if state.holder != Some(id(node)) {
             return;
         }
-        let holders = self.replicas_with(commit);
+        let replicas_with_commit = self.replicas_with(commit);
         // A standby may have confirmed the commit before it was rewound, if the confirmation was in transit or the
         // primary was stalled.
         let had_commit = |member: &Replica| {
@@ -108,10 +116,10 @@ impl World {
             rewound.any(|(replica, point)| replica == member && self.wal.contains(*point, commit))
         };
         let has_commit = |member: &Replica| {
-            let now = holders.iter().any(|holder| {
+            let has_it_now = replicas_with_commit.iter().any(|holder| {
                 holder.node == member.node && (member.data.is_none() || member.data == holder.data)
             });
-            now || had_commit(member)
+            has_it_now || had_commit(member)
         };
         let explained = Quorum::possible(&state.sync).iter().any(|rule| {
             let have = rule.members.iter().filter(|member| has_commit(member)).count();
@@ -120,7 +128,7 @@ impl World {
         if !explained {
             let rules = format!("{:?}", state.sync);
             self.violation(&format!(
-                "n{} acknowledges {commit:?}, which only {holders:?} have; recorded: {rules}",
+                "n{} acknowledges {commit:?}, which only {replicas_with_commit:?} have; recorded: {rules}",
                 node + 1
             ));
         }
@@ -128,10 +136,11 @@ impl World {
 
     /// Checks that a promotion in `epoch` at `point` creates no second primary and loses no commit that must survive.
     pub fn check_promotion(&mut self, node: usize, epoch: Epoch, point: WalPoint) {
+        // A server is unguarded if neither a guard nor its agent is in a position to fence it.
         let recently_started = self.now < self.nodes[node].agent_since + 1_000 * MS;
-        let it = &self.nodes[node];
-        let resumed = it.resumed.is_some_and(|at| self.now < at + 1_000 * MS);
-        let guarded = it.guard.is_some() && !it.host_frozen && !resumed;
+        let sim_node = &self.nodes[node];
+        let resumed = sim_node.resumed.is_some_and(|at| self.now < at + 1_000 * MS);
+        let guarded = sim_node.guard.is_some() && !sim_node.host_frozen && !resumed;
         if !guarded && (self.nodes[node].agent.is_none() || self.nodes[node].frozen || recently_started) {
             self.nodes[node].unguarded = true;
         }
@@ -146,10 +155,11 @@ impl World {
             }
         }
         for other in 0..self.nodes.len() {
-            let it = &self.nodes[other];
-            let by_grant =
-                it.server.writable() && it.halted.is_none() && it.server.manually_promoted_at.is_none();
-            if other != node && by_grant && !it.unguarded && !unguarded {
+            let sim_node = &self.nodes[other];
+            let by_grant = sim_node.server.writable()
+                && sim_node.halted.is_none()
+                && sim_node.server.manually_promoted_at.is_none();
+            if other != node && by_grant && !sim_node.unguarded && !unguarded {
                 self.violation(&format!(
                     "two primaries: n{} is promoted while n{} is writable",
                     node + 1,
@@ -212,11 +222,11 @@ impl World {
                 }
             }
             Command::OpenClientGate { timeline, lsn, .. } => {
-                let row = Position {
+                let position = Position {
                     timeline: *timeline,
                     lsn: *lsn,
                 };
-                if !self.checks.first_commits.contains(&row) {
+                if !self.checks.first_commits.contains(&position) {
                     self.violation("the client gate opens before the epoch's first commit is acknowledged");
                 }
             }
@@ -253,20 +263,20 @@ impl World {
             self.adopt_if_timeline_granted(node);
             self.check_manual_promotion_fenced(node);
             let reading = self.reading(node);
-            let it = &self.nodes[node];
+            let sim_node = &self.nodes[node];
             // The guard may still hold a deadline from the agent's previous incarnation.
-            let inherited = it
+            let inherited = sim_node
                 .guard
                 .and_then(|guard| guard.armed())
                 .is_some_and(|(_, until)| !reading.any_reached(until));
-            let lease_expired = it.server.run == RunState::Primary
-                && !it.unguarded
-                && it.halted.is_none()
+            let lease_expired = sim_node.server.run == RunState::Primary
+                && !sim_node.unguarded
+                && sim_node.halted.is_none()
                 // These cases have their own time limits.
-                && it.server.manually_promoted_at.is_none()
-                && it.server.serves_until.is_none()
+                && sim_node.server.manually_promoted_at.is_none()
+                && sim_node.server.serves_until.is_none()
                 && !inherited
-                && it.agent.as_ref().is_some_and(|agent| {
+                && sim_node.agent.as_ref().is_some_and(|agent| {
                     let old = agent
                         .old_deadline
                         .is_some_and(|deadline| !reading.any_reached(deadline));
@@ -313,8 +323,8 @@ impl World {
         };
         let primary = index(holder);
         let reading = self.reading(primary);
-        let it = &self.nodes[primary];
-        let valid = it.agent.as_ref().is_some_and(|a| {
+        let sim_node = &self.nodes[primary];
+        let valid = sim_node.agent.as_ref().is_some_and(|a| {
             a.holder
                 .as_ref()
                 .is_some_and(|h| h.epoch() == state.epoch && h.is_valid(reading))
@@ -322,18 +332,19 @@ impl World {
         if !valid {
             return self.with_reasons("the primary has no valid lease");
         }
-        if it.server.run != RunState::Primary || state.promotion.is_none() {
+        if sim_node.server.run != RunState::Primary || state.promotion.is_none() {
             return self.with_reasons("the lease holder does not serve clients");
         }
-        if it
+        if sim_node
             .agent
             .as_ref()
             .is_some_and(|agent| agent.memory.client_gate_epoch != Some(state.epoch))
         {
             return self.with_reasons("the client gate is closed");
         }
-        let point = it.server.position().expect("a primary has data");
-        let mut waited_for = Vec::new();
+        let point = sim_node.server.position().expect("a primary has data");
+        // Every standby must be streaming. Collect those that commits could wait for.
+        let mut sync_candidates = Vec::new();
         for node in state
             .members
             .keys()
@@ -358,7 +369,7 @@ impl World {
             if !streams
                 || !server
                     .position()
-                    .is_some_and(|there| self.wal.contains(point, there))
+                    .is_some_and(|standby_point| self.wal.contains(point, standby_point))
             {
                 return self.with_reasons(&format!("n{} is not streaming", node + 1));
             }
@@ -367,7 +378,7 @@ impl World {
                 .as_ref()
                 .is_some_and(|receiver| receiver.upstream == primary);
             if directly && state.may_be_synchronous(id(node)) {
-                waited_for.push(id(node));
+                sync_candidates.push(id(node));
             }
         }
         let rule = state.sync_rule().expect("a lease holder has a synchronous rule");
@@ -382,25 +393,27 @@ impl World {
             };
             !rule.members.contains(&replica.node) || !rule.has_data_ids() || rule.lists(replica)
         };
+        // Narrow the expected synchronous set to other sites and to promotable nodes, as long as enough standbys
+        // remain.
         let wanted = state.required_standbys() as usize;
-        let apart = |node: &NodeId| state.in_different_sites(holder, *node);
+        let in_other_site = |node: &NodeId| state.in_different_sites(holder, *node);
         if state.settings.sync_site == SyncSite::Other
-            && waited_for.iter().filter(|node| apart(node)).count() >= wanted
+            && sync_candidates.iter().filter(|node| in_other_site(node)).count() >= wanted
         {
-            waited_for.retain(apart);
+            sync_candidates.retain(in_other_site);
         }
-        if waited_for
+        if sync_candidates
             .iter()
             .filter(|node| state.is_auto_promotable(**node))
             .count()
             >= wanted
         {
-            waited_for.retain(|node| state.is_auto_promotable(*node));
+            sync_candidates.retain(|node| state.is_auto_promotable(*node));
         }
         let full = state.settings.sync_mode == SyncMode::Async
-            || (rule.members.len() == waited_for.len()
+            || (rule.members.len() == sync_candidates.len()
                 && (0..self.nodes.len()).all(counts)
-                && rule.k as usize == waited_for.len().min(wanted));
+                && rule.k as usize == sync_candidates.len().min(wanted));
         if !full {
             return self.with_reasons("the synchronous set is not full");
         }

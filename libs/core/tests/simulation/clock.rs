@@ -26,6 +26,7 @@ impl Clock {
         Clock {
             since: 0,
             raw_ns: start_ns,
+            // The factor is arbitrary. It makes the two clocks show different values.
             boot_ns: start_ns.wrapping_mul(3),
             raw_ppm,
             boot_ppm: raw_ppm,

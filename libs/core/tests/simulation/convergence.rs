@@ -1,5 +1,8 @@
-//! The last phase of a run: after the last fault, the cluster must converge to a healthy state. A simulated operator
-//! intervenes only where the cluster is right to wait for one.
+//! The last phase of a simulation run: after the last fault, the cluster must converge to a healthy state. A simulated
+//! operator intervenes only where the cluster is right to wait for one.
+//!
+//! The `holder` is the lease holder: the node that was chosen to be primary. A mutant is a deliberate bug that the
+//! simulator must detect.
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
@@ -27,12 +30,12 @@ impl World {
         let now = self.now;
         for node in 0..self.nodes.len() {
             self.thaw(node);
-            let it = &mut self.nodes[node];
-            it.slow_until = 0;
-            it.lag_until = it.lag_until.min(now);
-            it.server.hung_until = it.server.hung_until.min(now);
-            it.starved_until = 0;
-            it.unkillable_until = it.unkillable_until.min(now);
+            let sim_node = &mut self.nodes[node];
+            sim_node.slow_until = 0;
+            sim_node.lag_until = sim_node.lag_until.min(now);
+            sim_node.server.hung_until = sim_node.server.hung_until.min(now);
+            sim_node.starved_until = 0;
+            sim_node.unkillable_until = sim_node.unkillable_until.min(now);
             self.upgrade(node);
             if self.nodes[node].agent.is_none() {
                 self.start_agent(node);
@@ -91,6 +94,7 @@ impl World {
             }
             return;
         }
+        // A rolling restart that has reached the primary needs a standby to switch over to. Cancel it if there is none.
         let synchronous = |node: usize| {
             state.settings.sync_mode == SyncMode::Async
                 || state
@@ -100,11 +104,11 @@ impl World {
         };
         let has_target = (0..self.plan.data_nodes())
             .any(|node| node != holder && !ineligible.contains(&node) && synchronous(node));
-        let hands_over = state
+        let needs_switchover = state
             .restart
             .as_ref()
             .is_some_and(|pending| !pending.in_place && pending.turn == Some(id(holder)));
-        if hands_over && !has_target {
+        if needs_switchover && !has_target {
             self.coverage
                 .count("an operator canceled a restart that had no switchover target");
             let command = Command::Restart {

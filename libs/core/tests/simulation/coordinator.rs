@@ -1,8 +1,12 @@
-//! Runs the coordinator, which makes the cluster-wide decisions, on every node that believes it is the Raft leader.
+//! Simulates the coordinator, which makes the cluster-wide decisions. It runs on every node that believes it is the
+//! Raft leader.
 //!
-//! Before a failover, the coordinator asks the voters how long they still support the old lease. It then asks each node
-//! for a release: a durable pledge never to support the old epoch again, with the node's WAL position. See
-//! `docs/safety.md`, sections 2 and 3.
+//! The primary (the *lease holder*) may write only while a majority of the voting nodes keeps renewing its lease. An
+//! *epoch* is one term of a primary. Before a failover, the coordinator asks the voters how long they are still *bound*
+//! to support the old lease. It then asks each node for a *release*: a durable *pledge* never to support the old epoch
+//! again, with the node's WAL position. See `docs/safety.md`, sections 2 and 3.
+//!
+//! A `Mutant` is a deliberate bug that the simulator must detect.
 
 use crate::event::Msg;
 use crate::mutants::Mutant;
@@ -16,6 +20,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 impl World {
+    /// Runs one iteration of the coordinator on `node`: builds its view, decides, and executes the actions.
     pub fn coordinate(&mut self, node: usize) {
         self.agent(node).coordinate_pending = false;
         if !self.believes_is_leader(node) {
@@ -27,7 +32,7 @@ impl World {
         self.track_orphaned_pledges(node);
         self.track_silent_jobs(node, &state);
         let mutated = Mutant::coordinators_state(self.mutant, &state);
-        let knows_lag = self.mutant != Some(Mutant::UnknownLagIsNone);
+        let uses_real_estimate = self.mutant != Some(Mutant::UnknownLagIsNone);
         let agent = self.agent(node);
         agent
             .coordinator
@@ -40,7 +45,7 @@ impl World {
             wall,
             memory: std::mem::take(&mut agent.coordinator),
         };
-        if !knows_lag {
+        if !uses_real_estimate {
             // `Mutant::UnknownLagIsNone` assumes that the highest pledged position is the primary's end of WAL.
             let round = view.memory.round.as_ref();
             let positions = round.map(|round| round.released.values().filter_map(|release| release.position));
@@ -102,6 +107,7 @@ impl World {
                         },
                     );
                 }
+                // Powers off the old primary's machine through a fence device.
                 ClusterAction::TurnOff { node: target, epoch } => self.turn_off(node, target, epoch),
             }
         }

@@ -1,8 +1,12 @@
 //! Simulates lost data directories, replacement by older copies, and the backups from which nodes are restored.
 //!
-//! Each data directory has a data ID, which changes with every copy, restore or rewind. Synchronous rules list these
-//! IDs, so a replaced disk does not count for earlier commits. A grant is the log entry that names a new primary, and a
-//! node pledges its WAL position before a grant. See `docs/safety.md`, section 3.
+//! Each data directory has a data ID, which changes with every copy, restore or rewind. A synchronous rule (which
+//! standbys, and how many, must confirm a commit) lists these IDs, so a replaced disk does not count for earlier
+//! commits.
+//!
+//! A grant is the log entry that names a new primary, the lease holder, and starts its term, an epoch. Before a grant,
+//! each node pledges: it reports its WAL position and commits to the new epoch. See `docs/safety.md`, section 3. A
+//! mutant is a deliberate bug that the simulator must detect. `rng.chance(n)` is true `n` times in 1,000.
 
 use crate::clock::MS;
 use crate::event::Event;
@@ -62,10 +66,10 @@ impl World {
 
     /// Returns the node's data if it is eligible for promotion, now or after a restart.
     pub fn usable_data(&self, node: usize) -> Option<Data> {
-        let it = &self.nodes[node];
-        it.server
-            .data
-            .filter(|data| !data.diverged && !it.disk.broken && !self.wal.has_ungranted_wal(data.position))
+        let sim_node = &self.nodes[node];
+        sim_node.server.data.filter(|data| {
+            !data.diverged && !sim_node.disk.broken && !self.wal.has_ungranted_wal(data.position)
+        })
     }
 
     /// Returns whether the recorded rules guarantee that the nodes other than `without` have every acknowledged commit.
@@ -78,12 +82,12 @@ impl World {
             .filter_map(|node| Some((node, self.usable_data(node)?)))
             .collect();
         // A node with less WAL than at a later grant has lost some of what it acknowledged.
-        let pledged = |epoch: Epoch| -> Pledged {
+        let intact_replicas = |epoch: Epoch| -> Pledged {
             let intact = remaining.iter().filter(|(node, data)| {
                 let mut grants = state
                     .history
                     .iter()
-                    .filter(|it| it.epoch > epoch && it.holder == id(*node));
+                    .filter(|entry| entry.epoch > epoch && entry.holder == id(*node));
                 state.level == 0
                     || grants.all(|grant| grant.position <= Some(self.wal.position(data.position)))
             });
@@ -95,7 +99,7 @@ impl World {
             .max();
         // A node that has reached a grant's position has all earlier commits. The exception is a grant that accepted
         // data loss and was followed by a grant at a higher position.
-        let proved = |epoch: Epoch| {
+        let is_proved_by_position = |epoch: Epoch| {
             let later = || state.history.iter().filter(|record| record.epoch > epoch);
             let still_valid = |granted: &&EpochRecord| {
                 granted.may_have_lost_bytes.is_none()
@@ -107,10 +111,11 @@ impl World {
                 .min();
             state.level > 0 && floor.is_some() && floor <= furthest
         };
+        // Each rule that may have acknowledged commits needs either enough intact members, or proof by WAL position.
         !remaining.is_empty()
-            && Quorum::possible(&state.sync)
-                .iter()
-                .all(|quorum| quorum.covered_by(&pledged(quorum.epoch)) || proved(quorum.epoch))
+            && Quorum::possible(&state.sync).iter().all(|quorum| {
+                quorum.covered_by(&intact_replicas(quorum.epoch)) || is_proved_by_position(quorum.epoch)
+            })
     }
 
     /// Occasionally makes a standby unable to replay all the WAL that it reported before its promotion, and returns
@@ -142,7 +147,7 @@ impl World {
             .newest()
             .history
             .iter()
-            .any(|it| it.may_have_lost_bytes.is_some());
+            .any(|grant| grant.may_have_lost_bytes.is_some());
         let has_copy = (0..self.nodes.len())
             .filter(|other| *other != node)
             .filter_map(|other| self.usable_data(other))
@@ -161,12 +166,13 @@ impl World {
 
     /// Empties a node's disk, or replaces its data with an older copy.
     pub fn lose_disk(&mut self, node: usize) {
-        let rarely = self.rng.chance(100);
-        let remaining = (0..self.nodes.len()).any(|other| other != node && self.usable_data(other).is_some());
+        let allows_data_loss = self.rng.chance(100);
+        let other_has_data =
+            (0..self.nodes.len()).any(|other| other != node && self.usable_data(other).is_some());
         if self.nodes[node].kind == MemberKind::Witness
             || !self.may_lose_data()
-            || !remaining
-            || !(rarely || self.can_recover_without(&[node]))
+            || !other_has_data
+            || !(allows_data_loss || self.can_recover_without(&[node]))
         {
             return;
         }
@@ -221,7 +227,7 @@ impl World {
 
     /// Crashes a new lease holder before or just after its promotion. With `others`, all other data nodes also lose
     /// their disks.
-    pub fn crash_new_holder(&mut self, node: usize, others: bool) {
+    pub fn crash_new_holder(&mut self, node: usize, others_lose_disks: bool) {
         let promoted = self.nodes[node].server.run == RunState::Primary;
         self.coverage.count(match promoted {
             true => "a new lease holder died just after its promotion",
@@ -229,7 +235,7 @@ impl World {
         });
         let downtime = self.rng.mostly_short(100, 6_000) * MS;
         self.power_cycle(node, downtime);
-        if !others || !self.may_lose_data() {
+        if !others_lose_disks || !self.may_lose_data() {
             return;
         }
         let rest: Vec<usize> = (0..self.nodes.len())

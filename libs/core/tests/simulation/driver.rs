@@ -1,8 +1,14 @@
 //! Simulates the node loop, in which an agent observes its server, decides and executes. Mirrors the agent's driver.
 //!
-//! An epoch is a numbered period with at most one primary, the lease holder. A pledge is a node's durable commitment
-//! not to support an earlier epoch. To open the client gate is to start accepting writes, once the epoch's first commit is
-//! acknowledged. See `docs/safety.md`, sections 2 and 3.
+//! * An *epoch* is a numbered period with at most one primary, the *lease holder*.
+//! * A *pledge* is a node's durable commitment not to support an earlier epoch.
+//! * To open the *client gate* is to start accepting writes, once the epoch's first commit is acknowledged.
+//! * To *fence* a server is to kill it, so that it acknowledges no more writes.
+//! * A node's *lineage* is the epoch whose primary's timeline history is known to include the node's data.
+//! * An `incarnation` counts the starts of an agent, and a `generation` the starts and exits of its server.
+//! * A `Mutant` is a deliberate bug that the simulator must detect.
+//!
+//! See `docs/safety.md`, sections 2 and 3.
 
 use crate::clock::MS;
 use crate::event::Timer;
@@ -32,6 +38,7 @@ const TICK: u64 = 150 * MS;
 const REPORT_FRESH: Duration = Duration::from_secs(3);
 
 impl World {
+    /// Starts the agent of `node`. Only the state on its disk survives from the previous run.
     pub fn start_agent(&mut self, node: usize) {
         let reading = self.reading(node);
         let now = self.nodes[node].clock.mono(self.now);
@@ -39,44 +46,44 @@ impl World {
         // The commit index is durable before an entry is applied. Agents up to 0.3.0 saved it only with the next entry,
         // so the decisions for a stopped server must still tolerate an older state.
         let floor = self.nodes[node].applied_floor.min(last);
-        let lost = if self.nodes[node].server.run == RunState::Down {
+        let lost_entries = if self.nodes[node].server.run == RunState::Down {
             self.rng.index(6)
         } else if self.mutant == Some(Mutant::CommitIndexSavedLate) {
             self.rng.index(3)
         } else {
             0
         };
-        let start_index = floor.saturating_sub(lost);
+        let start_index = floor.saturating_sub(lost_entries);
         let mutant = self.mutant;
-        let it = &mut self.nodes[node];
-        it.incarnation += 1;
-        it.agent_since = self.now;
+        let sim_node = &mut self.nodes[node];
+        sim_node.incarnation += 1;
+        sim_node.agent_since = self.now;
         let mut voter = if mutant == Some(Mutant::NoQuarantine) {
-            Voter::on_start(it.disk.pledge, Duration::ZERO, reading)
+            Voter::on_start(sim_node.disk.pledge, Duration::ZERO, reading)
         } else {
-            Voter::on_start(it.disk.pledge, it.disk.promise_limit, reading)
+            Voter::on_start(sim_node.disk.pledge, sim_node.disk.promise_limit, reading)
         };
-        voter.allow_promises(it.disk.promise_limit);
+        voter.allow_promises(sim_node.disk.promise_limit);
         let switchover_status = switchover_status(&self.raft.states[start_index]);
         let coordinator = CoordinatorMemory {
             epoch_since: Some(now),
             switchover_since: switchover_status.is_some().then_some(now),
             ..CoordinatorMemory::default()
         };
-        it.agent = Some(Agent {
+        sim_node.agent = Some(Agent {
             applied: start_index,
             voter,
             holder: None,
             old_deadline: None,
-            support: agent_core::lease::Support::unknown(reading.plus(it.disk.promise_limit)),
+            support: agent_core::lease::Support::unknown(reading.plus(sim_node.disk.promise_limit)),
             fenced: Epoch(0),
             fencing: None,
             receipt: None,
             memory: NodeMemory {
-                lineage: it.disk.lineage,
-                rewind_incomplete: it.disk.broken,
-                incarnation: it.incarnation,
-                restored: it.disk.restore.as_ref().map(|mark| mark.data.clone()),
+                lineage: sim_node.disk.lineage,
+                rewind_incomplete: sim_node.disk.broken,
+                incarnation: sim_node.incarnation,
+                restored: sim_node.disk.restore.as_ref().map(|mark| mark.data.clone()),
                 ..NodeMemory::default()
             },
             conf: None,
@@ -106,20 +113,22 @@ impl World {
     }
 
     pub fn stop_agent(&mut self, node: usize) {
-        let it = &mut self.nodes[node];
-        let Some(agent) = it.agent.take() else { return };
+        let sim_node = &mut self.nodes[node];
+        let Some(agent) = sim_node.agent.take() else {
+            return;
+        };
         if agent.job.as_ref().is_some_and(Job::is_copy) {
             self.coverage.count("a copy was interrupted");
         }
-        it.applied_floor = agent.applied;
+        sim_node.applied_floor = agent.applied;
         // A guard (the process that kills the server when the lease expires) on a frozen machine acts only now. A
         // server that the agent had not killed yet keeps running until then.
-        let unprotected = it.unguarded || it.guard.is_none() || it.host_frozen;
-        it.unguarded = it.server.writable() && unprotected;
-        it.resumed = it.host_frozen.then_some(self.now).or(it.resumed);
-        it.frozen = false;
-        it.host_frozen = false;
-        let deferred = std::mem::take(&mut it.deferred_events);
+        let unprotected = sim_node.unguarded || sim_node.guard.is_none() || sim_node.host_frozen;
+        sim_node.unguarded = sim_node.server.writable() && unprotected;
+        sim_node.resumed = sim_node.host_frozen.then_some(self.now).or(sim_node.resumed);
+        sim_node.frozen = false;
+        sim_node.host_frozen = false;
+        let deferred = std::mem::take(&mut sim_node.deferred_events);
         self.poll_guard(node);
         for event in deferred {
             self.after(0, event);
@@ -152,6 +161,8 @@ impl World {
         let rule_before = self.raft.states[from].sync_rule().cloned();
         let state = self.raft.states[to].clone();
         let agent = self.agent(node);
+        // A new epoch resets the coordinator's memory, except for the count of consecutive short epochs that ended in a
+        // failover.
         if state.epoch != before {
             let pause = Duration::from_millis(state.settings.failover_pause_ms);
             let lasted = agent.coordinator.epoch_since.map(|since| now.since(since));
@@ -172,10 +183,10 @@ impl World {
         if state.sync_rule() != rule_before.as_ref() && agent.memory.sync_mark.is_some() {
             agent.memory.sync_mark = None;
         }
-        let seen = switchover_status(&state);
-        if agent.switchover_seen != seen {
-            agent.coordinator.switchover_since = seen.is_some().then_some(now);
-            agent.switchover_seen = seen;
+        let switchover = switchover_status(&state);
+        if agent.switchover_seen != switchover {
+            agent.coordinator.switchover_since = switchover.is_some().then_some(now);
+            agent.switchover_seen = switchover;
         }
         self.follow_epoch(node);
         self.wake_node_loop(node);
@@ -201,6 +212,7 @@ impl World {
         let without_lease = mutant == Some(Mutant::PromoteWithoutLease);
         let armed = self.nodes[node].guard.as_ref().and_then(GuardState::armed);
         let agent = self.agent(node);
+        // Assemble the inputs of the decision.
         let lease = LeaseView {
             inherited: armed.is_some_and(|(epoch, _)| epoch == state.epoch),
             epoch: if without_lease {
@@ -281,6 +293,7 @@ impl World {
         }
     }
 
+    /// Updates what the agent remembers between iterations, mostly since when each condition has held.
     fn update_memory(&mut self, node: usize, state: &ClusterState, pg: &PgObservation) {
         let now = self.nodes[node].clock.mono(self.now);
         let reading = self.reading(node);
@@ -323,6 +336,7 @@ impl World {
         }
     }
 
+    /// Executes one action of a decision.
     fn perform(&mut self, node: usize, action: NodeAction) {
         let has_job = self.agent(node).job.is_some();
         match action {
@@ -331,9 +345,14 @@ impl World {
                 if self.mutant == Some(Mutant::FencedOnceIsEnough) && self.agent(node).fenced >= epoch => {}
             NodeAction::Fence { epoch, why } => self.fence(node, epoch, &why),
             NodeAction::MarkDiverged { .. } => {
-                let known =
+                let records_divergence =
                     !self.nodes[node].runs_old_version && self.mutant != Some(Mutant::DivergedDataCounts);
-                if let Some(data) = self.nodes[node].server.data.as_mut().filter(|_| known) {
+                if let Some(data) = self.nodes[node]
+                    .server
+                    .data
+                    .as_mut()
+                    .filter(|_| records_divergence)
+                {
                     data.diverged = true;
                     let newest = data.newest_timeline;
                     let agent = self.agent(node);
@@ -384,6 +403,7 @@ impl World {
                 let (node_id, at) = (id(node), WallTime(0));
                 self.propose(node, Command::ChooseCreator { node: node_id, at });
             }
+            // The remaining actions are skipped during a job, a fence or the making of a pledge.
             _ if has_job || self.agent(node).fencing.is_some() || self.agent(node).releasing => {}
             NodeAction::Start { conf } => self.perform_start(node, conf),
             NodeAction::Configure { conf, lineage } => self.perform_configure(node, conf, lineage),
@@ -484,8 +504,8 @@ impl World {
             wanted.clone_from(&server.names.text);
         }
         let rule_active = server.names.text == wanted && (!from_zero || server.commits_wait == (rule.k > 0));
-        let mutant = self.mutant == Some(Mutant::SyncDoneWithoutMarker);
-        if !rule_active && !mutant {
+        let skips_marker = self.mutant == Some(Mutant::SyncDoneWithoutMarker);
+        if !rule_active && !skips_marker {
             self.agent_after(
                 node,
                 10 * MS,
@@ -497,7 +517,7 @@ impl World {
             );
             return;
         }
-        let lsn = if mutant {
+        let lsn = if skips_marker {
             Some(0)
         } else {
             self.commit(node, 100, CommitOrigin::Client)

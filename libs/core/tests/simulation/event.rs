@@ -1,4 +1,8 @@
-//! Simulation events (messages, timers and server steps) and their queue.
+//! Simulation events (messages, timers and server steps) and their queue. Nodes are identified by their index.
+//!
+//! An *epoch* is one term of a primary, the *lease holder*, which may write only while a majority of the voters keeps
+//! renewing its lease. The *coordinator* is the part of the Raft leader that decides on failovers. Before one, it asks
+//! each node for a *release*: a durable commitment (a *pledge*) to the new epoch. To *fence* a server is to kill it.
 
 use crate::clock::Time;
 use crate::faults::FaultEvent;
@@ -87,9 +91,11 @@ pub struct ReleaseRequest {
 pub enum Timer {
     /// Periodically wakes the node loop.
     Tick,
+    /// Runs one iteration of the node loop, in which the agent observes its server, decides and executes.
     NodeLoop,
     Coordinate,
     Report,
+    /// Runs the agent's background tasks.
     Tasks,
     Renew {
         epoch: Epoch,
@@ -128,6 +134,7 @@ pub enum Timer {
     },
 }
 
+/// Anything that happens at a point in simulated time.
 #[derive(Debug, Clone)]
 pub enum Event {
     /// A message arrives.
@@ -192,6 +199,7 @@ pub struct Queue {
     /// moves its elements often.
     heap: BinaryHeap<Reverse<(Time, u64, usize)>>,
     events: Vec<Option<Event>>,
+    /// The unused indexes of `events`.
     free: Vec<usize>,
     sequence: u64,
 }

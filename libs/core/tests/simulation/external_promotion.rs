@@ -1,7 +1,8 @@
 //! Simulates a manual `pg_promote()` on a standby, which bypasses the agents.
 //!
-//! A legitimate promotion follows a grant: the Raft log entry that names the new primary and reserves its timeline
-//! number. An agent must kill a server that was promoted without one.
+//! A legitimate promotion follows a grant: the Raft log entry that names the new primary (the lease holder), starts its
+//! term (an epoch) and reserves its timeline number. An agent must kill (fence) a server that was promoted without one.
+//! `rng.chance(n)` is true `n` times in 1,000.
 
 use crate::checks::manual_promotion_kill_timeout;
 use crate::clock::{MS, Time};
@@ -20,8 +21,8 @@ const RECORD_BYTES: u64 = 100;
 
 impl World {
     /// Schedules the manual promotion of a random standby. Sometimes its agent is down, or it first receives no WAL for
-    /// the duration `soon`.
-    pub fn schedule_manual_promotion(&mut self, soon: Time) {
+    /// `duration`.
+    pub fn schedule_manual_promotion(&mut self, duration: Time) {
         let state = self.raft.newest().clone();
         let standbys: Vec<usize> = (0..self.nodes.len())
             .filter(|node| state.holder != Some(id(*node)))
@@ -35,12 +36,12 @@ impl World {
             return;
         }
         if self.rng.chance(400) {
-            self.crash_agent(node, soon.max(500 * MS) * 2);
+            self.crash_agent(node, duration.max(500 * MS) * 2);
         }
         let mut delay = self.rng.between(15, 160) * MS;
         if self.rng.chance(400) {
-            self.nodes[node].starved_until = self.now + soon;
-            delay += soon;
+            self.nodes[node].starved_until = self.now + duration;
+            delay += duration;
         }
         self.after(delay, Event::Fault(FaultEvent::PromoteManually { node }));
     }
@@ -59,8 +60,8 @@ impl World {
         if self.was_granted_without_gap(timeline) {
             return;
         }
-        let agent = self.nodes[node].agent.is_some();
-        self.coverage.count(match agent {
+        let agent_runs = self.nodes[node].agent.is_some();
+        self.coverage.count(match agent_runs {
             true => "a standby was promoted manually",
             false => "a standby was promoted manually while its agent was down",
         });
@@ -93,9 +94,9 @@ impl World {
     fn was_granted_without_gap(&self, timeline: u32) -> bool {
         let mut last = 1;
         self.raft.newest().history.iter().any(|record| {
-            let next = record.timeline.0 == last + 1;
+            let is_consecutive = record.timeline.0 == last + 1;
             last = record.timeline.0;
-            next && last == timeline
+            is_consecutive && last == timeline
         })
     }
 
@@ -110,8 +111,11 @@ impl World {
         else {
             return;
         };
-        let known = self.state(node).epoch == state.epoch;
-        if known && state.holder == Some(id(node)) && state.timeline.0 == self.wal.timeline(position.branch) {
+        let has_applied_grant = self.state(node).epoch == state.epoch;
+        if has_applied_grant
+            && state.holder == Some(id(node))
+            && state.timeline.0 == self.wal.timeline(position.branch)
+        {
             self.wal.adopt(position.branch);
             self.nodes[node].server.manually_promoted_at = None;
             self.nodes[node].server.epoch = state.epoch;
@@ -124,20 +128,21 @@ impl World {
 
     /// Checks that the agent kills a server promoted without a grant, regardless of earlier fences.
     pub fn check_manual_promotion_fenced(&mut self, node: usize) {
-        let it = &self.nodes[node];
-        let Some(since) = it
+        let sim_node = &self.nodes[node];
+        let Some(since) = sim_node
             .server
             .manually_promoted_at
-            .filter(|_| it.server.run == RunState::Primary)
+            .filter(|_| sim_node.server.run == RunState::Primary)
         else {
             return;
         };
+        // The timeout starts once no injected fault delays the agent or the kill.
         let from = since
-            .max(it.agent_since)
-            .max(it.lag_until)
-            .max(it.unkillable_until)
-            .max(it.server.hung_until);
-        let agent_runs = it.agent.is_some() && !it.frozen;
+            .max(sim_node.agent_since)
+            .max(sim_node.lag_until)
+            .max(sim_node.unkillable_until)
+            .max(sim_node.server.hung_until);
+        let agent_runs = sim_node.agent.is_some() && !sim_node.frozen;
         if agent_runs && self.now > from + manual_promotion_kill_timeout() {
             self.violation(&format!(
                 "n{} was promoted manually, and its agent leaves it writable",

@@ -1,4 +1,8 @@
-//! Injects faults, schedules the recovery from each, and generates the client's commits.
+//! Injects faults into the simulated cluster, schedules the recovery from each, and generates the client's commits.
+//!
+//! The `holder` is the lease holder: the node that was chosen to be primary for the current term, or epoch. The final
+//! check is a last failure of the primary after the cluster has recovered, which must lead to a failover.
+//! `rng.chance(n)` is true `n` times in 1,000.
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
@@ -182,6 +186,7 @@ impl World {
         }
     }
 
+    /// Injects one fault, for a random duration. Faults that affect a single node pick it at random.
     fn inject(&mut self, fault: Fault) {
         let node = self.pick_victim();
         self.trace(|| format!("--- {fault:?} n{}", node + 1));
@@ -307,38 +312,40 @@ impl World {
         self.after(downtime, Event::Fault(FaultEvent::StartAgent { node }));
     }
 
-    /// Freezes the agent, or with `server_too` the whole machine, for the duration `until`.
-    fn freeze(&mut self, node: usize, server_too: bool, until: Time) {
-        let it = &mut self.nodes[node];
-        if it.agent.is_none() || it.frozen {
+    /// Freezes the agent, or with `server_too` the whole machine, for `duration`.
+    fn freeze(&mut self, node: usize, server_too: bool, duration: Time) {
+        let sim_node = &mut self.nodes[node];
+        if sim_node.agent.is_none() || sim_node.frozen {
             return;
         }
-        it.frozen = true;
-        it.host_frozen = server_too;
+        sim_node.frozen = true;
+        sim_node.host_frozen = server_too;
         // The guard, which kills the server when the lease expires, freezes with its machine but not with its agent. A
         // frozen guard leaves the server unprotected until it resumes.
-        it.unguarded = it.server.writable() && (it.unguarded || it.guard.is_none() || server_too);
-        self.after(until, Event::Fault(FaultEvent::Thaw { node }));
+        sim_node.unguarded =
+            sim_node.server.writable() && (sim_node.unguarded || sim_node.guard.is_none() || server_too);
+        self.after(duration, Event::Fault(FaultEvent::Thaw { node }));
     }
 
+    /// Resumes a frozen agent or machine, and delivers the events that arrived meanwhile.
     pub fn thaw(&mut self, node: usize) {
         let reading = self.reading(node);
-        let it = &mut self.nodes[node];
-        if !it.frozen {
+        let sim_node = &mut self.nodes[node];
+        if !sim_node.frozen {
             return;
         }
-        it.resumed = it.host_frozen.then_some(self.now).or(it.resumed);
-        it.frozen = false;
-        it.host_frozen = false;
-        it.agent_since = self.now;
-        if it
+        sim_node.resumed = sim_node.host_frozen.then_some(self.now).or(sim_node.resumed);
+        sim_node.frozen = false;
+        sim_node.host_frozen = false;
+        sim_node.agent_since = self.now;
+        if sim_node
             .agent
             .as_ref()
             .is_some_and(|a| a.holder.as_ref().is_some_and(|h| h.is_valid(reading)))
         {
-            it.unguarded = false;
+            sim_node.unguarded = false;
         }
-        let deferred = std::mem::take(&mut it.deferred_events);
+        let deferred = std::mem::take(&mut sim_node.deferred_events);
         self.poll_guard(node);
         self.trace(|| format!("n{} resumes", node + 1));
         for event in deferred {
@@ -364,11 +371,11 @@ impl World {
                 .count("an asynchronous primary died before reporting its WAL position");
         }
         let downtime = self.rng.between(3_000, 12_000) * MS;
-        let die = FaultEvent::PowerLoss {
+        let power_loss = FaultEvent::PowerLoss {
             node: holder,
             downtime,
         };
-        self.after(delay, Event::Fault(die));
+        self.after(delay, Event::Fault(power_loss));
     }
 
     /// Drops or delays the node's lease renewals and their replies. Other traffic is unaffected.

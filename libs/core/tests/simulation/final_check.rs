@@ -1,5 +1,7 @@
-//! The liveness check that ends many runs. The healthy cluster loses its primary once more, and the fault persists
-//! until another node is primary. A protocol that never fails over would pass every check but this one.
+//! The liveness check that ends many simulation runs. The healthy cluster loses its primary once more, and the fault
+//! persists until another node is primary. A protocol that never fails over would pass every check but this one.
+//!
+//! The `holder` is the node that holds the lease, the permission to be primary. An epoch is one term of a primary.
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
@@ -113,11 +115,14 @@ impl World {
         }
         let timing = state.settings.timing;
         // An attempt with a hung fence device may be in progress.
-        let device = match state.settings.stonith {
+        let fence_device_ms = match state.settings.stonith {
             StonithMode::None => 0,
             StonithMode::BestEffort | StonithMode::Required => 6_000,
         };
-        let bound: Time = timing.promise_ms * 5 + state.settings.failover_pause_ms * 11 / 10 + 3_000 + device;
+        // The time allowed for the failover, in milliseconds. `promise_ms` is how long the voters keep supporting the
+        // old primary.
+        let bound: Time =
+            timing.promise_ms * 5 + state.settings.failover_pause_ms * 11 / 10 + 3_000 + fence_device_ms;
         // The new primary replays its backlog, and a standby does so before it connects.
         let replay = 2 * self.plan.replay_lag.iter().copied().max().unwrap_or_default();
         self.after(bound * MS + replay, Event::Fault(FaultEvent::FinalCheckEnds));
@@ -136,7 +141,7 @@ impl World {
         };
         self.final_check = FinalCheck::Finished;
         let state = self.raft.newest().clone();
-        let serves = state.promotion.is_some_and(|promotion| promotion.epoch > epoch)
+        let new_primary_serves = state.promotion.is_some_and(|promotion| promotion.epoch > epoch)
             && state
                 .holder
                 .is_some_and(|holder| self.nodes[index(holder)].server.run == RunState::Primary);
@@ -147,10 +152,10 @@ impl World {
             mode != SyncMode::Async && state.sync.iter().any(|rule| rule.epoch == epoch && rule.k == 0);
         let unrestricted = mode == SyncMode::Quorum && self.ineligible_nodes().is_empty();
         // An operator's last command may have arrived only now.
-        let may_act = state.pause.is_none()
+        let may_fail_over = state.pause.is_none()
             && state.maintenance.is_empty()
             && (unrestricted || (self.mutant.is_none() && self.can_fail_over_from(primary)));
-        if serves {
+        if new_primary_serves {
             self.coverage.count(match mode {
                 SyncMode::Async => "the final check ended with a new primary in async mode",
                 SyncMode::Quorum => "the final check ended with a new primary in quorum mode",
@@ -159,6 +164,8 @@ impl World {
         }
         // A standby that was not chosen, or reported its position late, can be ahead of the new primary. It confirms
         // commits only after a rewind.
+        // A standby that was not chosen, or reported its position late, can be ahead of the new primary. It confirms
+        // commits only after a rewind. `standby-is-on-the-line` is the ID of the check for a compatible timeline.
         let why = self.convergence_blocker();
         let rewinds =
             state.epoch > epoch && (why.contains("standby-is-on-the-line") || why.contains(": rewind"));
@@ -172,7 +179,7 @@ impl World {
                 state.epoch == epoch
                     && agent.is_some_and(|agent| agent.coordinator.primary_wal.known_end().is_none())
             });
-        if !serves && !degraded && !rewinds && !loss_is_unknown && may_act {
+        if !new_primary_serves && !degraded && !rewinds && !loss_is_unknown && may_fail_over {
             self.violation(&format!("no node was promoted in time: {why}"));
         }
         self.convergence_deadline = self.now + crate::world::CONVERGENCE_TIMEOUT;

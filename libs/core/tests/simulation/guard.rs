@@ -1,5 +1,9 @@
 //! Simulates a node's guard: a separate process that kills the server when the lease expires, whether or not the agent
 //! is alive. See "The guard" in `docs/safety.md`.
+//!
+//! The lease is a node's time-limited permission to be primary in an epoch (one term of a primary). The guard is
+//! *armed* while it watches a deadline. If the lease may still resume, the guard first freezes the server, and thaws it
+//! after a renewal.
 
 use crate::clock::MS;
 use crate::event::Event;
@@ -49,15 +53,16 @@ impl World {
     /// Freezes or kills the server if the deadline has passed. Otherwise schedules the next check.
     pub fn poll_guard(&mut self, node: usize) {
         let reading = self.reading(node);
-        let it = &self.nodes[node];
+        let sim_node = &self.nodes[node];
         // The guard of a frozen machine runs again when the machine resumes.
-        let Some(guard) = it.guard.filter(|_| !it.host_frozen) else {
+        let Some(guard) = sim_node.guard.filter(|_| !sim_node.host_frozen) else {
             return;
         };
         let Some((_, until)) = guard.armed() else { return };
         match guard.kill_due(reading) {
             None if guard.must_freeze(reading) => self.freeze_soon(node),
             None if guard.is_frozen() => self.after(LONGEST_WAIT, Event::Guard { node }),
+            // A deliberate bug that the simulator must detect: the guard never kills the server.
             Some(_) if self.mutant == Some(Mutant::GuardSleeps) => {}
             Some(epoch) => {
                 let longest = self.plan.settings.timing.fence_ms * MS;
@@ -65,7 +70,7 @@ impl World {
                 self.after(delay, Event::GuardKill { node, epoch });
             }
             None => {
-                let delay = it.clock.until_any(self.now, until).min(LONGEST_WAIT);
+                let delay = sim_node.clock.until_any(self.now, until).min(LONGEST_WAIT);
                 self.after(delay, Event::Guard { node });
             }
         }
@@ -78,6 +83,8 @@ impl World {
         }
     }
 
+    /// Executes a kill that `poll_guard` scheduled, unless the guard is no longer armed for `epoch`. Retries while the
+    /// server cannot be killed.
     pub fn guard_kills_server(&mut self, node: usize, epoch: Epoch) {
         let Some(guard) = self.nodes[node].guard.as_mut() else {
             return;

@@ -1,5 +1,9 @@
 //! Simulates an agent's long operations: copies, rewinds, reloads, promotions and shutdowns. Each node runs one at a
 //! time.
+//!
+//! An epoch is one term of a primary, which needs a valid lease (a time-limited permission) to be promoted. To fence a
+//! server is to kill it, and a receipt is the agent's confirmation that its server has stopped. A `Mutant` is a
+//! deliberate bug that the simulator must detect.
 
 use crate::clock::MS;
 use crate::event::Timer;
@@ -52,6 +56,7 @@ impl World {
         }
     }
 
+    /// Starts `action` as the node's job, and schedules its completion after a simulated duration.
     pub fn begin_job(&mut self, node: usize, action: NodeAction) {
         let mut source = None;
         let delay = match &action {
@@ -81,13 +86,13 @@ impl World {
             NodeAction::Promote { grant, conf } => {
                 let (epoch, timeline) = (grant.epoch(), grant.timeline());
                 let reading = self.reading(node);
-                let holds = self.mutant == Some(Mutant::PromoteWithoutLease)
+                let holds_lease = self.mutant == Some(Mutant::PromoteWithoutLease)
                     || self
                         .agent(node)
                         .holder
                         .as_ref()
                         .is_some_and(|h| h.is_valid(reading) && h.epoch() == epoch);
-                if !holds {
+                if !holds_lease {
                     return;
                 }
                 // PostgreSQL would choose a different timeline number.
@@ -130,6 +135,8 @@ impl World {
         self.agent_after(node, delay, Timer::JobDone { token });
     }
 
+    /// Applies the effect of the job `token`. Most jobs fail or have no effect if the server has started or exited
+    /// meanwhile.
     pub fn job_done(&mut self, node: usize, token: u64) {
         if self.agent(node).job.as_ref().is_none_or(|job| job.token != token) {
             return;
@@ -255,8 +262,8 @@ impl World {
         self.nodes[node].server.commits_wait = true;
         let end = self.commit(node, 100, CommitOrigin::FirstOfEpoch(Epoch(0)));
         self.nodes[node].server.commits_wait = waits;
-        let ended = self.try_kill_server(node);
-        if !ended {
+        let all_processes_exited = self.try_kill_server(node);
+        if !all_processes_exited {
             // The server writes nothing more, even though some processes remain.
             self.nodes[node].server.serves_until = Some(self.reading(node));
             self.stop_responding_at_deadline(node);
@@ -264,7 +271,7 @@ impl World {
         if let Some(data) = &mut self.nodes[node].server.data {
             data.state = ControlState::ShutDown;
         }
-        let clean_end = end.map(|place| self.wal.position(place));
+        let clean_end = end.map(|point| self.wal.position(point));
         let is_shutdown = |job: &Job| matches!(job.action, NodeAction::Shutdown { .. });
         let agent = self.nodes[node]
             .agent
@@ -273,7 +280,7 @@ impl World {
         if !agent.is_some_and(|agent| agent.job.as_ref().is_some_and(is_shutdown)) {
             return;
         }
-        if ended {
+        if all_processes_exited {
             self.issue_receipt(node, epoch, clean_end);
         } else {
             self.fence(node, epoch, "processes remain after the shutdown");

@@ -1,12 +1,17 @@
-//! Simulates the agent's lease thread: renewals, the deadline, fencing and the voter role. `docs/safety.md`, section 2,
+//! Simulates the agent's lease thread: renewals, the deadline, fencing and the voter role. The lease is one node's
+//! time-limited permission to be primary, which a majority of the voters keeps renewing. `docs/safety.md`, section 2,
 //! describes the protocol. Its terms are:
 //!
+//! * Epoch: one term of a primary, the lease holder. A grant is the Raft log entry that starts one.
+//! * Fence: to kill the server, so that it acknowledges no more writes. A suspended server is only frozen.
 //! * Promise: after a renewal, a voter supports no later epoch for a fixed time. It is bound meanwhile.
 //! * Quarantine: a restarted voter has forgotten its promises, so it waits as long as the longest could last.
 //! * Receipt: an agent's confirmation that its server has stopped, which ends promises early.
 //! * Pledge: a node's durable commitment never to support an earlier epoch.
 //! * Release: a node's reply that it has pledged to the next epoch.
 //! * Incarnation: the number of an agent's current start.
+//!
+//! A `Mutant` is a deliberate bug that the simulator must detect.
 
 use crate::clock::MS;
 use crate::event::{Event, Msg, ReleaseRequest, Timer};
@@ -62,6 +67,7 @@ impl World {
         self.agent_after(node, 0, Timer::Renew { epoch });
     }
 
+    /// Sends a renewal of `epoch` to every voter, and schedules the next one.
     pub fn renew(&mut self, node: usize, epoch: Epoch) {
         let state = self.state(node);
         let reading = self.reading(node);
@@ -104,6 +110,7 @@ impl World {
         self.agent_after(node, interval, Timer::Renew { epoch });
     }
 
+    /// Answers a renewal as a voter.
     pub fn on_renew(
         &mut self,
         node: usize,
@@ -143,6 +150,7 @@ impl World {
         }
     }
 
+    /// Handles the reply of voter `by` to a renewal. A majority of positive replies extends the lease.
     pub fn on_renewed(
         &mut self,
         node: usize,
@@ -169,6 +177,7 @@ impl World {
             return;
         };
         let was_valid = holder.is_valid(reading);
+        // The mutant credits the replies to a renewal that it starts only now, which yields a later deadline.
         let extended = if mutant == Some(Mutant::DeadlineFromReply) {
             agent.renewal_replies.retain(|(answered_round, voters)| {
                 answered_round + 4 > round && (*answered_round, *voters) != (round, id(by))
@@ -216,6 +225,8 @@ impl World {
         self.agent_after(node, delay, Timer::Deadline);
     }
 
+    /// Returns when the agent must fence its server: at the end of its lease, or before it has one, at the end of the
+    /// previous epoch's lease or of the attempt to acquire one.
     fn deadline_of(&self, node: usize) -> Option<agent_core::time::ClockReading> {
         let agent = self.nodes[node].agent.as_ref()?;
         let holder = agent.holder.as_ref()?;
@@ -238,14 +249,14 @@ impl World {
         if self.agent(node).fenced >= epoch {
             return;
         }
-        let held = self
+        let had_lease = self
             .agent(node)
             .holder
             .as_ref()
             .is_some_and(|holder| holder.deadline().is_some());
         match self.mutant {
             Some(Mutant::NoFenceAtLeaseEnd) => return,
-            Some(Mutant::HolderNeverReleases) if held => {}
+            Some(Mutant::HolderNeverReleases) if had_lease => {}
             Some(Mutant::ExtendedAfterExpiry | Mutant::HolderNeverReleases) => {
                 let lease = self.state(node).settings.timing.lease();
                 self.agent(node).holder = Some(Holder::new(epoch, lease));
@@ -363,9 +374,9 @@ impl World {
         let next = request.epoch;
         let state = self.state(node);
         let server = &self.nodes[node].server;
-        if let (Some(wait_for), Some(place), Some(_)) =
+        if let (Some(wait_for), Some(point), Some(_)) =
             (request.wait_for, server.position(), &server.receiver)
-            && place.lsn < wait_for.0
+            && point.lsn < wait_for.0
             && self.now - request.since < 500 * MS
         {
             self.agent_after(node, 5 * MS, Timer::Release(request));
@@ -378,11 +389,11 @@ impl World {
         let bound = self.agent(node).voter.bound_for(next, reading) > Duration::ZERO
             && self.mutant != Some(Mutant::ReleaseWhileBound);
         // A lease holder that may still write, or may become able to, cannot keep the pledge.
-        let holds = self.agent(node).holder.as_mut().is_some_and(|holder| {
+        let holds_lease = self.agent(node).holder.as_mut().is_some_and(|holder| {
             holder.epoch() < next && holder.epoch() >= state.epoch && !holder.is_over(reading)
         });
         let fencing = self.agent(node).fencing.is_some();
-        if bound || holds || fencing || state.epoch >= next || self.agent(node).releasing {
+        if bound || holds_lease || fencing || state.epoch >= next || self.agent(node).releasing {
             self.send(
                 node,
                 request.requester,
@@ -393,7 +404,7 @@ impl World {
             );
             return;
         }
-        let disk = if self.nodes[node].slow_until > self.now {
+        let write_delay = if self.nodes[node].slow_until > self.now {
             self.rng.between(50, 800) * MS
         } else {
             self.draw_duration(MS, 15 * MS)
@@ -401,7 +412,7 @@ impl World {
         let agent = self.agent(node);
         agent.voter.release(next);
         agent.releasing = true;
-        self.agent_after(node, disk, Timer::PledgeDurable(request));
+        self.agent_after(node, write_delay, Timer::PledgeDurable(request));
     }
 
     /// Disconnects the standby from its upstream, now that the pledge is on disk.
@@ -424,15 +435,15 @@ impl World {
     /// Sends the release, with the node's WAL position if that position can no longer change.
     pub fn answer_release(&mut self, node: usize, request: &ReleaseRequest) {
         self.agent(node).releasing = false;
-        let job = self.agent(node).job.is_some() || !self.may_report_position(node);
+        let is_busy = self.agent(node).job.is_some() || !self.may_report_position(node);
         let honors_divergence = self.mutant != Some(Mutant::DivergedDataCounts);
         let server = &self.nodes[node].server;
         // Report no position for data that a job is about to change, or that was written without a grant.
         let data = server
             .data
-            .filter(|data| !(job || data.diverged && honors_divergence));
+            .filter(|data| !(is_busy || data.diverged && honors_divergence));
         let agent = self.nodes[node].agent.as_ref();
-        let ended = agent.and_then(|agent| agent.receipt).is_some_and(|receipt| {
+        let shut_down_cleanly = agent.and_then(|agent| agent.receipt).is_some_and(|receipt| {
             receipt.epoch.next() == request.epoch
                 && receipt.clean_end.is_some()
                 && receipt.data == data.map(|data| data.id)
@@ -440,7 +451,7 @@ impl World {
         let disconnected = server.receiver.is_none() && server.upstream.is_none();
         let reports_position = match server.run {
             RunState::Standby => disconnected || self.mutant == Some(Mutant::UpstreamKeptOnPledge),
-            RunState::Down => ended,
+            RunState::Down => shut_down_cleanly,
             _ => false,
         };
         let position = data

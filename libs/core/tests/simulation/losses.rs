@@ -1,8 +1,8 @@
-//! Tracks acknowledged commits and checks which of them a new primary may lack.
+//! Tracks acknowledged commits in the simulation, and checks which of them a new primary may lack.
 //!
-//! None may be lost unless the grant (the log entry that names the new primary) allows it. In `async` mode, the loss
-//! that the cluster could have known about must not exceed `max_lag_bytes`. If an operator accepts data loss, there is
-//! no limit.
+//! None may be lost unless the grant (the log entry that names the new primary and starts its term, or epoch) allows
+//! it. In `async` mode, the loss that the cluster could have known about must not exceed `max_lag_bytes`. If an
+//! operator accepts data loss, there is no limit.
 
 use crate::clock::{MS, Time};
 use crate::wal::WalPoint;
@@ -122,6 +122,7 @@ impl World {
         let (Some(first), Some(last)) = (lost.first(), lost.last()) else {
             return;
         };
+        // The allowed losses of consecutive grants add up. `None` means that there is no limit.
         let bound = match allowed.values().max() {
             None => {
                 self.violation(&format!(
@@ -147,6 +148,8 @@ impl World {
         };
         self.coverage
             .count("an asynchronous failover lost commits within max_lag_bytes");
+        // The primary may keep committing after its last report, until its lease ends. Those commits do not count
+        // toward the limit.
         let lease = self.nodes.iter().map(|node| node.disk.promise_limit).max();
         let unreported_window =
             MAX_REPORT_AGE + lease.map_or(0, |lease| Time::try_from(lease.as_micros()).unwrap_or(Time::MAX));

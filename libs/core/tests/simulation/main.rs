@@ -120,10 +120,10 @@ fn no_seed_violates_anything() {
     let seeds = env_number("PGCTL_SIM_SEEDS").unwrap_or(5_000);
     let first = env_number("PGCTL_SIM_FIRST").unwrap_or(0);
     let started = Instant::now();
-    let (failures, run, total) = sweep(first, seeds, None, 20);
+    let (failures, runs, total) = sweep(first, seeds, None, 20);
     total.print();
     eprintln!(
-        "{run} seeds in {:.1} s, {} violations",
+        "{runs} seeds in {:.1} s, {} violations",
         started.elapsed().as_secs_f64(),
         failures.len()
     );
@@ -175,6 +175,7 @@ fn the_same_seed_gives_the_same_run() {
     }
 }
 
+/// Each mutant (a deliberate bug) must cause a violation in at least one run. Its known seed, if any, is tried first.
 #[test]
 fn every_mutant_is_caught() {
     let limit = env_number("PGCTL_SIM_MUTANT_SEEDS").unwrap_or(20_000);
@@ -183,21 +184,21 @@ fn every_mutant_is_caught() {
     let is_selected = |mutant: &Mutant| only.as_ref().is_none_or(|only| format!("{mutant:?}") == *only);
     for mutant in Mutant::PLAIN.into_iter().chain(Mutant::DEEP).filter(is_selected) {
         let started = Instant::now();
-        let (mut failures, mut run, _) = match mutant.known_seed() {
+        let (mut failures, mut runs, _) = match mutant.known_seed() {
             Some(seed) => sweep(seed, 1, Some(mutant), 1),
             None => Default::default(),
         };
         if failures.is_empty() {
-            (failures, run, _) = sweep(0, limit, Some(mutant), 1);
+            (failures, runs, _) = sweep(0, limit, Some(mutant), 1);
         }
         let seconds = started.elapsed().as_secs_f64();
         match failures.first() {
             Some((seed, outcome)) => eprintln!(
-                "{mutant:?}: seed {seed}, {run} runs, {seconds:.1} s: {}",
+                "{mutant:?}: seed {seed}, {runs} runs, {seconds:.1} s: {}",
                 outcome.violation.as_deref().unwrap_or_default()
             ),
             None => {
-                eprintln!("{mutant:?}: SURVIVES {run} runs, {seconds:.1} s");
+                eprintln!("{mutant:?}: SURVIVES {runs} runs, {seconds:.1} s");
                 survivors.push(mutant);
             }
         }

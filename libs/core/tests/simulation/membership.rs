@@ -103,6 +103,7 @@ impl Case {
             }
             run.expect_commits();
         }
+        // Restart the member that the outage powered off, unless it was removed.
         if let Some(node) = run.world.kept_off.take() {
             run.world.start_agent(node);
         }
@@ -112,6 +113,7 @@ impl Case {
 }
 
 impl Run {
+    /// Bootstraps a cluster of the first `nodes` machines, and waits until it is healthy. The others are added later.
     fn boot(&mut self, nodes: usize) {
         let world = &mut self.world;
         world.healed = true;
@@ -304,6 +306,7 @@ impl Run {
                         self.world.crash_agent(index(holder), downtime);
                     }
                 }
+                // Wait until the primary's lease (its permission to write) no longer depends on the member's vote.
                 Ok(RemovalStep::AwaitLease) if !deletes_early => {}
                 Ok(RemovalStep::AwaitLease | RemovalStep::Delete) => {
                     return self.world.append(&command).is_ok();
@@ -333,6 +336,7 @@ fn sequences(nodes: usize, length: usize, changes: &[Change]) -> Vec<Vec<Change>
     all
 }
 
+/// Runs every sequence of `length` changes, for each cluster size, applicable outage and replication mode.
 fn check_all(length: usize, changes: &[Change]) {
     let only = std::env::var("PGCTL_SIM_CASE").ok();
     let (mut runs, mut removed, mut refused) = (0, 0, 0);
@@ -347,6 +351,7 @@ fn check_all(length: usize, changes: &[Change]) {
                 ]
             });
             for outage in outages.chain([Outage::None]) {
+                // `RemoveFailed` needs a member that has already been powered off, and `PrimaryDuring` needs a removal.
                 let first_failed = changes.iter().position(|it| *it == Change::RemoveFailed);
                 let applies = match outage {
                     Outage::None => first_failed.is_none(),

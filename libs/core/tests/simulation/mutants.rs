@@ -3,12 +3,14 @@
 //!
 //! `docs/safety.md`, sections 2 to 4, describes the rules. Their terms are:
 //!
-//! * Grant: the Raft log entry that starts an epoch and names its primary, the lease holder.
-//! * Promotion gate: the checks that must pass before a grant.
+//! * Lease: a node's time-limited permission to be primary, which a majority of the voters keeps renewing.
+//! * Epoch: one term of a primary, the lease holder. A grant is the Raft log entry that starts an epoch.
+//! * Promotion gate: the checks that must pass before a grant. The coordinator, a part of the Raft leader, runs them.
+//! * Fence: to kill a server, so that it acknowledges no more writes.
 //! * Promise: after a lease renewal, a voter supports no later epoch for a fixed time.
 //! * Pledge, release: a node's durable commitment never to support an earlier epoch, and the reply that confirms it.
 //! * Receipt: an agent's confirmation that its server has stopped.
-//! * Synchronous rule: which standbys, and how many, must confirm a commit.
+//! * Synchronous rule: which standbys, and how many (`k`), must confirm a commit.
 
 use crate::plan::Fault;
 use crate::world::World;
@@ -252,6 +254,7 @@ impl Mutant {
             }
             return;
         }
+        // The value of this `match` is unused.
         match mutant {
             Some(Mutant::OldRulesDroppedAtGrant) => after.sync.drain(..after.sync.len() - 1).count(),
             Some(Mutant::TimelineNotReserved) => {
@@ -282,6 +285,7 @@ fn mutates_promotion_gate(mutant: Option<Mutant>) -> bool {
     )
 }
 
+/// Removes the rules that the mutant ignores: all of them under `GateWithoutQuorum`, otherwise those with `k` = 0.
 fn forget_rules(mutant: Option<Mutant>, rules: &mut Vec<SyncRule>) {
     rules.retain(|rule| mutant != Some(Mutant::GateWithoutQuorum) && rule.k > 0);
 }

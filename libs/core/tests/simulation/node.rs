@@ -1,5 +1,8 @@
-//! The state of a simulated node: its agent and its server, on disk and in memory. `docs/safety.md`, section 2,
-//! describes the lease state.
+//! The state of a simulated node: its agent and its server, on disk and in memory.
+//!
+//! The lease is a node's time-limited permission to be primary, which a majority of the voters keeps renewing. An epoch
+//! is one term of a primary. The coordinator is the part of the Raft leader that decides on failovers.
+//! `docs/safety.md`, section 2, describes the lease state.
 
 use crate::clock::{Clock, Time};
 use crate::event::Event;
@@ -51,8 +54,11 @@ pub struct Agent {
     pub fencing: Option<Epoch>,
     /// The agent's latest confirmation that its server has stopped.
     pub receipt: Option<FenceReceipt>,
+    /// What the node loop, which observes the server and acts on it, remembers between iterations.
     pub memory: NodeMemory,
+    /// The configuration that this agent last applied to its server.
     pub conf: Option<Conf>,
+    /// The latest status report received from each node.
     pub reports: ClusterView,
     pub coordinator: CoordinatorMemory,
     /// The switchover in the last applied state, and whether its old primary is stopping.
@@ -69,6 +75,7 @@ pub struct Agent {
     pub proposals: Vec<(u64, Command)>,
     /// The agent is making a commitment to the next epoch durable, and has not replied to the coordinator yet.
     pub releasing: bool,
+    /// Whether an iteration of the node loop, or of the coordinator, is already scheduled.
     pub node_loop_pending: bool,
     pub coordinate_pending: bool,
     /// The reasons of the node loop's last decision.
@@ -79,6 +86,7 @@ pub struct Agent {
     pub tasks: Tasks,
 }
 
+/// One simulated machine. `agent` is `None` while its agent is down.
 #[derive(Debug)]
 pub struct Node {
     pub kind: MemberKind,

@@ -1,4 +1,5 @@
-//! Builds the agent's observation of a simulated server.
+//! Builds the agent's observation of a simulated server: the `PgObservation` that a real agent obtains by probing
+//! PostgreSQL, and passes to the decision code.
 
 use crate::clock::MS;
 use crate::mutants::Mutant;
@@ -102,14 +103,15 @@ impl World {
             why: "no answer".to_owned(),
         };
         ProbeResults {
+            // The probes on a persistent session and on a new one.
             kept: probe.clone(),
             fresh: probe,
             ..ProbeResults::default()
         }
     }
 
-    /// Builds a row of `pg_stat_replication`. Under `Mutant::NameWithoutEpoch`, the epoch is added to the standby's
-    /// name, because the decision code expects it.
+    /// Builds a row of `pg_stat_replication`. A standby's name normally includes the epoch (the number of the primary's
+    /// term). The deliberate bug `Mutant::NameWithoutEpoch` omits it, so it is added here for the decision code.
     fn replication_row(&self, node: usize, sender: &Sender) -> StandbyConnection {
         let mut application_name = sender.name.clone();
         if self.mutant == Some(Mutant::NameWithoutEpoch) {

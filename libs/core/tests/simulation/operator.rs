@@ -69,6 +69,7 @@ impl World {
                 }
             }
             _ => {
+                // `Fault::Settings`: change the replication mode and the lease timing.
                 let old = self.raft.newest().settings.clone();
                 let sync_mode = match old.sync_mode {
                     SyncMode::Async => *self.rng.pick(&[SyncMode::Async, SyncMode::Quorum]),
@@ -76,6 +77,9 @@ impl World {
                 };
                 let mut settings = Settings { sync_mode, ..old };
                 // A mutant's timing already violates the constraint, so a change would be rejected.
+                // A mutant (a deliberate bug) may use timing that violates the safety constraint, and a change would
+                // then be rejected. Otherwise draw new timing, with the shortest wait before a failover (`promise_ms`)
+                // that is safe.
                 if settings.timing.is_valid() {
                     let fence_ms = settings.timing.fence_ms;
                     settings.timing = timing(&mut self.rng);

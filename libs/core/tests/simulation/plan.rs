@@ -1,4 +1,8 @@
-//! The parameters of a run, drawn from its seed: nodes, settings and possible faults.
+//! The parameters of a simulation run, drawn from its seed: nodes, settings and possible faults.
+//!
+//! The lease is a node's time-limited permission to be primary. After renewing it, a voter promises to support no other
+//! primary for a fixed time. `rng.chance(n)` is true `n` times in 1,000. A fault that is listed twice in a mix is twice
+//! as likely.
 
 use crate::clock::{MS, Time};
 use crate::mutants::Mutant;
@@ -252,7 +256,7 @@ pub struct Plan {
     pub suspends: bool,
     /// The machines are fast, so all operations are short.
     pub quick: bool,
-    /// The probability that an epoch change triggers an extra fault, per thousand.
+    /// The probability that a change of primary (a grant) triggers an extra fault, per thousand.
     pub grant_fault_permille: u64,
     /// The rate error of each node's clock, in parts per million.
     pub raw_ppm: Vec<i64>,
@@ -309,8 +313,12 @@ impl Plan {
         if mutant == Some(Mutant::PromiseAsShortAsLease) {
             settings.timing.promise_ms = settings.timing.lease_ms;
         }
-        let enabled = rng.between(150, 700);
-        let mut faults: Vec<Fault> = Fault::ALL.into_iter().filter(|_| rng.chance(enabled)).collect();
+        // Use either a random subset of the basic faults, or one themed mix.
+        let enabled_permille = rng.between(150, 700);
+        let mut faults: Vec<Fault> = Fault::ALL
+            .into_iter()
+            .filter(|_| rng.chance(enabled_permille))
+            .collect();
         let theme = rng.chance(400).then(|| *rng.pick(&Fault::THEMES));
         if let Some(theme) = theme {
             faults = theme.to_vec();
@@ -321,6 +329,7 @@ impl Plan {
         if faults.is_empty() {
             faults.push(Fault::NodeCrash);
         }
+        // This number selects no `DEEP` faults (0 to 3), some in addition (4 to 6), or a mix that focuses on them.
         let deep = match mutant {
             Some(mutant) if Mutant::PLAIN.contains(&mutant) => 0,
             Some(mutant) if Mutant::DEEP.contains(&mutant) => rng.between(4, 9),

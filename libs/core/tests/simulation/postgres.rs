@@ -1,5 +1,7 @@
 //! A model of PostgreSQL that tracks only WAL positions. It starts, streams, promotes, commits, waits for synchronous
 //! standbys and crashes like a real server.
+//!
+//! An epoch is one term of a primary. A `Mutant` or a `Defect` is a deliberate bug that the simulator must detect.
 
 use crate::clock::{MS, Time};
 use crate::mutants::Mutant;
@@ -275,6 +277,8 @@ impl World {
                     *name = without_epoch(name);
                 }
             }
+            // A standby normally lists a name that never connects, so that it cannot acknowledge commits if it is
+            // promoted.
             Some(Mutant::StandbyWithoutRule) if names.text.contains("no_such_standby") => {
                 names = SyncNames::parse("");
             }
@@ -346,7 +350,7 @@ impl World {
         self.trace(|| format!("n{} server exited", node + 1));
     }
 
-    /// Kills only the postmaster, which is not a valid fence.
+    /// Kills only the postmaster. That does not stop writes, because a primary's sessions keep running for a while.
     pub fn kill_postmaster(&mut self, node: usize) {
         if self.nodes[node].server.run != RunState::Primary {
             self.kill_server(node);
@@ -434,6 +438,8 @@ impl World {
         self.wake_node_loop(node);
     }
 
+    /// Applies the include file in the postmaster. Each WAL sender and the checkpointer follow after a delay of their
+    /// own.
     fn reloaded(&mut self, node: usize) {
         let now = self.now;
         let Some((upstream, names)) = self.nodes[node].server.file.clone() else {
@@ -531,6 +537,7 @@ impl Sender {
     }
 }
 
+/// Removes the epoch from a standby's name, such as the `_e5` of `n2_e5`.
 fn without_epoch(name: &str) -> String {
     name.rsplit_once("_e")
         .map_or_else(|| name.to_owned(), |(node, _)| node.to_owned())

@@ -1,4 +1,7 @@
-//! Tests of the response bodies.
+//! Tests of the bodies that the agent's HTTP endpoints return: errors, JSON status, metrics and the status page.
+//!
+//! In the fixtures, n1 is the primary, with two seconds left on its lease (its permission to be primary). n2 is a
+//! streaming standby, n3 has not reported, and w4 is a witness.
 
 use super::fixture::*;
 use crate::cluster::{DrilledBackup, JobKind, JobOutcome, JobRecord};
@@ -95,6 +98,7 @@ fn metrics_are_well_formed_and_follow_the_lease() {
 
 #[test]
 fn metrics_report_last_drill_recovery_time() {
+    // A drill is a test restore. `reached` is the time of the last commit that it recovered, in milliseconds.
     let drilled = |which: &str, reached| DrilledBackup {
         repository: "far".to_owned(),
         which: which.to_owned(),

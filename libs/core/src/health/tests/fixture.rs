@@ -1,5 +1,8 @@
 //! Test fixtures for the health endpoints: a four-node cluster, snapshots of its nodes in each role, and request
 //! helpers.
+//!
+//! The lease is the time-limited permission to be primary, and an epoch is a numbered period with at most one primary.
+//! A witness is a member that votes but runs no PostgreSQL.
 
 use crate::cluster::{Member, MemberKind, Promotion, SyncRule};
 use crate::health::*;
@@ -59,6 +62,7 @@ pub(super) fn state() -> ClusterState {
     }
 }
 
+/// Returns the WAL position `lsn` on the cluster's current timeline.
 pub(super) fn at(lsn: u64) -> Position {
     Position {
         timeline: TimelineId(3),
@@ -66,6 +70,7 @@ pub(super) fn at(lsn: u64) -> Position {
     }
 }
 
+/// Returns the result of a probe that found a PostgreSQL 15.18 server in the state `server`.
 pub(super) fn observed(server: Server) -> Arc<PgObservation> {
     Arc::new(PgObservation {
         postmaster_pid: Some(4242),
@@ -106,6 +111,7 @@ pub(super) fn standby_view() -> StandbyView {
     }
 }
 
+/// Returns the status report that `node` sends to its peers. That of n1 includes a lease with two seconds remaining.
 pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
     NodeReport {
         node,
@@ -136,6 +142,7 @@ pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
     }
 }
 
+/// An arbitrary time, at which all fixtures were observed.
 pub(super) const NOW: RequestTime = RequestTime {
     reading: ClockReading {
         boot_ns: 50_000_000_000,
@@ -152,6 +159,7 @@ pub(super) fn later(by: Duration) -> RequestTime {
     }
 }
 
+/// Returns the latest reports of the members. Only n1 and n2 have reported.
 pub(super) fn view() -> ClusterView {
     ClusterView {
         reports: BTreeMap::from([

@@ -1,4 +1,8 @@
 //! Tests of the health checks during a slow probe or a change of primary.
+//!
+//! A standby that stops streaming or answers slowly may serve reads for a grace period of 30 seconds. In the fixtures,
+//! n1 is the primary, with two seconds left on its lease (its permission to be primary), and n2 is a streaming standby.
+//! The client gate is open once the synchronous standbys have confirmed a write of the primary.
 
 use super::fixture::*;
 use crate::health::*;
@@ -115,23 +119,25 @@ fn replica_check_rejects_stopped_standby_and_slow_primary() {
 #[test]
 fn a_removed_node_passes_no_check_that_routes_clients() {
     use crate::cluster::Membership;
-    let told = |membership| HealthSnapshot {
+    let with_membership = |membership| HealthSnapshot {
         membership,
         ..standby_snapshot()
     };
-    let mut applied = standby_snapshot();
-    let state = std::sync::Arc::make_mut(&mut applied.state);
+    // This node has applied its own removal: its ID is below `next_node`, but it is no longer a member.
+    let mut removed = standby_snapshot();
+    let state = std::sync::Arc::make_mut(&mut removed.state);
     state.members.remove(&N2);
     state.next_node = 9;
     for path in ["/replica", "/read-only", "/sync", "/read-only-sync", "/readiness"] {
-        assert_status(path, &told(Membership::Member), 200);
-        assert_status(path, &told(Membership::Unchecked), 503);
-        assert_status(path, &told(Membership::Removed), 503);
-        assert_status(path, &applied, 503);
+        assert_status(path, &with_membership(Membership::Member), 200);
+        assert_status(path, &with_membership(Membership::Unchecked), 503);
+        assert_status(path, &with_membership(Membership::Removed), 503);
+        assert_status(path, &removed, 503);
     }
-    assert_status("/health", &applied, 503);
-    assert_status("/async", &applied, 503);
-    assert_status("/liveness", &applied, 200);
+    assert_status("/health", &removed, 503);
+    assert_status("/async", &removed, 503);
+    assert_status("/liveness", &removed, 200);
+    // A valid lease is sufficient evidence of membership.
     let restarted = HealthSnapshot {
         membership: Membership::Unchecked,
         ..primary_snapshot()

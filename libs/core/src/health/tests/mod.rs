@@ -1,4 +1,11 @@
 //! Tests of the status codes of the health endpoints.
+//!
+//! In the fixtures, n1 is the primary of epoch 5 (a numbered period with at most one primary), with two seconds left on
+//! its lease (its permission to be primary). n2 is a synchronous standby whose replay is 256 bytes behind, n3 is an
+//! asynchronous standby, and w4 is a witness, which runs no PostgreSQL.
+//!
+//! Strings such as `lease-is-held` are the released IDs of checks. Each states the condition that should have held. The
+//! client gate is open once the synchronous standbys have confirmed a write of the primary.
 
 mod bodies;
 mod fixture;
@@ -149,16 +156,20 @@ fn primary_reports_each_failed_check() {
         read_only: true,
         ..primary_view()
     });
-    let with = |server| HealthSnapshot {
+    let with_server = |server| HealthSnapshot {
         probe: Some(Probe {
             at: NOW.mono,
             pg: observed(server),
         }),
         ..good.clone()
     };
-    assert_primary_fails(&with(read_only), NOW, "server-takes-writes");
-    assert_primary_fails(&with(Server::Standby(standby_view())), NOW, "server-is-primary");
-    assert_primary_fails(&with(Server::Down), NOW, "server-is-primary");
+    assert_primary_fails(&with_server(read_only), NOW, "server-takes-writes");
+    assert_primary_fails(
+        &with_server(Server::Standby(standby_view())),
+        NOW,
+        "server-is-primary",
+    );
+    assert_primary_fails(&with_server(Server::Down), NOW, "server-is-primary");
 }
 
 #[test]
@@ -192,18 +203,19 @@ fn ignores_lease_of_other_epoch_or_holder() {
 
 #[test]
 fn checks_fail_when_probe_is_stale() {
-    let soon = later(Duration::from_secs(3));
-    let late = later(Duration::from_millis(3_001));
+    // A probe is stale once it is more than three seconds old.
+    let still_fresh = later(Duration::from_secs(3));
+    let stale = later(Duration::from_millis(3_001));
     // The lease is still being renewed; only the agent's main loop and the server are hung.
     let renewed = HealthSnapshot {
         lease: Some(HeldLease {
             epoch: Epoch(5),
-            deadline: late.reading.plus(Duration::from_secs(2)),
+            deadline: stale.reading.plus(Duration::from_secs(2)),
         }),
         ..primary_snapshot()
     };
-    assert_eq!(http_get("/primary", &renewed, soon).0, 200);
-    assert_primary_fails(&renewed, late, "probe-is-fresh");
+    assert_eq!(http_get("/primary", &renewed, still_fresh).0, 200);
+    assert_primary_fails(&renewed, stale, "probe-is-fresh");
     for path in [
         "/replica",
         "/sync",
@@ -212,8 +224,8 @@ fn checks_fail_when_probe_is_stale() {
         "/liveness",
         "/readiness",
     ] {
-        assert_eq!(http_get(path, &standby_snapshot(), soon).0, 200, "{path}");
-        assert_eq!(http_get(path, &standby_snapshot(), late).0, 503, "{path}");
+        assert_eq!(http_get(path, &standby_snapshot(), still_fresh).0, 200, "{path}");
+        assert_eq!(http_get(path, &standby_snapshot(), stale).0, 503, "{path}");
     }
 }
 

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 fn assessed(responding: &[NodeId], change: impl FnOnce(&mut ClusterState)) -> Safety {
     let mut state = state();
     state.members.remove(&W4);
+    // All three nodes are voters. Each commit waits for one (`k`) of n2 and n3.
     state.voters.install(1, &[BTreeSet::from([N1, N2, N3])], false);
     state.sync[0].members.insert(N3);
     change(&mut state);
@@ -67,6 +68,7 @@ fn losing_primary_is_fatal_if_failover_is_blocked() {
         });
     });
     assert_eq!(fatal(&paused), [("n1", "automatic failover is paused")]);
+    // The result is shown without authentication, so it must not reveal the reason for the pause.
     assert!(!format!("{paused:?}").contains("secret"));
     let ineligible = assessed(&[N1, N2, N3], |state| {
         state
@@ -75,6 +77,7 @@ fn losing_primary_is_fatal_if_failover_is_blocked() {
             .for_each(|member| member.nofailover = true);
     });
     assert_eq!(fatal(&ineligible), [("n1", "no standby can be promoted")]);
+    // Commits wait for no standby.
     let degraded = assessed(&[N1, N2, N3], |state| state.sync[0].k = 0);
     assert_eq!(
         fatal(&degraded),

@@ -1,4 +1,8 @@
-//! The table of procedure kinds. To test a new kind, add a row to `KINDS`.
+//! The table of the procedures that the simulator tests under faults. A procedure is a long operation that the agents
+//! execute in steps, such as a switchover or a rollout (a schema change). To test a new kind, add a row to `KINDS`.
+//!
+//! The `holder` is the node that was chosen to be primary, and an epoch is one term of a primary. A site is a cluster
+//! that can follow another one as its standby cluster.
 
 use crate::clock::MS;
 use crate::raft::{id, index};
@@ -11,6 +15,7 @@ use agent_core::cluster::{
 use agent_core::time::WallTime;
 use std::collections::BTreeMap;
 
+/// How the simulated operator drives one kind of procedure.
 pub struct Kind {
     pub name: &'static str,
     /// Starts the procedure. The operator submits the returned command until it is in the log.
@@ -91,6 +96,7 @@ pub static KINDS: &[Kind] = &[
     Kind {
         name: "aborted restore",
         start: begin_restore,
+        /// After the first round of recovery, request a second one. Then abort.
         next_command: |world, state| match inspected_round(state)? {
             1 => {
                 let target = first_backup();
@@ -156,6 +162,7 @@ pub static KINDS: &[Kind] = &[
             let following = state.following.as_ref()?.phase == SitePhase::Following;
             (following && world.may_promote_site()).then(|| site(world, SiteCommand::TakeOver))?
         },
+        /// `granted_before` records the last epoch before the cluster began to follow another site.
         succeeded: |world, before| world.raft.newest().granted_before == before.epoch,
     },
     Kind {
@@ -233,6 +240,7 @@ fn restarted(world: &World) -> bool {
         && world.coverage.times("a rolling restart restarted a server") >= world.plan.data_nodes() as u64
 }
 
+/// Returns a restore target at the end of the backup that was taken before the procedure started.
 fn first_backup() -> RestoreTarget {
     RestoreTarget {
         point: RestorePoint::Immediate,
@@ -298,6 +306,7 @@ fn cut_over_and_roll_back(world: &mut World, state: &ClusterState) -> Option<Com
         .filter(|running| running.pending_request.is_none())?;
     let waited = (world.wall().0 - running.phase_since.0) * MS;
     let request = match running.phase {
+        // Cut over first. Roll back a second after the switch, and then abort the upgrade.
         UpgradePhase::Following | UpgradePhase::Ready if running.new_cluster_sequence == 0 => {
             UpgradeRequest::Cutover
         }

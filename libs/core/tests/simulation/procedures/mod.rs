@@ -30,6 +30,7 @@ enum Layout {
     Tagged,
 }
 
+/// A procedure and the cluster on which it runs.
 #[derive(Clone, Copy)]
 struct Setup {
     kind: &'static Kind,
@@ -197,6 +198,7 @@ fn every_ordered_pair_of_kinds_ends() {
     results.assert_no_failures();
 }
 
+/// A defect is a deliberate bug. Each case names the procedure that exposes it, and a part of the expected violation.
 #[test]
 fn a_failover_at_some_step_exposes_each_defect() {
     for (defect, kind, symptom) in [

@@ -1,4 +1,8 @@
-//! Runs one procedure on a healthy cluster, and injects at most one fault or operator command at a chosen step.
+//! Runs one procedure (a long operation, such as a switchover) on a healthy simulated cluster, and injects at most one
+//! fault or operator command at a chosen step.
+//!
+//! The `holder` is the node that holds the lease, the time-limited permission to be primary. An epoch is one term of a
+//! primary.
 
 use super::kinds::Kind;
 use crate::clock::{MS, Time};
@@ -111,6 +115,8 @@ impl World {
         self.scenario.as_mut().expect("the run has a scenario")
     }
 
+    /// Advances the scenario. The run ends once nothing is pending, and the cluster is healthy and acknowledges
+    /// commits.
     pub fn poll_scenario(&mut self) {
         self.after(POLL, Event::Scenario);
         if self.scenario().before.is_none() {
@@ -170,6 +176,8 @@ impl World {
         self.submit(command);
     }
 
+    /// Acts as the operator: resumes a paused procedure, resubmits lost commands, and issues the next command that a
+    /// procedure waits for.
     fn play_operator(&mut self) {
         let now = self.now;
         if let Some((id, _)) = self.scenario().resume.take_if(|(_, at)| now >= *at) {
