@@ -83,6 +83,8 @@ async fn reinitialize_store(
     Ok((marker.id, true))
 }
 
+/// Creates the marker, with a random ID unless `id` is given. `in_place_of` lists the IDs of the lost repositories that
+/// this one replaces. The marker is read back to detect a concurrent initialization.
 async fn write_marker(
     store: &Store,
     id: Option<String>,
@@ -108,9 +110,8 @@ async fn write_marker(
 }
 
 fn encode_marker(store: &Store, marker: &RepositoryMarker) -> Result<Bytes, Error> {
-    let encode_marker =
-        serde_json::to_vec(marker).map_err(|error| wrong_repository(store, error.to_string()))?;
-    Ok(Bytes::from(encode_marker))
+    let json = serde_json::to_vec(marker).map_err(|error| wrong_repository(store, error.to_string()))?;
+    Ok(Bytes::from(json))
 }
 
 fn validate_id(store: &Store, id: &str) -> Result<(), Error> {
@@ -156,45 +157,45 @@ mod tests {
     async fn emptied_repository_needs_explicit_reinitialization() {
         let (old, new) = (
             tempfile::tempdir().expect("create a temporary directory"),
-            tempfile::tempdir().expect("a folder"),
+            tempfile::tempdir().expect("create a temporary directory"),
         );
-        let before = RepositoryConfig::directory("near", old.path());
-        let now = RepositoryConfig::directory("near", new.path());
-        let first = crate::Repository::open_to_write(&before, None)
+        let old_config = RepositoryConfig::directory("near", old.path());
+        let new_config = RepositoryConfig::directory("near", new.path());
+        let first = crate::Repository::open_to_write(&old_config, None)
             .await
             .expect("initialize the repository");
-        let known = first.id().to_owned();
-        let why = open_error(&now, &known).await;
+        let old_id = first.id().to_owned();
+        let why = open_error(&new_config, &old_id).await;
         assert!(why.contains("pgctl repo adopt --lost --repository near"), "{why}");
-        let why = adopt(&now, Some(&known))
+        let why = adopt(&new_config, Some(&old_id))
             .await
             .expect_err("adopting an empty repository must fail")
             .to_string();
         assert!(why.contains("--lost"), "{why}");
 
-        let (id, written) = reinitialize(&now, std::slice::from_ref(&known))
+        let (id, written) = reinitialize(&new_config, std::slice::from_ref(&old_id))
             .await
             .expect("reinitialize the repository");
-        assert!(written && id != known);
-        for expected_id in [known.as_str(), id.as_str()] {
-            let opened = crate::Repository::open_to_write(&now, Some(expected_id))
+        assert!(written && id != old_id);
+        for expected_id in [old_id.as_str(), id.as_str()] {
+            let opened = crate::Repository::open_to_write(&new_config, Some(expected_id))
                 .await
                 .expect("open the repository");
             assert_eq!(opened.id(), id);
         }
-        open_error(&now, "abcdef").await;
+        open_error(&new_config, "abcdef").await;
         // If the old disk reappears, an agent that has switched to the new repository rejects it.
-        open_error(&before, &id).await;
-        let again = reinitialize(&now, std::slice::from_ref(&known))
+        open_error(&old_config, &id).await;
+        let again = reinitialize(&new_config, std::slice::from_ref(&old_id))
             .await
             .expect("repeating the reinitialization should succeed");
         assert_eq!(again, (id.clone(), false));
         // A node that was offline throughout expects yet another ID.
-        let new_ids = reinitialize(&now, &["abcdef".to_owned()])
+        let result = reinitialize(&new_config, &["abcdef".to_owned()])
             .await
             .expect("add another replaced ID");
-        assert_eq!(new_ids, (id, true));
-        crate::Repository::open_to_write(&now, Some("abcdef"))
+        assert_eq!(result, (id, true));
+        crate::Repository::open_to_write(&new_config, Some("abcdef"))
             .await
             .expect("open the repository");
     }

@@ -1,4 +1,4 @@
-//! The configuration of a repository: one `[[repository]]` entry.
+//! The configuration of a repository (a directory or bucket that holds backups and WAL): one `[[repository]]` entry.
 
 use crate::error::ConfigError;
 use crate::format::codec::Codec;

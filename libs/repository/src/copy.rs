@@ -77,12 +77,12 @@ pub async fn copy(
         .collect();
     let (mut backups, damaged) = readable_backups(from, incarnation).await?;
     backups.retain(|entry| !existing.contains(&incarnation.backup(&entry.id)));
-    let mut copied = CopyReport::default();
-    copied.left_out.extend(damaged.iter().map(|error| SkippedObject {
+    let mut report = CopyReport::default();
+    report.left_out.extend(damaged.iter().map(|error| SkippedObject {
         key: incarnation.backups(),
         why: error.to_string(),
     }));
-    let dumps = dumps_to_copy(from, incarnation, &source, &existing, &mut copied).await?;
+    let dumps = dumps_to_copy(from, incarnation, &source, &existing, &mut report).await?;
     let missing: Vec<&ListedObject> = source
         .iter()
         .filter(|listed| !existing.contains(&listed.key))
@@ -106,7 +106,7 @@ pub async fn copy(
             .sum(),
         sizes,
         progress,
-        copied,
+        copied: report,
     };
     copier.run(&steps).await?;
     Ok(copier.copied)
@@ -132,21 +132,22 @@ async fn check_source_key(
     }
 }
 
+/// Returns the metadata of the dumps that the destination lacks. Unreadable metadata is recorded in the report.
 async fn dumps_to_copy(
     from: &Repository,
     incarnation: &IncarnationKey,
     source: &[ListedObject],
     existing: &BTreeSet<String>,
-    copied: &mut CopyReport,
+    report: &mut CopyReport,
 ) -> Result<Vec<Dump>, Error> {
     let dir = format!("{}/", incarnation.dumps());
     let mut dumps = Vec::new();
     for listed in source {
-        let is_entry = listed.key.starts_with(&dir) && listed.key.ends_with("/dump");
-        if is_entry && !existing.contains(&listed.key) {
+        let is_metadata = listed.key.starts_with(&dir) && listed.key.ends_with("/dump");
+        if is_metadata && !existing.contains(&listed.key) {
             match from.read_json::<Dump>(&listed.key).await {
                 Ok(dump) => dumps.push(dump),
-                Err(error) if is_object_error(&error) => copied.skip(&listed.key, &error),
+                Err(error) if is_object_error(&error) => report.skip(&listed.key, &error),
                 Err(error) => return Err(error),
             }
         }
@@ -164,6 +165,7 @@ enum CopyStep<'a> {
 }
 
 impl CopyStep<'_> {
+    /// Returns the keys of the objects that count toward this step's progress.
     fn keys(&self, incarnation: &IncarnationKey) -> Vec<String> {
         match self {
             CopyStep::Objects(objects) => objects.iter().map(|listed| listed.key.clone()).collect(),
@@ -183,18 +185,20 @@ impl CopyStep<'_> {
     }
 }
 
+/// Arranges the work in the order that the module comment describes. `missing` lists the objects that the destination
+/// lacks.
 fn plan_steps<'a>(
     incarnation: &IncarnationKey,
     missing: &[&'a ListedObject],
     backups: &'a [BackupMetadata],
     dumps: &'a [Dump],
 ) -> Vec<CopyStep<'a>> {
-    let under = |dir: String| {
+    let missing_under = |dir: String| {
         let dir = format!("{dir}/");
         let found = missing.iter().filter(move |listed| listed.key.starts_with(&dir));
         found.copied().collect::<Vec<&'a ListedObject>>()
     };
-    let first = [
+    let first_dirs = [
         incarnation.histories(),
         incarnation.labels(),
         incarnation.partials(),
@@ -202,20 +206,23 @@ fn plan_steps<'a>(
         incarnation.discarded(),
         incarnation.drills(),
     ];
-    let mut steps = vec![CopyStep::Objects(first.into_iter().flat_map(under).collect())];
-    let mut wal = under(incarnation.wal());
+    let mut steps = vec![CopyStep::Objects(
+        first_dirs.into_iter().flat_map(missing_under).collect(),
+    )];
+    let mut wal = missing_under(incarnation.wal());
     for chain in chains_newest_first(backups) {
         let Some(full) = chain.first() else { continue };
         let bytes = full.segment_bytes.max(1);
-        let begin = Segment::numbered(full.timeline, full.start.0 / bytes, bytes).to_string();
+        let first_segment = Segment::numbered(full.timeline, full.start.0 / bytes, bytes).to_string();
         let (since, before) = wal
             .into_iter()
-            .partition(|listed| segment_position(&listed.key) >= segment_position(&begin));
+            .partition(|listed| segment_position(&listed.key) >= segment_position(&first_segment));
         wal = before;
         steps.push(CopyStep::Objects(since));
         steps.extend(chain.into_iter().map(CopyStep::Backup));
     }
-    wal.extend(under(incarnation.diverged_dir()));
+    // Then come the WAL before the oldest backup and the WAL of diverged servers, and finally the dumps.
+    wal.extend(missing_under(incarnation.diverged_dir()));
     steps.push(CopyStep::Objects(wal));
     steps.extend(dumps.iter().map(CopyStep::Dump));
     steps
@@ -233,6 +240,7 @@ fn chains_newest_first(backups: &[BackupMetadata]) -> Vec<Vec<&BackupMetadata>> 
     let mut chains: BTreeMap<(i64, &str), Vec<&BackupMetadata>> = BTreeMap::new();
     for entry in backups {
         let mut first = entry;
+        // Follow the parent links to the start of the chain. The bound guards against a cycle.
         for _ in backups {
             let parent = first.parent.as_deref();
             match backups.iter().find(|other| Some(other.id.as_str()) == parent) {
@@ -264,6 +272,7 @@ impl CopyReport {
     }
 }
 
+/// The source and destination of a copy.
 #[derive(Clone, Copy)]
 struct CopyRoute<'a> {
     from: &'a Repository,
@@ -321,6 +330,7 @@ impl CopyRoute<'_> {
     }
 }
 
+/// Runs the steps of a copy and builds its report.
 struct Copier<'a, P> {
     route: CopyRoute<'a>,
     incarnation: &'a IncarnationKey,
@@ -334,13 +344,13 @@ struct Copier<'a, P> {
 impl<P: FnMut(u64, u64)> Copier<'_, P> {
     async fn run(&mut self, steps: &[CopyStep<'_>]) -> Result<(), Error> {
         let objects = |step: &CopyStep<'_>| matches!(step, CopyStep::Objects(objects) if !objects.is_empty());
-        let for_wal = match steps.iter().any(objects) {
+        let wal_writer = match steps.iter().any(objects) {
             true => self.route.to.with_wal_data_key(self.incarnation).await?,
             false => self.route.to.clone(),
         };
         for step in steps {
             match step {
-                CopyStep::Objects(objects) => self.copy_objects(&for_wal, objects).await?,
+                CopyStep::Objects(objects) => self.copy_objects(&wal_writer, objects).await?,
                 CopyStep::Backup(entry) => self.copy_backup(entry).await?,
                 CopyStep::Dump(dump) => self.copy_dump(dump).await?,
             }

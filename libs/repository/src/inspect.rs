@@ -1,5 +1,8 @@
 //! Summarizes the contents of a repository for `pgctl repo inspect`, without requiring any knowledge of the clusters
 //! that wrote it.
+//!
+//! The field names are released JSON keys, so the unusual ones cannot change: `lines` (incarnations), `heaps` (totals
+//! by directory) and `strange` (unrecognized objects).
 
 use crate::config::{RepositoryConfig, StoreLocation};
 use crate::error::Error;
@@ -66,7 +69,7 @@ pub struct RepositorySummary {
     pub strange: Vec<String>,
 }
 
-/// The directories of an incarnation.
+/// The directories of an incarnation. `mended` holds records of repairs, and `given-up` records of discarded WAL.
 const INCARNATION_DIRS: [&str; 16] = [
     "wal",
     "history",
@@ -101,6 +104,8 @@ pub async fn inspect(config: &RepositoryConfig) -> Result<RepositorySummary, Err
         .map(|key| key.id());
     let mut incarnations: BTreeMap<(String, String), IncarnationSummary> = BTreeMap::new();
     for listed in store.list("").await? {
+        // Keys have the form `cluster/incarnation/directory/...`. The first arm skips pgctl's other objects: the marker
+        // with the repository's ID, write probes, the ballast (reserved space) and two per-incarnation records.
         let components: Vec<&str> = listed.key.split('/').collect();
         let (cluster, incarnation, dir) = match components.as_slice() {
             [MARKER] | ["probe" | BALLAST, _] | [_, _, "encryption" | "successor"] => continue,
@@ -113,34 +118,34 @@ pub async fn inspect(config: &RepositoryConfig) -> Result<RepositorySummary, Err
             }
             continue;
         }
-        let line = incarnations
+        let entry = incarnations
             .entry((cluster.to_owned(), incarnation.to_owned()))
             .or_insert_with(|| IncarnationSummary {
                 cluster: cluster.to_owned(),
                 incarnation: incarnation.to_owned(),
                 ..IncarnationSummary::default()
             });
-        line.heaps.entry(dir.to_owned()).or_default().add(&listed);
-        let at = listed.modified_ms;
-        line.oldest_ms = Some(line.oldest_ms.unwrap_or(at).min(at));
-        line.newest_ms = Some(line.newest_ms.unwrap_or(at).max(at));
+        entry.heaps.entry(dir.to_owned()).or_default().add(&listed);
+        let written_ms = listed.modified_ms;
+        entry.oldest_ms = Some(entry.oldest_ms.unwrap_or(written_ms).min(written_ms));
+        entry.newest_ms = Some(entry.newest_ms.unwrap_or(written_ms).max(written_ms));
         // The listing is sorted, so the current owner comes last.
         if dir == "owners" {
             let owner = read_plain::<Owner>(&store, &listed.key).await?;
-            line.owner = Some(owner.map_or_else(|| "damaged".to_owned(), |it| it.cluster_id));
+            entry.owner = Some(owner.map_or_else(|| "damaged".to_owned(), |it| it.cluster_id));
         }
         if dir == "keys" {
-            let by = read_plain::<WrappedKey>(&store, &listed.key)
+            let wrapping_key_id = read_plain::<WrappedKey>(&store, &listed.key)
                 .await?
                 .map_or_else(|| "damaged".to_owned(), |key| key.by);
-            *line.keys.entry(by).or_default() += 1;
+            *entry.keys.entry(wrapping_key_id).or_default() += 1;
         }
     }
     summary.lines = incarnations.into_values().collect();
-    for line in &mut summary.lines {
-        line.current_key = recorded_key(
+    for entry in &mut summary.lines {
+        entry.current_key = recorded_key(
             &store,
-            &IncarnationKey::from_parts(&line.cluster, &line.incarnation),
+            &IncarnationKey::from_parts(&entry.cluster, &entry.incarnation),
         )
         .await?;
     }

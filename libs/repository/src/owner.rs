@@ -49,6 +49,7 @@ pub async fn claim(
     if let Some((_, found)) = owner(repository, incarnation).await? {
         return check_owner(repository, incarnation, claimant, &found);
     }
+    // Records are created only if absent, so one of several concurrent claimants wins. The others read who did.
     if write_owner(repository, incarnation, 1, claimant).await? == CreateOutcome::New {
         return Ok(());
     }
@@ -76,8 +77,8 @@ pub async fn foreign_owner(
         return Ok(None);
     };
     for successor in successors(repository, incarnation).await? {
-        let later = owner(repository, &successor).await?;
-        if later.is_some_and(|(_, it)| cluster_ids.contains(&it.cluster_id)) {
+        let successor_owner = owner(repository, &successor).await?;
+        if successor_owner.is_some_and(|(_, it)| cluster_ids.contains(&it.cluster_id)) {
             return Ok(None);
         }
     }
@@ -202,7 +203,7 @@ mod tests {
             .await
             .expect("open the repository");
         let incarnation = IncarnationKey::new("prod", SystemId(7));
-        let other_line = IncarnationKey::new("copy", SystemId(7));
+        let other_incarnation = IncarnationKey::new("copy", SystemId(7));
         claim(&repository, &incarnation, &owner_with_id("a"))
             .await
             .expect("claiming an unowned incarnation should succeed");
@@ -217,7 +218,7 @@ mod tests {
             message.contains("cluster.name") && message.contains("take-over"),
             "{message}"
         );
-        claim(&repository, &other_line, &owner_with_id("b"))
+        claim(&repository, &other_incarnation, &owner_with_id("b"))
             .await
             .expect("another cluster name is a separate incarnation");
         assert!(

@@ -1,5 +1,9 @@
 //! An open repository: reads and writes verified objects, and manages the data keys under which they are encrypted.
 //!
+//! An object's `key` is its path in the store. Its `kind`, `name` and `about` (informational fields) go into its
+//! header. A data key is a random encryption key. It is stored wrapped (encrypted) with the repository key, which the
+//! operator provides.
+//!
 //! Invariant: [`Error::Missing`] is returned only if the store still has this repository's marker, the object that
 //! holds its ID.
 
@@ -116,6 +120,7 @@ impl Repository {
         }
         check_conditional_writes(&store).await?;
         let repository = Repository::from_marker(config, store, marker).await?;
+        // The ballast is reserved disk space that can be freed when the volume is full.
         repository.refill_ballast().await;
         Ok(repository)
     }
@@ -307,6 +312,7 @@ impl Repository {
         Ok(bytes)
     }
 
+    /// Adds the header to `content`, and compresses and encrypts it as its `kind` requires. Stores nothing.
     pub(crate) async fn encode_object(
         &self,
         kind: Kind,
@@ -315,7 +321,7 @@ impl Repository {
         content: impl AsRef<[u8]> + Send + 'static,
         known_hash: Option<String>,
     ) -> Result<Bytes, Error> {
-        let (encoding, owned) = (self.encoding.clone(), name.to_owned());
+        let (encoding, owned_name) = (self.encoding.clone(), name.to_owned());
         // Small objects are not compressed, so that they can be read with `head` and `cat`.
         let encoding = match kind {
             // A data key is already wrapped, and must be readable without another data key.
@@ -329,7 +335,7 @@ impl Repository {
             Kind::Segment | Kind::Partial | Kind::Part | Kind::Manifest => encoding,
         };
         let sealing = tokio::task::spawn_blocking(move || {
-            envelope::seal(kind, &owned, about, content.as_ref(), known_hash, &encoding)
+            envelope::seal(kind, &owned_name, about, content.as_ref(), known_hash, &encoding)
         });
         let sealed = sealing.await.map_err(|error| Error::refused(name, error))?;
         sealed.map(Bytes::from).map_err(|why| Error::refused(name, why))

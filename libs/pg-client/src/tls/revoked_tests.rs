@@ -15,6 +15,7 @@ use tokio_rustls::TlsAcceptor;
 /// The serial number of the server's certificate.
 const SERIAL: u64 = 7;
 
+/// A self-signed certificate authority, whose certificate `new` writes to `ca.crt`.
 struct TestCa(Issuer<'static, KeyPair>);
 
 impl TestCa {
@@ -28,6 +29,7 @@ impl TestCa {
         TestCa(Issuer::new(params, key))
     }
 
+    /// Returns a TLS server with a certificate from this CA for the host `db`.
     fn server(&self) -> TlsAcceptor {
         let mut params =
             CertificateParams::new(vec!["db".to_owned()]).expect("the certificate name should be valid");
@@ -95,16 +97,21 @@ async fn rejects_revoked_server_certificate() {
         ..TlsOptions::default()
     };
     assert_eq!(handshake(&options).await, Ok(()), "a missing list is ignored");
-    for (revoked, until, why) in [
+    // Each case has the revoked serial number, the year in which the list expires, and the expected error text.
+    for (revoked, until, expected_error) in [
         (SERIAL + 1, 2200, None),
         (SERIAL, 2200, Some("Revoked")),
         (SERIAL + 1, 2025, Some("expired")),
     ] {
         std::fs::write(&list, ca.list(revoked, until)).expect("the file should be written");
-        let refused = handshake(&options).await.err().unwrap_or_default();
-        assert!(refused.contains(why.unwrap_or_default()), "{refused}");
-        assert_eq!(refused.is_empty(), why.is_none(), "{refused}");
+        let error_text = handshake(&options).await.err().unwrap_or_default();
+        assert!(
+            error_text.contains(expected_error.unwrap_or_default()),
+            "{error_text}"
+        );
+        assert_eq!(error_text.is_empty(), expected_error.is_none(), "{error_text}");
     }
+    // Lists in `sslcrldir` apply too. The file name imitates the hashed names that OpenSSL uses there.
     std::fs::write(lists.join("0b5b5b.r0"), ca.list(SERIAL, 2200)).expect("written");
     let with_crl_dir = TlsOptions {
         sslcrl: None,

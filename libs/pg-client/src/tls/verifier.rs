@@ -1,4 +1,8 @@
-//! Verification of server certificates.
+//! Verifies a PostgreSQL server's certificate for rustls, as strictly as libpq's `sslmode` demands: not at all, by its
+//! chain, or by its chain and host name.
+//!
+//! libpq accepts X.509 version 1 certificates and host names in the common name, which webpki (the verifier behind
+//! rustls) does not. The helpers from `x509` add both.
 
 use crate::tls::Verification;
 use crate::tls::x509::{
@@ -20,6 +24,7 @@ pub(crate) struct Verifier {
     pub common_name: bool,
     /// The CA certificates, unparsed.
     pub roots: Vec<CertificateDer<'static>>,
+    /// The trust anchors, in the form that webpki needs.
     pub store: RootCertStore,
     /// Certificate revocation lists. If there are any, every CA in a chain must have one.
     pub revoked: Vec<CertRevocationList<'static>>,
@@ -34,6 +39,7 @@ impl Verifier {
         self.verification == Verification::Disabled && has_unsupported_key(certificate)
     }
 
+    /// Checks the chain against the revocation lists. Succeeds if there are none.
     fn check_revocation(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -84,6 +90,8 @@ impl ServerCertVerifier for Verifier {
         if self.verification == Verification::Disabled {
             return Ok(ServerCertVerified::assertion());
         }
+        // webpki parses only version 3. Conversion changes the signed bytes, so each algorithm is wrapped in an adapter
+        // that checks the signature against the original certificate.
         let converted = as_version_3(end_entity);
         let certificate = ParsedCertificate::try_from(&converted)?;
         let mut adapters = Vec::new();
@@ -162,6 +170,7 @@ impl ServerCertVerifier for Verifier {
             .signature_verification_algorithms
             .supported_schemes();
         if self.verification == Verification::Disabled {
+            // A P-521 signature cannot be checked, so it is offered only if nothing is verified (see `only_encrypts`).
             schemes.push(SignatureScheme::ECDSA_NISTP521_SHA512);
         }
         schemes

@@ -22,6 +22,7 @@ const NAME_CONSTRAINTS: &[u8] = &[0x55, 29, 30];
 /// Adds a version field to a version 1 certificate, so that webpki parses it. Other input is returned unchanged.
 /// The issuer's signature then verifies only through [`OriginalSignature`].
 pub(crate) fn as_version_3(certificate: &[u8]) -> CertificateDer<'static> {
+    // A version 1 certificate has no version field, so it starts with its serial number, an `INTEGER`.
     match element(certificate).and_then(|(parts, _)| element(parts)) {
         Some((fields, signature)) if fields.first() == Some(&INTEGER) => {
             let signed = sequence(&[VERSION_3, fields].concat());
@@ -95,12 +96,14 @@ pub(crate) fn has_unsupported_key(certificate: &[u8]) -> bool {
         if id != RSA {
             return Some(parameters == P521);
         }
+        // The key is a bit string. After the byte that counts unused bits, it holds the modulus and the exponent.
         let (numbers, _) = element(element(key)?.0.get(1..)?)?;
         Some(element(numbers)?.0.len() < 2048 / 8)
     });
     unsupported == Some(true)
 }
 
+/// Compares a certificate name with `host`, ignoring case. A leading `*.` matches exactly one label.
 fn matches_host(name: &[u8], host: &str) -> bool {
     match (name.strip_prefix(b"*."), host.split_once('.')) {
         (Some(wanted), Some((_, domain))) => {
@@ -158,6 +161,7 @@ fn elements(mut der: &[u8]) -> Option<Elements<'_>> {
     Some(found)
 }
 
+/// Returns the fields of the certificate's signed part, in order.
 fn fields(certificate: &[u8]) -> Option<Elements<'_>> {
     elements(element(signed_part(certificate)?)?.0)
 }
@@ -168,11 +172,13 @@ fn signed_part(certificate: &[u8]) -> Option<&[u8]> {
     parts.strip_suffix(element(parts)?.1)
 }
 
+/// Encodes `content` as a DER `SEQUENCE`.
 fn sequence(content: &[u8]) -> Vec<u8> {
     let mut der = vec![SEQUENCE];
     match u8::try_from(content.len()) {
         Ok(short @ 0..=0x7f) => der.push(short),
         _ => {
+            // Long form: 0x80 plus the number of length bytes, followed by those bytes.
             der.push(0x80);
             for byte in content
                 .len()

@@ -1,5 +1,5 @@
 //! Differential tests against the real libpq: both must parse a string to the same options, or both must reject it.
-#![expect(unsafe_code, reason = "libpq is asked by its C interface")]
+#![expect(unsafe_code, reason = "the tests call libpq through its C interface")]
 
 mod outcomes;
 
@@ -45,6 +45,7 @@ fn candidates() -> Vec<PathBuf> {
     named.into_iter().chain(["libpq.so.5".into()]).collect()
 }
 
+/// Returns libpq if it is version 18 or later. Tests return early on `None`.
 fn libpq_18() -> Option<&'static Libpq> {
     let reason = "PGCTL_TEST_LIBPQ does not name libpq 18 or later";
     libpq().filter(|libpq| test_support::require("libpq-18", libpq.version >= 180_000, reason))
@@ -101,35 +102,37 @@ fn load(file: &Path) -> Option<Libpq> {
     }
 }
 
+/// The option values by keyword, or the error message.
 type Parsed = Result<BTreeMap<String, Vec<u8>>, String>;
 
 fn parse_with_libpq(libpq: &Libpq, text: &str) -> Parsed {
     let text = CString::new(text).expect("the string should contain no NUL");
-    let mut why = std::ptr::null_mut();
+    let mut error_message = std::ptr::null_mut();
     let mut found = BTreeMap::new();
     // SAFETY: the array ends with an entry whose keyword is null. All strings are NUL-terminated, and are copied before
     // they are freed.
     unsafe {
-        let rows = (libpq.parse)(text.as_ptr(), &raw mut why);
+        let rows = (libpq.parse)(text.as_ptr(), &raw mut error_message);
         if rows.is_null() {
-            let message = CStr::from_ptr(why).to_string_lossy().trim().to_owned();
-            (libpq.free_text)(why.cast());
+            let message = CStr::from_ptr(error_message).to_string_lossy().trim().to_owned();
+            (libpq.free_text)(error_message.cast());
             return Err(message);
         }
-        let mut at = rows;
-        while !(*at).keyword.is_null() {
-            if !(*at).value.is_null() {
+        let mut row = rows;
+        while !(*row).keyword.is_null() {
+            if !(*row).value.is_null() {
                 let text = |text| CStr::from_ptr(text);
-                let keyword = text((*at).keyword).to_string_lossy().into_owned();
-                found.insert(keyword, text((*at).value).to_bytes().to_vec());
+                let keyword = text((*row).keyword).to_string_lossy().into_owned();
+                found.insert(keyword, text((*row).value).to_bytes().to_vec());
             }
-            at = at.add(1);
+            row = row.add(1);
         }
         (libpq.free)(rows);
     }
     Ok(found)
 }
 
+/// Asserts that pgctl and libpq parse `text` alike, apart from the known differences.
 fn compare(text: &str) -> Result<(), TestCaseError> {
     let Some(libpq) = libpq() else { return Ok(()) };
     // libpq before 18 keeps spaces in a URI. It also knows fewer keywords.
@@ -232,18 +235,18 @@ fn every_keyword_of_the_newest_libpq_is_known() {
     // SAFETY: as in `parse_with_libpq`.
     unsafe {
         let rows = (libpq.parse)(empty.as_ptr(), std::ptr::null_mut());
-        let mut at = rows;
-        while !(*at).keyword.is_null() {
+        let mut row = rows;
+        while !(*row).keyword.is_null() {
             let text = |text: *const c_char| match text.is_null() {
                 true => None,
                 false => Some(CStr::from_ptr(text).to_string_lossy().into_owned()),
             };
             names.push((
-                text((*at).keyword).expect("the keyword should not be null"),
-                text((*at).variable),
-                text((*at).compiled),
+                text((*row).keyword).expect("the keyword should not be null"),
+                text((*row).variable),
+                text((*row).compiled),
             ));
-            at = at.add(1);
+            row = row.add(1);
         }
         (libpq.free)(rows);
     }
@@ -346,6 +349,7 @@ fn validates_option_values_like_libpq() {
     }
 }
 
+/// Generates connection strings in both syntaxes: keyword/value pairs and URIs.
 fn any_string() -> impl Strategy<Value = String> {
     let word = || {
         prop_oneof![

@@ -111,12 +111,15 @@ async fn by_pgctl(text: &str) -> Outcome {
     ))
 }
 
+/// A running PostgreSQL server, which is stopped on drop.
 struct Server {
     process: Child,
     port: u16,
 }
 
 impl Server {
+    /// Starts the server in the data directory `data`, without fsync or a Unix socket, and waits until it accepts
+    /// connections.
     async fn start(mut postgres: Command, data: &str) -> Server {
         let port = lab::free_port().expect("a free port should be found");
         postgres.args([
@@ -215,11 +218,11 @@ async fn connections_have_the_same_outcome_as_with_libpq() {
         "sslmode=verify-ca sslrootcert={}/p521/server.crt",
         directory.display()
     );
-    for demand in ["channel_binding=require", pinned.as_str()] {
+    for requirement in ["channel_binding=require", pinned.as_str()] {
         let text = format!(
-            "host=127.0.0.1 port={} user=by_scram password=p dbname=postgres {demand}",
+            "host=127.0.0.1 port={} user=by_scram password=p dbname=postgres {requirement}",
             p521.port
         );
-        assert!(by_pgctl(&text).await.is_err(), "{demand}");
+        assert!(by_pgctl(&text).await.is_err(), "{requirement}");
     }
 }

@@ -1,4 +1,7 @@
 //! The metadata of base backups: its format, how to list it, and the WAL and parent backups that a backup needs.
+//!
+//! The archive that the server sends is stored as numbered objects, called parts. An `Inventory` lists the WAL segments
+//! and timeline histories in the repository.
 
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
@@ -86,6 +89,7 @@ pub struct Part {
 }
 
 impl Part {
+    /// Returns false for a part number that a resumed backup skips.
     pub(crate) fn exists(&self) -> bool {
         !self.hash.is_empty()
     }
@@ -215,22 +219,22 @@ impl BackupMetadata {
     /// same segment, that segment may be archived only on the later timeline, which starts with a copy of it.
     #[must_use]
     pub fn required_wal(&self, inventory: &Inventory) -> Vec<SegmentRange> {
-        let own = self.required_wal_along(inventory, self.timeline);
+        let on_own_timeline = self.required_wal_along(inventory, self.timeline);
         let is_archived = |spans: &Vec<SegmentRange>| {
             spans
                 .iter()
                 .all(|span| inventory.missing_ranges(*span).is_empty())
         };
-        if is_archived(&own) {
-            return own;
+        if is_archived(&on_own_timeline) {
+            return on_own_timeline;
         }
-        let later = inventory.histories.keys().copied();
-        let later =
-            later.filter(|timeline| *timeline != self.timeline && self.can_reach(inventory, *timeline));
-        let mut found = later.map(|timeline| self.required_wal_along(inventory, timeline));
-        found
+        let later_timelines = inventory.histories.keys().copied();
+        let later_timelines = later_timelines
+            .filter(|timeline| *timeline != self.timeline && self.can_reach(inventory, *timeline));
+        let mut alternatives = later_timelines.map(|timeline| self.required_wal_along(inventory, timeline));
+        alternatives
             .find(|spans| !spans.is_empty() && is_archived(spans))
-            .unwrap_or(own)
+            .unwrap_or(on_own_timeline)
     }
 
     /// Returns the segments from the backup's start to its end in the history of `timeline`.
@@ -303,6 +307,9 @@ pub(crate) mod tests {
     use super::*;
     use crate::wal::inventory::tests::{MIB, inventory_with};
 
+    // Segments are 1 MiB in these tests. `inventory_with` takes the archived segments as (timeline, segment numbers),
+    // and the histories as (timeline, [(ancestor timeline, LSN at which it ended)]).
+
     /// Returns a full backup on `timeline` that needs the WAL from LSN `start` to LSN `stop`.
     pub(crate) fn entry(id: &str, timeline: u32, start: u64, stop: u64, ended_ms: i64) -> BackupMetadata {
         BackupMetadata {
@@ -363,8 +370,8 @@ pub(crate) mod tests {
         let mut cycle = all.clone();
         cycle[0].parent = Some("2".to_owned());
         assert_eq!(chain(&cycle, "1"), None, "a cycle has no full backup");
-        let is_complete = complete_backups(&all, &inventory_with(&[(1, 1..=1)], &[]));
-        assert_eq!(is_complete.len(), 3);
+        let complete = complete_backups(&all, &inventory_with(&[(1, 1..=1)], &[]));
+        assert_eq!(complete.len(), 3);
     }
 
     #[test]

@@ -19,6 +19,7 @@ pub enum ControlCheck {
 impl ControlCheck {
     pub(crate) fn of(content: &[u8]) -> ControlCheck {
         let word = |at: usize| Some(u32::from_le_bytes(*content.get(at..)?.first_chunk()?));
+        // The offset of the CRC depends on the layout: 1300 is PostgreSQL 13 to 16, 1700 is 17, and 1800 is 18.
         let crc_at = match word(VERSION_AT) {
             Some(1300 | 1700) => 288,
             Some(1800) => 292,

@@ -1,4 +1,5 @@
-//! Stores the results of restore drills (test restores) in the repository that holds the tested backups.
+//! Stores the results of restore drills (test restores) in the repository that holds the tested backups. Results are
+//! kept per incarnation (one cluster name and system identifier).
 
 use crate::error::Error;
 use crate::format::envelope::Kind;
@@ -14,6 +15,7 @@ impl Repository {
         id: &str,
         json: Vec<u8>,
     ) -> Result<(), Error> {
+        // In an encrypted repository, each result gets its own key. `Evidence` is the object kind of drill results.
         let writer = self.with_new_data_key(incarnation, id).await?;
         writer
             .create(incarnation.drill(id), Kind::Evidence, id, BTreeMap::new(), json)

@@ -41,6 +41,8 @@ pub async fn finish_backup(
     Ok(None)
 }
 
+/// Writes `entry` to every repository that lacks it. Returns `false` if a repository has different metadata under that
+/// ID, or lacks some of the content.
 async fn finish_everywhere(
     repositories: &[Repository],
     incarnation: &IncarnationKey,
@@ -94,6 +96,7 @@ pub(crate) async fn publish_metadata(
     Ok(true)
 }
 
+/// Returns whether the repository has every object of the backup with the expected hash, and is not deleting them.
 async fn has_content(
     repository: &Repository,
     incarnation: &IncarnationKey,

@@ -48,6 +48,8 @@ impl Header {
     }
 }
 
+/// Collects the bytes of a header, which consists of 32-bit words: the magic number, the page count, the truncation
+/// length, and then the page numbers.
 #[derive(Debug, Default)]
 struct HeaderReader(Vec<u8>);
 
@@ -173,6 +175,7 @@ fn header_bytes(header: &[u8]) -> Result<usize, IncrementalError> {
     })
 }
 
+/// Returns the 32-bit word number `index`, or 0 if `bytes` is too short.
 fn read_u32(bytes: &[u8], index: usize) -> u32 {
     let at = index * 4;
     let four = bytes.get(at..at + 4).and_then(|four| four.try_into().ok());
@@ -224,15 +227,15 @@ pub(crate) fn remove_all_but(dir: &Path, listed: &BTreeSet<PathBuf>) -> Result<(
 
 /// Rewrites `backup_label` and the manifest as those of a full backup. PostgreSQL does not start from an incremental
 /// backup, and the manifest must list the combined files.
-pub(crate) fn convert_to_full(into: &Path, changed: &BTreeSet<String>) -> Result<(), FileError> {
-    let label = into.join(LABEL);
+pub(crate) fn convert_to_full(data_dir: &Path, changed: &BTreeSet<String>) -> Result<(), FileError> {
+    let label = data_dir.join(LABEL);
     let text = os_account::read_to_string(&label).map_err(FileError::at(LABEL))?;
     let full_label: String = text
         .split_inclusive('\n')
         .filter(|line| !line.starts_with("INCREMENTAL FROM "))
         .collect();
     os_account::write(&label, full_label).map_err(FileError::at(LABEL))?;
-    let path = into.join(MANIFEST);
+    let path = data_dir.join(MANIFEST);
     let text = os_account::read_large(&path).map_err(FileError::at(MANIFEST))?;
     let mut manifest: Manifest =
         serde_json::from_slice(&text).map_err(|error| FileError::at(MANIFEST)(error.into()))?;
@@ -241,7 +244,7 @@ pub(crate) fn convert_to_full(into: &Path, changed: &BTreeSet<String>) -> Result
         let Some(listed) = &file.path else { continue };
         let name = target_path(listed).unwrap_or_else(|| listed.clone());
         if changed.contains(&name) || name == LABEL {
-            let (bytes, sum) = size_and_checksum(&into.join(&name)).map_err(FileError::at(&name))?;
+            let (bytes, sum) = size_and_checksum(&data_dir.join(&name)).map_err(FileError::at(&name))?;
             (file.path, file.bytes) = (Some(name), bytes);
             (file.algorithm, file.checksum) = (Some("CRC32C".to_owned()), Some(sum));
         }
@@ -250,6 +253,7 @@ pub(crate) fn convert_to_full(into: &Path, changed: &BTreeSet<String>) -> Result
     os_account::write(&path, serialized).map_err(FileError::at(MANIFEST))
 }
 
+/// PostgreSQL's `backup_manifest`, without its trailing checksum.
 #[derive(Deserialize)]
 struct Manifest {
     #[serde(rename = "PostgreSQL-Backup-Manifest-Version")]
@@ -380,7 +384,7 @@ mod tests {
     fn applies_changed_pages() {
         for step in [1, 8191, 8192, 100_000] {
             for (case, pages, length, after) in [
-                ("nothing", vec![], 3, vec![1, 2, 3]),
+                ("no changed pages", vec![], 3, vec![1, 2, 3]),
                 ("one in the middle", vec![(1, 9)], 3, vec![1, 9, 3]),
                 ("truncated", vec![(0, 9)], 1, vec![9]),
                 ("emptied", vec![], 0, vec![]),
@@ -391,7 +395,7 @@ mod tests {
                     3,
                     vec![1, 2, 3, 0, 0, 9],
                 ),
-                ("longer by nothing", vec![], 4, vec![1, 2, 3, 0]),
+                ("extended without any page content", vec![], 4, vec![1, 2, 3, 0]),
             ] {
                 let found = applied(&[1, 2, 3], &incremental_file(&pages, length), step);
                 assert_eq!(found.expect(case), after, "{case}, in steps of {step}");
@@ -436,7 +440,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("create a directory");
         let at = |name: &str| dir.path().join(name);
         for name in ["base/5", "base/6", "empty"] {
-            fs::create_dir_all(at(name)).expect("a folder");
+            fs::create_dir_all(at(name)).expect("create a subdirectory");
         }
         for name in ["base/5/1", "base/5/2", "base/6/1", "PG_VERSION"] {
             fs::write(at(name), "x").expect("write the file");

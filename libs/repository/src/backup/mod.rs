@@ -76,6 +76,7 @@ pub struct BackupWriter {
     identity: BackupIdentity,
     stores: UploadTargets,
     uploads: Uploads,
+    /// Parses the archive and passes its entries to `visitors`.
     walker: TarParser,
     visitors: ArchiveVisitors,
     /// `None` if the parent's block indexes are not known, because this backup's indexes would then be incomplete.
@@ -104,6 +105,8 @@ impl BackupWriter {
     ) -> Result<BackupWriter, Error> {
         let is_indexed = reuse.chain.last().map(|parent| &parent.id) == identity.parent.as_ref()
             && reuse.chain.iter().all(|entry| entry.blocks.is_some());
+        // With a parent or an interrupted attempt, only changed blocks are stored. Otherwise the archive is stored
+        // unchanged.
         let mode = match (repositories.first(), reuse.chain.last()) {
             (Some(repository), parent) if parent.is_some() || reuse.interrupted.is_some() => {
                 // pg_checksums rewrites pages without changing their LSNs.
@@ -127,9 +130,9 @@ impl BackupWriter {
             }
             _ => Mode::Archive,
         };
-        let mut encrypting = Vec::new();
+        let mut keyed_repositories = Vec::new();
         for repository in repositories {
-            encrypting.push(
+            keyed_repositories.push(
                 repository
                     .with_new_data_key(&identity.incarnation, &identity.id)
                     .await?,
@@ -142,7 +145,7 @@ impl BackupWriter {
         let splitter = Splitter::new(mode);
         Ok(BackupWriter {
             stores: UploadTargets {
-                repositories: Arc::new(encrypting),
+                repositories: Arc::new(keyed_repositories),
                 incarnation: identity.incarnation.clone(),
                 id: identity.id.clone(),
                 outage_timeout: Duration::ZERO,
@@ -201,10 +204,10 @@ impl BackupWriter {
 
     async fn upload_finished_parts(&mut self) -> Result<(), Error> {
         let splitter = &mut self.visitors.splitter;
-        while let Some(cut) = splitter.finished.pop_front() {
+        while let Some(part) = splitter.finished.pop_front() {
             splitter
                 .spare_buffers
-                .extend(self.uploads.send(&self.stores, cut).await?);
+                .extend(self.uploads.send(&self.stores, part).await?);
         }
         Ok(())
     }
@@ -247,6 +250,7 @@ impl BackupWriter {
         let range = self.visitors.manifest.range();
         let (range, manifest_hash) = range.map_err(|why| self.stores.refused(why))?;
         let (incarnation, id) = (&self.identity.incarnation, &self.identity.id);
+        // Store the manifest and, for a backup with block indexes, the file list.
         let manifest = std::mem::take(&mut self.visitors.manifest.manifest);
         let list = std::mem::take(&mut self.visitors.splitter.list);
         let list_name = format!("{id}/files");
@@ -261,7 +265,7 @@ impl BackupWriter {
         let blocks = self.blocks.clone().zip(files_hash.transpose()?);
         let Progress { bytes, stored_bytes } = self.progress();
         let parts = std::mem::take(&mut self.uploads.parts);
-        let entry = BackupMetadata {
+        let metadata = BackupMetadata {
             id: id.clone(),
             cluster: incarnation.cluster().to_owned(),
             incarnation: incarnation.incarnation().to_owned(),
@@ -289,19 +293,20 @@ impl BackupWriter {
                 ..blocks
             }),
         };
-        let json = serde_json::to_vec_pretty(&entry)
+        // The metadata is written last, because its presence marks the backup as finished.
+        let json = serde_json::to_vec_pretty(&metadata)
             .map_err(|error| self.stores.refused(EncodeError::Json(error)))?;
         for repository in self.stores.repositories.iter() {
             let key = incarnation.backup(id);
             let create =
                 || repository.create_unique(key.clone(), Kind::Backup, id, json.clone(), hash(&json));
             retry_during_outage(repository, self.stores.outage_timeout, create).await?;
-            if let Some(lost) = self.check_concurrent_deletion(repository, &entry).await? {
+            if let Some(refusal) = self.check_concurrent_deletion(repository, &metadata).await? {
                 repository.delete(&key).await?;
-                return Err(self.stores.refused(lost));
+                return Err(self.stores.refused(refusal));
             }
         }
-        Ok(entry)
+        Ok(metadata)
     }
 
     /// Returns the reason to fail if retention has begun to delete this backup or its parent. Retention creates a

@@ -1,5 +1,5 @@
-//! Reads ranges of a backup part. A part is compressed in independent frames, and only the frames that overlap the
-//! ranges are fetched and decompressed.
+//! Reads ranges of a backup part (one of the objects in which a backup is stored). A part is compressed in independent
+//! frames, and only the frames that overlap the ranges are fetched and decompressed.
 //!
 //! The content is not checked against the object's hash. The caller checks each block against the part's index.
 
@@ -74,10 +74,12 @@ pub(crate) async fn fetch(
     })
 }
 
+/// Returns the numbers of the frames that overlap a byte range of the uncompressed content.
 fn frames_of(range: &Range<u64>) -> Range<u64> {
     range.start / FRAME_BYTES as u64..range.end.div_ceil(FRAME_BYTES as u64)
 }
 
+/// Joins overlapping and adjacent ranges, which must be in ascending order.
 fn merged(ranges: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64>> {
     let mut all: Vec<Range<u64>> = Vec::new();
     for range in ranges {
@@ -158,10 +160,12 @@ impl FetchedPart {
     }
 }
 
+/// Decompresses the fetched frames on demand.
 pub(crate) struct PartReader {
     header: Header,
     /// The decrypted ranges, each with its offset in the compressed content.
     pieces: Vec<(u64, Bytes)>,
+    /// The result of `frame_offsets`.
     offsets: Option<Vec<u64>>,
     /// The position of `content` in the part.
     start: u64,
@@ -175,6 +179,7 @@ impl PartReader {
         if let Some(offsets) = &self.offsets {
             let frames = frames_of(&range);
             let start = frames.start * FRAME_BYTES as u64;
+            // Discard the frames before the range (all frames when reading backward), then decompress the missing ones.
             let unneeded = start
                 .checked_sub(self.start)
                 .map_or(usize::MAX, |bytes| bytes as usize);

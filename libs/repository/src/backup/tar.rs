@@ -34,6 +34,7 @@ pub(crate) trait Visitor {
 /// Parses an archive incrementally, and passes its entries to a visitor.
 #[derive(Debug, Default)]
 pub(crate) struct TarParser {
+    /// The bytes of the next header that have arrived so far.
     header: Vec<u8>,
     current: Option<Entry>,
     /// The content bytes of `current` that are still to come.
@@ -256,6 +257,7 @@ pub(crate) mod tests {
             "an archive that ends within a file must be rejected"
         );
         let mut bad = archive.clone();
+        // Byte 520 is in the second header.
         bad[520] ^= 1;
         assert!(
             parse_in_chunks(&bad, 512).is_err(),

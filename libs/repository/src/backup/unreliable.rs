@@ -6,7 +6,8 @@ use crate::backup::backup_metadata::{BackupMetadata, chain};
 use std::fmt;
 use std::ops::Range;
 
-/// The server versions whose WAL summaries are known to be correct. Every other version counts as defective.
+/// The server versions (`server_version_num`) whose WAL summaries are known to be correct. Every other version counts
+/// as defective.
 const CORRECT_SUMMARIES: Range<u32> = 170_012..180_000;
 
 /// A backup that may restore wrong rows. It is never the basis of a standby or a new incremental backup.
@@ -40,7 +41,8 @@ impl fmt::Display for Unreliable {
 pub fn unreliable(backups: &[BackupMetadata], id: &str) -> Option<Unreliable> {
     let chain = chain(backups, id)?;
     let is_defective = |parent: &BackupMetadata, child: &BackupMetadata| {
-        // The summaries cover the time since the parent, so the version at that time counts too.
+        // The summaries cover the time since the parent, so the version at that time counts too. A packed backup was
+        // made by pgctl's own block comparison, which uses no summaries.
         let versions = [parent.server_version, child.server_version];
         !child.is_packed() && !versions.iter().all(|version| CORRECT_SUMMARIES.contains(version))
     };

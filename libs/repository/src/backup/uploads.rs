@@ -1,4 +1,5 @@
-//! Compresses the parts of a backup and uploads them in parallel to every repository, in bounded memory.
+//! Compresses the parts of a backup (the numbered objects that hold its content) and uploads them in parallel to every
+//! repository, in bounded memory.
 
 use crate::backup::backup_metadata::Part;
 use crate::backup::blocks::FinishedPart;
@@ -39,6 +40,7 @@ struct EncodedObject {
 }
 
 impl UploadTargets {
+    /// Hashes `content`, then compresses and encrypts it with the settings of each repository.
     async fn encode(
         &self,
         key: String,
@@ -117,8 +119,11 @@ pub(crate) struct Uploads {
     shared: Arc<Shared>,
 }
 
+/// The state that the upload tasks share.
 struct Shared {
+    /// One permit for each byte of `UPLOAD_BYTES`.
     upload_bytes: Semaphore,
+    /// The buffers of parts that are already encoded, for reuse.
     spare_buffers: Mutex<Vec<Vec<u8>>>,
 }
 
@@ -199,6 +204,7 @@ impl Drop for Uploads {
     }
 }
 
+/// Encodes and uploads one part and its block index. Returns the part's metadata and the stored size of both.
 async fn store_part(
     targets: UploadTargets,
     shared: Arc<Shared>,
@@ -221,6 +227,8 @@ async fn store_part(
             finished.index.into(),
         )
         .await?;
+    // Reserve memory for the upload before releasing the `compressing` permit, so that the part always counts against
+    // one of the limits.
     let size: usize = part.objects.iter().map(Bytes::len).sum();
     let size = u32::try_from(size).unwrap_or(u32::MAX).min(UPLOAD_BYTES);
     let _memory = shared.upload_bytes.acquire_many(size).await;

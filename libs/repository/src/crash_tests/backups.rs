@@ -8,7 +8,10 @@ use crate::retention::{RetentionPeriod, RetentionPolicy};
 const DAY: i64 = 86_400_000;
 
 /// Returns a time `days` after the current time of the store's clock.
-#[expect(clippy::disallowed_methods, reason = "the store in memory goes by it")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the in-memory store uses the system clock"
+)]
 fn days_from_now(days: i64) -> i64 {
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
@@ -43,6 +46,7 @@ async fn expire_all_but_newest(repositories: &[Repository]) {
 /// Crashes a backup of `content` at every `stride`th store call. Returns the number of crashes.
 async fn crash_during_backup(content: &[u8], stride: usize) -> u64 {
     let base = Fixture::new().await;
+    // A run without crashes determines which objects must remain in the end.
     let clean = base.fork();
     let repositories = clean.open().await;
     back_up(&repositories, "b1", 1_000, content)
@@ -50,7 +54,7 @@ async fn crash_during_backup(content: &[u8], stride: usize) -> u64 {
         .expect("take the backup");
     back_up(&repositories, "b2", 2_000, content)
         .await
-        .expect("is made");
+        .expect("take the second backup");
     expire_all_but_newest(&repositories).await;
     let expected = clean.normalized_keys().await;
     let operation =
@@ -72,9 +76,9 @@ async fn crash_during_backup(content: &[u8], stride: usize) -> u64 {
             "{case}: the backup must be finished exactly if a repository lists it"
         );
         for repository in &repositories {
-            let now = assert_intact(case, repository, content).await;
+            let ids_after_finish = assert_intact(case, repository, content).await;
             assert_eq!(
-                now,
+                ids_after_finish,
                 if is_listed_anywhere {
                     only_backup.clone()
                 } else {
@@ -115,6 +119,7 @@ async fn finishing_a_backup_survives_any_crash() {
     let backup = back_up(&base.open().await, "b1", 1_000, content)
         .await
         .expect("take the backup");
+    // Simulate a writer that crashed before the metadata reached the second repository, `far`.
     let far = base.open().await.remove(1);
     far.delete(&incarnation().backup(&backup.id))
         .await

@@ -1,4 +1,7 @@
-//! Crash tests for copying into an emptied repository.
+//! Crash tests for copying from the repository `near` into the emptied, encrypted repository `far`.
+//!
+//! `crash_at_each_call` aborts an operation at one store call after another, and checks the state after each crash. A
+//! pin exempts a backup from retention.
 
 use super::dumps::{dump, verified_dump_ids};
 use super::*;
@@ -16,9 +19,9 @@ async fn with_empty_destination() -> Fixture {
     for (id, ended_ms) in [("b1", 1_000), ("b2", 2_000)] {
         back_up(near, id, ended_ms, CONTENT)
             .await
-            .expect("create the backup or dump");
+            .expect("take the backup");
     }
-    dump(near, "by-hand", 1_500).await.expect("is made");
+    dump(near, "by-hand", 1_500).await.expect("write the dump");
     let hold = Pin {
         backup: "b1".to_owned(),
         until_ms: None,
@@ -109,7 +112,7 @@ async fn reports_damaged_objects_and_copies_the_rest() {
     let skipped_keys: Vec<&str> = copied
         .left_out
         .iter()
-        .map(|skipped_keys| skipped_keys.key.as_str())
+        .map(|skipped| skipped.key.as_str())
         .collect();
     assert_eq!(skipped_keys, [segment_key(6), incarnation().backup("b2")]);
     assert!(progress.0 > 0 && progress.0 <= progress.1, "{progress:?}");

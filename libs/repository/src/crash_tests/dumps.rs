@@ -1,8 +1,12 @@
 //! Crash tests for writing and deleting logical dumps.
+//!
+//! `crash_at_each_call` aborts an operation at one store call after another, and checks the state after each crash.
+//! Each test first runs without a crash, to learn which objects must remain in the end.
 
 use super::*;
 use crate::dump::{Dump, DumpWriter, dumps, expire_dumps, read_dump};
 
+/// Writes a small dump whose content is derived from its ID.
 pub(super) async fn dump(repositories: &[Repository], id: &str, ended_ms: i64) -> Result<(), Error> {
     let metadata = Dump {
         node: "n1".to_owned(),
@@ -38,6 +42,7 @@ pub(super) async fn verified_dump_ids(case: &str, repository: &Repository) -> Ve
     ids
 }
 
+/// Keeps the newest `keep` dumps whose IDs start with `dump-`, and deletes the other such dumps.
 async fn delete_old_dumps(repositories: &[Repository], keep: usize) -> Result<(), Error> {
     for repository in repositories {
         expire_dumps(repository, &incarnation(), "dump-", keep, i64::MAX).await?;

@@ -1,4 +1,11 @@
 //! Crash tests for rewrapping data keys, repairing objects, and writing pins, owners and records of discarded WAL.
+//!
+//! `crash_at_each_call` aborts an operation at one store call after another, and checks the state after each crash. The
+//! fixture has two repositories: `near` (index 0) and the encrypted `far` (index 1).
+//!
+//! Data keys encrypt the objects, and are themselves encrypted (wrapped) with the repository key. A pin exempts a
+//! backup from retention. An owner is the one cluster that may write to an incarnation (the backups and WAL of one
+//! cluster name and system identifier).
 
 use super::*;
 use crate::format::cipher::Secret;
@@ -28,7 +35,7 @@ async fn data_keys_stay_readable_during_rekey() {
     let base = with_a_backup().await;
     let old = Secret::parse(&"0f".repeat(32)).expect("prepare the key");
     let file = base.key.path().join("new");
-    fs::write(&file, "1f".repeat(32)).expect("a key");
+    fs::write(&file, "1f".repeat(32)).expect("write the new key file");
     let new = RepositoryConfig {
         key_file: Some(file),
         ..base.configs[1].clone()
@@ -43,12 +50,15 @@ async fn data_keys_stay_readable_during_rekey() {
             .map(drop)
     };
     let check = async |case: &str, fixture: &Fixture| {
-        let mut opens = Vec::new();
-        for one in [fixture.fork(), rekeyed(fixture)] {
-            let far = one.open().await.remove(1);
-            opens.push(list_backups(&far, &incarnation()).await.is_ok());
+        let mut is_readable = Vec::new();
+        for candidate in [fixture.fork(), rekeyed(fixture)] {
+            let far = candidate.open().await.remove(1);
+            is_readable.push(list_backups(&far, &incarnation()).await.is_ok());
         }
-        assert_ne!(opens[0], opens[1], "{case}: exactly one key must work");
+        assert_ne!(
+            is_readable[0], is_readable[1],
+            "{case}: exactly one key must work"
+        );
         let rekeyed = rekeyed(fixture);
         let store = Store::from_object_store(
             "far",
@@ -141,31 +151,32 @@ async fn acknowledged_pins_survive_and_leftovers_are_removable() {
         reason: String::new(),
         at_ms: 1,
     };
-    let granted = Mutex::new(0);
+    let acknowledged = Mutex::new(0);
     let operation = async |repositories: &[Repository]| {
         for repository in repositories {
             pin(repository, &incarnation(), &new_pin).await?;
-            *granted.lock().expect("the lock should not be poisoned") += 1;
+            *acknowledged.lock().expect("the lock should not be poisoned") += 1;
         }
         Ok(())
     };
     let check = async |case: &str, fixture: &Fixture| {
         let repositories = fixture.open().await;
-        let granted = std::mem::take(&mut *granted.lock().expect("the lock should not be poisoned"));
+        let acknowledged =
+            std::mem::take(&mut *acknowledged.lock().expect("the lock should not be poisoned"));
         for (index, repository) in repositories.iter().enumerate() {
             let present = pins(repository, &incarnation())
                 .await
                 .expect("list the pins")
                 .len();
-            assert!(present >= usize::from(index < granted), "{case}");
+            assert!(present >= usize::from(index < acknowledged), "{case}");
             pin(repository, &incarnation(), &new_pin)
                 .await
                 .expect("pinning again should succeed");
             unpin(repository, &incarnation(), "b1", false)
                 .await
-                .expect("remove and list the pins");
+                .expect("remove the pins");
             assert_eq!(
-                pins(repository, &incarnation()).await.expect("lists"),
+                pins(repository, &incarnation()).await.expect("list the pins"),
                 [],
                 "{case}"
             );
@@ -264,11 +275,14 @@ async fn writer_recreates_deleted_data_key_and_detects_emptied_repository() {
         .put_wal(&segment(7, 1), &source("n1"))
         .await
         .expect("archive the segment");
-    let reads = async || {
+    let is_readable = async || {
         let reader = fixture.open().await.remove(1);
         reader.get_wal(&incarnation(), segment(7, 1).name).await.is_ok()
     };
-    assert!(!reads().await, "the segment must be unreadable without its key");
+    assert!(
+        !is_readable().await,
+        "the segment must be unreadable without its key"
+    );
     assert!(
         writer
             .ensure_data_key(&incarnation())
@@ -276,14 +290,14 @@ async fn writer_recreates_deleted_data_key_and_detects_emptied_repository() {
             .expect("check the data key")
     );
     assert!(
-        reads().await,
+        is_readable().await,
         "the segment must be readable once its key is restored"
     );
     assert!(
         !writer
             .ensure_data_key(&incarnation())
             .await
-            .expect("is looked at"),
+            .expect("check the data key again"),
         "an existing key must not be restored again"
     );
     writer

@@ -37,6 +37,7 @@ const SYSTEM: SystemId = SystemId(77);
 /// The file that makes a restored server start in recovery.
 const RECOVERY_SIGNAL: &str = "recovery.signal";
 
+/// Returns the key prefix of the test cluster's backups and WAL.
 fn incarnation() -> IncarnationKey {
     IncarnationKey::new("demo", SYSTEM)
 }
@@ -45,10 +46,12 @@ fn incarnation() -> IncarnationKey {
 struct Fixture {
     stores: Vec<Arc<InMemory>>,
     configs: Vec<RepositoryConfig>,
+    /// The directory that holds the key file of `far`.
     key: Arc<TempDir>,
 }
 
 impl Fixture {
+    /// Creates both repositories, with segments 3 to 6 archived.
     async fn new() -> Fixture {
         let key = tempfile::tempdir().expect("create a temporary directory");
         let file = key.path().join("key");
@@ -204,6 +207,7 @@ fn archive(base: &[u8]) -> Vec<u8> {
     .concat()
 }
 
+/// Stores a full backup whose file `base/1` has the content `base`.
 async fn back_up(
     repositories: &[Repository],
     id: &str,
@@ -266,7 +270,10 @@ async fn assert_intact(case: &str, repository: &Repository, base: &[u8]) -> Vec<
         .await
         .expect("list the repository");
     let mut ids = Vec::new();
-    for entry in list_backups(repository, &incarnation()).await.expect("lists") {
+    for entry in list_backups(repository, &incarnation())
+        .await
+        .expect("list the backups")
+    {
         assert_eq!(entry.missing_wal(&archived), [], "{case}: {} lacks WAL", entry.id);
         let dir = fast_temp_dir();
         let into = dir.path().join("data");

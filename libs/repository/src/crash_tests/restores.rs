@@ -1,4 +1,6 @@
-//! Crash tests for restoring into an empty directory and for delta restores.
+//! Crash tests for restoring into an empty directory and for delta restores, which reuse an existing data directory.
+//!
+//! `crash_at_each_call` aborts the restore at one store call after another, and checks the directory after each crash.
 
 use super::*;
 use crate::restore::restore_delta;
@@ -12,6 +14,7 @@ async fn crashed_restore_is_unstartable_and_can_be_repeated() {
     let backup = back_up(&base.open().await, "b1", 1_000, &content)
         .await
         .expect("take the backup");
+    // Restore from the unencrypted repository, then from the encrypted one.
     for index in [0, 1] {
         for is_delta in [false, true] {
             let dir: Mutex<TempDir> = Mutex::new(fast_temp_dir());
@@ -20,11 +23,13 @@ async fn crashed_restore_is_unstartable_and_can_be_repeated() {
                 dir.path().join("data")
             };
             let operation = async |repositories: &[Repository]| {
-                *dir.lock().expect("no panic") = fast_temp_dir();
+                *dir.lock().expect("the lock should not be poisoned") = fast_temp_dir();
                 let into = into();
                 fs::create_dir_all(into.join("global")).expect("create the destination");
                 let source = &repositories[index];
                 if is_delta {
+                    // A delta restore starts from an old data directory, whose control file is recognizable by the byte
+                    // 9.
                     let mut control = vec![9; 512];
                     control[..8].copy_from_slice(&SYSTEM.0.to_le_bytes());
                     fs::write(into.join("global/pg_control"), control).expect("write an old control file");
@@ -39,12 +44,12 @@ async fn crashed_restore_is_unstartable_and_can_be_repeated() {
             };
             let check = async |case: &str, fixture: &Fixture| {
                 let into = into();
-                let begun = into.exists()
+                let has_files = into.exists()
                     && fs::read_dir(&into)
                         .expect("list the destination")
                         .next()
                         .is_some();
-                if !begun {
+                if !has_files {
                     return;
                 }
                 let has_old_control_file = fs::read(into.join("global/pg_control"))
@@ -52,6 +57,7 @@ async fn crashed_restore_is_unstartable_and_can_be_repeated() {
                 if !has_old_control_file && is_startable(case, &into, &content) {
                     return;
                 }
+                // The restore was interrupted, so running it again must complete it.
                 let repositories = fixture.open().await;
                 let plain_restore = restore_into(
                     &repositories[index],

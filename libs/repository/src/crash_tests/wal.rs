@@ -1,4 +1,8 @@
 //! Crash tests for WAL archiving.
+//!
+//! `crash_at_each_call` aborts archiving at one store call after another, and checks both repositories after each
+//! crash. They start with segments 3 to 6. `segment(number, fill)` builds a segment that is filled with the byte
+//! `fill`.
 
 use super::*;
 use crate::wal::PutOutcome;
@@ -64,6 +68,7 @@ async fn archive_all(
 #[tokio::test]
 async fn acknowledged_wal_survives_and_the_rest_can_be_archived() {
     let (base, files) = (Fixture::new().await, files());
+    // Without a crash, each of the two repositories acknowledges five of the six files.
     let clean = base.fork();
     let all = Mutex::default();
     archive_all(&clean.open().await, &files, &all)
@@ -80,12 +85,12 @@ async fn acknowledged_wal_survives_and_the_rest_can_be_archived() {
         async |repositories: &[Repository]| archive_all(repositories, &files, &acknowledged).await;
     let check = async |case: &str, fixture: &Fixture| {
         let repositories = fixture.open().await;
-        let answered: Vec<(usize, usize)> = acknowledged
+        let acknowledged_before_crash: Vec<(usize, usize)> = acknowledged
             .lock()
             .expect("the lock should not be poisoned")
             .drain(..)
             .collect();
-        for (index, number) in answered {
+        for (index, number) in acknowledged_before_crash {
             let (file, source) = &files[number];
             let is_archived = repositories[index].has_wal(file, source).await;
             assert!(

@@ -55,6 +55,7 @@ pub async fn write_directory_dump(
         let padding = metadata.len().next_multiple_of(BLOCK_BYTES as u64) - metadata.len();
         writer.write(&[0; BLOCK_BYTES][..padding as usize]).await?;
     }
+    // Two zero blocks end a tar archive.
     writer.write(&[0; 2 * BLOCK_BYTES]).await
 }
 
@@ -63,16 +64,17 @@ pub async fn write_directory_dump(
 /// # Errors
 /// Fails if a part is missing or damaged, the content is not a valid tar archive, or a file cannot be written.
 pub async fn extract_directory_dump(repository: &Repository, dump: &Dump, into: &Path) -> Result<(), Error> {
-    let (mut walker, mut files) = (TarParser::default(), FileExtractor::new(into));
+    let (mut parser, mut files) = (TarParser::default(), FileExtractor::new(into));
     read_dump(repository, dump, |bytes| {
-        walker.feed(bytes, &mut files).map_err(std::io::Error::other)
+        parser.feed(bytes, &mut files).map_err(std::io::Error::other)
     })
     .await?;
-    walker
+    parser
         .finish()
         .map_err(|why| Error::refused(format!("dump \"{}\"", dump.id), why))
 }
 
+/// Writes the archive's files into the directory `into`, and rejects any other kind of entry.
 struct FileExtractor {
     into: PathBuf,
     file: Option<File>,
@@ -134,11 +136,11 @@ mod tests {
         let mut writer = DumpWriter::begin(std::slice::from_ref(&repository), &incarnation, metadata)
             .await
             .expect("begin the dump");
-        let kept = match write_directory_dump(dir, &mut writer, |_| ()).await {
+        let result = match write_directory_dump(dir, &mut writer, |_| ()).await {
             Ok(()) => writer.finish(1).await,
             Err(error) => Err(error),
         };
-        (repository, kept)
+        (repository, result)
     }
 
     #[tokio::test]
@@ -178,9 +180,9 @@ mod tests {
     #[tokio::test]
     async fn rejects_subdirectory_in_dump() {
         let dir = tempfile::tempdir().expect("create a directory");
-        fs::create_dir(dir.path().join("inside")).expect("a folder");
-        let (_, kept) = store_directory(dir.path()).await;
-        assert!(matches!(kept, Err(Error::Refused { .. })), "{kept:?}");
+        fs::create_dir(dir.path().join("inside")).expect("create a subdirectory");
+        let (_, result) = store_directory(dir.path()).await;
+        assert!(matches!(result, Err(Error::Refused { .. })), "{result:?}");
     }
 
     #[test]
@@ -200,11 +202,11 @@ mod tests {
         }
         for bytes in [1, (8 << 30) - 1, 8 << 30, 1 << 45] {
             let header = TarHeader::new("3001.dat", tar_header::FILE, bytes).expect("the name should fit");
-            let mut seen = EntryRecorder(Vec::new());
+            let mut recorder = EntryRecorder(Vec::new());
             TarParser::default()
-                .feed(&header.0, &mut seen)
+                .feed(&header.0, &mut recorder)
                 .expect("parse the header");
-            assert_eq!(seen.0, [("3001.dat".to_owned(), bytes)]);
+            assert_eq!(recorder.0, [("3001.dat".to_owned(), bytes)]);
         }
     }
 }

@@ -1,4 +1,7 @@
-//! Stores logical dumps, the output of `pg_dump` and `pg_dumpall`, split into parts.
+//! Stores logical dumps, the output of `pg_dump` and `pg_dumpall`, split into numbered objects called parts.
+//!
+//! Like backups, dumps belong to an incarnation (one cluster name and system identifier). In an encrypted repository,
+//! each dump has its own random data key.
 
 pub(super) mod directory_dump;
 
@@ -97,12 +100,12 @@ impl DumpWriter {
         incarnation: &IncarnationKey,
         metadata: Dump,
     ) -> Result<DumpWriter, Error> {
-        let mut encrypting = Vec::new();
+        let mut keyed_repositories = Vec::new();
         for repository in repositories {
-            encrypting.push(repository.with_new_data_key(incarnation, &metadata.id).await?);
+            keyed_repositories.push(repository.with_new_data_key(incarnation, &metadata.id).await?);
         }
         Ok(DumpWriter {
-            repositories: encrypting,
+            repositories: keyed_repositories,
             incarnation: incarnation.clone(),
             dump: metadata,
             buffer: Vec::with_capacity(PART_BYTES),
@@ -180,6 +183,7 @@ impl DumpWriter {
     }
 }
 
+/// Lets the uploads to all repositories use one buffer without copying it.
 struct SharedBuffer(Arc<Vec<u8>>);
 
 impl AsRef<[u8]> for SharedBuffer {
@@ -221,30 +225,31 @@ pub async fn expire_dumps(
     // The IDs of one run share three components: the prefix, the due time and the attempt number.
     let run = |id: &str| id.splitn(4, '-').take(3).collect::<Vec<_>>().join("-");
     let finished = dumps(repository, incarnation).await?;
-    let mut kept: Vec<String> = Vec::new();
+    let mut kept_runs: Vec<String> = Vec::new();
     for dump in finished.iter().rev().filter(|dump| dump.id.starts_with(prefix)) {
         let run = run(&dump.id);
-        if !kept.contains(&run) && kept.len() < keep {
-            kept.push(run);
+        if !kept_runs.contains(&run) && kept_runs.len() < keep {
+            kept_runs.push(run);
         }
     }
     let is_finished = |id: &str| finished.iter().any(|dump| dump.id == id);
+    // Find when each dump was last written. Unfinished dumps have no metadata, so this uses the object listing.
     let dumps_prefix = format!("{}/", incarnation.dumps());
     let mut deleted = std::collections::BTreeSet::new();
-    let mut newest: std::collections::BTreeMap<String, i64> = std::collections::BTreeMap::new();
+    let mut last_written: std::collections::BTreeMap<String, i64> = std::collections::BTreeMap::new();
     let listed = repository.list(&incarnation.dumps()).await?;
     let id_of = |key: &str| Some(key.strip_prefix(&dumps_prefix)?.split('/').next()?.to_owned());
     for object in &listed {
         if let Some(id) = id_of(&object.key).filter(|id| id.starts_with(prefix)) {
-            let at = newest.entry(id).or_insert(i64::MIN);
-            *at = (*at).max(object.modified_ms);
+            let written_ms = last_written.entry(id).or_insert(i64::MIN);
+            *written_ms = (*written_ms).max(object.modified_ms);
         }
     }
     let keys = repository.list(&incarnation.keys()).await?;
-    for (id, at) in newest {
+    for (id, written_ms) in last_written {
         let is_expired = match is_finished(&id) {
-            true => !kept.contains(&run(&id)),
-            false => at < abandoned_before_ms,
+            true => !kept_runs.contains(&run(&id)),
+            false => written_ms < abandoned_before_ms,
         };
         if is_expired {
             // Delete the metadata first, so that a partly deleted dump is never listed. Delete the data key before the
@@ -313,7 +318,7 @@ mod tests {
             .await
             .expect("open the repository");
         let incarnation = IncarnationKey::new("demo", SystemId(77));
-        let run = async |id: &str, ended_ms: i64, finishes: bool| {
+        let write_dump = async |id: &str, ended_ms: i64, finishes: bool| {
             let metadata = Dump::new(id, &incarnation);
             let mut writer = DumpWriter::begin(std::slice::from_ref(&repository), &incarnation, metadata)
                 .await
@@ -333,9 +338,9 @@ mod tests {
         .iter()
         .enumerate()
         {
-            run(id, number as i64, true).await;
+            write_dump(id, number as i64, true).await;
         }
-        run("dump-3-1-shop-0", 0, false).await;
+        write_dump("dump-3-1-shop-0", 0, false).await;
         let remaining = async || -> Vec<String> {
             let remaining = dumps(&repository, &incarnation)
                 .await
@@ -349,8 +354,8 @@ mod tests {
             // A repository without a key refuses to write data keys, so store the object directly.
             let object = repository.encode_object(Kind::Key, &name, Default::default(), b"{}", None);
             let object = object.await.expect("encode the data key");
-            let made = repository.store.create(&key, object);
-            made.await.expect("create the data key");
+            let creation = repository.store.create(&key, object);
+            creation.await.expect("create the data key");
         }
         let deleted = expire_dumps(&repository, &incarnation, "dump-", 2, 0)
             .await
@@ -374,10 +379,10 @@ mod tests {
             .expect("expire the dumps");
         assert_eq!(deleted, 2, "an older dump and an unfinished one must be deleted");
         assert_eq!(remaining().await, ["by-hand", "dump-3-2-a-b-0"]);
-        let dumps_prefix = repository
+        let objects = repository
             .list(&incarnation.dumps())
             .await
             .expect("list the dump objects");
-        assert_eq!(dumps_prefix.len(), 4, "{dumps_prefix:?}");
+        assert_eq!(objects.len(), 4, "{objects:?}");
     }
 }

@@ -1,4 +1,7 @@
-//! Errors that concern encryption keys. No message quotes a key; keys appear only by their IDs.
+//! Errors that concern encryption keys. The operator provides the repository key. It encrypts the random data keys,
+//! which are stored in the repository and encrypt the objects.
+//!
+//! No message quotes a key; keys appear only by their IDs.
 
 use super::file::FileError;
 use super::object::EncodeError;
@@ -29,12 +32,14 @@ pub enum KeyError {
     NotConfigured { object: String },
     #[error("no encryption key is configured; set the new key in the configuration")]
     NoNewKey,
+    /// The object's path names no incarnation (cluster name and system identifier), under which data keys are stored.
     #[error("object \"{object}\" belongs to no incarnation")]
     NoIncarnation { object: String },
     #[error("data key \"{0}\" does not exist")]
     DataKeyMissing(String),
     #[error("data key \"{0}\" is damaged: objects encrypted with it cannot be read")]
     DataKeyDamaged(String),
+    /// `by` is the ID of the repository key that encrypts the data key.
     #[error("data key \"{key}\" is encrypted with key {by}, but the configured key is {configured}")]
     WrongKey {
         key: String,
@@ -44,6 +49,7 @@ pub enum KeyError {
     #[error(
         "data key \"{key}\" is encrypted with key {by}, which is neither the new key {new} nor the old key {old}"
     )]
+    /// A key rotation found a data key that it cannot decrypt.
     NeitherKey {
         key: String,
         by: String,

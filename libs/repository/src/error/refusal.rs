@@ -33,6 +33,7 @@ pub enum Refusal {
     UnexpectedDumpFile,
     #[error("file changed while being read")]
     FileChanged,
+    /// Another process changed which cluster owns the backup area at the same time.
     #[error("a concurrent takeover changed the owner; check the current owner, then try again")]
     ConcurrentTakeover,
     #[error("source and destination are the same repository")]
@@ -51,6 +52,7 @@ pub enum Refusal {
 }
 
 impl Refusal {
+    /// Returns whether the same attempt can succeed later without an operator's action.
     pub(super) fn is_retryable(&self) -> bool {
         match self {
             Self::Archive(error) => error.is_retryable(),

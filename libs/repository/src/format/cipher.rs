@@ -57,6 +57,7 @@ impl Secret {
         Some(hex(&[&nonce[..], &text].concat()))
     }
 
+    /// Reverses `wrap`. Returns `None` if the key or the name is wrong, or the input is damaged.
     pub(crate) fn unwrap_key(&self, wrapped: &str, name: &str) -> Option<Secret> {
         let mut bytes = from_hex(wrapped)?;
         if bytes.len() != NONCE_LEN + KEY_BYTES + TAG_BYTES {
@@ -146,6 +147,7 @@ pub(crate) fn open_range(
     Some(((first * CHUNK_BYTES) as u64, plain))
 }
 
+/// Builds a chunk's nonce from its index, with the lowest bit marking the last chunk.
 fn nonce(index: usize, last: bool) -> Nonce {
     let mut bytes = [0; NONCE_LEN];
     bytes[4..].copy_from_slice(&((index as u64) << 1 | u64::from(last)).to_be_bytes());
@@ -188,7 +190,7 @@ mod tests {
     #[test]
     fn encryption_round_trips_and_detects_tampering() {
         let key = Secret::random().expect("generate random bytes");
-        let salt = salt().expect("random");
+        let salt = salt().expect("generate a salt");
         for length in [
             0,
             1,

@@ -1,6 +1,9 @@
 //! Records that an incarnation (the backups and WAL of one cluster name and system identifier) is encrypted and with
 //! which key, and checks writers against that record.
 //!
+//! The record names the repository key, which the operator provides. That key encrypts the random data keys, which are
+//! stored in the repository and encrypt the objects.
+//!
 //! Each incarnation has its own record, because clusters can share a repository and rotate their keys independently.
 //! Versions up to 0.3.0 wrote no record, so the existence of data keys also proves encryption.
 
@@ -126,6 +129,7 @@ impl Repository {
         let incarnation = IncarnationKey::from_object_key(key);
         let check_key = async {
             match (&incarnation, header.kind) {
+                // Pins and markers are never encrypted, so they need no key.
                 (None, _) | (_, Kind::Pin | Kind::Mark) => Ok(()),
                 (Some(incarnation), Kind::Key) => self.check_current_key(incarnation, true).await,
                 (Some(incarnation), _) => self.check_current_key(incarnation, header.cipher.is_some()).await,
@@ -186,6 +190,7 @@ impl Repository {
             return Ok(([recorded].into(), true));
         }
         let keys = data_keys(&self.store, incarnation).await?.into_iter();
+        // `by` is the ID of the repository key that encrypts the data key.
         Ok((keys.filter_map(|(_, key)| Some(key?.by)).collect(), false))
     }
 
@@ -201,6 +206,7 @@ impl Repository {
             if read_marker(&self.store).await?.is_some_and(|it| it.encrypted) {
                 return Ok(true);
             }
+            // The cluster is new, so check the incarnations of all clusters.
             others = self.all_lines().await?;
         }
         for other in &others {
@@ -211,6 +217,7 @@ impl Repository {
         Ok(false)
     }
 
+    /// Builds the error, and remembers the rejection for `was_rejected`.
     fn reject(&self, problem: KeyProblem) -> Error {
         self.rejected.store(true, Ordering::Relaxed);
         Error::KeyRejected {

@@ -29,7 +29,7 @@ struct Fixture(tempfile::TempDir);
 impl Fixture {
     fn new() -> Fixture {
         let fixture = Fixture(tempfile::tempdir().expect("create a directory"));
-        fs::create_dir(fixture.path("")).expect("a directory");
+        fs::create_dir(fixture.path("")).expect("create the repository directory");
         fixture
     }
 
@@ -53,6 +53,7 @@ impl Fixture {
             .expect("open the repository")
     }
 
+    /// Opens the repository for WAL archiving. The first writer with a key makes the incarnation encrypted.
     async fn archiver(&self, key: u8) -> Result<Repository, Error> {
         self.open(key).await.with_wal_data_key(&incarnation()).await
     }
@@ -113,6 +114,7 @@ async fn dump(repository: &Repository, id: &str) -> Result<Dump, Error> {
     begin_dump(repository, id).await?.finish(1).await
 }
 
+/// Returns why the key was rejected. Panics on any other result.
 #[track_caller]
 fn problem<T>(result: Result<T, Error>) -> KeyProblem {
     match result.map(drop) {
@@ -174,7 +176,10 @@ async fn only_the_current_key_writes_whether_the_record_is_intact_missing_or_dam
         dump(&fixture.open(1).await, "d")
             .await
             .expect("the current key should be accepted");
-        let found = inspect(&fixture.config(NO_KEY)).await.expect("lists");
+        let found = inspect(&fixture.config(NO_KEY))
+            .await
+            .expect("inspect the repository");
+        // `lines` has one entry for each incarnation.
         assert_eq!(found.lines[0].current_key, Some(secret(1).id()), "{record}");
         assert_eq!(fixture.readable_objects().await, 0);
     }
@@ -232,6 +237,7 @@ async fn several_keys_of_a_released_version_stay_valid_until_a_rotation() {
         .await
         .expect("store the dump");
     fixture.remove_record();
+    // Imitate pgctl 0.3.0, which let a second writer store a data key under a different repository key.
     let wrapped = crate::format::keys::wrap(&secret(2), &secret(9), "wal-0").expect("wrap the data key");
     let second = fixture.open(2).await;
     let stored = second.create(
@@ -301,8 +307,8 @@ async fn new_incarnations_need_a_key_and_existing_unencrypted_clusters_continue(
 async fn verification_reports_plaintext_and_a_repair_encrypts_it() {
     let fixture = Fixture::new();
     let keyless = fixture.archiver(NO_KEY).await.expect("open the repository");
-    archive(&keyless, 3).await.expect("store the segment or dump");
-    dump(&keyless, "d").await.expect("is stored");
+    archive(&keyless, 3).await.expect("archive the segment");
+    dump(&keyless, "d").await.expect("store the dump");
     let part = incarnation().dump_part("d", 0);
     let object = fs::read(fixture.path(&part)).expect("read the part");
     crate::wal::wal_repair::copy_to_quarantine(&keyless, &incarnation(), "n1", &part, object.into())
@@ -315,9 +321,10 @@ async fn verification_reports_plaintext_and_a_repair_encrypts_it() {
         assert_eq!(kinds, [DefectKind::Unencrypted; 4]);
     }
     let header = keyed.header(&part).await.expect("inspect the part");
-    assert!(!keyed.can_reuse(&part, &header).await.expect("is read"));
+    assert!(!keyed.can_reuse(&part, &header).await.expect("check the part"));
     assert_eq!(fixture.readable_objects().await, 2);
 
+    // Only a writer with the key can repair the findings. `mended_from` is set on each repaired one.
     let mut findings = fixture.findings(1).await;
     let without_key = encrypt_in_place(&keyless, &incarnation(), &mut findings).await;
     assert_eq!(problem(without_key), KeyProblem::Missing);
@@ -359,5 +366,5 @@ async fn an_open_repository_neither_writes_nor_deletes_after_a_takeover() {
         assert!(matches!(error, Some(Error::WrongRepository { .. })), "{error:?}");
     }
     assert!(former.was_rejected());
-    assert_eq!(shared.list("").await.expect("lists"), before);
+    assert_eq!(shared.list("").await.expect("list the repository"), before);
 }

@@ -61,6 +61,7 @@ pub struct Header {
     /// The compressed length of each frame, if the content has several.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub frames: Vec<u32>,
+    /// `None` if the payload is not encrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cipher: Option<CipherHeader>,
     /// Informational fields, such as the writing node and the time.
@@ -111,6 +112,7 @@ pub(crate) fn seal(
     known_hash: Option<String>,
     encoding: &Encoding,
 ) -> Result<Vec<u8>, EncodeError> {
+    // A part is compressed in independent frames, so that a restore can fetch only the frames that it needs.
     let compressed = match kind == Kind::Part && content.len() <= FRAMED_MAX {
         true => encoding.codec.compress_frames(content, encoding.level),
         false => (encoding.codec.compress(content, encoding.level)).map(|payload| (payload, Vec::new())),
@@ -161,8 +163,8 @@ pub(crate) fn header(object: &[u8]) -> Result<(Header, usize), Damage> {
         .ok_or(Damage::NoHeader)?;
     let line = std::str::from_utf8(&object[..end]).map_err(|_| Damage::HeaderEncoding)?;
     let rest = line.strip_prefix(MAGIC).ok_or(Damage::UnknownFormat)?;
-    let (sum, json) = rest.split_once(' ').ok_or(Damage::HeaderTruncated)?;
-    if u32::from_str_radix(sum, 16) != Ok(crc32c::crc32c(json.as_bytes())) {
+    let (checksum, json) = rest.split_once(' ').ok_or(Damage::HeaderTruncated)?;
+    if u32::from_str_radix(checksum, 16) != Ok(crc32c::crc32c(json.as_bytes())) {
         return Err(Damage::HeaderChecksum);
     }
     let header: Header = serde_json::from_str(json).map_err(Damage::HeaderJson)?;
@@ -183,15 +185,15 @@ pub(crate) fn open(object: &[u8], key: Option<&Secret>) -> Result<(Header, Vec<u
         .ok()
         .filter(|bytes| *bytes <= CONTENT_MAX)
         .ok_or(Damage::TooLarge)?;
-    let opened = match &header.cipher {
+    let decrypted = match &header.cipher {
         None => None,
         Some(cipher) => {
             let key = key.ok_or(Damage::NoDataKey)?;
-            let opened = cipher::open(key, &cipher.salt, &object[..start], payload);
-            Some(opened.ok_or(Damage::Decrypt)?)
+            let decrypted = cipher::open(key, &cipher.salt, &object[..start], payload);
+            Some(decrypted.ok_or(Damage::Decrypt)?)
         }
     };
-    let payload = opened.as_deref().unwrap_or(payload);
+    let payload = decrypted.as_deref().unwrap_or(payload);
     let content = header
         .codec
         .decompress(payload, bytes)

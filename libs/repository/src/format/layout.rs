@@ -1,4 +1,7 @@
 //! Builds object keys, the paths of objects in a repository, as specified in `docs/repository.md`.
+//!
+//! Most methods come in pairs: one returns a directory (`backups`), and the other the key of one object in it
+//! (`backup`). The paths are a released format, so unusual names such as `mended` and `given-up` cannot change.
 
 use crate::wal::wal_name::Segment;
 use agent_core::pg::{SystemId, TimelineId};
@@ -84,6 +87,7 @@ impl IncarnationKey {
         format!("{self}/wal/{}/{}/{name}", part(0..8), part(8..16))
     }
 
+    /// The directory of the backup history files (`.backup`) that the server archives.
     pub(crate) fn labels(&self) -> String {
         format!("{self}/labels")
     }
@@ -131,8 +135,8 @@ impl IncarnationKey {
         format!("{self}/expiring/beside")
     }
 
-    /// The key of the marker that schedules the deletion of an auxiliary item, which is stored next to the backups and
-    /// WAL. `beside` in the path is a frozen name.
+    /// The key of the marker that schedules the deletion of an auxiliary item, such as a quarantined object or a drill
+    /// result. `beside` in the path is a frozen name.
     pub(crate) fn auxiliary_marker(&self, name: &str) -> String {
         format!("{self}/expiring/beside/{name}")
     }
@@ -152,6 +156,7 @@ impl IncarnationKey {
         format!("{self}/backups")
     }
 
+    /// The key of a backup's metadata.
     pub(crate) fn backup(&self, id: &str) -> String {
         format!("{self}/backups/{id}/backup")
     }
@@ -160,6 +165,7 @@ impl IncarnationKey {
         format!("{self}/backups/{id}/manifest")
     }
 
+    /// The key of one of the numbered objects that hold a backup's content.
     pub(crate) fn part(&self, id: &str, number: usize) -> String {
         format!("{self}/backups/{id}/parts/{number:06}")
     }
@@ -179,7 +185,7 @@ impl IncarnationKey {
         format!("{self}/backups/{id}")
     }
 
-    /// The directory of the wrapped data keys.
+    /// The directory of the data keys, which encrypt the objects and are themselves encrypted with the repository key.
     pub(crate) fn keys(&self) -> String {
         format!("{self}/keys")
     }
@@ -188,6 +194,7 @@ impl IncarnationKey {
         format!("{self}/pins")
     }
 
+    /// The key of a pin, which exempts a backup from retention.
     pub(crate) fn pin(&self, backup: &str, name: &str) -> String {
         format!("{self}/pins/{backup}/{name}")
     }
@@ -241,6 +248,7 @@ impl IncarnationKey {
         format!("{self}/dumps")
     }
 
+    /// The key of a logical dump's metadata.
     pub(crate) fn dump(&self, id: &str) -> String {
         format!("{self}/dumps/{id}/dump")
     }
@@ -253,6 +261,7 @@ impl IncarnationKey {
         format!("{self}/drills")
     }
 
+    /// The key of the result of a restore drill (a test restore).
     pub(crate) fn drill(&self, id: &str) -> String {
         format!("{self}/drills/{id}")
     }

@@ -67,18 +67,19 @@ pub(crate) async fn rekey_in(
 
 /// Lists the incarnations (each a cluster name and a system identifier) of all clusters in the store.
 pub(crate) async fn all_lines(store: &Store) -> Result<Vec<IncarnationKey>, Error> {
-    let mut lines = Vec::new();
+    let mut keys = Vec::new();
     for cluster in store.list_dirs("").await? {
         let incarnations = store.list_dirs(&cluster).await?;
-        lines.extend(
+        keys.extend(
             incarnations
                 .iter()
                 .map(|it| IncarnationKey::from_parts(&cluster, it)),
         );
     }
-    Ok(lines)
+    Ok(keys)
 }
 
+/// The old and new repository keys. In its methods, the parameter `key` is the path of a stored data key.
 struct Rotation<'a> {
     repository: &'a str,
     old: &'a Secret,
@@ -93,8 +94,8 @@ impl Rotation<'_> {
         if self.new.unwrap_key(&wrapped.wrapped, name_of(key)).is_some() {
             return Ok(None);
         }
-        let data = self.old.unwrap_key(&wrapped.wrapped, name_of(key));
-        data.map(Some).ok_or_else(|| {
+        let data_key = self.old.unwrap_key(&wrapped.wrapped, name_of(key));
+        data_key.map(Some).ok_or_else(|| {
             let why = KeyError::NeitherKey {
                 key: key.to_owned(),
                 by: wrapped.by.clone(),
@@ -105,9 +106,10 @@ impl Rotation<'_> {
         })
     }
 
-    fn seal(&self, key: &str, data: &Secret) -> Result<Bytes, Error> {
+    /// Encrypts a data key with the new repository key, and encodes it as an object.
+    fn seal(&self, key: &str, data_key: &Secret) -> Result<Bytes, Error> {
         let name = name_of(key);
-        let sealed = keys::wrap(&self.new, data, name).and_then(|json| {
+        let sealed = keys::wrap(&self.new, data_key, name).and_then(|json| {
             envelope::seal(Kind::Key, name, BTreeMap::new(), &json, None, &Encoding::plain())
         });
         sealed
@@ -139,6 +141,7 @@ async fn rotate(
         new,
     };
 
+    // First pass: find the encrypted incarnations and check that the old key fits, without changing anything.
     let mut encrypted = Vec::new();
     for incarnation in incarnations {
         let recorded = recorded_key(store, incarnation).await?;
@@ -158,7 +161,8 @@ async fn rotate(
         encrypted.push((incarnation, recorded));
     }
 
-    let (mut done, mut unreadable) = (Rekeyed::default(), None);
+    // Second pass: switch each of them to the new key.
+    let (mut counts, mut unreadable) = (Rekeyed::default(), None);
     for (incarnation, recorded) in encrypted {
         // Write the record first, so that writers with the old key stop before the data keys are listed.
         if recorded.as_ref() != Some(&new_id) {
@@ -167,17 +171,17 @@ async fn rotate(
                 .await?;
         }
         for (key, wrapped) in data_keys(store, incarnation).await? {
-            progress(done);
+            progress(counts);
             match rotation.pending(&key, wrapped.as_ref()) {
-                Ok(None) => done.already += 1,
-                Ok(Some(data)) => {
-                    store.replace(&key, rotation.seal(&key, &data)?).await?;
-                    done.changed += 1;
+                Ok(None) => counts.already += 1,
+                Ok(Some(data_key)) => {
+                    store.replace(&key, rotation.seal(&key, &data_key)?).await?;
+                    counts.changed += 1;
                 }
                 // Continue, so that the remaining data keys are not left encrypted with the old key.
                 Err(error) => unreadable = unreadable.or(Some(error)),
             }
         }
     }
-    unreadable.map_or(Ok(done), Err)
+    unreadable.map_or(Ok(counts), Err)
 }

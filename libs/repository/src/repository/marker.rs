@@ -40,9 +40,9 @@ pub(super) async fn check_conditional_writes(store: &Store) -> Result<(), Error>
     // create must fail.
     store.create(&key, Bytes::from_static(b"first")).await?;
     let second = store.create(&key, Bytes::from_static(b"second")).await?;
-    let kept = store.get(&key).await?;
+    let stored = store.get(&key).await?;
     store.delete(&key).await?;
-    if second != CreateOutcome::Exists || kept.as_deref() != Some(b"first") {
+    if second != CreateOutcome::Exists || stored.as_deref() != Some(b"first") {
         return Err(fail(
             "storage ignores conditional writes (create-if-absent) or loses acknowledged writes; use \
              different storage",

@@ -90,11 +90,15 @@ pub(crate) async fn check_timeline(
     request: &RestoreRequest<'_>,
     progress: &(dyn Fn(&str) + Sync),
 ) -> Result<Option<TimelineNote>, PlanError> {
-    let named = backups
+    let requested_backup = backups
         .iter()
         .find(|backup| Some(backup.id.as_str()) == request.backup);
-    let default = named.map(|backup| newest_descendant(inventory, backup));
-    let Some(current) = request.timeline.or(default).or(inventory.newest_timeline()) else {
+    let default_timeline = requested_backup.map(|backup| newest_descendant(inventory, backup));
+    let Some(current) = request
+        .timeline
+        .or(default_timeline)
+        .or(inventory.newest_timeline())
+    else {
         return Ok(None);
     };
     let branches = Branches {
@@ -103,6 +107,7 @@ pub(crate) async fn check_timeline(
         current,
     };
     let unreadable = |error: Error| PlanError::TimelineUnread(error.to_string());
+    // The second element is the timeline that the operator has chosen, if any.
     match (request.target, request.timeline) {
         (RecoveryTarget::Time(time), None) => match branches.locate_time(*time).await.map_err(unreadable)? {
             TimeLocation::InHistory(note) => Ok(note),
@@ -120,7 +125,9 @@ pub(crate) async fn check_timeline(
         (RecoveryTarget::Latest | RecoveryTarget::Immediate, _) | (_, Some(_)) => Ok(None),
         (target, None) => {
             let mut abandoned = branches.containing(target).await.map_err(unreadable)?;
-            abandoned.retain(|timeline| named.is_none_or(|backup| backup.can_reach(inventory, *timeline)));
+            abandoned.retain(|timeline| {
+                requested_backup.is_none_or(|backup| backup.can_reach(inventory, *timeline))
+            });
             // Only a restore point name can select an abandoned timeline. The current timeline will use each LSN and
             // transaction ID too, perhaps in WAL that is not archived yet.
             if let (RecoveryTarget::Name(_), &[timeline]) = (target, abandoned.as_slice()) {
@@ -144,6 +151,7 @@ pub(crate) async fn check_timeline(
     }
 }
 
+/// Searches the archived WAL of the timelines. Times are in Unix microseconds.
 struct Branches<'a, 'r> {
     read: &'a ReadSegment<'r>,
     inventory: &'a Inventory,
@@ -152,6 +160,7 @@ struct Branches<'a, 'r> {
 }
 
 impl Branches<'_, '_> {
+    /// Returns the first result that `visit` yields for a record of `branch`.
     async fn find<T>(
         &self,
         branch: Branch,
@@ -187,10 +196,12 @@ impl Branches<'_, '_> {
         let inventory = self.inventory;
         let mut timelines = inventory.segments.iter().rev().peekable();
         while let Some((timeline, numbers)) = timelines.next() {
-            let written = numbers
+            // No WAL needs reading for the oldest timeline, or if the first segment was archived well before `time`.
+            let archived_ms = numbers
                 .first()
                 .and_then(|first| inventory.written_ms.get(&(*timeline, *first)));
-            if timelines.peek().is_none() || written.is_some_and(|ms| *ms < time / 1_000 - CLOCK_SKEW_MS) {
+            if timelines.peek().is_none() || archived_ms.is_some_and(|ms| *ms < time / 1_000 - CLOCK_SKEW_MS)
+            {
                 return Ok(Some(*timeline));
             }
             let first = self.find(inventory.own_branch(*timeline), |_, record| commit_time(record));
@@ -201,6 +212,7 @@ impl Branches<'_, '_> {
         Ok(None)
     }
 
+    /// Determines whether the cluster's state at `time` is in the history of `current`.
     async fn locate_time(&self, time: i64) -> Result<TimeLocation, Error> {
         let (inventory, current) = (self.inventory, self.current);
         let Some(timeline) = self
@@ -226,19 +238,22 @@ impl Branches<'_, '_> {
                 };
                 find_record(self.read, segments, inventory.segment_bytes, visit).await?;
             }
+            // No archived commit follows the fork, so none was abandoned.
             if last.is_none_or(|(at, _)| at < fork) {
-                let ended = last.filter(|(_, last_commit_us)| *last_commit_us <= time);
-                let note = ended.map(|(_, last_commit_us)| TimelineNote::AfterEnd {
+                let commit_before_target = last.filter(|(_, last_commit_us)| *last_commit_us <= time);
+                let note = commit_before_target.map(|(_, last_commit_us)| TimelineNote::AfterEnd {
                     timeline,
                     last_commit_us,
                 });
                 return Ok(TimeLocation::InHistory(note));
             }
+            // The target is also in the history if it precedes the first abandoned commit.
             let first_lost = self.find(Branch { timeline, from: fork }, |_, record| commit_time(record));
             if first_lost.await?.is_some_and(|first| first > time) {
                 return Ok(TimeLocation::InHistory(None));
             }
         }
+        // The time is on an abandoned branch. If it is after that branch's last commit, the intent is unclear.
         Ok(match last {
             Some((last, last_commit_us)) if last_commit_us <= time => TimeLocation::Unknown(
                 timeline,

@@ -1,4 +1,6 @@
 //! Tests restore planning for targets in abandoned timelines, after two in-place restores and after failovers.
+//!
+//! WAL is abandoned if it is no longer in the history of the cluster's current timeline.
 
 use crate::backup::backup_metadata::tests::entry;
 use crate::restore::restore_plan::{PlanError, RecoveryTarget, RestorePlan, RestoreRequest};
@@ -49,6 +51,8 @@ impl Archive {
         self
     }
 
+    /// Plans a restore to `target`. `backup` and `timeline` are the operator's explicit choices. The only backup is
+    /// `b`, at the start of timeline 1.
     async fn plan(
         &self,
         target: RecoveryTarget,
@@ -67,6 +71,10 @@ impl Archive {
 }
 
 /// Returns an archive after two restores. The first went back to second 20 of timeline 1, and the second to second 30.
+///
+/// * Timeline 1 has segments 1 to 5, with commits at seconds 10 to 50.
+/// * Timeline 2 has segments 3 and 4, with commits at seconds 100 and 110.
+/// * Timeline 3, the current one, has segments 4 to 6, with commits at seconds 200 to 220.
 fn restored_twice() -> Archive {
     let archive = Archive::default().with(1, 1, &[10, 20, 30, 40, 50]);
     archive.with(2, 3, &[100, 110]).with(3, 4, &[200, 210, 220])
@@ -80,6 +88,7 @@ fn abandoned(timeline: u32) -> Option<TimelineNote> {
 
 #[tokio::test]
 async fn a_time_selects_the_timeline_that_the_cluster_was_on() {
+    // Each case has the target time in microseconds, and the expected timeline and warning.
     for (us, timeline, note) in [
         (15_000_000, 1, None),
         (39_999_999, 3, None),
@@ -147,6 +156,7 @@ async fn a_time_during_a_failover_warns_of_unarchived_commits() {
 #[tokio::test]
 async fn a_target_that_can_occur_on_several_timelines_is_rejected() {
     let name = |name: &str| RecoveryTarget::Name(name.to_owned());
+    // Each of these targets also occurs on the listed abandoned timelines, so the operator must choose one.
     for (target, expected) in [
         (RecoveryTarget::Lsn(Lsn(3 * BYTES + 100)), vec![2]),
         (RecoveryTarget::Lsn(Lsn(4 * BYTES + 100)), vec![1, 2]),
@@ -165,6 +175,7 @@ async fn a_target_that_can_occur_on_several_timelines_is_rejected() {
         let chosen = restored_twice().plan(target, None, Some(expected[0])).await;
         assert_eq!(chosen.unwrap().timeline.0, expected[0]);
     }
+    // These targets occur in only one history.
     for (target, timeline, note) in [
         (RecoveryTarget::Lsn(Lsn(2 * BYTES + 100)), 1, None),
         (RecoveryTarget::Lsn(Lsn(6 * BYTES + 100)), 3, None),

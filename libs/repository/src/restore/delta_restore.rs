@@ -42,6 +42,7 @@ impl DeltaFile {
         })
     }
 
+    /// Processes the next bytes of the restored content, and writes them unless the file has matched so far.
     pub(crate) fn feed(&mut self, piece: &[u8]) -> io::Result<()> {
         if !self.differs {
             self.existing.resize(piece.len(), 0);
@@ -92,6 +93,7 @@ pub(crate) fn prepare(
     reject_symlinks(data_dir, &data_dir.join(tablespaces::PG_TBLSPC))?;
     check_tablespaces(data_dir, mappings)?;
     let (control, marker_path) = (data_dir.join(CONTROL_FILE), data_dir.join(RESTORE_MARKER));
+    // The control file starts with the system identifier. After an interrupted restore, the marker has it instead.
     let found = match os_account::read(&control) {
         Ok(bytes) => bytes
             .first_chunk()
@@ -178,6 +180,7 @@ fn link_path(data_dir: &Path, mapping: &TablespaceMapping) -> PathBuf {
         .join(mapping.oid.to_string())
 }
 
+/// Returns whether the tablespace's link in `data_dir` already points to the mapped location.
 pub(crate) fn is_linked(data_dir: &Path, mapping: &TablespaceMapping) -> bool {
     let target = link_path(data_dir, mapping).canonicalize();
     target.is_ok_and(|target| mapping.to.canonicalize().is_ok_and(|to| to == target))
@@ -205,12 +208,12 @@ fn check_tablespaces(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<
     tablespaces::check(data_dir, &new)?;
     for mapping in linked {
         let location = mapping.to.canonicalize().ok();
-        let uses = |cwd: &Path| {
+        let links_to_location = |cwd: &Path| {
             tablespace_links(cwd)
                 .iter()
                 .any(|(_, target)| *target == location)
         };
-        if let Some(pid) = find_process_by_cwd(uses) {
+        if let Some(pid) = find_process_by_cwd(links_to_location) {
             return Err(TablespaceError::InUse {
                 oid: mapping.oid,
                 location: mapping.to,
@@ -290,9 +293,10 @@ mod tests {
             other
         };
         let longer = [wanted.as_slice(), b"more"].concat();
+        // Each case has a description of the existing file, its content, and the number of bytes that must be kept.
         let cases: [(&str, Vec<u8>, u64); 7] = [
-            ("the same", wanted.clone(), 10_000),
-            ("nothing", Vec::new(), 0),
+            ("it is identical", wanted.clone(), 10_000),
+            ("it is empty", Vec::new(), 0),
             ("its first byte differs", change(0), 0),
             ("a byte in the middle differs", change(5_500), 5_000),
             ("its last byte differs", change(9_999), 9_000),
@@ -336,7 +340,7 @@ mod tests {
                 ..
             }
         ));
-        control(7).expect("written");
+        control(7).expect("write the control file");
         let mut process = std::process::Command::new("sleep")
             .arg("600")
             .current_dir(&into)

@@ -1,4 +1,8 @@
-//! Restores a base backup, and the backups that it depends on, into a data directory.
+//! Restores a base backup, and the backups that it depends on (its chain), into a data directory.
+//!
+//! A backup is stored in numbered objects, called parts. If every backup of the chain has block indexes,
+//! `blocks::restore` writes each block once. Otherwise this module extracts the tar archives one after another. The
+//! submodules plan a restore and prepare the recovery that follows it.
 
 pub(super) mod abandoned;
 #[cfg(test)]
@@ -81,12 +85,12 @@ pub async fn restore(
     let Destination {
         data_dir, mappings, ..
     } = destination;
-    let name = format!(
+    let error_context = format!(
         "cannot restore backup \"{}\" into \"{}\"",
         backup.id,
         data_dir.display()
     );
-    let refused = |why: DestinationError| Error::refused(&name, why);
+    let refused = |why: DestinationError| Error::refused(&error_context, why);
     let unmapped = backup
         .tablespaces
         .iter()
@@ -117,7 +121,8 @@ pub async fn restore(
     let mut restored = None;
     if chain.iter().all(|entry| entry.blocks.is_some()) {
         match blocks::restore(repository, &chain, &destination, &mut progress).await {
-            // Tar archives can be restored without their indexes.
+            // An object other than a part, such as an index, is lost. Unless a backup is packed (stored as bare blocks),
+            // fall back to extracting the tar archives over what was already written.
             Err(Error::Missing { key, .. } | Error::Damaged { key, .. })
                 if !key.contains("/parts/") && !chain.iter().any(BackupMetadata::is_packed) =>
             {
@@ -135,7 +140,7 @@ pub async fn restore(
     let (owned_dir, mappings) = (data_dir.to_owned(), mappings.to_vec());
     let finished = tokio::task::spawn_blocking(move || delta_restore::finish(&owned_dir, &mappings)).await;
     finished
-        .map_err(|error| Error::refused(&name, error))?
+        .map_err(|error| Error::refused(&error_context, error))?
         .map_err(|error| refused(error.into()))?;
     Ok(stats)
 }
@@ -283,6 +288,7 @@ async fn read_chain(repository: &Repository, backup: &BackupMetadata) -> Result<
     Ok(chain)
 }
 
+/// Fetches and verifies the parts of one backup, and feeds them to `extractor` on a writer thread.
 async fn extract_archive(
     repository: &Repository,
     backup: &BackupMetadata,
@@ -328,6 +334,7 @@ struct Extractor {
     is_incremental: bool,
     /// The archive is the last of the chain.
     is_last: bool,
+    /// The file that is being written.
     open: Option<OutputFile>,
     links: TablespaceLinks,
     /// The destination path of every entry in the archive.

@@ -1,7 +1,10 @@
-//! Serves archived WAL to a restored server according to its recovery plan, which is stored in its data directory.
+//! Serves archived WAL to a restored server according to its recovery plan, which is stored in its data directory. The
+//! server's `restore_command` uses this module.
 //!
 //! Invariant: a file is reported as missing only if the plan allows it. PostgreSQL takes a missing file for the end of
 //! the archive, and would be promoted without the rest of its WAL.
+//!
+//! The field names of `RecoveryPlan` are a stored format, so unusual ones such as `reach` and `hole_beyond` remain.
 
 use crate::error::{Error, Refusal};
 use crate::format::layout::IncarnationKey;
@@ -35,6 +38,7 @@ pub struct RecoveryPlan {
     /// The ID of the repository that the restore was planned with.
     pub repository_id: String,
     pub cluster: String,
+    /// The system identifier under which the repository stores this cluster's WAL.
     pub incarnation: String,
     pub segment_bytes: u64,
     /// The timeline to recover along and its ancestors, if their history files were archived.
@@ -206,6 +210,7 @@ impl RecoveryPlan {
         }
     }
 
+    /// Like `validate_segment`, with the result of an earlier `scan`.
     pub(crate) async fn validate_scanned(
         &self,
         repository: &Repository,
@@ -258,6 +263,7 @@ impl RecoveryPlan {
         if !self.to_the_end || self.copy.is_some_and(|copy| copy.number == number) {
             return Ok(());
         }
+        // Load the unfinished record that the previous segment ended with, so that its continuation is checked too.
         let path = data_dir.join(OPEN_RECORD_FILE);
         let stored = os_account::read(&path).ok();
         let stored = stored.and_then(|json| serde_json::from_slice::<(TimelineId, OpenRecord)>(&json).ok());
@@ -266,9 +272,10 @@ impl RecoveryPlan {
                 .iter()
                 .any(|span| span.contains(timeline, number.saturating_sub(1)))
         };
-        let before = stored
+        let open_record = stored
             .filter(|(timeline, _)| precedes(*timeline))
             .map(|(_, open)| open);
+        // Damage is harmless where the server does not read: before the backup's start, or after the timeline's end.
         let is_unread = |at: Lsn| {
             let is_past = |(timeline, end): &(TimelineId, Lsn)| *timeline == segment.timeline && *end <= at;
             // Tolerate damage after a fork only in the last segment, because a timeline can continue after a fork, for
@@ -276,7 +283,7 @@ impl RecoveryPlan {
             let is_last = number >= self.reach.1;
             self.start.is_some_and(|start| at < start) || (is_last && self.ends.iter().any(is_past))
         };
-        match check_continuation(segment.start(bytes), content, before, records) {
+        match check_continuation(segment.start(bytes), content, open_record, records) {
             Ok(None) => Ok(()),
             Err(damage) if is_unread(damage.at) => Ok(()),
             Ok(Some(open)) => {
@@ -368,7 +375,7 @@ mod tests {
 
     /// Returns a recovery plan that replays segments 4 to 9 of timeline 1, then timeline 3, which is archived up to
     /// segment 12.
-    fn order() -> RecoveryPlan {
+    fn sample_plan() -> RecoveryPlan {
         let span = |timeline, first, last| SegmentRange {
             timeline: TimelineId(timeline),
             first,
@@ -415,7 +422,7 @@ mod tests {
             .await;
         put.expect("archive the segment");
         let (valid_bytes, end) = (500, Lsn(10 * MIB + 500));
-        let order = RecoveryPlan {
+        let recovery = RecoveryPlan {
             repository_id: repository.id().to_owned(),
             incarnation: incarnation.incarnation().to_owned(),
             timelines: vec![TimelineId(1)],
@@ -430,10 +437,10 @@ mod tests {
                 timeline: TimelineId(3),
                 end,
             }),
-            ..order()
+            ..sample_plan()
         };
         let fetch = async |number| {
-            let fetched = order
+            let fetched = recovery
                 .fetch(&repository, WalName::Segment(segment(1, number)))
                 .await;
             fetched
@@ -461,16 +468,16 @@ mod tests {
             tempfile::tempdir().expect("create a temporary directory"),
         );
         for (last, is_tolerated) in [(5, true), (9, false)] {
-            let order = RecoveryPlan {
+            let recovery = RecoveryPlan {
                 to_the_end: true,
                 reach: (TimelineId(1), last),
                 ends: vec![(TimelineId(1), Lsn(4 * MIB))],
-                ..order()
+                ..sample_plan()
             };
-            let result = order.reject_damage(
+            let result = recovery.reject_damage(
                 segment,
                 &content,
-                order.scan(segment, &content).records,
+                recovery.scan(segment, &content).records,
                 data_dir.path(),
             );
             assert_eq!(result.is_ok(), is_tolerated, "{result:?}");
@@ -481,22 +488,22 @@ mod tests {
     fn next_segments_stay_within_the_plan() {
         let segment = |timeline, number| Segment::numbered(TimelineId(timeline), number, 1 << 20);
         let next = |plan: &RecoveryPlan, timeline, number| plan.next_segments(segment(timeline, number), 4);
-        let order = order();
+        let recovery = sample_plan();
         assert_eq!(
-            next(&order, 1, 4),
+            next(&recovery, 1, 4),
             [segment(1, 5), segment(1, 6), segment(1, 7), segment(1, 8)]
         );
         assert_eq!(
-            next(&order, 1, 8),
+            next(&recovery, 1, 8),
             [segment(1, 9), segment(3, 10), segment(3, 11), segment(3, 12)],
             "the next segments must cross the fork and stop at the last archived one"
         );
-        for (timeline, number, case) in [(3, 12, "the last"), (3, 13, "beyond"), (1, 10, "behind the fork")] {
-            assert_eq!(next(&order, timeline, number), [], "{case}");
+        for (timeline, number, case) in [(3, 12, "the last"), (3, 13, "beyond"), (1, 10, "after the fork")] {
+            assert_eq!(next(&recovery, timeline, number), [], "{case}");
         }
         let short = RecoveryPlan {
             reach: (TimelineId(1), 6),
-            ..order
+            ..recovery
         };
         assert_eq!(
             next(&short, 1, 4),
@@ -507,7 +514,7 @@ mod tests {
 
     #[test]
     fn classifies_missing_files() {
-        let order = order();
+        let recovery = sample_plan();
         let segment =
             |timeline, number| WalName::Segment(Segment::numbered(TimelineId(timeline), number, 1 << 20));
         let history = |timeline| WalName::History(TimelineId(timeline));
@@ -523,20 +530,24 @@ mod tests {
             (
                 segment(1, 10),
                 OutsideHistory,
-                "beyond the fork, however much of it is there",
+                "the old timeline after the fork, even if archived",
             ),
-            (segment(2, 8), OutsideHistory, "another line"),
-            (segment(3, 12), Unexpected, "the last one that was there"),
+            (segment(2, 8), OutsideHistory, "a timeline outside the history"),
+            (segment(3, 12), Unexpected, "the last archived segment"),
             (segment(3, 13), EndOfArchive, "the end of the archive"),
             (history(1), EndOfArchive, "the first timeline has none"),
-            (history(3), Unexpected, "the line's own"),
-            (history(4), EndOfArchive, "a number that is free"),
+            (
+                history(3),
+                Unexpected,
+                "the history file of the followed timeline",
+            ),
+            (history(4), EndOfArchive, "an unused timeline number"),
         ] {
-            assert_eq!(order.absence(name), expected, "{case}");
+            assert_eq!(recovery.absence(name), expected, "{case}");
         }
         let with_gap = RecoveryPlan {
             hole_beyond: true,
-            ..order
+            ..recovery
         };
         assert_eq!(
             with_gap.absence(segment(3, 13)),

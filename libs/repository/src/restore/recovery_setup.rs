@@ -42,7 +42,9 @@ pub struct RecoverySetup<'a> {
     pub data: &'a Path,
     pub config: &'a RepositoryConfig,
     pub repository: &'a Repository,
+    /// The part of the repository that holds this cluster's backups and WAL.
     pub incarnation: &'a IncarnationKey,
+    /// The list of archived WAL.
     pub inventory: &'a Inventory,
     pub plan: &'a RestorePlan,
     pub backup: &'a BackupMetadata,
@@ -92,10 +94,10 @@ impl RecoverySetup<'_> {
             let path = self.data.join(name);
             os_account::write(&path, content).map_err(Error::file("write", &path))
         };
-        let order = serde_json::to_vec_pretty(&self.order()).map_err(io::Error::other);
+        let plan_json = serde_json::to_vec_pretty(&self.order()).map_err(io::Error::other);
         write(
             RECOVERY_PLAN_FILE,
-            &order.map_err(Error::file("write", &self.data.join(RECOVERY_PLAN_FILE)))?,
+            &plan_json.map_err(Error::file("write", &self.data.join(RECOVERY_PLAN_FILE)))?,
         )?;
 
         // Remove the target of any earlier recovery, because the server rejects multiple targets.
@@ -104,13 +106,14 @@ impl RecoverySetup<'_> {
         let kept = lines.filter(|text_line| !text_line.trim_ascii_start().starts_with(b"recovery_target"));
         let mut text: Vec<u8> = kept.flatten().copied().collect();
         text.extend(b"\n# Written by pgctl restore.\n");
-        let mut all = self.settings(pgctl, config_file);
-        all.retain(|(name, _)| settings.iter().all(|(other, _)| other != name));
-        for (name, value) in all.into_iter().chain(settings) {
+        let mut generated = self.settings(pgctl, config_file);
+        generated.retain(|(name, _)| settings.iter().all(|(other, _)| other != name));
+        for (name, value) in generated.into_iter().chain(settings) {
             text.extend(format!("{name} = {}\n", pg_quote::setting(&value)).bytes());
         }
         write("postgresql.auto.conf", &text)?;
 
+        // Append overrides to the agent's settings file, if the backup has one.
         let mut unreadable = None;
         if let Some(mut text) = read(AGENT_SETTINGS)? {
             let old = String::from_utf8_lossy(&text).into_owned();
@@ -137,6 +140,7 @@ impl RecoverySetup<'_> {
 
     fn settings(&self, pgctl: &Path, config_file: Option<&Path>) -> Vec<(&'static str, String)> {
         let quoted = |path: &Path| pg_quote::wal_command_word(&path.to_string_lossy());
+        // `--order` is the released name of the option that takes the recovery plan.
         let restore_command = format!(
             "{} wal get --order {} --config {} --repository {} %f %p",
             quoted(pgctl),
@@ -145,7 +149,7 @@ impl RecoverySetup<'_> {
             quoted(Path::new(&self.config.name))
         );
         let data_path = |name: &str| self.data.join(name).display().to_string();
-        let mut all = vec![
+        let mut settings = vec![
             ("restore_command", restore_command),
             ("archive_mode", "off".to_owned()),
             ("archive_command", String::new()),
@@ -156,8 +160,8 @@ impl RecoverySetup<'_> {
             ("ident_file", data_path("pg_ident.conf")),
             ("log_directory", "log".to_owned()),
         ];
-        all.extend(self.plan.target_settings(self.inventory));
-        all
+        settings.extend(self.plan.target_settings(self.inventory));
+        settings
     }
 
     /// The repository's directory, if the server's account can fetch WAL from it without any secret.
@@ -190,10 +194,15 @@ impl RecoverySetup<'_> {
         let config = RepositoryConfig::directory(&self.config.name, readable.unwrap_or(&directory));
         let mut copied = 0;
         if readable.is_none() {
-            let (order, target) = (self.order(), &self.plan.target);
-            copied =
-                Box::pin(order.stage(self.repository, self.inventory, target, self.backup.stop, &config))
-                    .await?;
+            let (recovery_plan, target) = (self.order(), &self.plan.target);
+            copied = Box::pin(recovery_plan.stage(
+                self.repository,
+                self.inventory,
+                target,
+                self.backup.stop,
+                &config,
+            ))
+            .await?;
             // PostgreSQL's prefetcher reads any number of nearly empty segments beyond the target, and would stop
             // recovery at the end of the copied WAL.
             if *target != RecoveryTarget::Latest && self.backup.server_version >= PREFETCH_VERSION {
@@ -252,6 +261,7 @@ fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
+/// Returns the last quoted value of the setting `name` in the text of a configuration file.
 fn value_of<'a>(settings: &'a str, name: &str) -> Option<&'a str> {
     let mut settings = settings.lines().filter_map(|text_line| text_line.split_once('='));
     settings

@@ -88,6 +88,7 @@ impl RestoreEstimate {
         inventory: &Inventory,
         speed: Option<&DrillSpeed>,
     ) -> RestoreEstimate {
+        // Find the last segment that recovery replays, and the time up to which commits are included.
         let (first_segment, last_reachable) = (inventory.segment_number(entry.start), plan.reach_at.1);
         let (last, until_ms) = match &plan.target {
             RecoveryTarget::Latest => (last_reachable, plan.reach_ms),
@@ -119,7 +120,7 @@ impl RestoreEstimate {
         };
         let last = last.clamp(first_segment, last_reachable.max(first_segment));
         let segments = last - first_segment + 1;
-        let after = match (&plan.target, plan.target_at) {
+        let last_certain = match (&plan.target, plan.target_at) {
             // The target may be anywhere after the backup's end.
             (RecoveryTarget::Xid(_) | RecoveryTarget::Name(_), None) => inventory.segment_number(entry.stop),
             _ => last,
@@ -134,7 +135,7 @@ impl RestoreEstimate {
                 node: speed.node.clone(),
             }),
             until_ms,
-            segments_left_out: last_reachable.saturating_sub(after),
+            segments_left_out: last_reachable.saturating_sub(last_certain),
             archived_until_ms: plan.reach_ms,
             target: plan.target.clone(),
         }
@@ -196,8 +197,8 @@ fn archived_at_ms(plan: &RestorePlan, inventory: &Inventory, number: u64) -> Opt
 
 /// Scales `total_ms` by `part / total`.
 fn scale_ms(total_ms: u64, part: u64, total: u64) -> u64 {
-    let scale_ms = u128::from(total_ms) * u128::from(part) / u128::from(total.max(1));
-    u64::try_from(scale_ms).unwrap_or(u64::MAX)
+    let scaled = u128::from(total_ms) * u128::from(part) / u128::from(total.max(1));
+    u64::try_from(scaled).unwrap_or(u64::MAX)
 }
 
 /// Formats a duration such as `3 h 20 min`, `12 min` or `40 s`.
@@ -278,6 +279,7 @@ mod tests {
 
     #[test]
     fn counts_segments_before_and_after_target() {
+        // Each case has the target, the segments to replay, the segments left out, and the cutoff time for commits.
         let cases = [
             (RecoveryTarget::Latest, 9, 0, Some(minutes(10))),
             (RecoveryTarget::Immediate, 1, 8, Some(minutes(2))),
@@ -313,6 +315,7 @@ mod tests {
     #[test]
     fn scales_durations_from_drill() {
         let (plan, entry, inventory) = fixture(RecoveryTarget::Immediate);
+        // The drill restored 100 MiB in 10 s, and replayed 50 segments in 5 s.
         let speed = drill_speed(10_000, 100 << 20, 5_000, 50);
         let estimate = RestoreEstimate::new(&plan, &entry, 600 << 20, &inventory, Some(&speed));
         let times = estimate

@@ -50,7 +50,8 @@ pub(crate) struct TargetLocation {
     pub at: Option<Lsn>,
 }
 
-/// The backup, timeline and WAL that a restore will use.
+/// The backup, timeline and WAL that a restore will use. The field names are released JSON keys: `reach` is how far
+/// recovery can get, and `holes` are gaps in the WAL archive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RestorePlan {
     pub backup: String,
@@ -264,6 +265,8 @@ fn check_target_reachable(plan: &RestorePlan, inventory: &Inventory) -> Result<(
     Ok(())
 }
 
+/// Returns the requested backup, or else the newest complete one in the followed timeline's history that ended before
+/// the target.
 fn choose_backup<'a>(
     backups: &'a [BackupMetadata],
     inventory: &Inventory,
@@ -278,16 +281,22 @@ fn choose_backup<'a>(
         return Err(PlanError::NoBackup);
     }
     // A newer backup may be on an abandoned timeline, which must never be restored by accident.
-    let followed = request.timeline.or(inventory.newest_timeline());
-    let is_in_history = |entry: &&BackupMetadata| followed.is_none_or(|to| entry.can_reach(inventory, to));
+    let followed_timeline = request.timeline.or(inventory.newest_timeline());
+    let is_in_history =
+        |entry: &&BackupMetadata| followed_timeline.is_none_or(|to| entry.can_reach(inventory, to));
     let complete = complete_backups(backups, inventory);
     let newest_complete = complete.last().copied();
     let complete: Vec<&BackupMetadata> = complete.into_iter().filter(is_in_history).collect();
     let Some(oldest) = complete.first() else {
+        // No backup qualifies, so report the most useful reason.
         let newest = &backups[backups.len() - 1];
         let missing = newest.missing_wal(inventory);
         return Err(
-            match (missing.first(), request.timeline, newest_complete.zip(followed)) {
+            match (
+                missing.first(),
+                request.timeline,
+                newest_complete.zip(followed_timeline),
+            ) {
                 (_, None, Some((newest_complete, newest))) => PlanError::AllBackupsAbandoned {
                     newest,
                     backup: newest_complete.id.clone(),
@@ -364,13 +373,17 @@ fn narrow_to_target_timeline(
     let Some((timeline, at)) = ends_on.filter(|(it, _)| (backup.timeline..plan.timeline).contains(it)) else {
         return plan;
     };
-    let last = inventory.segment_number(at);
+    // Switch only if that timeline's WAL reaches the target's segment, possibly through the copy with which the next
+    // timeline begins.
+    let target_segment = inventory.segment_number(at);
     let spans = inventory.recovery_ranges(backup.start_timeline(inventory), backup.start, timeline);
-    let reaching = spans.and_then(|spans| Some((inventory.last_reachable_segment(&spans)?, spans)));
+    let candidate = spans.and_then(|spans| Some((inventory.last_reachable_segment(&spans)?, spans)));
     let reaches_target = |reach: u64| {
-        reach >= last || (reach + 1 == last && inventory.fork_segment_copy(timeline, last).is_some())
+        reach >= target_segment
+            || (reach + 1 == target_segment
+                && inventory.fork_segment_copy(timeline, target_segment).is_some())
     };
-    match reaching.filter(|(reach, _)| reaches_target(reach.1)) {
+    match candidate.filter(|(reach, _)| reaches_target(reach.1)) {
         None => plan,
         Some((reach_at, spans)) => RestorePlan {
             timeline,

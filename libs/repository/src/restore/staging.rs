@@ -63,6 +63,7 @@ impl RecoveryPlan {
             }
         }
 
+        // Copy the segments. `remaining` is `None` until the target is found, and then counts down the margin.
         let mut read_ahead = ReadAhead::new(self.clone(), source.clone());
         let mut copied = 0;
         let mut remaining: Option<usize> = None;
@@ -104,7 +105,8 @@ impl RecoveryPlan {
         Ok(copied)
     }
 
-    /// Every segment of the plan, in replay order.
+    /// Returns every segment of the plan, in replay order. This includes a last segment that must be taken from the
+    /// next timeline (`copy`), unless a gap follows.
     fn segments(&self) -> Vec<Segment> {
         let size = self.segment_bytes.max(1);
         let last = self
@@ -150,6 +152,7 @@ fn spawn_as_account<T: Send + 'static>(
     tokio::task::spawn_blocking(move || as_account(&directory, work))
 }
 
+/// Awaits a task, and propagates its panic.
 async fn joined<T>(task: JoinHandle<T>) -> T {
     task.await
         .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
@@ -173,9 +176,10 @@ fn contains_target(content: &[u8], start: Lsn, target: &RecoveryTarget, consiste
         RecoveryTarget::Immediate => return true,
         _ => {}
     }
-    let mut pages = RecordReader::new(content);
-    pages.leading_continuation();
-    std::iter::from_fn(|| pages.next_record()).any(|record| {
+    let mut reader = RecordReader::new(content);
+    // Skip the end of a record that began in the previous segment.
+    reader.leading_continuation();
+    std::iter::from_fn(|| reader.next_record()).any(|record| {
         let at = Lsn(start.0 + record.offset as u64);
         at >= consistent && !record.is_truncated && stops_at_record(target, at, &record.bytes) == Some(true)
     })

@@ -29,8 +29,8 @@ pub(crate) struct TablespaceScan {
 /// is examined.
 pub(crate) fn scan_segment(segment: &[u8]) -> TablespaceScan {
     let mut found = TablespaceScan::default();
-    let mut pages = RecordReader::new(segment);
-    let rest = pages.leading_continuation();
+    let mut reader = RecordReader::new(segment);
+    let rest = reader.leading_continuation();
     // The type of a continued record is visible only if the previous segment holds just its first one or two words. Try
     // both cases.
     for words in [1, 2] {
@@ -38,7 +38,7 @@ pub(crate) fn scan_segment(segment: &[u8]) -> TablespaceScan {
         padded.extend_from_slice(&rest);
         found.created.extend(parse_creation(&padded));
     }
-    while let Some(record) = pages.next_record() {
+    while let Some(record) = reader.next_record() {
         match (is_tablespace_creation(&record.bytes), record.is_truncated) {
             (true, true) => found.cut_off = Some(record.bytes),
             (true, false) => found.created.extend(parse_creation(&record.bytes)),
@@ -63,6 +63,7 @@ fn parse_creation(record: &[u8]) -> Option<CreatedTablespace> {
     if !is_tablespace_creation(record) {
         return None;
     }
+    // The record's data is the tablespace's OID, followed by its NUL-terminated path.
     let (data, length) = main_data(record)?;
     let (oid, path) = data.get(..length)?.split_first_chunk::<4>()?;
     let path = std::str::from_utf8(path.strip_suffix(&[0])?).ok()?;
@@ -96,7 +97,7 @@ mod tests {
     fn finds_record_once_at_any_position() {
         let long = format!("/{}", "x".repeat(600));
         for path in ["/srv/fast", &long] {
-            let mut cut = 0;
+            let mut split_count = 0;
             // Move the record across page boundaries and the segment boundary.
             for gap in (0..SEGMENT + PAGE).step_by(48) {
                 let (first, second) = wal(gap, &[creation(path), filler(48).remove(0)]);
@@ -105,7 +106,7 @@ mod tests {
                     .cut_off
                     .as_ref()
                     .and_then(|begun| parse_split_record(begun, &second));
-                cut += usize::from(finished.is_some());
+                split_count += usize::from(finished.is_some());
                 let all: Vec<CreatedTablespace> = found
                     .created
                     .into_iter()
@@ -115,7 +116,7 @@ mod tests {
                 assert_eq!(all, [tablespace_at(path)], "after {gap} bytes of other records");
             }
             assert!(
-                cut > 0 || path.len() < 100,
+                split_count > 0 || path.len() < 100,
                 "no record was split at the end of the segment"
             );
         }
@@ -125,6 +126,8 @@ mod tests {
     fn finds_record_split_across_segments() {
         let creation = creation("/srv/fast");
         for visible in (8..creation.len()).step_by(ALIGNMENT) {
+            // Build the second segment's page header: `xlp_info` at byte 2, `xlp_rem_len` at 16, `xlp_xlog_blcksz` at
+            // 36.
             let mut second = vec![0; SEGMENT];
             second[2..4].copy_from_slice(&(FIRST_IS_CONTRECORD | LONG_HEADER).to_le_bytes());
             let rest = &creation[visible..];
@@ -133,7 +136,11 @@ mod tests {
                     .expect("the length should fit into a u32")
                     .to_le_bytes(),
             );
-            second[36..40].copy_from_slice(&u32::try_from(PAGE).expect("short").to_le_bytes());
+            second[36..40].copy_from_slice(
+                &u32::try_from(PAGE)
+                    .expect("the page size should fit into a u32")
+                    .to_le_bytes(),
+            );
             second[LONG_HEADER_BYTES..LONG_HEADER_BYTES + rest.len()].copy_from_slice(rest);
             let found = match visible > RMID_OFFSET {
                 true => parse_split_record(&creation[..visible], &second)
@@ -151,6 +158,7 @@ mod tests {
 
     #[test]
     fn ignores_other_records() {
+        // These are a tablespace drop, a record of another resource manager, and an in-place tablespace without a path.
         let dropped = record(RM_TBLSPC_ID, 0x10, &[0, 64, 0, 0]);
         let others = record(4, XLOG_TBLSPC_CREATE, b"\x00\x40\x00\x00/srv/fast\0");
         let in_place = record(RM_TBLSPC_ID, XLOG_TBLSPC_CREATE, b"\x00\x40\x00\x00\0");

@@ -15,8 +15,8 @@ pub(crate) const PG_TBLSPC: &str = "pg_tblspc";
 /// The longest link target that a tar header can hold. A restored server with a longer tablespace path could not be
 /// backed up.
 const MAX_LOCATION_BYTES: usize = 99;
-/// A name that contains one of these marks a directory that an agent has set aside. Like `lost+found`, such directories
-/// may exist in an otherwise empty tablespace location.
+/// A name that contains one of these marks old data that an agent has renamed to keep it (set aside). Like
+/// `lost+found`, such directories may exist in an otherwise empty tablespace location.
 const SET_ASIDE_INFIXES: [&str; 2] = [".before-restore-", ".diverged-"];
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
@@ -134,10 +134,10 @@ pub fn map_tablespaces(
             });
         }
     }
-    let placed = tablespaces.iter().map(|tablespace| {
-        let mut wanted = remaps.iter().filter(|remap| remap.matches(tablespace));
-        let to = wanted.next().map_or(&tablespace.location, |remap| &remap.new);
-        if wanted.next().is_some() {
+    let mappings = tablespaces.iter().map(|tablespace| {
+        let mut matching = remaps.iter().filter(|remap| remap.matches(tablespace));
+        let to = matching.next().map_or(&tablespace.location, |remap| &remap.new);
+        if matching.next().is_some() {
             return Err(TablespaceError::MappedTwice {
                 oid: tablespace.oid,
                 location: tablespace.location.clone(),
@@ -150,7 +150,7 @@ pub fn map_tablespaces(
             bytes: tablespace.bytes,
         })
     });
-    placed.collect()
+    mappings.collect()
 }
 
 fn validate_location(path: &Path) -> Result<PathBuf, TablespaceError> {
@@ -182,6 +182,7 @@ fn validate_location(path: &Path) -> Result<PathBuf, TablespaceError> {
 /// # Errors
 /// Names the offending tablespace and the reason.
 pub fn check(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<(), TablespaceError> {
+    // The locations that are already in use, each with its tablespace's OID, or `None` for the data directory.
     let mut taken = vec![(None, resolve_path(data_dir))];
     for mapping in mappings {
         let (oid, location, resolved) = (mapping.oid, mapping.to.clone(), resolve_path(&mapping.to));
@@ -235,7 +236,7 @@ fn first_conflicting_entry(path: &Path) -> Result<Option<String>, FileError> {
 }
 
 /// Checks that a server on the data directory `data` may replay the creation of a tablespace. Replay uses the location
-/// regardless of its content.
+/// regardless of its content. A temporary restore, such as a test restore, may create none outside its directory.
 pub(crate) fn check_replayed_creation(
     data: &Path,
     oid: u32,
@@ -288,7 +289,7 @@ pub fn required_space(
     data_bytes: u64,
     mappings: &[TablespaceMapping],
 ) -> Result<Vec<FileSystemSpace>, TablespaceError> {
-    let mut found: BTreeMap<u64, FileSystemSpace> = BTreeMap::new();
+    let mut by_device: BTreeMap<u64, FileSystemSpace> = BTreeMap::new();
     let tablespaces = mappings
         .iter()
         .map(|mapping| (mapping.to.as_path(), mapping.bytes));
@@ -301,7 +302,7 @@ pub fn required_space(
         let volume = nix::sys::statvfs::statvfs(existing).map_err(|error| failed(error.into()))?;
         #[expect(clippy::useless_conversion, reason = "its width differs between systems")]
         let free = u64::from(volume.blocks_available()).saturating_mul(u64::from(volume.fragment_size()));
-        let space = found.entry(device).or_insert_with(|| FileSystemSpace {
+        let space = by_device.entry(device).or_insert_with(|| FileSystemSpace {
             places: Vec::new(),
             needed_bytes: 0,
             free_bytes: free,
@@ -309,7 +310,7 @@ pub fn required_space(
         space.places.push(path.to_owned());
         space.needed_bytes = space.needed_bytes.saturating_add(bytes);
     }
-    Ok(found.into_values().collect())
+    Ok(by_device.into_values().collect())
 }
 
 /// Splits a path such as `pg_tblspc/16384/PG_15_202209061/5/16385` into the tablespace OID and the rest.

@@ -1,4 +1,6 @@
 //! Tests backing up, restoring and verifying servers with tablespaces.
+//!
+//! The backups are handmade tar archives. In `entry`, the type flag `b'0'` is a file and `b'5'` is a directory.
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::backup::tar::tests::{entry, link};
@@ -21,26 +23,26 @@ const VERSION: &str = "PG_17_202406281";
 const PAGE: usize = 8192;
 
 struct Fixture {
-    folder: TempDir,
+    temp_dir: TempDir,
     repository: Repository,
 }
 
 impl Fixture {
     async fn new() -> Fixture {
         let dir = tempfile::tempdir().expect("create a directory");
-        fs::create_dir(dir.path().join("repository")).expect("a folder");
+        fs::create_dir(dir.path().join("repository")).expect("create the repository directory");
         let config = RepositoryConfig::directory("near", dir.path().join("repository"));
         let repository = Repository::open_to_write(&config, None)
             .await
             .expect("open the repository");
         Fixture {
-            folder: dir,
+            temp_dir: dir,
             repository,
         }
     }
 
     fn at(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.temp_dir.path().join(name)
     }
 
     fn incarnation() -> IncarnationKey {
@@ -105,6 +107,8 @@ impl Fixture {
     /// Takes an incremental backup based on the one from `full`. One page has changed, one file and one tablespace are
     /// dropped, and one tablespace is new.
     async fn incremental(&self) -> BackupMetadata {
+        // The header of an `INCREMENTAL.` file: the magic number, one changed page, a length of two pages, and the page
+        // number 1.
         let mut changed: Vec<u8> = [0xd3ae_1f0d_u32, 1, 2, 1]
             .iter()
             .flat_map(|word| word.to_le_bytes())
@@ -182,12 +186,12 @@ fn remove(path: &Path) {
 async fn restores_tablespaces_to_mapped_locations() {
     let fixture = Fixture::new().await;
     let backup = fixture.full().await;
-    let known: Vec<(u32, u64)> = backup
+    let recorded: Vec<(u32, u64)> = backup
         .tablespaces
         .iter()
         .map(|tablespace| (tablespace.oid, tablespace.bytes))
         .collect();
-    assert_eq!(known, [(16_384, 2 * PAGE as u64 + 13), (16_385, 4)]);
+    assert_eq!(recorded, [(16_384, 2 * PAGE as u64 + 13), (16_385, 4)]);
     let json = serde_json::to_string(&backup).expect("serialize the metadata");
     assert_eq!(
         serde_json::from_str::<BackupMetadata>(&json).expect("parse the metadata"),

@@ -65,6 +65,7 @@ pub async fn plan_with_wal_search(
     plan_reading(&read, backups, inventory, request, &progress).await
 }
 
+/// Implements `plan_with_wal_search`, with `read` as the source of WAL segments.
 pub(crate) async fn plan_reading(
     read: &ReadSegment<'_>,
     backups: &[BackupMetadata],
@@ -145,7 +146,7 @@ pub(crate) async fn locate(
         RecoveryTarget::Time(_) | RecoveryTarget::Lsn(_) => request.timeline.is_none(),
         RecoveryTarget::Xid(_) | RecoveryTarget::Name(_) => request.backup.is_none(),
     };
-    let Some(to) = request
+    let Some(followed_timeline) = request
         .timeline
         .or(inventory.newest_timeline())
         .filter(|_| needs_search)
@@ -154,11 +155,12 @@ pub(crate) async fn locate(
     };
     let candidates = complete_backups(backups, inventory).into_iter();
     let candidates: Vec<&BackupMetadata> = candidates
-        .filter(|entry| entry.can_reach(inventory, to))
+        .filter(|entry| entry.can_reach(inventory, followed_timeline))
         .collect();
     let oldest = candidates.iter().min_by_key(|entry| entry.start);
-    let spans = oldest
-        .and_then(|oldest| inventory.recovery_ranges(oldest.start_timeline(inventory), oldest.start, to));
+    let spans = oldest.and_then(|oldest| {
+        inventory.recovery_ranges(oldest.start_timeline(inventory), oldest.start, followed_timeline)
+    });
     let Some(spans) = spans else {
         return Ok(None);
     };
@@ -171,20 +173,21 @@ pub(crate) async fn locate(
     };
     let switches = inventory
         .histories
-        .get(&to)
+        .get(&followed_timeline)
         .map(|history| history.switches.as_slice());
     let switches = switches.unwrap_or_default();
     let timeline_at = |at: Lsn| {
         switches
             .iter()
             .find(|switch| at < switch.end)
-            .map_or(to, |switch| switch.timeline)
+            .map_or(followed_timeline, |switch| switch.timeline)
     };
     if let RecoveryTarget::Xid(_) | RecoveryTarget::Name(_) = request.target {
         let at = search.find_xid_or_name(&candidates).await?;
-        let timeline = at.map_or(to, timeline_at);
+        let timeline = at.map_or(followed_timeline, timeline_at);
         return Ok(Some(TargetLocation { timeline, at }));
     }
+    // For a time or an LSN, only its timeline matters. Check each timeline switch, oldest first.
     for switch in switches.iter().filter(|switch| search.may_be_before(switch.end)) {
         if let Some(at) = search.find_stop_before(switch.end).await? {
             let timeline = timeline_at(at);
@@ -195,7 +198,7 @@ pub(crate) async fn locate(
         }
     }
     Ok(Some(TargetLocation {
-        timeline: to,
+        timeline: followed_timeline,
         at: None,
     }))
 }
@@ -241,6 +244,7 @@ impl TargetSearch<'_, '_> {
             .into_iter()
             .map(|segment| (self.read)(segment).map(move |read| (segment, read)));
         let mut reading = stream::iter(reading).buffered(concurrency);
+        // `rest` is the leading continuation of the segment read before, which completes this segment's last record.
         let mut rest = Vec::new();
         while let Some((segment, content)) = reading.next().await {
             (self.progress)(&segment.to_string());
@@ -294,8 +298,9 @@ impl TargetSearch<'_, '_> {
                     .spans
                     .iter()
                     .find(|span| span.contains(span.timeline, number));
-                let written = next.and_then(|span| self.inventory.written_ms.get(&(span.timeline, number)));
-                written.is_none_or(|written| *written >= at / 1_000)
+                let archived_ms =
+                    next.and_then(|span| self.inventory.written_ms.get(&(span.timeline, number)));
+                archived_ms.is_none_or(|archived_ms| *archived_ms >= at / 1_000)
             }
             _ => false,
         }
@@ -347,6 +352,7 @@ pub(crate) fn stops_at_record(target: &RecoveryTarget, at: Lsn, record: &[u8]) -
         }
         RecoveryTarget::Name(name) => {
             let (data, _) = main_data(record).filter(|_| (rmid, info) == RESTORE_POINT)?;
+            // The name follows an 8-byte timestamp, and ends with a NUL.
             let found = data.get(8..)?.split(|byte| *byte == 0).next()?;
             (found == name.as_bytes()).then_some(true)
         }
@@ -402,15 +408,15 @@ pub(crate) mod tests {
         let fork = 5 * BYTES + BYTES / 2;
         for (timeline, numbers) in [(1, 1..=6), (2, 5..=8)] {
             for number in numbers {
-                let own = u32::try_from(number).expect("the number should fit into a u32");
-                let ms = i64::from(own) * MINUTE;
-                let mut records = vec![commit(own, ms), restore_point(&format!("in {number}"))];
+                let xid = u32::try_from(number).expect("the number should fit into a u32");
+                let ms = i64::from(xid) * MINUTE;
+                let mut records = vec![commit(xid, ms), restore_point(&format!("in {number}"))];
                 if [3, 7].contains(&number) {
                     records.push(restore_point("nightly"));
                 }
                 // The second half of the segment is specific to its timeline.
                 records.extend(filler(SEGMENT / 2));
-                records.push(commit(own + 100 * timeline, ms + MINUTE / 2));
+                records.push(commit(xid + 100 * timeline, ms + MINUTE / 2));
                 let segment = Segment::numbered(TimelineId(timeline), number, BYTES);
                 segments.insert(segment, wal(48 * 4, &records).0);
                 let archived = inventory.segments.entry(TimelineId(timeline)).or_default();
@@ -466,6 +472,7 @@ pub(crate) mod tests {
     async fn finds_xid_or_restore_point_in_current_history() {
         let fixture = fixture();
         let name = |name: &str| RecoveryTarget::Name(name.to_owned());
+        // Each case has the target, the timeline that the operator chose, and the expected timeline and segment number.
         for (target, timeline, found) in [
             (RecoveryTarget::Xid(3), None, (1, Some(3))),
             (RecoveryTarget::Xid(5 + (7 << 32)), None, (1, Some(5))),

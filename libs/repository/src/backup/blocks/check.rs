@@ -1,4 +1,7 @@
 //! Compares one part of a backup with its block index, for `pgctl backup verify`.
+//!
+//! A backup is stored as several objects, called parts. Each has an index with the location and hash of every 8 KiB
+//! file block in it.
 
 use super::index::Run;
 use crate::error::Damage;
@@ -11,6 +14,7 @@ pub(crate) fn check_part(
     mut visit: impl FnMut(&str, u32, &[u8]),
 ) -> Result<(), Damage> {
     for run in runs {
+        // All-zero blocks are not stored, so there is nothing to check.
         let Some(range) = run.part_range() else { continue };
         let blocks = content.get(range.start as usize..range.end as usize);
         let blocks = blocks.ok_or(Damage::IndexOutOfRange)?;

@@ -32,6 +32,7 @@ pub(super) enum ItemKind {
 }
 
 impl Item {
+    /// Appends this item to an encoded file list.
     pub(super) fn append_to(&self, list: &mut Vec<u8>) -> Result<(), ArchiveError> {
         serde_json::to_writer(&mut *list, self).map_err(ArchiveError::FileList)?;
         list.push(b'\n');
@@ -39,6 +40,7 @@ impl Item {
     }
 }
 
+/// Reads the file list of `backup`. A hash that differs from the metadata or an unsafe path is reported as damage.
 pub(super) async fn read(repository: &Repository, backup: &BackupMetadata) -> Result<Vec<Item>, Error> {
     let key = IncarnationKey::new(&backup.cluster, backup.system_id).files(&backup.id);
     let (header, content) = repository.read(&key).await?;

@@ -1,5 +1,5 @@
-//! The index of one part of a backup: which blocks the part stores, and their hashes. `docs/repository.md` specifies
-//! the encoding.
+//! The block index of one part of a backup. A backup is stored as several objects, called parts, and each part's index
+//! lists the 8 KiB file blocks that it stores, with their hashes. `docs/repository.md` specifies the encoding.
 
 use super::BLOCK;
 use crate::backup::backup_metadata::Part;
@@ -29,7 +29,9 @@ impl Digest {
     /// The size of an encoded digest.
     pub(super) const BYTES: usize = 24;
 
+    /// Computes the digest of `block`. Only a complete page of a relation's main fork gets a `version`.
     pub(super) fn of(block: &[u8], is_main_fork: bool) -> Digest {
+        // The page header starts with `pd_lsn` (two 32-bit halves), `pd_checksum` and, at byte 10, `pd_flags`.
         let header = block.first_chunk::<12>();
         let header = header.filter(|_| is_main_fork && block.len() as u64 == BLOCK);
         let version = header.map_or(0, |page| {
@@ -77,10 +79,12 @@ pub(crate) struct Run {
 }
 
 impl Run {
+    /// Returns the run's block numbers within its file.
     pub(super) fn blocks(&self) -> Range<u64> {
         u64::from(self.first_block)..u64::from(self.first_block) + self.digests.len() as u64
     }
 
+    /// Returns the run's byte range within its file.
     pub(super) fn file_range(&self) -> Range<u64> {
         self.blocks().start * BLOCK..(self.blocks().end * BLOCK).min(self.file_bytes)
     }
@@ -89,6 +93,7 @@ impl Run {
         self.file_range().end - self.file_range().start
     }
 
+    /// Returns the run's byte range within the part, or `None` for all-zero blocks.
     pub(super) fn part_range(&self) -> Option<Range<u64>> {
         self.offset
             .map(u64::from)

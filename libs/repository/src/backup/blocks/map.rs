@@ -1,4 +1,5 @@
-//! Holds the digests of the blocks that earlier backups have stored, so that a new backup can skip unchanged blocks.
+//! Holds the digests of the blocks that earlier backups have stored, so that a new backup can skip unchanged blocks. A
+//! digest is the hash of an 8 KiB block and, where it is reliable, the page's LSN.
 //!
 //! The digests take 0.3% of the database's size, so they are kept in an unlinked temporary file.
 
@@ -29,6 +30,7 @@ pub(crate) struct BlockMap {
     end: u64,
 }
 
+/// The region of `table` that holds one file's digests: its byte offset and the number of digests.
 #[derive(Debug, Clone, Copy)]
 struct Slot {
     offset: u64,
@@ -58,11 +60,13 @@ impl BlockMap {
             }
             map.table.set_len(map.end).map_err(failed)?;
         }
+        // The chain starts with the full backup, so newer digests overwrite older ones.
         for backup in chain {
             // A page that was modified during a backup can be torn in that backup.
             let stable_below = if trusts_lsns(backup) { backup.start.0 } else { 0 };
-            let all = (0..backup.parts.len()).collect();
-            let mut indexes = index::read_all(repository, incarnation, &backup.id, &backup.parts, all);
+            let part_numbers = (0..backup.parts.len()).collect();
+            let mut indexes =
+                index::read_all(repository, incarnation, &backup.id, &backup.parts, part_numbers);
             while let Some((_, runs)) = indexes.try_next().await? {
                 for run in runs {
                     map.insert(&run, stable_below).map_err(failed)?;
@@ -95,6 +99,7 @@ impl BlockMap {
         Ok(files.collect())
     }
 
+    /// Returns the digests of a file by block number. The list is empty for an unknown file.
     pub(super) fn digests(&self, path: &str) -> io::Result<Vec<Digest>> {
         let encoded = self.encoded(path)?;
         let mut input = encoded.as_slice();
@@ -110,6 +115,7 @@ impl BlockMap {
         Ok(encoded)
     }
 
+    /// Reserves a slot for `path` at the end of `table`, and returns its offset.
     fn allocate(&mut self, path: Box<str>, blocks: u64) -> u64 {
         let offset = self.end;
         self.slots.insert(path, Slot { offset, blocks });

@@ -1,5 +1,8 @@
 //! Restores a chain of backups (a full backup and its incremental backups) block by block. Each block is written once,
 //! from the newest backup that has it, and is fetched only if no local file has it.
+//!
+//! A backup is stored as several objects, called parts. Each part's index lists its blocks as runs (consecutive blocks
+//! of one file), with a hash for each block.
 
 use super::file_list::{self, Item, ItemKind};
 use super::index::{self, Run};
@@ -81,21 +84,22 @@ pub(crate) async fn restore(
     let combined: BTreeSet<String> = combined.map(|item| item.path.clone()).collect();
     disk.run(move |disk| disk.create_layout(&items)).await?;
 
-    let mut done = RestoreStats {
+    let mut stats = RestoreStats {
         files: disk.files.len() as u64 + 1,
         ..RestoreStats::default()
     };
+    // Visit the newest backup first, so that it claims a block before any older backup can.
     let mut claims = ClaimedBlocks::of(&disk.files);
     for backup in chain.iter().rev() {
-        let mut numbers: Vec<usize> = (0..backup.parts.len()).collect();
+        let mut part_numbers: Vec<usize> = (0..backup.parts.len()).collect();
         if backup.is_packed() {
             // A resumed backup has the newer content in later parts.
-            numbers.reverse();
+            part_numbers.reverse();
         }
         let per_part = backup.stored_bytes / backup.parts.len().max(1) as u64;
         let streams = (FETCH_BYTES / per_part.max(1)).clamp(STREAMS.start, STREAMS.end);
         let disk = &disk;
-        let mut parts = index::read_all(repository, incarnation, &backup.id, &backup.parts, numbers)
+        let mut parts = index::read_all(repository, incarnation, &backup.id, &backup.parts, part_numbers)
             .map_ok(|(number, runs)| {
                 let runs = claims.claim(&disk.files, &runs);
                 restore_part(repository, incarnation, backup, number, runs, disk)
@@ -103,7 +107,7 @@ pub(crate) async fn restore(
             .try_buffer_unordered(streams as usize)
             .boxed();
         while let Some((bytes, kept)) = parts.try_next().await? {
-            (done.bytes, done.kept_bytes) = (done.bytes + bytes, done.kept_bytes + kept);
+            (stats.bytes, stats.kept_bytes) = (stats.bytes + bytes, stats.kept_bytes + kept);
             progress(bytes);
         }
     }
@@ -113,7 +117,8 @@ pub(crate) async fn restore(
     }
 
     let manifest = manifest_of(repository, last).await?;
-    done.bytes += manifest.len() as u64;
+    stats.bytes += manifest.len() as u64;
+    // An incremental backup that is not packed (stored as bare blocks) is in PostgreSQL's own incremental format.
     let is_server_incremental = last.parent.is_some() && !last.is_packed();
     let parent = chain
         .iter()
@@ -132,7 +137,7 @@ pub(crate) async fn restore(
         Ok(())
     })
     .await?;
-    Ok(done)
+    Ok(stats)
 }
 
 /// Restores `runs` from part `number`. Returns their size in bytes, and how many of those bytes were available locally.
@@ -213,12 +218,12 @@ impl ClaimedBlocks {
 
     /// Claims and returns the blocks of `runs` that are within the restored files and that no newer record has claimed.
     fn claim(&mut self, files: &Files, runs: &[Run]) -> Vec<Run> {
-        let mut taken = Vec::new();
+        let mut claimed = Vec::new();
         for run in runs {
             let Some(file) = files.get(&*run.path) else {
                 continue;
             };
-            taken.extend(run.select(WINDOW_BLOCKS, |block| {
+            claimed.extend(run.select(WINDOW_BLOCKS, |block| {
                 let bit = file.first_bit + block;
                 let is_free = block * BLOCK < file.bytes && !self.is_set(bit);
                 if is_free {
@@ -227,7 +232,7 @@ impl ClaimedBlocks {
                 is_free
             }));
         }
-        taken
+        claimed
     }
 
     fn first_unclaimed<'a>(&self, files: &'a Files) -> Option<(&'a str, u64)> {
@@ -260,21 +265,22 @@ impl Drop for CancelOnDrop<'_> {
 }
 
 impl RestoreDisk {
+    /// Runs `work` on a blocking thread as soon as one is free, unless the restore was canceled.
     async fn run<T: Send + 'static>(
         self: &Arc<RestoreDisk>,
         work: impl FnOnce(&RestoreDisk) -> io::Result<T> + Send + 'static,
     ) -> Result<T, Error> {
         let _thread = self.threads.acquire().await;
         let disk = Arc::clone(self);
-        let done = tokio::task::spawn_blocking(move || {
+        let result = tokio::task::spawn_blocking(move || {
             let is_canceled = disk.is_canceled.read().unwrap_or_else(PoisonError::into_inner);
             match *is_canceled {
                 true => Err(io::ErrorKind::Interrupted.into()),
                 false => os_account::scope(|| work(&disk)),
             }
         });
-        let done = done.await.unwrap_or_else(|error| Err(error.into()));
-        done.map_err(Error::file("restore into", &self.target_dir))
+        let result = result.await.unwrap_or_else(|error| Err(error.into()));
+        result.map_err(Error::file("restore into", &self.target_dir))
     }
 
     /// Returns the destination path of a file. The control file gets a temporary name, so that the server cannot start
@@ -314,6 +320,7 @@ impl RestoreDisk {
         Ok(())
     }
 
+    /// Opens or creates a destination file. A delta restore also cuts off excess length and corrects the mode.
     fn open(&self, path: &str) -> io::Result<File> {
         let target = self.files.get(path).ok_or(io::ErrorKind::NotFound)?;
         let mut options = File::options();
@@ -411,6 +418,7 @@ fn differences<'a>(run: &Run, file: &File, buffer: &'a mut [u8]) -> (Vec<Run>, &
     (run.select(WINDOW_BLOCKS, differs), content)
 }
 
+/// Returns a function that prefixes an error with the file's path.
 fn with_path(path: &str) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("\"{path}\": {error}"))
 }

@@ -53,13 +53,15 @@ pub async fn find_interrupted(
     Ok(None)
 }
 
+/// Returns the unfinished backup `id` if every repository has written to it since `since_ms`, none has begun to finish
+/// or delete it, and at least one part is reusable.
 async fn resumable(
     repositories: &[Repository],
     incarnation: &IncarnationKey,
     id: &str,
     since_ms: i64,
 ) -> Result<Option<InterruptedBackup>, Error> {
-    let mut count = 0;
+    let mut part_count = 0;
     let mut stored_bytes = None;
     let mut listings: Vec<BTreeSet<String>> = Vec::new();
     for repository in repositories {
@@ -80,14 +82,15 @@ async fn resumable(
         if !is_recent || is_closed || is_expiring {
             return Ok(None);
         }
+        // The key of a part ends in its number.
         let numbers = keys
             .iter()
             .filter_map(|key| key.rsplit('/').next()?.parse::<usize>().ok());
-        count = numbers.map(|number| number + 1).fold(count, usize::max);
+        part_count = numbers.map(|number| number + 1).fold(part_count, usize::max);
         listings.push(keys);
     }
     let listings = &listings;
-    let parts = stream::iter(0..count).map(|number| async move {
+    let parts = stream::iter(0..part_count).map(|number| async move {
         let keys = [incarnation.part(id, number), incarnation.index(id, number)];
         if !listings
             .iter()

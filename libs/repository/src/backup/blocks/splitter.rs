@@ -1,4 +1,5 @@
-//! Cuts the server's tar archive into parts at block boundaries, and builds their indexes and the file list.
+//! Cuts the server's tar archive into parts (the objects in which a backup is stored) at 8 KiB block boundaries. It
+//! also builds each part's index of block hashes, and the list of files that a restore creates.
 
 use super::file_list::{Item, ItemKind};
 use super::index::{self, Digest, Run};
@@ -26,6 +27,7 @@ pub(crate) struct FinishedPart {
     pub index: Vec<u8>,
 }
 
+/// Receives the archive from the tar parser, and queues each completed part in `finished`.
 pub(crate) struct Splitter {
     mode: Mode,
     buffer: Vec<u8>,
@@ -69,6 +71,7 @@ impl Splitter {
         }
     }
 
+    /// Returns whether the parts hold only changed blocks instead of a tar archive.
     pub(crate) fn is_packed(&self) -> bool {
         matches!(self.mode, Mode::Changes(_))
     }
@@ -88,6 +91,7 @@ impl Splitter {
         });
     }
 
+    /// Adds a block, stored at `offset` in the current part, to that part's index.
     fn record(&mut self, file: &OpenFile, block: u32, offset: u32, digest: Digest) {
         let continues = |run: &Run| {
             let next = run.part_range().map(|range| range.end);
@@ -105,6 +109,8 @@ impl Splitter {
         }
     }
 
+    /// Appends `piece` of the file to the buffer. Each completed block is either indexed or, if an earlier backup has
+    /// it, removed from the buffer again.
     fn read_blocks(&mut self, file: &mut OpenFile, mut piece: &[u8]) {
         while !piece.is_empty() {
             let block = file.received;
@@ -122,11 +128,10 @@ impl Splitter {
             let start = self.buffer.len() - length;
             let digest = Digest::of(&self.buffer[start..], file.is_main_fork);
             match file.stored_digests.get(block as usize) {
-                Some(stored_digests) if stored_digests.hash == digest.hash => self.buffer.truncate(start),
-                // Another node has stored this page with the same LSN. Only hint bits and unused space differ.
-                Some(stored_digests)
-                    if stored_digests.version != 0 && stored_digests.version == digest.version =>
-                {
+                Some(stored) if stored.hash == digest.hash => self.buffer.truncate(start),
+                // Another node has stored this page with the same LSN (`version`, 0 if unknown). Only hint bits and
+                // unused space differ.
+                Some(stored) if stored.version != 0 && stored.version == digest.version => {
                     file.combined = true;
                     self.buffer.truncate(start);
                 }

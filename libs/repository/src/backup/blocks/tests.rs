@@ -64,6 +64,7 @@ fn set_page(data: &mut Data, number: usize, page: &[u8]) {
     data.get_mut(TABLE).expect("the table file should exist")[number * PAGE..][..PAGE].copy_from_slice(page);
 }
 
+/// Returns the tar archive that a server would send for `data`.
 fn archive(data: &Data) -> Vec<u8> {
     let manifest =
         br#"{"Files": [], "WAL-Ranges": [{"Timeline": 1, "Start-LSN": "0/400028", "End-LSN": "0/400100"}]}"#;
@@ -94,7 +95,7 @@ struct Fixture {
     directory: tempfile::TempDir,
     repository: Repository,
     /// The incarnation (cluster name and system identifier) under which the backups are stored.
-    line: IncarnationKey,
+    incarnation: IncarnationKey,
 }
 
 impl Fixture {
@@ -113,7 +114,7 @@ impl Fixture {
             repository: Repository::open_to_write(&config, None)
                 .await
                 .expect("open the repository"),
-            line: IncarnationKey::new("demo", SYSTEM),
+            incarnation: IncarnationKey::new("demo", SYSTEM),
             directory,
         }
     }
@@ -123,13 +124,13 @@ impl Fixture {
     }
 
     async fn writer(&self, id: &str, node: &str, parent: Option<&str>, reuse: BlockReuse) -> BackupWriter {
-        let all = backups(&self.repository, &self.line)
+        let all = backups(&self.repository, &self.incarnation)
             .await
             .expect("list the backups");
         let chain = parent.and_then(|parent| chain(&all, parent)).unwrap_or_default();
-        let facts = BackupIdentity {
+        let identity = BackupIdentity {
             id: id.to_owned(),
-            incarnation: self.line.clone(),
+            incarnation: self.incarnation.clone(),
             system_id: SYSTEM,
             node: node.to_owned(),
             from_standby: true,
@@ -144,7 +145,7 @@ impl Fixture {
             temp_dir: self.path(""),
             ..reuse
         };
-        let writer = BackupWriter::begin_with_reuse(std::slice::from_ref(&self.repository), facts, reuse);
+        let writer = BackupWriter::begin_with_reuse(std::slice::from_ref(&self.repository), identity, reuse);
         writer.await.expect("begin the backup")
     }
 
@@ -164,10 +165,13 @@ impl Fixture {
         writer.finish(2).await.expect("finish the backup")
     }
 
+    /// Backs up `data` from node n1. The backup is incremental if it has a `parent`.
     async fn back_up_with_defaults(&self, id: &str, parent: Option<&str>, data: &Data) -> BackupMetadata {
         self.back_up(id, "n1", parent, BlockReuse::default(), data).await
     }
 
+    /// Restores `backup` into the directory `name`, and returns the files found there. With `delta`, matching blocks in
+    /// that directory are kept. A `seed` is another directory from which matching blocks are copied.
     async fn restore(
         &self,
         backup: &BackupMetadata,
@@ -183,10 +187,10 @@ impl Fixture {
             delta,
             seed,
         };
-        let done = restore(&self.repository, backup, destination, |_| (), |_| Ok(())).await?;
+        let stats = restore(&self.repository, backup, destination, |_| (), |_| Ok(())).await?;
         let mut found = Data::new();
         read_tree(into, into, &mut found);
-        Ok((found, done))
+        Ok((found, stats))
     }
 
     async fn assert_restores_to(&self, backup: &BackupMetadata, expected: &Data) {
@@ -203,7 +207,7 @@ impl Fixture {
     }
 
     async fn damaged_backup_keys(&self) -> Vec<String> {
-        let verified = verify(&self.repository, &self.line, None, None, |_, _| ())
+        let verified = verify(&self.repository, &self.incarnation, None, None, |_, _| ())
             .await
             .expect("verify the repository");
         let findings = verified
@@ -232,6 +236,7 @@ async fn one_percent_of_changed_pages_stores_less_than_three_percent() {
 
 #[tokio::test]
 async fn every_backup_of_a_random_history_restores_exactly() {
+    // A linear congruential generator with a fixed seed keeps the test reproducible.
     let mut state = 1_u64;
     let mut random = |below: u64| {
         state = state
@@ -288,6 +293,7 @@ async fn ignores_hint_bit_differences_only_when_safe() {
     set_page(&mut stored, 2, &page(2, 0));
     stored.insert(format!("{TABLE}_vm"), page(50, 16));
     fixture.back_up_with_defaults("full", None, &stored).await;
+    // Another node has the same pages with the same LSNs, but one bit differs in each of the first four.
     let mut other = stored.clone();
     for number in 0..4 {
         other.get_mut(TABLE).expect("the table file should exist")[number * PAGE + 100] ^= 1;
@@ -296,7 +302,7 @@ async fn ignores_hint_bit_differences_only_when_safe() {
     other
         .get_mut(&format!("{TABLE}_vm"))
         .expect("the visibility map should exist")[100] ^= 1;
-    let follows = |follows_chain, checksums| BlockReuse {
+    let reuse_options = |follows_chain, checksums| BlockReuse {
         follows_chain,
         checksums: Some(checksums),
         ..BlockReuse::default()
@@ -304,16 +310,17 @@ async fn ignores_hint_bit_differences_only_when_safe() {
 
     // Page 1 may be torn, page 2 has no LSN, page 3 became all-visible, and the visibility map changes without an LSN.
     let next = fixture
-        .back_up("a", "n2", Some("full"), follows(true, false), &other)
+        .back_up("a", "n2", Some("full"), reuse_options(true, false), &other)
         .await;
     let mut expected = other.clone();
     set_page(&mut expected, 0, &stored[TABLE][..PAGE]);
     fixture.assert_restores_to(&next, &expected).await;
 
+    // LSNs are not trusted for the same node, for a diverged history, or if the checksum setting has changed.
     let exact = [
-        ("b", "n1", follows(true, false)),
-        ("c", "n2", follows(false, false)),
-        ("d", "n2", follows(true, true)),
+        ("b", "n1", reuse_options(true, false)),
+        ("c", "n2", reuse_options(false, false)),
+        ("d", "n2", reuse_options(true, true)),
     ];
     for (id, node, reuse) in exact {
         let next = fixture.back_up(id, node, Some("full"), reuse, &other).await;
@@ -342,10 +349,10 @@ async fn a_released_server_increment_restores_with_a_warning_and_revives_no_trun
         repository: Repository::open_to_write(&config, None)
             .await
             .expect("open the repository"),
-        line: IncarnationKey::new("demo", SYSTEM),
+        incarnation: IncarnationKey::new("demo", SYSTEM),
         directory,
     };
-    let all = backups(&fixture.repository, &fixture.line)
+    let all = backups(&fixture.repository, &fixture.incarnation)
         .await
         .expect("list the backups");
     let next = all
@@ -353,7 +360,7 @@ async fn a_released_server_increment_restores_with_a_warning_and_revives_no_trun
         .find(|entry| entry.id == "next")
         .expect("the fixture should contain the backup")
         .clone();
-    let verified = verify(&fixture.repository, &fixture.line, None, None, |_, _| ()).await;
+    let verified = verify(&fixture.repository, &fixture.incarnation, None, None, |_, _| ()).await;
     let warning = crate::unreliable(&all, "next").expect("the backup should be reported as unreliable");
     assert_eq!(warning.alternative, "short");
     assert_eq!(
@@ -385,11 +392,12 @@ async fn delta_and_seeded_restores_read_only_changed_frames() {
             .await
             .expect("restore the backup");
         // Any read of the middle of the part now fails.
-        let part = fixture.object(&fixture.line.part("full", 0));
+        let part = fixture.object(&fixture.incarnation.part("full", 0));
         let mut object = fs::read(&part).expect("access the part file");
         object[100 * PAGE..300 * PAGE].fill(0);
-        fs::write(&part, object).expect("part");
+        fs::write(&part, object).expect("damage the part");
         assert!(fixture.restore(&full, "new", false, None).await.is_err());
+        // In the old directory, change one page, cut off the end of the table, and add a stray file.
         let mut table = expected[TABLE].clone();
         table[5 * PAGE + 9] ^= 1;
         table.truncate(398 * PAGE + 17);
@@ -401,14 +409,14 @@ async fn delta_and_seeded_restores_read_only_changed_frames() {
             suffix: String::new(),
         };
         for (name, delta, seed) in [("seeded", false, Some(seed)), ("old", true, None)] {
-            let (found, done) = fixture
+            let (found, stats) = fixture
                 .restore(&full, name, delta, seed)
                 .await
                 .expect("restore the backup");
             assert!(found == expected, "{name} differs");
             assert!(
-                (397 * PAGE as u64..398 * PAGE as u64).contains(&done.kept_bytes),
-                "{done:?}"
+                (397 * PAGE as u64..398 * PAGE as u64).contains(&stats.kept_bytes),
+                "{stats:?}"
             );
         }
     }
@@ -420,7 +428,7 @@ async fn an_interrupted_restore_continues() {
     let expected = data(2500);
     let full = fixture.back_up_with_defaults("full", None, &expected).await;
     let (part, moved) = (
-        fixture.object(&fixture.line.part("full", 1)),
+        fixture.object(&fixture.incarnation.part("full", 1)),
         fixture.path("away"),
     );
     let into = &fixture.path("data");
@@ -461,18 +469,23 @@ async fn an_interrupted_backup_continues_with_current_content() {
         .write(&archive(&data)[..6400 * PAGE])
         .await
         .expect("write the archive");
-    while !(0..3).all(|number| fixture.object(&fixture.line.index("first", number)).exists()) {
+    while !(0..3).all(|number| {
+        fixture
+            .object(&fixture.incarnation.index("first", number))
+            .exists()
+    }) {
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
+    // Abandon the backup after three parts, lose the index of part 1, and change the data before resuming.
     drop(writer);
-    fs::remove_file(fixture.object(&fixture.line.index("first", 1))).expect("remove the index");
+    fs::remove_file(fixture.object(&fixture.incarnation.index("first", 1))).expect("remove the index");
     set_page(&mut data, 3, &page(7777, 8));
     data.get_mut(TABLE)
         .expect("the table file should exist")
         .truncate(6000 * PAGE);
 
     // A leftover that cannot be resumed, with an ID that sorts last.
-    let leftover = fixture.object(&fixture.line.part("later", 0));
+    let leftover = fixture.object(&fixture.incarnation.part("later", 0));
     fs::create_dir_all(
         leftover
             .parent()
@@ -481,13 +494,13 @@ async fn an_interrupted_backup_continues_with_current_content() {
     .expect("create the leftover's directory");
     fs::write(&leftover, "").expect("write the leftover");
     let repositories = std::slice::from_ref(&fixture.repository);
-    let found = find_interrupted(repositories, &fixture.line, 0)
+    let found = find_interrupted(repositories, &fixture.incarnation, 0)
         .await
         .expect("search for an interrupted backup");
     assert_eq!(
-        find_interrupted(repositories, &fixture.line, i64::MAX)
+        find_interrupted(repositories, &fixture.incarnation, i64::MAX)
             .await
-            .expect("lists"),
+            .expect("search for an interrupted backup"),
         None,
         "an old backup must not be resumed"
     );
@@ -505,16 +518,22 @@ async fn an_interrupted_backup_continues_with_current_content() {
     fixture.assert_restores_to(&resumed, &data).await;
     assert_eq!(fixture.damaged_backup_keys().await, [""; 0]);
     assert_eq!(
-        find_interrupted(repositories, &fixture.line, 0)
+        find_interrupted(repositories, &fixture.incarnation, 0)
             .await
             .expect("search for an interrupted backup"),
         None
     );
 
+    // A copy of the resumed backup can serve as a parent too.
     let copy = Fixture::new(Codec::Zstd, false).await;
-    crate::copy(&fixture.repository, &copy.repository, &fixture.line, |_, _| ())
-        .await
-        .expect("copy the repository");
+    crate::copy(
+        &fixture.repository,
+        &copy.repository,
+        &fixture.incarnation,
+        |_, _| (),
+    )
+    .await
+    .expect("copy the repository");
     let next = copy.back_up_with_defaults("next", Some("first"), &data).await;
     assert_eq!(next.bytes, 0);
     copy.assert_restores_to(&next, &data).await;
@@ -528,7 +547,7 @@ async fn lost_index_is_reported_but_full_backup_restores() {
     let before = data.clone();
     set_page(&mut data, 3, &page(7777, 8));
     let next = fixture.back_up_with_defaults("next", Some("full"), &data).await;
-    let key = fixture.line.index("full", 0);
+    let key = fixture.incarnation.index("full", 0);
     fs::write(fixture.object(&key), "damaged").expect("overwrite the index");
     assert_eq!(fixture.damaged_backup_keys().await, [key]);
     fixture.assert_restores_to(&full, &before).await;
@@ -555,7 +574,7 @@ async fn a_torn_control_file_is_detected_and_replaced_by_the_next_attempt() {
             ..BlockReuse::default()
         };
         let mut writer = fixture.writer(id, "n1", parent, reuse).await;
-        writer.write(&archive(&valid)).await.expect("writes");
+        writer.write(&archive(&valid)).await.expect("write the archive");
         assert_eq!(writer.check_control_file(), ControlCheck::Valid);
         let backup = writer.finish(2).await.expect("finish the backup");
         fixture.assert_restores_to(&backup, &valid).await;
@@ -569,6 +588,6 @@ async fn a_torn_control_file_is_detected_and_replaced_by_the_next_attempt() {
         .await;
     assert_eq!(
         fixture.damaged_backup_keys().await,
-        ["old-full", "old-next"].map(|id| fixture.line.backup(id))
+        ["old-full", "old-next"].map(|id| fixture.incarnation.backup(id))
     );
 }

@@ -1,4 +1,8 @@
 //! Tests how a restore plan chooses its backup and timeline, and which targets it rejects.
+//!
+//! Segments are 1 MiB. `inventory_with` takes the archived segments by timeline, and the timeline histories. `entry`
+//! takes a backup's ID, timeline, start LSN, stop LSN and end time. The last two arguments of `plan` are the backup and
+//! the timeline that the operator has chosen.
 
 use super::*;
 use crate::backup::backup_metadata::tests::entry;
@@ -37,7 +41,8 @@ fn chooses_newest_backup_before_target() {
             inventory.segment_name(TimelineId(timeline), reach),
             "{target:?}"
         );
-        let explicit = plan(&two_backups(), &inventory, &target, None, Some(TimelineId(2))).expect("a plan");
+        let explicit = plan(&two_backups(), &inventory, &target, None, Some(TimelineId(2)))
+            .expect("planning should succeed");
         assert_eq!(
             explicit.timeline,
             TimelineId(2),
@@ -118,7 +123,7 @@ fn a_target_beyond_the_archive_is_refused() {
 #[test]
 fn operator_can_choose_timeline() {
     let inventory = inventory_with(&[(1, 3..=14), (2, 10..=12)], &[(2, FORK)]);
-    let one = plan(
+    let first_timeline = plan(
         &two_backups(),
         &inventory,
         &RecoveryTarget::Latest,
@@ -126,7 +131,7 @@ fn operator_can_choose_timeline() {
         Some(TimelineId(1)),
     )
     .expect("planning should succeed");
-    assert_eq!(one.reach, inventory.segment_name(TimelineId(1), 14));
+    assert_eq!(first_timeline.reach, inventory.segment_name(TimelineId(1), 14));
     let unknown = plan(
         &two_backups(),
         &inventory,
@@ -199,7 +204,7 @@ fn target_before_failover_uses_its_own_timeline() {
     // The old primary crashed in segment 10. Only the new primary archived that segment, with the WAL up to the
     // fork.
     let inventory = inventory_with(&[(1, 3..=9), (2, 10..=12)], &[(2, FORK)]);
-    let gone = inventory_with(&[(1, 3..=8), (2, 10..=12)], &[(2, FORK)]);
+    let with_gap = inventory_with(&[(1, 3..=8), (2, 10..=12)], &[(2, FORK)]);
     let at = |timeline, at| {
         Some(TargetLocation {
             timeline: TimelineId(timeline),
@@ -207,6 +212,7 @@ fn target_before_failover_uses_its_own_timeline() {
         })
     };
     let last = Some(Lsn(10 * MIB + 4));
+    // Each case has the archive, the target, where a search located it, and the expected backup and timeline.
     for (inventory, target, found, backup, timeline) in [
         (&inventory, RecoveryTarget::time_ms(5_000), at(1, last), "new", 1),
         (&inventory, RecoveryTarget::time_ms(5_000), at(2, None), "new", 2),
@@ -233,7 +239,13 @@ fn target_before_failover_uses_its_own_timeline() {
             "new",
             2,
         ),
-        (&gone, RecoveryTarget::Xid(7), at(1, Some(Lsn(8 * MIB))), "new", 1),
+        (
+            &with_gap,
+            RecoveryTarget::Xid(7),
+            at(1, Some(Lsn(8 * MIB))),
+            "new",
+            1,
+        ),
     ] {
         let request = RestoreRequest {
             target: &target,

@@ -23,24 +23,24 @@ fn maps_tablespaces_by_path_or_oid() {
         tablespace_at(16_384, "/srv/fast"),
         tablespace_at(16_385, "/srv/a=b"),
     ];
-    let placed = |texts: &[&str]| {
+    let locations = |texts: &[&str]| {
         let all = map_tablespaces(&tablespaces, &remaps(texts)).expect("map the tablespaces");
         all.into_iter()
             .map(|mapping| mapping.to.display().to_string())
             .collect::<Vec<_>>()
     };
-    assert_eq!(placed(&[]), ["/srv/fast", "/srv/a=b"]);
+    assert_eq!(locations(&[]), ["/srv/fast", "/srv/a=b"]);
     assert_eq!(
-        placed(&["/srv/fast/=/new/"]),
+        locations(&["/srv/fast/=/new/"]),
         ["/new", "/srv/a=b"],
         "a tablespace can be selected by its path"
     );
     assert_eq!(
-        placed(&["16385=/new"]),
+        locations(&["16385=/new"]),
         ["/srv/fast", "/new"],
         "a tablespace can be selected by its OID"
     );
-    assert_eq!(placed(&[r"/srv/a\=b=/c\=d"]), ["/srv/fast", "/c=d"]);
+    assert_eq!(locations(&[r"/srv/a\=b=/c\=d"]), ["/srv/fast", "/c=d"]);
     for text in ["", "=", "/a", "/a=", "=/a", "/a=/b=/c"] {
         assert!(text.parse::<TablespaceRemap>().is_err(), "{text:?}");
     }
@@ -81,7 +81,7 @@ fn rejects_occupied_or_overlapping_locations() {
         "aside/PG_15_1.diverged-x",
         "aside/lost+found",
     ] {
-        fs::create_dir_all(at(name)).expect("a folder");
+        fs::create_dir_all(at(name)).expect("create a subdirectory");
     }
     std::os::unix::fs::symlink(at("data"), at("link")).expect("create the symbolic link");
     let check_places = |mappings: &[&str]| {
@@ -102,6 +102,7 @@ fn rejects_occupied_or_overlapping_locations() {
         check_places(&["used"]),
         Err(TablespaceError::NotEmpty { oid: 16_384, .. })
     ));
+    // `expected` is the OID of the tablespace that is overlapped, or `None` for the data directory.
     for (mappings, expected) in [
         (vec!["data/x"], None),
         (vec!["link/x"], None),
@@ -130,14 +131,14 @@ fn restored_size_is_maximum_over_chain() {
         tablespaces: tablespaces.to_vec(),
         ..crate::backup::backup_metadata::tests::entry("b", 1, 1, 2, 0)
     };
-    let large = |oid, bytes| Tablespace {
+    let sized = |oid, bytes| Tablespace {
         bytes,
         ..tablespace_at(oid, "/a")
     };
-    let full = backup(1000, &[large(1, 300), large(2, 200)]);
-    let incremental = backup(90, &[large(1, 20), large(3, 30)]);
+    let full = backup(1000, &[sized(1, 300), sized(2, 200)]);
+    let incremental = backup(90, &[sized(1, 20), sized(3, 30)]);
     let (data, tablespaces) = restored_sizes(&[&full, &incremental]);
-    assert_eq!((data, tablespaces), (500, vec![large(1, 300), large(3, 30)]));
+    assert_eq!((data, tablespaces), (500, vec![sized(1, 300), sized(3, 30)]));
     assert_eq!(restored_sizes(&[]), (0, Vec::new()));
 }
 
@@ -145,29 +146,29 @@ fn restored_size_is_maximum_over_chain() {
 fn replay_cannot_create_tablespace_over_another_server() {
     let temp_dir = tempfile::tempdir().expect("create a temporary directory");
     let at = |name: &str| temp_dir.path().join(name);
-    let (data, mapping) = (at("data"), at("fast"));
+    let (data, location) = (at("data"), at("fast"));
     fs::create_dir_all(data.join(PG_TBLSPC)).expect("create pg_tblspc");
-    let check_creation = |is_temporary| check_replayed_creation(&data, 16_384, &mapping, is_temporary);
+    let check_creation = |is_temporary| check_replayed_creation(&data, 16_384, &location, is_temporary);
     check_creation(false).expect("a missing directory is left for the server to report");
-    fs::create_dir_all(mapping.join("PG_15_1.before-restore-x")).expect("create the set-aside directory");
+    fs::create_dir_all(location.join("PG_15_1.before-restore-x")).expect("create the set-aside directory");
     check_creation(false).expect("a set-aside directory should be ignored");
     assert!(matches!(
         check_creation(true),
         Err(TablespaceError::ReplayOutsideTemporary { .. })
     ));
-    fs::create_dir(mapping.join("PG_15_1")).expect("create the other server's directory");
+    fs::create_dir(location.join("PG_15_1")).expect("create the other server's directory");
     assert!(matches!(
         check_creation(false),
         Err(TablespaceError::ReplayOverwrites { .. })
     ));
     let link = data.join(PG_TBLSPC).join("16384");
-    std::os::unix::fs::symlink(&mapping, &link).expect("create the symbolic link");
+    std::os::unix::fs::symlink(&location, &link).expect("create the symbolic link");
     assert!(
         check_creation(false).is_ok() && check_creation(true).is_ok(),
         "the server's own tablespace must be accepted"
     );
     fs::remove_file(&link).expect("remove the symbolic link");
-    std::os::unix::fs::symlink(at("elsewhere"), &link).expect("a link");
+    std::os::unix::fs::symlink(at("elsewhere"), &link).expect("create the symbolic link");
     assert!(matches!(
         check_creation(false),
         Err(TablespaceError::ReplayRemapped { .. })
@@ -177,7 +178,7 @@ fn replay_cannot_create_tablespace_over_another_server() {
 #[test]
 fn counts_space_once_per_file_system() {
     let temp_dir = tempfile::tempdir().expect("create a temporary directory");
-    let placed = |to: PathBuf| TablespaceMapping {
+    let mapped_to = |to: PathBuf| TablespaceMapping {
         oid: 1,
         from: PathBuf::from("/x"),
         to,
@@ -186,7 +187,7 @@ fn counts_space_once_per_file_system() {
     let file_systems = required_space(
         &temp_dir.path().join("data"),
         7,
-        &[placed(temp_dir.path().join("a/b"))],
+        &[mapped_to(temp_dir.path().join("a/b"))],
     )
     .expect("query the free space");
     assert_eq!(file_systems.len(), 1, "one file system");
@@ -195,7 +196,8 @@ fn counts_space_once_per_file_system() {
         (12, 2)
     );
     assert!(file_systems[0].free_bytes > 0);
-    let other = [placed(PathBuf::from("/proc/x"))];
+    // `/proc` is always a separate file system.
+    let other = [mapped_to(PathBuf::from("/proc/x"))];
     assert_eq!(
         required_space(temp_dir.path(), 7, &other)
             .expect("query the free space")
