@@ -44,7 +44,7 @@ pub enum PgError {
     /// The only binaries are too old or too new.
     #[error("PostgreSQL {major} in \"{bin_dir}\" is not supported; pgctl supports versions 13 to 18")]
     UnsupportedVersion { bin_dir: PathBuf, major: u32 },
-    /// The binaries and the data directory have different major versions.
+    /// The data directory's major version, `data`, differs from that of the binaries, `programs`.
     #[error(
         "data directory \"{data_dir}\" was initialized by PostgreSQL {data}, but the binaries in \
          \"{bin_dir}\" are version {programs}; install the server package of version {data} or set \
@@ -266,6 +266,7 @@ impl PgError {
         }
     }
 
+    /// Returns a closure for `map_err` that adds the failed action and the path to an I/O error.
     pub(crate) fn file(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> PgError {
         let path = path.to_owned();
         move |source| PgError::File { action, path, source }
@@ -281,10 +282,12 @@ impl From<PgError> for StepError {
     }
 }
 
+/// Wraps a duration so that it is displayed in readable units.
 fn span(duration: &Duration) -> HumanDuration {
     HumanDuration(*duration)
 }
 
+/// Returns the hint that is appended to a file error.
 fn advice(error: &io::Error, path: &Path) -> String {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {

@@ -1,7 +1,7 @@
-//! [`Instance`], the handle to one PostgreSQL server, and the state that it keeps between operations.
+//! Defines `Instance`, the agent's handle on its local PostgreSQL server, and the state kept between operations.
 //!
-//! The operations belong to components, such as [`Lifecycle`](crate::Lifecycle), which `components` assembles from
-//! that state.
+//! The operations themselves are grouped into small borrowed views, such as `Lifecycle` for starting and stopping. The
+//! `components` submodule builds those views from this state.
 
 mod components;
 
@@ -40,8 +40,10 @@ struct Inner {
     account: Account,
     credentials: Mutex<Credentials>,
     certificates: Certificates,
+    /// What is needed to find every process of this server in order to kill it.
     target: Arc<KillTarget>,
     process: Arc<ServerProcess>,
+    /// The agent's persistent SQL connections to the server.
     control: ControlSessions,
     logins: LoginState,
     conf_state: ConfState,
@@ -51,11 +53,14 @@ struct Inner {
     memory: ObservationCache,
     /// The operator's settings that PostgreSQL has rejected.
     rejected: RejectedSettings,
+    /// The state of this standby's copies of the primary's logical replication slots.
     slot_copies: LogicalSlotCopies,
     start_attempts: StartAttempts,
+    /// The state of attempts to copy the data directory from another server.
     copy_attempts: CopyAttempts,
     external_slots: ExternalSlots,
     stream_monitor: StreamMonitor,
+    /// The server that this one replaces, if this is the new server of a major upgrade.
     old_server: std::sync::OnceLock<crate::OldServer>,
 }
 
@@ -186,6 +191,7 @@ impl Instance {
         &self.inner.process
     }
 
+    /// Runs `work`, which may block on file I/O, on Tokio's blocking thread pool.
     pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Instance) -> Result<T, PgError> + Send + 'static,

@@ -1,5 +1,10 @@
-//! Writes the agent's include file, `pgctl.conf`, and keeps it as the last line of `postgresql.conf` so that its
-//! settings take precedence.
+//! Writes the files that PostgreSQL reads at a start or reload: the agent's include file `pgctl.conf`, the WAL
+//! receiver's password file, and the agent's entries in `pg_hba.conf` and `pg_ident.conf`.
+//!
+//! The include directive is kept as the last line of `postgresql.conf`, so that the agent's settings take precedence.
+//! "Managed" and "owned" both describe settings whose values the agent decides. All others are the operator's, also
+//! called user settings. A `ServerConf` is the desired state of the server, such as its upstream and whether it accepts
+//! clients.
 
 use crate::configuration::ManagedSetting;
 use crate::configuration::certificates::remove_snakeoil;
@@ -134,6 +139,7 @@ impl ConfigFiles<'_> {
         durable_file::replace(&main, with_include_last(&content), FILE_MODE)
     }
 
+    /// Fsyncs the password file and `pgctl.conf`, which `write_configuration_unsynced` leaves unsynced.
     pub(crate) fn flush_configuration(self) -> Result<(), PgError> {
         let include = self.config.data_dir.join(INCLUDE_FILE);
         for path in [&passfile(self.config), &include] {
@@ -143,7 +149,8 @@ impl ConfigFiles<'_> {
         durable_file::sync_parent(&include)
     }
 
-    /// Caches which of the operator's settings have no effect, for later observations.
+    /// Caches, for status reports, which of the operator's settings have no effect, and which limits (such as
+    /// `max_connections`) the operator wants lower than the control file records.
     pub(crate) fn refresh_ineffective_settings(self) {
         let control = self.instance.data_directory().control_data().ok().flatten();
         self.instance
@@ -155,14 +162,14 @@ impl ConfigFiles<'_> {
             .last_conf()
             .map(|conf| self.settings(&conf))
             .unwrap_or_default();
-        let names = control.map(|control| {
+        let lowered_names = control.map(|control| {
             lowered_limits(&user_settings, &control)
                 .map(|(name, _)| name.to_owned())
                 .collect()
         });
         self.instance
             .memory()
-            .set_without_effect(self.ineffective_settings(), names.unwrap_or_default());
+            .set_without_effect(self.ineffective_settings(), lowered_names.unwrap_or_default());
     }
 
     /// Returns the operator's settings. In ascending precedence, they come from the server's own files, the
@@ -225,6 +232,7 @@ impl ConfigFiles<'_> {
         Ok(())
     }
 
+    /// Returns all settings whose values the agent decides, including those for TLS and logical slots.
     pub(crate) fn owned_settings(self, conf: &ServerConf) -> Vec<ManagedSetting> {
         let control = self.instance.data_directory().control_data().ok().flatten();
         let credentials = self.instance.credentials();
@@ -249,6 +257,7 @@ impl ConfigFiles<'_> {
         owned
     }
 
+    /// Returns the contents of `pgctl.conf`. The managed settings follow the operator's, so that they win.
     fn render(self, conf: &ServerConf) -> String {
         let parameters = &self.instance.user_settings().operator_settings(conf).parameters;
         let main = settings_in(&self.config.data_dir.join("postgresql.conf"));
@@ -322,6 +331,7 @@ impl ConfigFiles<'_> {
         Ok(changed)
     }
 
+    /// Writes the agent's block into `pg_hba.conf` and `pg_ident.conf`. Returns whether either file changed.
     pub(crate) fn write_hba_files(self, conf: &ServerConf) -> Result<bool, PgError> {
         let (data_dir, account) = (&self.config.data_dir, self.instance.account());
         let rollout = self.config.rollout_role.as_deref();
@@ -329,11 +339,11 @@ impl ConfigFiles<'_> {
         let operator_settings = self.instance.user_settings().operator_settings(conf);
         // The preview role may query the new cluster of a major upgrade before the cutover. Allow it only on a standby,
         // which is read-only whatever the role does.
-        let old = self
+        let old_server = self
             .instance
             .old_server()
             .filter(|_| conf.refuse_clients && conf.upstream.is_some());
-        let preview = old.and_then(|old| old.preview_role.as_deref());
+        let preview = old_server.and_then(|old_server| old_server.preview_role.as_deref());
         let mut operator_entries = operator_settings.hba;
         operator_entries.retain(|line| !self.rejected.has_hba_entry(line));
         let mut changed = false;

@@ -1,4 +1,5 @@
-//! Remembers the configuration that was written last, and the one that is known to be in effect.
+//! Remembers, in memory, the server configuration that the agent wrote last and the one that is known to be in effect.
+//! They differ between writing the files and confirming that the server has reloaded them.
 
 use crate::{ServerConf, lock};
 use std::sync::Mutex;
@@ -6,6 +7,7 @@ use std::sync::Mutex;
 /// The configuration that a running server was confirmed to have in effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ConfirmedConf {
+    /// The PID of the postmaster for which the confirmation holds.
     pub postmaster: i32,
     pub conf: ServerConf,
 }

@@ -16,7 +16,7 @@ pub struct ConfigProblem {
 
 /// Parses the output of `postgres`, which must have no log line prefix. The final summary line is ignored.
 pub fn parse_problems(output: &str) -> Vec<ConfigProblem> {
-    let mut found: Vec<ConfigProblem> = Vec::new();
+    let mut problems: Vec<ConfigProblem> = Vec::new();
     for line in output.lines() {
         let Some((severity, text)) = line.split_once(": ") else {
             continue;
@@ -24,17 +24,17 @@ pub fn parse_problems(output: &str) -> Vec<ConfigProblem> {
         let text = text.trim();
         match severity.trim() {
             "LOG" | "ERROR" if !text.starts_with("skipping missing configuration file") => {
-                found.push(parse_message(text))
+                problems.push(parse_message(text))
             }
             "DETAIL" | "HINT" => {
-                if let Some(last) = found.last_mut() {
+                if let Some(last) = problems.last_mut() {
                     last.message.push_str("; ");
                     last.message.push_str(text);
                 }
             }
             // `line 3 of configuration file "/data/pg_hba.conf"`
             "CONTEXT" => {
-                if let Some(last) = found.last_mut().filter(|last| last.location.is_none()) {
+                if let Some(last) = problems.last_mut().filter(|last| last.location.is_none()) {
                     last.location = text.strip_prefix("line ").and_then(|rest| {
                         let (number, rest) = rest.split_once(" of configuration file ")?;
                         Some((first_quoted(rest)?.into(), number.parse().ok()?))
@@ -44,7 +44,7 @@ pub fn parse_problems(output: &str) -> Vec<ConfigProblem> {
             _ => {}
         }
     }
-    found
+    problems
 }
 
 fn parse_message(text: &str) -> ConfigProblem {
@@ -62,10 +62,10 @@ fn parse_message(text: &str) -> ConfigProblem {
         Some((message, (PathBuf::from(file), after[..digits].parse().ok()?)))
     });
     match located {
-        Some((why, location)) => ConfigProblem {
+        Some((message_text, location)) => ConfigProblem {
             setting,
             location: Some(location),
-            message: why,
+            message: message_text,
         },
         None => ConfigProblem {
             setting,

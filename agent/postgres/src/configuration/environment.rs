@@ -1,5 +1,6 @@
-//! Reads the environment variables in `postgres.environment_file`. They can hold secrets, so no message quotes the
-//! file's contents.
+//! Reads the file that `postgres.environment_file` in `node.toml` names. It contains `NAME=VALUE` lines with
+//! environment variables for archive and restore commands. They can hold secrets, so no message quotes the file's
+//! contents.
 
 use crate::PgError;
 use std::collections::BTreeMap;
@@ -66,6 +67,7 @@ fn parse(text: &str) -> Result<Environment, InvalidLine> {
     Ok(Environment(variables))
 }
 
+/// Splits `NAME=VALUE` and removes the quotes around the value. Returns `None` if the line is invalid.
 fn assignment(line: &str) -> Option<(&str, &str)> {
     let (name, value) = line.split_once('=')?;
     let (name, value) = (name.trim(), value.trim());

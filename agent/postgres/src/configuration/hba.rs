@@ -22,7 +22,7 @@ pub const REFUSED_FILE: &str = "pgctl.refused";
 /// before the cutover.
 pub const PREVIEW_MARK: &str = "# pgctl upgrade preview";
 
-/// Returns the contents of [`REFUSED_FILE`].
+/// Returns the contents of [`REFUSED_FILE`]: a list that matches every database if `all` is set, and none otherwise.
 pub fn refused_databases(all: bool) -> &'static str {
     // An empty file would make the entry invalid.
     if all {
@@ -34,8 +34,8 @@ pub fn refused_databases(all: bool) -> &'static str {
 
 /// Returns the agent's block for `pg_hba.conf`.
 ///
-/// The first matching entry applies, so the agent's entries precede `operator`. The operator can then neither lock the
-/// agents out, nor admit the replication role without its password.
+/// The first matching entry applies, so the agent's entries precede `operator`, the lines configured in `postgres.hba`.
+/// The operator can then neither lock the agents out, nor admit the replication role without its password.
 ///
 /// `superuser` is the agent's role on the Unix socket, `rollout` executes schema changes, and `preview` is exempt while
 /// clients are rejected.
@@ -93,6 +93,7 @@ pub fn ident_entries(
     rollout: Option<&str>,
     operator: &[String],
 ) -> String {
+    // This first binding holds the OS user that the agent runs as. The entries are built below.
     let agent_lines = nix::unistd::User::from_uid(nix::unistd::Uid::effective())
         .ok()
         .flatten();

@@ -1,4 +1,6 @@
-//! Restores the agent's entries after configuration management has replaced the server's configuration files.
+//! Repairs the server's configuration files after an external tool, such as Ansible or Puppet, has replaced them. The
+//! agent needs its block at the start of `pg_hba.conf` and `pg_ident.conf`, its include line in `postgresql.conf`, and
+//! files that the server's OS user can read.
 
 use crate::configuration::conf::INCLUDE_FILE;
 use crate::{ConfigFiles, PgError, ServerConf, configuration::hba, data_directory::durable_file};
@@ -50,6 +52,7 @@ impl ConfigFiles<'_> {
                         _ => !hba::begins_with_block(&content),
                     })
             };
+            // Without `pgctl.conf`, the agent has not configured this server yet, so no lines can have been lost.
             let managed = data_dir.join(INCLUDE_FILE).exists();
             ["pg_hba.conf", "pg_ident.conf", "postgresql.conf"]
                 .into_iter()

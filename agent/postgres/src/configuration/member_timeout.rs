@@ -1,10 +1,11 @@
-//! The timeout of streaming replication connections between cluster members. Other connections use PostgreSQL's own
-//! settings.
+//! Defines `pgctl.member_timeout`, the time after which a silent streaming replication connection between two cluster
+//! members is closed. Other connections use PostgreSQL's own settings.
 
 /// The parameter that sets the timeout. PostgreSQL treats the name as a custom placeholder and does not validate the
 /// value.
 pub const MEMBER_TIMEOUT: &str = "pgctl.member_timeout";
 pub const DEFAULT_SECONDS: u32 = 3;
+/// The explanation that is reported for an invalid value.
 pub const VALID_VALUES: &str = "only whole seconds from \"1s\" to \"600s\" are valid";
 
 /// Parses a value such as `20s`. Returns `None` for an invalid value, which would make the upstream server reject the

@@ -1,4 +1,7 @@
-//! The server's configuration files, and applying changes to them.
+//! Writes the PostgreSQL server's configuration files and applies changes to the running server.
+//!
+//! The structs with a lifetime are views of an `Instance`, the agent's handle on its local server. Each borrows the
+//! state that one task needs. Their methods are implemented in the submodules.
 
 pub(crate) mod certificates;
 pub(crate) mod check;

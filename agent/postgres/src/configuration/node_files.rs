@@ -39,6 +39,7 @@ enum Syntax {
     Opaque,
 }
 
+/// What was found at one saved path.
 #[derive(Serialize, Deserialize)]
 enum Entry {
     Directory,
@@ -53,6 +54,7 @@ enum Entry {
 #[derive(Default, Serialize, Deserialize)]
 struct NodeFiles {
     entries: BTreeMap<PathBuf, Entry>,
+    /// The targets of `include_dir` directives. On restore, `.conf` files in them that were not saved are removed.
     include_dirs: BTreeSet<PathBuf>,
 }
 
@@ -124,6 +126,8 @@ impl Collector<'_> {
         (self.root.join(&name), Some(name))
     }
 
+    /// Records the file at `path` and, recursively, the files that it refers to. If an `optional` file is missing, its
+    /// absence is recorded.
     fn add(&mut self, path: &Path, syntax: Syntax, optional: bool) -> Result<(), PgError> {
         let (actual, name) = self.resolve(path, MAX_LINKS);
         if !self.visited.insert(actual.clone()) {
@@ -219,6 +223,7 @@ fn references(line: &str, syntax: Syntax) -> Vec<(String, String)> {
     }
 }
 
+/// Resolves `..` components without accessing the file system.
 fn normalize(path: &Path) -> PathBuf {
     let mut normalized = PathBuf::new();
     for component in path.components() {
@@ -231,6 +236,7 @@ fn normalize(path: &Path) -> PathBuf {
     normalized
 }
 
+/// Whether `include_dir` reads a file with this name.
 fn is_included(name: &str) -> bool {
     name.ends_with(".conf") && !name.starts_with('.')
 }
@@ -266,6 +272,7 @@ fn remove(path: &Path) -> Result<(), PgError> {
 }
 
 impl NodeFiles {
+    /// Reads the node's files from `root`, the current location of the data directory configured as `data_dir`.
     fn collect(data_dir: &Path, root: &Path) -> Result<NodeFiles, PgError> {
         let mut collector = Collector {
             data_dir,
@@ -282,6 +289,7 @@ impl NodeFiles {
         Ok(collector.files)
     }
 
+    /// Recreates the saved entries below `root`, replacing the files that came from the source server.
     fn write(&self, root: &Path) -> Result<(), PgError> {
         for (name, entry) in &self.entries {
             let parent = Handle::open(root, name.parent().unwrap_or(name))?;

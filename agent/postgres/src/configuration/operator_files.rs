@@ -1,4 +1,5 @@
-//! Reads and copies the files in a data directory that neither PostgreSQL nor pgctl maintains.
+//! Reads and copies the operator's own files in a data directory: those that neither PostgreSQL nor pgctl maintains,
+//! such as certificates and scripts. A major upgrade uses this to carry them over to the new data directory.
 
 use crate::PgError;
 use crate::configuration::conf::setting_lines;
@@ -10,6 +11,7 @@ use std::path::{Path, PathBuf};
 const FILE_MODE: u32 = 0o600;
 /// Larger files are not configuration.
 const MAX_FILE_BYTES: u64 = 1 << 20;
+/// At most this many files are read. Further files are skipped.
 const MAX_FILES: usize = 200;
 
 /// File contents by their path relative to the data directory.
@@ -41,23 +43,24 @@ pub(crate) fn operator_files(data_dir: &Path) -> Result<Files, PgError> {
     let mut directories = VecDeque::from([PathBuf::new()]);
     let settings =
         ["postgresql.conf", "postgresql.auto.conf"].map(|name| setting_lines(&data_dir.join(name)));
-    let logs = settings
+    let log_dirs = settings
         .iter()
         .flatten()
         .filter(|line| line.name == "log_directory");
-    let logs: Vec<PathBuf> = logs.map(|line| data_dir.join(&line.value)).collect();
+    let log_dirs: Vec<PathBuf> = log_dirs.map(|line| data_dir.join(&line.value)).collect();
     while let Some(directory) = directories.pop_front() {
         let dir = data_dir.join(&directory);
         for entry in std::fs::read_dir(&dir).map_err(PgError::file("read", &dir))? {
             let entry = entry.map_err(PgError::file("read", &dir))?;
             if is_managed(&entry.file_name().to_string_lossy())
-                || logs.contains(&entry.path())
+                || log_dirs.contains(&entry.path())
                 || files.len() >= MAX_FILES
             {
                 continue;
             }
             let (name, path) = (directory.join(entry.file_name()), entry.path());
-            let is_small_file = |it: std::fs::Metadata| it.is_file() && it.len() <= MAX_FILE_BYTES;
+            let is_small_file =
+                |metadata: std::fs::Metadata| metadata.is_file() && metadata.len() <= MAX_FILE_BYTES;
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 directories.push_back(name);
             } else if path.metadata().is_ok_and(is_small_file) {
@@ -83,6 +86,6 @@ pub(crate) fn write_operator_file(
     let executable = old
         .join(name)
         .metadata()
-        .map_or(0, |it| it.permissions().mode() & 0o100);
+        .map_or(0, |metadata| metadata.permissions().mode() & 0o100);
     durable_file::replace(&path, content, FILE_MODE | executable).map(drop)
 }

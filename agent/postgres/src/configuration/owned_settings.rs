@@ -1,5 +1,7 @@
-//! The PostgreSQL settings that the agent manages, each with its reason. An operator's value for one of them has no
-//! effect.
+//! Lists the PostgreSQL settings whose values the agent decides, each with the reason that is shown to the operator.
+//!
+//! The agent's value overrides the operator's. For some settings, such as `max_wal_senders`, the agent derives its
+//! value from the operator's and only enforces a minimum. The *upstream* is the server that a standby replicates from.
 
 use crate::configuration::ManagedSetting;
 use crate::configuration::certificates::conninfo_pairs;
@@ -11,8 +13,8 @@ use crate::{Credentials, InstanceConfig, ServerConf};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// Parameters whose user value the agent takes into account wherever it is set, including the files of an adopted
-/// server.
+/// Parameters for which the agent takes the operator's value into account wherever it is set. That includes the
+/// configuration files of a server that existed before pgctl took it over.
 pub const RESPECTED_PARAMETERS: [&str; 21] = [
     "archive_timeout",
     "max_connections",
@@ -82,7 +84,10 @@ pub fn clients_value(conf: &ServerConf) -> &'static str {
     }
 }
 
-/// Returns every managed setting with its value, in file order. Some values depend on the operator's settings, `user_settings`.
+/// Returns every managed setting with its value, in the order in which they are written to the file.
+///
+/// `config` is the node's fixed configuration, and `conf` the currently desired state of the server. `user_settings`
+/// are the operator's values, `control` is the control file if there is one, and `major` is the PostgreSQL version.
 pub fn managed_settings(
     config: &InstanceConfig,
     user_settings: &BTreeMap<String, String>,
@@ -91,13 +96,14 @@ pub fn managed_settings(
     credentials: &Credentials,
     major: u32,
 ) -> Vec<ManagedSetting> {
-    let mut all = Vec::new();
-    let mut manage = |name, value: String, why| all.push(ManagedSetting { name, value, why });
-    let user = |name: &str| {
+    let mut settings = Vec::new();
+    let mut manage = |name, value: String, why| settings.push(ManagedSetting { name, value, why });
+    let user_value = |name: &str| {
         user_settings
             .get(name)
             .map(|value| value.trim().to_ascii_lowercase())
     };
+    // `text` only makes an owned string, and `in_data` returns the path of a file in the data directory.
     let text = |value: &str| value.to_owned();
     let in_data = |name: &str| config.data_dir.join(name).display().to_string();
 
@@ -133,7 +139,7 @@ pub fn managed_settings(
         on_off(conf.standby_cluster),
         "another site checks it before promotion",
     );
-    if user("password_encryption").is_none() {
+    if user_value("password_encryption").is_none() {
         manage(
             "password_encryption",
             text("scram-sha-256"),
@@ -141,7 +147,8 @@ pub fn managed_settings(
         );
     }
 
-    let wal_level = if user("wal_level").as_deref() == Some("logical") {
+    // Settings that make replication and failover safe.
+    let wal_level = if user_value("wal_level").as_deref() == Some("logical") {
         "logical"
     } else {
         "replica"
@@ -156,7 +163,7 @@ pub fn managed_settings(
         text("on"),
         "the agent queries the standby's WAL position",
     );
-    let commit = if user("synchronous_commit").as_deref() == Some("remote_apply") {
+    let commit = if user_value("synchronous_commit").as_deref() == Some("remote_apply") {
         "remote_apply"
     } else {
         "on"
@@ -183,28 +190,29 @@ pub fn managed_settings(
             "pg_rewind requires it when data checksums are disabled",
         );
     }
+    // Minimum numbers of connections and slots, and the limits that a standby must take from its primary.
     let senders = control
         .map_or(0, |control| control.limits.max_wal_senders)
         .max(MIN_WAL_SENDERS);
     manage(
         "max_wal_senders",
-        at_least(user("max_wal_senders"), senders),
+        at_least(user_value("max_wal_senders"), senders),
         REASON_CAPACITY,
     );
     manage(
         "max_replication_slots",
-        at_least(user("max_replication_slots"), MIN_WAL_SENDERS),
+        at_least(user_value("max_replication_slots"), MIN_WAL_SENDERS),
         REASON_CAPACITY,
     );
     manage(
         "superuser_reserved_connections",
-        at_least(user("superuser_reserved_connections"), 5),
+        at_least(user_value("superuser_reserved_connections"), 5),
         REASON_CAPACITY,
     );
     if major >= 16 {
         manage(
             "reserved_connections",
-            at_least(user("reserved_connections"), 3),
+            at_least(user_value("reserved_connections"), 3),
             REASON_CAPACITY,
         );
     }
@@ -216,7 +224,8 @@ pub fn managed_settings(
         }
     }
 
-    let keep = user("wal_keep_size")
+    // WAL retention.
+    let keep = user_value("wal_keep_size")
         .and_then(|size| size_in_mib(&size))
         .unwrap_or(0)
         .max(WAL_KEEP_MIB);
@@ -231,7 +240,8 @@ pub fn managed_settings(
         format!("{budget}MB"),
         "a slot must not fill the disk; set slot_budget_bytes instead",
     );
-    let timeout_s = match user(MEMBER_TIMEOUT).map(|value| member_timeout::parse_seconds(&value)) {
+    // Timeouts and recovery behavior.
+    let timeout_s = match user_value(MEMBER_TIMEOUT).map(|value| member_timeout::parse_seconds(&value)) {
         Some(Some(seconds)) => seconds,
         Some(None) => {
             // The value is invalid. Listing the setting as managed makes `pgctl config set` reject it, and `pgctl
@@ -250,7 +260,7 @@ pub fn managed_settings(
     if conf.upstream.is_some() {
         manage("wal_receiver_timeout", format!("{timeout_s}s"), REASON_TIMEOUT);
     }
-    if conf.upstream.is_some() || user("wal_retrieve_retry_interval").is_none() {
+    if conf.upstream.is_some() || user_value("wal_retrieve_retry_interval").is_none() {
         manage(
             "wal_retrieve_retry_interval",
             text("100ms"),
@@ -281,7 +291,7 @@ pub fn managed_settings(
         on_off(conf.restart_after_crash),
         "the cluster chooses the primary after a crash",
     );
-    if user("sync_replication_slots").is_some_and(|value| same_value("on", &value)) {
+    if user_value("sync_replication_slots").is_some_and(|value| same_value("on", &value)) {
         let ManagedSetting { name, value, why } = logical_slot_feedback();
         manage(name, value, why);
     }
@@ -293,6 +303,7 @@ pub fn managed_settings(
         );
     }
 
+    // Archiving. `wal_commands` is set if the agent archives WAL itself.
     if let Some(commands) = &config.wal_commands {
         manage(
             "archive_mode",
@@ -303,7 +314,7 @@ pub fn managed_settings(
         if major >= 15 {
             manage("archive_library", String::new(), REASON_ARCHIVE);
         }
-        if user("archive_timeout").is_none() {
+        if user_value("archive_timeout").is_none() {
             manage(
                 "archive_timeout",
                 text("60s"),
@@ -311,9 +322,9 @@ pub fn managed_settings(
             );
         }
         if major >= RESTORE_COMMAND_RELOAD_VERSION {
-            // A server without an upstream must read only its local WAL. During a failover, its WAL position is being
-            // compared with those of the other nodes, it has pledged to stop following the old primary, or it is about
-            // to be promoted. The archive must neither advance its position nor delay it.
+            // A server without an upstream must read only its local WAL. A standby is in that state during a failover:
+            // its WAL position is being compared with those of the other nodes, it has committed to no longer follow
+            // the old primary, or it is about to be promoted. The archive must neither advance it nor delay it.
             manage(
                 "restore_command",
                 match (&conf.recovery, &conf.upstream) {
@@ -353,7 +364,7 @@ pub fn managed_settings(
              would miss later changes",
         );
     }
-    all
+    settings
 }
 
 /// Returns the setting that a standby with logical slots needs, so that its primary keeps the catalog rows that
@@ -407,8 +418,12 @@ fn primary_conninfo(
         // Physical replication needs no database, but slot synchronization does.
         pairs.push(("dbname", SLOT_SYNC_DATABASE));
     }
-    let rest = conninfo_pairs(config, credentials, upstream);
-    pairs.extend(rest.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+    let tls_pairs = conninfo_pairs(config, credentials, upstream);
+    pairs.extend(
+        tls_pairs
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_str())),
+    );
     write_conninfo(&pairs)
 }
 
@@ -442,6 +457,7 @@ pub fn same_value(ours: &str, theirs: &str) -> bool {
     normalize(ours) == normalize(theirs)
 }
 
+/// Returns the operator's number, raised to `minimum`. A missing or invalid number yields `minimum`.
 fn at_least(user: Option<String>, minimum: u32) -> String {
     user.and_then(|value| value.parse().ok())
         .unwrap_or(0)

@@ -1,8 +1,10 @@
-//! A cache of the settings that need a restart. The query is too expensive to run at every poll.
+//! Caches the names of the PostgreSQL settings whose new values take effect only after a restart. The agent polls its
+//! server frequently, and the query for these names is too expensive to run at every poll.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+/// The query is repeated at this interval even if nothing has invalidated the cache.
 const MAX_AGE: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -27,6 +29,7 @@ impl PendingRestart {
         self.lock().invalidated = Some(Instant::now());
     }
 
+    /// Whether to run the query now: it has never run, its result is too old, or it began before the last invalidation.
     pub(crate) fn is_due(&self) -> bool {
         let cached = self.lock();
         cached.queried <= cached.invalidated || cached.queried.is_none_or(|at| at.elapsed() >= MAX_AGE)

@@ -79,11 +79,11 @@ impl UserSettings<'_> {
     pub(crate) fn disable_rejected_settings(self, conf: &ServerConf) -> Result<bool, PgError> {
         let mut any_disabled = false;
         for _ in 0..MAX_ROUNDS {
-            let mut found = false;
+            let mut disabled_this_round = false;
             for problem in self.find_config_problems()? {
-                found |= self.disable_setting(&problem, conf)?;
+                disabled_this_round |= self.disable_setting(&problem, conf)?;
             }
-            if !found {
+            if !disabled_this_round {
                 break;
             }
             any_disabled = true;
@@ -114,6 +114,8 @@ impl UserSettings<'_> {
             let name = problem.setting.as_deref()?;
             self.last_line_that_sets(name)
         });
+        // A line in one of the operator's files is commented out. The agent's own file is regenerated, so a parameter
+        // in it is recorded as rejected instead, and omitted from the next write.
         match (location, &problem.setting) {
             (Some((file, line)), _) if file != agent_file => {
                 self.comment_out(&file, line, &problem.message)?;
@@ -141,6 +143,7 @@ impl UserSettings<'_> {
                 );
                 let rejection = (value.clone(), why);
                 let before = self.rejected.lock().parameters.insert(name.clone(), rejection);
+                // Report progress only if this value had not been rejected already.
                 Ok(before.is_none_or(|(before, _)| before != *value))
             }
             (_, None) => {
@@ -242,8 +245,8 @@ impl UserSettings<'_> {
 pub(crate) fn with_suggestion(mut postgres: Command, setting: &str, why: &str) -> String {
     postgres.arg("--describe-config").stdin(Stdio::null());
     let output = postgres.output().map(|output| output.stdout).unwrap_or_default();
-    let known = String::from_utf8_lossy(&output);
-    let names = known.lines().filter_map(|line| line.split('\t').next());
+    let descriptions = String::from_utf8_lossy(&output);
+    let names = descriptions.lines().filter_map(|line| line.split('\t').next());
     match closest_match(setting, names).filter(|near| !near.eq_ignore_ascii_case(setting)) {
         Some(near) => format!("{why}; did you mean {near}?"),
         None => why.to_owned(),
@@ -290,6 +293,8 @@ fn rejected_hba_lines(log: &str, file: &str) -> Vec<(usize, String)> {
         let Some(text) = message(line).filter(|text| text.contains("pg_hba.conf")) else {
             continue;
         };
+        // A message with a line number locates an error, whose text is on the preceding log line. A message without one
+        // is the final "could not load".
         match number_in(&text) {
             Some(_) if lines[at.saturating_sub(2)..at].iter().any(is_warning) => {}
             Some(number) => {

@@ -1,7 +1,9 @@
 //! Changes the configuration of a running server, and confirms that the change is in effect.
 //!
-//! The *control session* is the agent's persistent SQL connection to the server. See also "Reload confirmation" in
-//! `docs/safety.md`.
+//! A reload is asynchronous: each server process applies it in its own time. Failover safety depends on knowing when a
+//! new *synchronous set* (the standbys in `synchronous_standby_names`) applies, and when clients are rejected. The
+//! *control session*, the agent's persistent SQL connection to the server, is used to check this. See also "Reload
+//! confirmation" in `docs/safety.md`.
 
 use crate::configuration::ManagedSetting;
 use crate::configuration::conf_state::ConfirmedConf;
@@ -135,10 +137,12 @@ impl Reloader<'_> {
             .control_values("reload the configuration", RELOAD_FIRST, SQL_TIMEOUT)
             .await?;
         let names_before = confirmed.map(|confirmed| confirmed.conf.synchronous_standby_names);
-        // A single PID means that there is no startup process, so the server is a primary. On a standby or during a
-        // promotion, a process with the old settings cannot acknowledge a commit.
-        let acknowledges = priority_pids.len() == 1 && names_before != Some(SyncRule::unsatisfiable());
-        if acknowledges || conf.refuse_clients {
+        // Determine whether a process with the old settings could acknowledge a commit. A single PID means that there
+        // is no startup process, so the server is a primary. On a standby or during a promotion, no process could. Nor
+        // could one under the "unsatisfiable" rule, a `synchronous_standby_names` that no standby can meet.
+        let may_acknowledge_commits =
+            priority_pids.len() == 1 && names_before != Some(SyncRule::unsatisfiable());
+        if may_acknowledge_commits || conf.refuse_clients {
             self.wait_for_postmaster().await?;
         } else {
             self.instance
@@ -153,7 +157,7 @@ impl Reloader<'_> {
         if conf.refuse_clients {
             self.instance.clients().terminate_clients().await?;
         }
-        if acknowledges && names_before.as_ref() != Some(&conf.synchronous_standby_names) {
+        if may_acknowledge_commits && names_before.as_ref() != Some(&conf.synchronous_standby_names) {
             confirm_wal_senders(self.instance).await?;
         }
         self.instance.conf_state().set_confirmed(Some(ConfirmedConf {
@@ -198,6 +202,8 @@ impl Reloader<'_> {
             .into_iter()
             .filter(|owned| DYNAMIC_PARAMETERS.contains(&owned.name))
             .collect();
+        // Two remedies are each tried once: reverting `ALTER SYSTEM` values (`reset`), and disabling settings that
+        // PostgreSQL rejects (`config_checked`, and `reloaded` if there were any).
         let (mut reset, mut config_checked, mut reloaded) = (false, false, false);
         loop {
             let why = match self.find_differences(&wanted).await {
@@ -247,6 +253,7 @@ impl Reloader<'_> {
         }
     }
 
+    /// Returns the settings in `wanted` for which the control session still sees another value.
     async fn find_differences(self, wanted: &[ManagedSetting]) -> Result<Vec<Difference>, PgError> {
         let names: Vec<String> = wanted.iter().map(|owned| sql_literal(owned.name)).collect();
         let sql = format!(
@@ -260,7 +267,7 @@ impl Reloader<'_> {
             .control_queries()
             .control_rows("read the current settings", &sql, SQL_TIMEOUT)
             .await?;
-        let found: BTreeMap<String, (String, bool)> = rows
+        let current_values: BTreeMap<String, (String, bool)> = rows
             .into_iter()
             .filter_map(|mut row| {
                 let altered = row.get(2)?.as_deref() == Some("t");
@@ -269,7 +276,7 @@ impl Reloader<'_> {
             })
             .collect();
         let differing = wanted.iter().filter_map(|owned| {
-            let (value, by_alter_system) = found.get(owned.name).cloned().unwrap_or_default();
+            let (value, by_alter_system) = current_values.get(owned.name).cloned().unwrap_or_default();
             let same = value == owned.value || same_value(&owned.value, &value);
             (!same).then_some(Difference {
                 name: owned.name,
@@ -402,20 +409,20 @@ async fn confirm_wal_senders(instance: &Instance) -> Result<(), PgError> {
     let action = "apply the synchronous set to the WAL senders";
     // Skip logical replication consumers and base backups that `synchronous_standby_names` does not list. They cannot
     // release a commit, and may confirm WAL slowly.
-    let present = format!(
+    let senders_sql = format!(
         "SELECT pid FROM pg_stat_get_wal_senders() sender WHERE state IN ('streaming', 'catchup') AND NOT pg_is_in_recovery() \
          AND (sync_priority > 0 OR EXISTS (SELECT FROM pg_get_replication_slots() \
          WHERE active_pid = sender.pid AND slot_type = 'physical' AND starts_with(slot_name, '{SLOT_PREFIX}')))"
     );
     let pids = instance
         .control_queries()
-        .control_values(action, &present, SQL_TIMEOUT)
+        .control_values(action, &senders_sql, SQL_TIMEOUT)
         .await?;
     if pids.is_empty() {
         return Ok(());
     }
     let marker_lsn = instance.checkpoints().current_wal_flush().await?;
-    let unproven = format!(
+    let unconfirmed_senders_sql = format!(
         "SELECT pid FROM pg_stat_get_wal_senders() WHERE pid IN ({}) AND (flush_lsn IS NULL OR flush_lsn < '{marker_lsn}')",
         pids.join(", ")
     );
@@ -424,7 +431,7 @@ async fn confirm_wal_senders(instance: &Instance) -> Result<(), PgError> {
     loop {
         let remaining = instance
             .control_queries()
-            .control_values(action, &unproven, SQL_TIMEOUT)
+            .control_values(action, &unconfirmed_senders_sql, SQL_TIMEOUT)
             .await?;
         if remaining.is_empty() {
             return Ok(());

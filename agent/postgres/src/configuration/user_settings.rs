@@ -143,16 +143,17 @@ impl UserSettings<'_> {
         let wanted = self.wanted_settings(conf);
         let path = self.config.state_dir.join(LAST_GOOD_FILE);
         let mut attempts = self.start_attempts.lock();
-        let inner = &mut *attempts;
-        let good = inner.good.get_or_insert_with(|| {
+        let state = &mut *attempts;
+        let good = state.good.get_or_insert_with(|| {
             let text = std::fs::read(&path).ok()?;
             serde_json::from_slice(&text).ok()
         });
         // A server that the agent stopped is no evidence that its settings are bad.
-        let failed = inner
+        let failed = state
             .tried
             .take()
             .filter(|_| self.instance.process().last_unexpected_exit().is_some());
+        // If the wanted settings just failed and differ from the last working ones, withhold them.
         match (failed, good) {
             (Some(tried), Some(good)) if tried == wanted && *good != wanted => {
                 let why = exit_reason(&self.instance.server_logs().log_of_last_start());
@@ -161,21 +162,23 @@ impl UserSettings<'_> {
                     why,
                     "could not start the server; retrying with the last working settings"
                 );
-                inner.withheld = Some((wanted.clone(), why));
+                state.withheld = Some((wanted.clone(), why));
             }
             // The settings were not the cause.
-            (Some(_), _) => inner.withheld = None,
+            (Some(_), _) => state.withheld = None,
             (None, _) => {}
         }
-        if inner
+        // The operator has changed the settings since the failure, so try the new ones.
+        if state
             .withheld
             .as_ref()
             .is_some_and(|(withheld, _)| *withheld != wanted)
         {
-            inner.withheld = None;
+            state.withheld = None;
         }
-        let good = inner.good.clone().flatten().filter(|_| inner.withheld.is_some());
-        inner.tried = Some(good.unwrap_or(wanted));
+        // Record what the coming start uses: the last working settings while the wanted ones are withheld.
+        let good = state.good.clone().flatten().filter(|_| state.withheld.is_some());
+        state.tried = Some(good.unwrap_or(wanted));
     }
 
     /// Records that the latest server accepts connections, so its settings work.

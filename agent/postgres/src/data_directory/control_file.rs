@@ -68,15 +68,15 @@ pub fn read(data_dir: &Path) -> Result<Option<ControlData>, PgError> {
 
 /// Checks the control file of a copy before it becomes the data directory. The source may have sent the file while a
 /// checkpoint overwrote it.
-pub(crate) fn check_copy(place: &Path) -> Result<(), PgError> {
-    let why = match read(place) {
+pub(crate) fn check_copy(copy_dir: &Path) -> Result<(), PgError> {
+    let why = match read(copy_dir) {
         Ok(Some(_)) => return Ok(()),
         Ok(None) => "the file is missing".to_owned(),
         Err(PgError::ControlFile { why, .. }) => why,
         Err(error) => return Err(error),
     };
     Err(PgError::Unusable {
-        path: place.to_owned(),
+        path: copy_dir.to_owned(),
         why: format!("the copy has an invalid control file: {why}"),
     })
 }
@@ -136,6 +136,7 @@ fn too_short(bytes: &[u8]) -> ParseFailure {
     ParseFailure::Torn(format!("the file is only {} bytes long", bytes.len()))
 }
 
+/// Returns the offset of the checksum, which depends on `PG_CONTROL_VERSION`. PostgreSQL 13 to 16 use version 1300.
 fn crc_offset(bytes: &[u8]) -> Result<usize, ParseFailure> {
     match read_u32(bytes, offset::CONTROL_VERSION).ok_or_else(|| too_short(bytes))? {
         1300 | 1700 => Ok(offset::CRC_UNTIL_17),
@@ -204,6 +205,7 @@ fn read_u64(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_ne_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
+/// Converts a value of PostgreSQL's `DBState` enum.
 fn parse_state(number: u32) -> Option<ControlState> {
     Some(match number {
         0 => ControlState::StartingUp,
@@ -255,6 +257,7 @@ mod tests {
     #[test]
     fn a_flipped_bit_anywhere_is_noticed() {
         let valid = sample(1300, offset::CRC_UNTIL_17);
+        // Bytes 8 to 11 hold the version. Changing them is reported as an unknown layout instead.
         for at in (0..offset::CRC_UNTIL_17 + 4).filter(|at| !(8..12).contains(at)) {
             let mut damaged = valid.clone();
             damaged[at] ^= 0x10;
@@ -301,9 +304,9 @@ mod tests {
             }),
         ) {
             let valid = sample(version.0, version.1);
-            if let Ok(found) = parse(&bytes) {
+            if let Ok(control) = parse(&bytes) {
                 prop_assert_eq!(&bytes[..version.1 + 4], &valid[..version.1 + 4]);
-                prop_assert_eq!(found, parse(&valid).expect("the sample is valid"));
+                prop_assert_eq!(control, parse(&valid).expect("the sample is valid"));
             }
         }
 

@@ -71,6 +71,7 @@ pub fn inspect(data_dir: &Path, account: &Account, binaries: &Binaries) -> DataD
             name = account.name
         ));
     }
+    // PostgreSQL permits neither write access for the group nor any access for others.
     if metadata.mode() & 0o027 != 0 {
         return DataDirCondition::Unusable(format!(
             "directory \"{path}\" has mode {:o}, which is too permissive for PostgreSQL; run: chmod \

@@ -39,7 +39,7 @@ struct StoredIdentity {
     id: DataId,
     /// Identifies the file that this record was written to. It does not match in a copy.
     file: FileId,
-    /// The reason why the data has diverged, if it has.
+    /// The reason why the data has diverged, if it has. The field name is part of the released file format.
     strayed: Option<String>,
 }
 
@@ -84,11 +84,11 @@ pub(crate) fn read(data_dir: &Path) -> DataIdentity {
 
 /// Gives the directory a new ID, unless it has one of its own.
 pub(crate) fn ensure(data_dir: &Path) -> Result<DataIdentity, PgError> {
-    let found = read(data_dir);
-    if found.id.is_some() {
-        return Ok(found);
+    let existing = read(data_dir);
+    if existing.id.is_some() {
+        return Ok(existing);
     }
-    write(data_dir, DataId(rand::random()), found.diverged)
+    write(data_dir, DataId(rand::random()), existing.diverged)
 }
 
 /// Marks the directory as diverged until it is rewound or replaced.

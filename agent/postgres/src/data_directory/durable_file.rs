@@ -1,4 +1,7 @@
-//! Atomic and durable file operations. They run with the privileges of the server's OS user, unless noted.
+//! Atomic and crash-safe operations on the PostgreSQL server's files.
+//!
+//! The agent may run as root. Unless noted, these functions go through the `os_account` crate, which accesses files
+//! with the privileges of the server's OS user.
 
 use crate::PgError;
 use std::fs::{File, OpenOptions};
@@ -97,6 +100,7 @@ pub fn remove_private(path: &Path) -> Result<(), PgError> {
     sync_removal(path, std::fs::remove_file(path))
 }
 
+/// Fsyncs the parent directory if the removal succeeded, and treats a missing file as success.
 fn sync_removal(path: &Path, removed: std::io::Result<()>) -> Result<(), PgError> {
     match removed {
         Ok(()) => sync_parent(path),

@@ -1,4 +1,5 @@
-//! Finds the point at which two timeline histories diverge.
+//! Finds the WAL position at which the timeline histories of two servers diverge. A server that has WAL beyond this
+//! *fork point* cannot follow the other one without a rewind.
 
 use agent_core::pg::{Lsn, Position, TimelineHistory, TimelineId};
 

@@ -1,4 +1,5 @@
-//! Runs `initdb`, and provides the staging directory in which any new data directory is built.
+//! Runs `initdb`, and provides the staging directory in which any new data directory is built, whether by `initdb`, a
+//! copy or a restore. The staging directory is next to the data directory and is renamed into place when complete.
 
 use crate::data_directory::data_dir::DataDirCondition;
 use crate::processes::program::Program;
@@ -45,6 +46,7 @@ impl DataDirectory<'_> {
                 .arg(format!("--locale={locale}"))
                 .arg("--auth-local=peer")
                 .arg("--auth-host=scram-sha-256");
+            // The new cluster of a major upgrade is initialized with options that match the old cluster.
             let old_server_options = self
                 .instance
                 .old_server()
@@ -64,9 +66,10 @@ impl DataDirectory<'_> {
                         .await?;
                     self.install_data_dir(&staging_dir)?;
                 }
-                Err(PgError::Program { output: said, .. })
-                    if said.contains("invalid locale") && said.contains(locale) =>
-                {
+                Err(PgError::Program {
+                    output: initdb_output,
+                    ..
+                }) if initdb_output.contains("invalid locale") && initdb_output.contains(locale) => {
                     continue;
                 }
                 Err(error) => return Err(error),
@@ -93,6 +96,7 @@ impl DataDirectory<'_> {
     pub(crate) fn create_staging_dir(self) -> Result<PathBuf, PgError> {
         let staging_dir = self.config.sibling_path(STAGING_SUFFIX);
         self.check_movable()?;
+        // Complete or remove whatever an interrupted earlier operation has left behind.
         self.instance.tablespaces().finish_setting_aside()?;
         self.finish_deletion()?;
         self.instance

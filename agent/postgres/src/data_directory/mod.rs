@@ -1,4 +1,8 @@
-//! Creating, inspecting, rewinding and replacing the data directory.
+//! Creates, inspects, rewinds and replaces the PostgreSQL data directory.
+//!
+//! Old data is *set aside*: renamed with a suffix instead of deleted. New data is *staged* in a temporary directory and
+//! then *installed* by a rename. The structs below are borrowed views of an `Instance`, the agent's handle on its local
+//! server. Their methods are implemented in the submodules.
 
 pub(crate) mod control_file;
 pub(crate) mod data_dir;

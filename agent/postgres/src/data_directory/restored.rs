@@ -1,4 +1,7 @@
-//! Creates the data directory from a backup in a repository.
+//! Creates the data directory from a backup in a backup repository.
+//!
+//! The caller writes the files into a staging directory next to the data directory. This module prepares that
+//! directory, and renames it into place when the restore is complete.
 
 use crate::data_directory::initdb::STAGING_SUFFIX;
 use crate::{DataDirectory, PgError};
@@ -18,6 +21,7 @@ const REMOVED_FILES: [&str; 4] = [
 const RESTORING_FILE: &str = "pgctl.restoring";
 
 impl DataDirectory<'_> {
+    /// Returns the staging directory if it holds an unfinished restore that can be resumed.
     fn interrupted_restore(self) -> Option<PathBuf> {
         let staging_dir = self.config.sibling_path(STAGING_SUFFIX);
         (staging_dir.join(RESTORING_FILE).is_file() && !staging_dir.join("global/pg_control").exists())
@@ -27,14 +31,14 @@ impl DataDirectory<'_> {
     /// Returns the old data directory that was most recently set aside (renamed), and the suffix of its name.
     pub(crate) fn newest_aside(self) -> Option<(PathBuf, String)> {
         let siblings = std::fs::read_dir(self.config.data_dir.parent()?).ok()?.flatten();
-        let aside = siblings.filter_map(|entry| {
+        let candidates = siblings.filter_map(|entry| {
             let suffix = self.instance.tablespaces().suffix_of(&entry.path())?;
             let time = [".diverged-", ".before-restore-"]
                 .iter()
                 .find_map(|kind| suffix.strip_prefix(kind))?;
             Some((time.to_owned(), entry.path(), suffix))
         });
-        aside.max().map(|(_, path, suffix)| (path, suffix))
+        candidates.max().map(|(_, path, suffix)| (path, suffix))
     }
 
     /// Lets `fill` write a backup's files to the staging directory and the tablespace locations, and then installs the

@@ -1,4 +1,8 @@
-//! Rewinds a diverged data directory to the primary's timeline history.
+//! Runs `pg_rewind`, so that a server with diverged WAL, typically a former primary, can follow the new primary.
+//!
+//! The *fork* is the last WAL position that both servers share. WAL after it is saved for the operator first. An
+//! interrupted `pg_rewind` leaves the data directory inconsistent, so a marker file exists while it runs. If the marker
+//! is left behind, the directory is set aside (renamed) and replaced.
 
 use crate::configuration::conf::INCLUDE_FILE;
 use crate::configuration::conf_text::quote_setting;
@@ -127,17 +131,19 @@ impl Rewinder<'_> {
         if self.configure_wal_fetching()? {
             program = program.arg("--restore-target-wal");
         }
-        let mut changing = false;
+        // Watch the output for the point from which files are changed. The closure returns whether a line is a progress
+        // report.
+        let mut began_changing_files = false;
         let result = self
             .instance
             .programs()
             .run(program, |line| {
-                changing |= line.contains(FIRST_CHANGE_MESSAGE);
+                began_changing_files |= line.contains(FIRST_CHANGE_MESSAGE);
                 line.contains(" kB (")
             })
             .await;
         if let Err(error) = result {
-            if changing {
+            if began_changing_files {
                 return Err(error);
             }
             durable_file::remove_private(&marker)?;
@@ -149,6 +155,7 @@ impl Rewinder<'_> {
                 Err(unreachable) => unreachable,
             });
         }
+        // `pg_rewind` has copied the source's configuration files and certificates. Put this node's own back.
         self.instance.data_directory().restore_node_files(data_dir)?;
         durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", 0o600)?;
         durable_file::remove_private(&marker)?;
@@ -248,8 +255,8 @@ impl Rewinder<'_> {
         let target_dir = unused_path(&root.join(utc_stamp(agent_ports::wall_time::now())));
         durable_file::ensure_dir(&target_dir, 0o700)?;
         let wal_dir = wal_files::pg_wal_dir(&self.config.data_dir);
-        let first = fork.lsn.0 - fork.lsn.0 % segment_size;
-        let belongs =
+        let fork_segment_start = fork.lsn.0 - fork.lsn.0 % segment_size;
+        let is_own_timeline_since_fork =
             |timeline: TimelineId| timeline >= fork.timeline && local_history.end_of(timeline).is_some();
         for entry in std::fs::read_dir(&wal_dir)
             .map_err(PgError::file("list", &wal_dir))?
@@ -259,10 +266,11 @@ impl Rewinder<'_> {
             let segment = name
                 .to_str()
                 .and_then(|name| wal_files::parse_segment_name(name, segment_size));
-            let wanted =
-                segment.is_some_and(|(timeline, start)| belongs(timeline) && start.0 >= first && start < end);
-            let history = name.to_str().is_some_and(|name| name.ends_with(".history"));
-            if (wanted || history)
+            let wanted = segment.is_some_and(|(timeline, start)| {
+                is_own_timeline_since_fork(timeline) && start.0 >= fork_segment_start && start < end
+            });
+            let is_history_file = name.to_str().is_some_and(|name| name.ends_with(".history"));
+            if (wanted || is_history_file)
                 && let Some(file) = Handle::open(&wal_dir, Path::new(&name))?
             {
                 copy_durably(&file.path(), &target_dir.join(&name))?;

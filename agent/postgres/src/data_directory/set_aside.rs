@@ -1,4 +1,8 @@
-//! Sets a data directory aside by renaming it, and moves it back or deletes it on request.
+//! Sets a data directory aside: renames it with a timestamped suffix, so that it can be replaced without losing data.
+//!
+//! This happens before a node is reinitialized (`.diverged-TIME`) and before an in-place restore
+//! (`.before-restore-TIME`). The old directory can later be moved back or deleted on request. A parameter named `aside`
+//! is the path of the renamed directory.
 
 use crate::data_directory::directories::{remove_tree, unused_path, utc_stamp};
 use crate::data_directory::tablespaces::{list_tablespaces, set_aside_version_dir};

@@ -1,4 +1,5 @@
-//! Reads the control file, and tracks the job that uses the data directory.
+//! Gives jobs exclusive use of the data directory, and provides access to its control file. A *job* is an operation on
+//! the files of a stopped server, such as `initdb`, a rewind or a restore.
 //!
 //! Invariant: a job can claim the data directory only while neither a server nor another job is using it.
 
@@ -13,6 +14,7 @@ use std::sync::{Arc, Mutex};
 pub(crate) struct DataDirState {
     /// The name of the job that has claimed the data directory.
     job: Mutex<Option<&'static str>>,
+    /// The error of the most recent job, if it failed. It is included in the server's status.
     last_error: Mutex<Option<String>>,
 }
 
@@ -60,6 +62,7 @@ impl DataDirectory<'_> {
         if let Some(pid) = self.instance.process().pid() {
             return Err(PgError::StillRunning { action, pid });
         }
+        // Also look for a server on this directory that the agent does not track.
         let running = self.instance.target().refresh_dir_id().and_then(find_postmaster);
         if let Some(process) = running {
             return Err(PgError::StillRunning {

@@ -31,15 +31,15 @@ pub(crate) fn list_tablespaces(data_dir: &Path) -> Result<Vec<Tablespace>, PgErr
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(PgError::file("list", &dir)(error)),
     };
-    let mut found = Vec::new();
+    let mut tablespaces = Vec::new();
     for entry in entries {
         let link = entry.map_err(PgError::file("list", &dir))?.path();
         if link.is_symlink() {
             let location = fs::read_link(&link).map_err(PgError::file("read", &link))?;
-            found.push(Tablespace { link, location });
+            tablespaces.push(Tablespace { link, location });
         }
     }
-    Ok(found)
+    Ok(tablespaces)
 }
 
 /// Returns the `PG_<major>_<catalog version>` directory in a tablespace location, if there is one. Directories that
@@ -110,13 +110,17 @@ fn set_aside(aside: &Path, suffix: &str, major: u32) -> Result<(), PgError> {
     Ok(())
 }
 
-/// Removes the version directories of `restored`, but never those that belong to `aside`.
+/// Removes the version directories of the data directory `restored`. `aside` is the path and suffix of the data
+/// directory that it replaced, whose version directories are never removed.
 fn remove_restored(restored: &Path, aside: Option<(&Path, &str)>, major: u32) -> Result<(), PgError> {
-    let kept = aside.map_or(Ok(Vec::new()), |(aside, _)| list_tablespaces(aside))?;
+    let old_tablespaces = aside.map_or(Ok(Vec::new()), |(aside, _)| list_tablespaces(aside))?;
     for tablespace in list_tablespaces(restored)? {
-        let is_kept = kept.iter().any(|old| old.location == tablespace.location);
+        let is_shared_with_old = old_tablespaces
+            .iter()
+            .any(|old| old.location == tablespace.location);
+        // In a location that both use, the unsuffixed directory is still the old data until that has been renamed.
         let was_moved = match aside {
-            Some((_, suffix)) if is_kept => {
+            Some((_, suffix)) if is_shared_with_old => {
                 set_aside_version_dir(&tablespace.location, major, suffix)?.is_some()
             }
             _ => true,
@@ -193,6 +197,7 @@ fn install_staged(staging_dir: &Path, staging_name: &str, major: u32) -> Result<
     Ok(leftover_dirs)
 }
 
+/// The error for a tablespace location that already contains a version directory.
 fn occupied(path: &Path) -> PgError {
     PgError::Unusable {
         path: path.to_owned(),
@@ -236,6 +241,8 @@ impl Tablespaces<'_> {
             true => Ok(()),
             false => os_account::managed::provide_dir(location_dir),
         };
+        // A mapped location comes from this node's configuration. An unmapped one comes from the source, and is not
+        // trusted.
         let provided = if self.config.tablespace_map.contains_key(&location) {
             provide()
         } else {
@@ -291,7 +298,8 @@ impl Tablespaces<'_> {
         remove_unfinished(staging_dir, &self.staging_name(), self.binaries.major())
     }
 
-    /// See [`install_staged`].
+    /// Moves the staged tablespaces of the complete copy `staging_dir` to their final locations. Returns their staging
+    /// directories, which can then be removed.
     pub(crate) fn install_tablespaces(self, staging_dir: &Path) -> Result<Vec<PathBuf>, PgError> {
         install_staged(staging_dir, &self.staging_name(), self.binaries.major())
     }

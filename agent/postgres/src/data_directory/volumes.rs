@@ -44,6 +44,8 @@ fn reject_mount_point(data_dir: &Path) -> Result<(), PgError> {
     })
 }
 
+/// Whether `path` is a mount point. That is the fifth field of a `mountinfo` line, with octal escapes for spaces and
+/// backslashes.
 fn is_mounted(mountinfo: &str, path: &Path) -> bool {
     let escaped = path
         .to_string_lossy()
@@ -101,6 +103,7 @@ impl DataDirectory<'_> {
     pub fn check_space_for_copy(self) -> Result<(), PgError> {
         let data_dir = self.config.data_dir.as_path();
         let usage = |path: &Path| disk_usage(path).map_err(PgError::file("determine the size of", path));
+        // For each device number, a path on that volume and the bytes that a copy needs there.
         let mut volumes: BTreeMap<u64, (PathBuf, u64)> = BTreeMap::new();
         let mut add = |path: &Path, bytes: u64| -> Result<(), PgError> {
             let device = fs::metadata(path).map_err(PgError::file("access", path))?.dev();

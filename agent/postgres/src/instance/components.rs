@@ -1,8 +1,9 @@
-//! Assembles the components of an [`Instance`].
+//! Provides the accessors through which all operations on the local PostgreSQL server are reached, as in
+//! `instance.lifecycle().start(..)`.
 //!
-//! A component is a `Copy` view that borrows the parts that it needs, so creating one takes no lock and does no I/O. A
-//! component that coordinates others also borrows the instance. Methods take `self` by value, so that their futures
-//! borrow only the instance.
+//! Each returns a *component*: a `Copy` view that borrows the parts of the `Instance` that it needs, so creating one
+//! takes no lock and does no I/O. A component that calls other components also borrows the instance. Component methods
+//! take `self` by value, so that their futures borrow only the instance.
 
 use super::Instance;
 use crate::{

@@ -1,7 +1,9 @@
-//! Handles tablespaces during `pg_upgrade`.
+//! Handles tablespaces when `pg_upgrade` converts a local copy of the data directory while the old server keeps
+//! running.
 //!
-//! The version directories of both major versions share each tablespace location. A copy that is converted next to its
-//! running server uses a subdirectory of each location until the conversion is complete.
+//! A tablespace location contains one *version directory* per major version, such as `PG_15_202209061`. The copy has
+//! the same version as the running server, so it uses a subdirectory of each location. After the conversion, the new
+//! version directories are moved up into the locations themselves.
 
 use crate::data_directory::directories::{remove_tree, unused_path};
 use crate::data_directory::tablespaces::{Tablespace, list_tablespaces, rename, version_dir, with_suffix};
@@ -11,7 +13,8 @@ use std::path::{Path, PathBuf};
 /// The copy's subdirectory in each tablespace location.
 const COPY_SUBDIR: &str = "pgctl-upgrade-copy";
 
-/// Returns the location of a tablespace of `data_dir` for which `copy` has no separate directory.
+/// Returns the location of a tablespace that was created in `data_dir` after the copy began. Such a tablespace has no
+/// separate directory in `copy`.
 fn newer_tablespace(data_dir: &Path, copy: &Path) -> Result<Option<PathBuf>, PgError> {
     let copied = list_tablespaces(copy)?;
     let has_separate_copy = |tablespace: &Tablespace| {
@@ -65,8 +68,12 @@ impl Tablespaces<'_> {
     ///
     /// Each link is updated before its files move, so that [`Tablespaces::remove_tablespaces_of`] finds them after an
     /// interruption.
-    pub(crate) fn install_converted_tablespaces(self, data_path: &Path, major: u32) -> Result<(), PgError> {
-        for tablespace in list_tablespaces(data_path)? {
+    pub(crate) fn install_converted_tablespaces(
+        self,
+        converted_dir: &Path,
+        major: u32,
+    ) -> Result<(), PgError> {
+        for tablespace in list_tablespaces(converted_dir)? {
             let Some(location) = tablespace
                 .location
                 .parent()

@@ -1,4 +1,7 @@
-//! Creates a copy of the running server that is recovered to an exact LSN, from which logical replication can continue.
+//! Prepares the data for an online major upgrade: a local copy of the running server, recovered to an exact LSN.
+//!
+//! `pg_upgrade` then converts the copy into the *successor*, the new version's data directory. Logical replication
+//! delivers the changes after that LSN, so the old server keeps serving clients throughout.
 
 use crate::major_upgrade::pg_upgrade::Successor;
 use crate::processes::program::Program;
@@ -23,18 +26,22 @@ impl PgUpgrade<'_> {
     /// Takes a base backup of the running server, which `pg_upgrade` will later convert into `successor`.
     pub async fn take_upgrade_copy(self, successor: &Successor) -> Result<(), PgError> {
         self.drop_copy_slot().await?;
-        let mut copy = self.with_local_connection(Program::new("pg_basebackup"));
+        let mut base_backup = self.with_local_connection(Program::new("pg_basebackup"));
         for argument in self.instance.tablespaces().map_tablespaces_of_copy()? {
-            copy = copy.arg(argument);
+            base_backup = base_backup.arg(argument);
         }
-        let copy = copy
+        let base_backup = base_backup
             .arg("--pgdata")
             .arg(successor.copy_dir())
             .arg("--wal-method=stream")
             .arg("--checkpoint=fast")
             .arg("--create-slot")
             .arg(format!("--slot={}", copy_slot_name()));
-        self.instance.programs().run(copy, |_| false).await.map(drop)
+        self.instance
+            .programs()
+            .run(base_backup, |_| false)
+            .await
+            .map(drop)
     }
 
     /// Replays exactly the commits before `end` on the copy, promotes it, and shuts it down.
@@ -61,11 +68,12 @@ impl PgUpgrade<'_> {
             pg_quote::setting(&upstream),
         );
         // Append instead of replacing, because recovery needs any limits that `ALTER SYSTEM` has raised.
-        let auto = copy.join("postgresql.auto.conf");
-        let mut text = os_account::read(&auto).map_err(PgError::file("read", &auto))?;
+        let auto_conf = copy.join("postgresql.auto.conf");
+        let mut text = os_account::read(&auto_conf).map_err(PgError::file("read", &auto_conf))?;
         text.extend(format!("\n{settings}").bytes());
-        durable_file::replace(&auto, text, 0o600)?;
+        durable_file::replace(&auto_conf, text, 0o600)?;
         durable_file::replace(&copy.join("standby.signal"), "", 0o600)?;
+        // Start the copy as a standby of this server, and poll until it has reached the target and promoted itself.
         let server = TempServer::new(copy.clone(), copy.join("copy.log"));
         let pg_ctl = |args: Vec<OsString>| args.into_iter().fold(Program::new("pg_ctl"), Program::arg);
         self.instance

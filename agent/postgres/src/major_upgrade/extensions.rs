@@ -1,4 +1,5 @@
-//! Lists the extensions that are installed for a PostgreSQL version, without running its server.
+//! Lists the extensions that are installed for a PostgreSQL version, without running its server. This shows before a
+//! major upgrade whether the new version has the extensions that the databases use.
 
 use crate::processes::program::Program;
 use crate::{PgError, PgUpgrade};
@@ -17,8 +18,8 @@ impl PgUpgrade<'_> {
         let output = self.instance.programs().run(show, |_| false).await?;
         let share = output.lines().find_map(|line| line.strip_prefix("share_path="));
         let extension_dir = PathBuf::from(share.unwrap_or_default()).join("extension");
-        let read = PgError::file("read", &extension_dir);
-        let entries = std::fs::read_dir(&extension_dir).map_err(read)?.flatten();
+        let read_error = PgError::file("read", &extension_dir);
+        let entries = std::fs::read_dir(&extension_dir).map_err(read_error)?.flatten();
         let names = entries.filter_map(|entry| {
             let name = entry.file_name();
             name.to_str()?.strip_suffix(".control").map(str::to_owned)

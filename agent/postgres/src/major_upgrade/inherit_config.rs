@@ -64,6 +64,7 @@ impl ConfigFiles<'_> {
         serde_json::from_slice(&content).unwrap_or_default()
     }
 
+    /// Returns the old server's files that have not been copied yet, or have changed since they were.
     fn changed_files(self) -> Result<Files, PgError> {
         let Some(old) = self.instance.old_server() else {
             return Ok(Files::new());
@@ -84,7 +85,7 @@ impl ConfigFiles<'_> {
             .await
     }
 
-    /// Copies the files that have changed; true if there were any.
+    /// Copies the old server's files that have changed. Returns whether there were any.
     pub(crate) fn import_configuration(self, conf: &ServerConf) -> Result<bool, PgError> {
         let (Some(old), files) = (self.instance.old_server(), self.changed_files()?) else {
             return Ok(false);
@@ -100,9 +101,10 @@ impl ConfigFiles<'_> {
             let content = match name.to_str() {
                 Some("postgresql.conf") => with_include_last(&content),
                 Some(file) if AUTHENTICATION_FILES.contains(&file) => {
-                    let present = os_account::read(data_dir.join(file)).unwrap_or_default();
-                    let lines = present.split_inclusive(|byte| *byte == b'\n');
-                    let block = lines.take(hba::block_line_count(&present)).flatten();
+                    // Keep the agent's block from the new server's file, and append the old server's entries.
+                    let current_content = os_account::read(data_dir.join(file)).unwrap_or_default();
+                    let lines = current_content.split_inclusive(|byte| *byte == b'\n');
+                    let block = lines.take(hba::block_line_count(&current_content)).flatten();
                     block.copied().chain(content).collect()
                 }
                 Some("postgresql.auto.conf") => self.without_owned_settings(&content, conf),

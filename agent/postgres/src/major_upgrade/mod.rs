@@ -1,4 +1,7 @@
-//! Converting a data directory with `pg_upgrade`.
+//! The file-level work of a major version upgrade on one node: rehearsing it on a temporary server, copying the data
+//! and configuration, and converting the data directory with `pg_upgrade`.
+//!
+//! `PgUpgrade` is a borrowed view of the local server's `Instance`. Its methods are implemented in the submodules.
 
 pub(crate) mod converted_tablespaces;
 pub(crate) mod copy_at_lsn;

@@ -1,8 +1,15 @@
 //! Converts this server's data directory to another major version with `pg_upgrade`. The new version's data directory
-//! is called the *successor*.
+//! is called the *successor*. The source is either the stopped server itself, or a copy of it while it keeps running.
 //!
-//! The successor is built next to its final path. The suffix of its name records the progress (`.making`, `.empty`,
-//! `.converting`, and `.whole` when complete), so that an agent can resume after a crash.
+//! The successor is built next to its final path. The suffix of its name records the progress, so that an agent can
+//! resume after a crash:
+//!
+//! * `.making`: `initdb` is running.
+//! * `.empty`: `initdb` has finished.
+//! * `.converting`: `pg_upgrade` is running.
+//! * `.whole`: the conversion is complete.
+//!
+//! An old data directory that has become unusable is *set aside*: renamed instead of deleted.
 
 use crate::data_directory::directories::remove_tree;
 use crate::processes::program::Program;
@@ -72,6 +79,7 @@ pub enum ConversionProgress {
 }
 
 impl Successor {
+    /// Returns the final path with `suffix` appended.
     pub(crate) fn stage_dir(&self, suffix: &str) -> PathBuf {
         let mut name = self.data_dir.file_name().unwrap_or_default().to_owned();
         name.push(suffix);
@@ -215,6 +223,7 @@ impl PgUpgrade<'_> {
         remove_tree(&successor.copy_dir())
     }
 
+    /// Copies the operator's configuration into the converted directory, and marks the conversion as complete.
     fn finish_conversion(self, successor: &Successor) -> Result<(), PgError> {
         let dir = successor.converting_dir();
         self.instance.config_files().copy_configuration_to(&dir)?;
@@ -249,8 +258,8 @@ impl PgUpgrade<'_> {
         if successor.transfer == TransferMode::Swap {
             durable_file::replace(&data_dir.join(SWAP_MARKER), "", 0o600)?;
         }
-        let done = self.run_pg_upgrade(successor, data_dir, &dir, &[]).await;
-        if let Err(error) = done {
+        let result = self.run_pg_upgrade(successor, data_dir, &dir, &[]).await;
+        if let Err(error) = result {
             // `pg_upgrade` may have been killed while it was running this server.
             self.instance.lifecycle().kill_leftover_processes()?;
             drop(claim);
@@ -341,10 +350,11 @@ impl PgUpgrade<'_> {
         );
         let swap_marker = data_dir.join(SWAP_MARKER);
         match renamed_control.exists() && !control.exists() {
+            // `pg_upgrade --swap` had begun to move files.
             true if swap_marker.exists() => {
-                let partial = [successor.converting_dir(), successor.converted_dir()];
-                if let Some(partial) = partial.iter().find(|partial| partial.exists()) {
-                    rename(partial, &data_dir.join(MOVED_FILES_DIR))?;
+                let partial_dir = [successor.converting_dir(), successor.converted_dir()];
+                if let Some(partial_dir) = partial_dir.iter().find(|partial_dir| partial_dir.exists()) {
+                    rename(partial_dir, &data_dir.join(MOVED_FILES_DIR))?;
                 }
                 self.instance
                     .tablespaces()
@@ -393,11 +403,12 @@ impl PgUpgrade<'_> {
         self.instance.programs().run(vacuumdb, |_| false).await.map(drop)
     }
 
+    /// Runs `pg_upgrade` from the data directory `old` into `new_dir`, which is also its working directory.
     async fn run_pg_upgrade(
         self,
         successor: &Successor,
         old: &Path,
-        dir: &Path,
+        new_dir: &Path,
         extra_arguments: &[&str],
     ) -> Result<(), PgError> {
         let jobs = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -415,7 +426,7 @@ impl PgUpgrade<'_> {
         };
         let mut program = Program::new("pg_upgrade")
             .with_bin_dir(&successor.bin_dir)
-            .with_working_dir(dir)
+            .with_working_dir(new_dir)
             .arg("--old-bindir")
             .arg(self.instance.binaries().dir())
             .arg("--new-bindir")
@@ -423,7 +434,7 @@ impl PgUpgrade<'_> {
             .arg("--old-datadir")
             .arg(old)
             .arg("--new-datadir")
-            .arg(dir)
+            .arg(new_dir)
             .arg(format!("--old-options={OLD_OPTIONS}"))
             .arg(format!("--new-options={limits}"))
             .arg(format!("--old-port={}", config.port))
@@ -457,7 +468,7 @@ impl PgUpgrade<'_> {
                     }
                     false => "fix the reported problem in the old cluster; nothing was changed",
                 },
-                output: format!("{output}{}", report_details(dir)),
+                output: format!("{output}{}", report_details(new_dir)),
                 log,
             }),
             Err(error) => Err(error),

@@ -58,17 +58,18 @@ impl PgUpgrade<'_> {
         let temp_dir = successor.stage_dir(".rehearsal");
         self.remove_rehearsal(&temp_dir).await?;
         let server = TempServer::new(temp_dir.clone(), temp_dir.join("server.log"));
-        let found = match self.rehearse_in(successor, &server, minimums).await {
+        let result = match self.rehearse_in(successor, &server, minimums).await {
             Err(PgError::Program { program, output, .. }) => {
                 let message = server.last_fatal_message().unwrap_or(output);
                 Ok(vec![format!("{program}: {message}")])
             }
-            found => found,
+            result => result,
         };
         self.remove_rehearsal(&temp_dir).await?;
-        found
+        result
     }
 
+    /// Runs the rehearsal on `server`, and returns the errors from loading the schema.
     async fn rehearse_in(
         self,
         successor: &Successor,
@@ -79,6 +80,7 @@ impl PgUpgrade<'_> {
         let config = self.config;
         let new_program = |name| Program::new(name).with_bin_dir(&successor.bin_dir);
         let user = format!("--username={}", config.superuser);
+        // Initialize an empty cluster of the new version.
         let initdb = new_program("initdb")
             .arg("--pgdata")
             .arg(temp_dir)
@@ -91,6 +93,7 @@ impl PgUpgrade<'_> {
             .run(options.iter().fold(initdb, Program::arg), |_| false)
             .await?;
 
+        // Ask the new version which parameters it has, then configure and start the temporary server.
         let mut known_parameters = BTreeSet::new();
         let describe = |line: &str| {
             known_parameters.extend(line.split('\t').next().map(str::to_ascii_lowercase));
@@ -117,6 +120,7 @@ impl PgUpgrade<'_> {
             .run(start.arg("--wait"), |_| false)
             .await?;
 
+        // Dump the schema of the running server, and load it into the temporary one.
         let script = temp_dir.join("schema.sql");
         let dump = [
             "--schema-only",
@@ -148,11 +152,16 @@ impl PgUpgrade<'_> {
             .into_iter()
             .fold(new_program("psql"), Program::arg)
             .arg(&script);
-        let exists = format!("role \"{}\" already exists", config.superuser);
+        // The dump also creates the superuser, which `initdb` has already done, so that error is expected.
+        let superuser_exists_error = format!("role \"{}\" already exists", config.superuser);
         let mut errors = Vec::new();
         let collect = |line: &str| {
             let error = line.split_once("ERROR:  ").map(|(_, error)| error);
-            errors.extend(error.filter(|error| **error != exists).map(str::to_owned));
+            errors.extend(
+                error
+                    .filter(|error| **error != superuser_exists_error)
+                    .map(str::to_owned),
+            );
             false
         };
         self.instance
@@ -176,13 +185,13 @@ impl PgUpgrade<'_> {
         }
         let main = data_dir.join("postgresql.conf");
         let mut settings = portable_settings(&main);
-        let managed = self
+        let operator_parameters = self
             .instance
             .conf_state()
             .last_conf()
             .map(|conf| self.instance.user_settings().operator_settings(&conf).parameters);
         settings.extend(
-            managed
+            operator_parameters
                 .into_iter()
                 .flatten()
                 .map(|(name, value)| (name.to_ascii_lowercase(), value)),
@@ -193,6 +202,7 @@ impl PgUpgrade<'_> {
                 .iter()
                 .map(|(name, value)| (name.clone(), value.to_string())),
         );
+        // A name with a dot belongs to an extension, so `--describe-config` does not list it.
         settings.retain(|name, _| known_parameters.contains(name) || name.contains('.'));
         settings.extend(ISOLATION.map(|(name, value)| (name.to_owned(), value.to_owned())));
         let sockets = quote_setting(&temp_dir.display().to_string());

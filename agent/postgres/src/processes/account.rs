@@ -1,4 +1,5 @@
-//! The operating system account that runs the server.
+//! Chooses the operating system account that runs the PostgreSQL server, and builds commands that run as that account.
+//! The agent itself runs either as the same user or as root.
 
 use crate::configuration::environment::Environment;
 use crate::{InstanceConfig, PgError};
@@ -92,6 +93,8 @@ impl Account {
     /// Returns whether this user may traverse a directory with this owner and mode and, with `write`, also create files
     /// in it.
     pub fn may_enter(&self, dir: &std::fs::Metadata, write: bool) -> bool {
+        // These are the permission bits for search (1) and write (2), compared with those of the owner, group or
+        // others.
         let wanted = if write { 0o3 } else { 0o1 };
         let mode = dir.mode();
         let granted = if dir.uid() == self.uid.as_raw() {

@@ -1,4 +1,5 @@
-//! Locates the PostgreSQL binaries.
+//! Locates the installed PostgreSQL binaries and reads their version. Unless `bin_dir` is configured, the usual package
+//! directories and `PATH` are searched.
 
 use crate::PgError;
 use std::path::{Path, PathBuf};
@@ -25,25 +26,28 @@ impl Binaries {
     /// Uses `dir` if it is given. Otherwise finds the newest installation that matches the data directory's version, or
     /// the newest of all if there is no data.
     pub fn find(dir: Option<&Path>, data_dir: &Path) -> Result<Binaries, PgError> {
-        let wanted = data_version(data_dir);
+        let data_major = data_version(data_dir);
         let candidates = dir.map_or_else(candidates, |dir| vec![dir.to_owned()]);
-        let mut found: Vec<Binaries> = candidates
+        let mut installations: Vec<Binaries> = candidates
             .iter()
             .filter_map(|dir| Binaries::inspect(dir))
             .collect();
         let is_supported = |binaries: &Binaries| SUPPORTED_MAJORS.contains(&binaries.major());
-        if let Some(only) = found.first().filter(|_| !found.iter().any(is_supported)) {
+        if let Some(only) = installations
+            .first()
+            .filter(|_| !installations.iter().any(is_supported))
+        {
             return Err(PgError::UnsupportedVersion {
                 bin_dir: only.dir.clone(),
                 major: only.major(),
             });
         }
-        found.retain(is_supported);
-        found.sort_by_key(|binaries| binaries.version_num);
-        let matching = found
+        installations.retain(is_supported);
+        installations.sort_by_key(|binaries| binaries.version_num);
+        let matching = installations
             .iter()
-            .rfind(|binaries| wanted.is_none_or(|major| major == binaries.major()));
-        match (matching, found.last(), wanted) {
+            .rfind(|binaries| data_major.is_none_or(|major| major == binaries.major()));
+        match (matching, installations.last(), data_major) {
             (Some(binaries), _, _) => Ok(binaries.clone()),
             (None, Some(other), Some(data)) => Err(PgError::WrongVersion {
                 data_dir: data_dir.to_owned(),
@@ -122,6 +126,7 @@ pub(crate) fn data_version(data_dir: &Path) -> Option<u32> {
         .ok()
 }
 
+/// Returns every well-known or `PATH` directory that contains a `postgres` binary.
 fn candidates() -> Vec<PathBuf> {
     let mut dirs = Vec::new();
     for (root, leaf) in INSTALL_ROOTS {

@@ -1,4 +1,5 @@
-//! Detects a minor update of the binaries under a running server, which takes effect at its next start.
+//! Detects that a package upgrade has installed another minor version of PostgreSQL while the server is running. The
+//! server keeps running the old version until it restarts, so the agent reports that a restart is pending.
 
 use crate::Observer;
 use crate::processes::binaries::Binaries;
@@ -9,7 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// The inode, size and modification time of a file.
 type FileStamp = (u64, u64, i64);
 
-/// The last seen version of the binaries on disk.
+/// The `server_version_num` of the `postgres` binary on disk, cached with the stamp of the file it was read from.
 #[derive(Debug, Default)]
 pub(crate) struct InstalledVersion(Mutex<Option<(FileStamp, u32)>>);
 

@@ -1,4 +1,5 @@
-//! A dedicated control group for the server, so that one write kills all its processes.
+//! Runs the PostgreSQL server in a dedicated Linux control group (cgroup v2), so that a single write to `cgroup.kill`
+//! or `cgroup.freeze` kills or suspends all its processes.
 //!
 //! Under systemd it is a child of the agent's unit, which needs `Delegate=yes`. The unit's resource limits then also
 //! apply to the server, and an agent restart does not affect it. No controller is enabled, so that the agent may stay
@@ -156,6 +157,8 @@ fn mount() -> Option<Mount> {
     parse_mounts(&std::fs::read_to_string("/proc/self/mountinfo").ok()?)
 }
 
+/// Finds the cgroup2 mount in the text of `/proc/self/mountinfo`. The fourth and fifth fields of a line are the root
+/// and the mount point, and the file system type follows the ` - ` separator.
 fn parse_mounts(mountinfo: &str) -> Option<Mount> {
     mountinfo.lines().find_map(|line| {
         let (mount_point, source) = line.split_once(" - ")?;

@@ -1,5 +1,8 @@
-//! Suspends a server by freezing its control group, so that a primary whose lease has expired can later resume with its
-//! sessions. See "Suspension" in `docs/safety.md`.
+//! Suspends a PostgreSQL server by freezing its Linux control group, as an alternative to killing it.
+//!
+//! A primary must stop acknowledging writes when its *lease*, the time-limited permission to be primary, expires. If it
+//! is frozen instead of killed, it can later resume with its client sessions intact. See "Suspension" in
+//! `docs/safety.md`. The methods extend `TreeKiller`, which already knows all processes of the server.
 
 use super::cgroup::Cgroup;
 use super::kill::TreeKiller;

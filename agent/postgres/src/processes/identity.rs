@@ -20,7 +20,7 @@ pub(crate) struct ServerId {
     pub pid: i32,
     /// The postmaster's start time, in clock ticks since boot.
     pub started: u64,
-    /// The identity of the server's data directory, wherever it is now.
+    /// The identity of the server's data directory, wherever it is now. The field name is part of the stored format.
     pub folder: DirId,
     /// The control group that contains all its processes, if it was started in one.
     pub group: Option<Cgroup>,
@@ -72,6 +72,7 @@ impl IdentityFile {
     }
 }
 
+/// Decodes the file. Returns `None` if it is damaged, and an empty list if it was written before the current `boot`.
 fn parse(bytes: &[u8], boot: &str) -> Option<Vec<ServerId>> {
     let Checksummed::Valid(text) = checksummed::decode(bytes) else {
         return None;

@@ -24,8 +24,8 @@ const MAX_PIDFDS: usize = 256;
 /// The pause before another scan if there is no process to wait for.
 const RESCAN_DELAY: Duration = Duration::from_millis(5);
 
-/// Kills every process of an instance. It is synchronous and uses neither tokio nor a disk, so that the lease thread
-/// can rely on it.
+/// Kills every process of an instance. It is synchronous and uses neither tokio nor a disk, so that it also works on
+/// the thread that stops a primary when its lease (its time-limited permission to accept writes) expires.
 #[derive(Clone, Debug)]
 pub struct TreeKiller {
     pub(super) target: Arc<KillTarget>,
@@ -85,6 +85,7 @@ impl TreeKiller {
     ///
     /// Fails unless it is certain that no server of this node can write.
     pub fn fence(&self, deadline: Duration) -> Result<KillReport, KillFailed> {
+        // Tests can switch off a safety rule, to prove that they notice its absence. Here, that kills only one process.
         if Rule::KillAllProcesses.is_off() {
             let first = self.target.processes().unwrap_or_default().into_iter().take(1);
             let signaled = first.filter(|process| send_sigkill(process).is_some());
@@ -129,8 +130,8 @@ impl TreeKiller {
         let mut signaled_after = begun.elapsed();
         let mut normal_priority = None;
         loop {
-            let found = self.target.processes();
-            if found.as_ref().is_ok_and(Vec::is_empty) {
+            let scan = self.target.processes();
+            if scan.as_ref().is_ok_and(Vec::is_empty) {
                 self.target.groups().iter().for_each(Cgroup::remove_if_empty);
                 let took = begun.elapsed();
                 return Ok(KillReport {
@@ -142,16 +143,18 @@ impl TreeKiller {
             // The postmaster comes first, so that it forks nothing more. The next scan finds anything that its children
             // forked meanwhile.
             let mut pidfds: Vec<OwnedFd> = Vec::new();
-            let before = killed.len();
-            for process in found.iter().flatten() {
+            let killed_before_scan = killed.len();
+            for process in scan.iter().flatten() {
                 pidfds.extend(send_sigkill(process).filter(|_| pidfds.len() < MAX_PIDFDS));
                 if !killed.contains(&process.pid) {
                     killed.push(process.pid);
                 }
             }
-            if killed.len() > before {
+            if killed.len() > killed_before_scan {
                 signaled_after = begun.elapsed();
             }
+            // The signals are sent, so run at normal scheduling priority from here on and leave the CPU to the exiting
+            // processes.
             normal_priority.get_or_insert_with(hardening::use_normal_priority);
             let remaining = || deadline.saturating_sub(begun.elapsed());
             if pidfds.is_empty() {
@@ -160,7 +163,7 @@ impl TreeKiller {
             // Waiting sequentially is enough: when the first has exited, so have most others.
             let _all_gone = pidfds.iter().all(|process| pidfd::wait(process, remaining()));
             if remaining().is_zero() {
-                let survivors = found.map_err(KillFailed::ProcessTableUnreadable)?;
+                let survivors = scan.map_err(KillFailed::ProcessTableUnreadable)?;
                 let survivors: Vec<i32> = survivors
                     .iter()
                     .filter(|process| process.still_alive())

@@ -1,5 +1,8 @@
-//! Determines which processes to kill in order to stop this node's PostgreSQL: those of every server that may still be
-//! running on this node.
+//! Determines which processes to kill in order to stop this node's PostgreSQL.
+//!
+//! More than one server may be concerned, for example if a data directory was renamed while its server was running.
+//! Each server is therefore recorded in a file that survives an agent restart. Its processes are found by their
+//! postmaster, their Linux control group, and their working directory, which is the data directory.
 
 use crate::processes::cgroup::Cgroup;
 use crate::processes::identity::{IdentityFile, ServerId};
@@ -135,6 +138,7 @@ impl KillTarget {
         self.killed_postmaster.load(Ordering::SeqCst) == pid
     }
 
+    /// Notes that the monitored postmaster is about to be killed, for `was_killed`.
     pub(crate) fn record_kill(&self) {
         let postmaster = self.postmaster.load(Ordering::SeqCst);
         self.killed_postmaster.store(postmaster, Ordering::SeqCst);
@@ -142,18 +146,19 @@ impl KillTarget {
 
     /// Returns the known postmasters that are alive, without scanning the process table.
     pub(crate) fn postmasters(&self) -> Vec<Process> {
-        let known = self.known().servers.clone().unwrap_or_default();
-        let mut found: Vec<Process> = known.iter().filter_map(ServerId::postmaster).collect();
-        let watched = self.postmaster.load(Ordering::SeqCst);
-        if watched != 0 && !found.iter().any(|process| process.pid == watched) {
-            found.extend(Process::read(watched).filter(Process::is_alive));
+        let servers = self.known().servers.clone().unwrap_or_default();
+        let mut found: Vec<Process> = servers.iter().filter_map(ServerId::postmaster).collect();
+        let monitored_pid = self.postmaster.load(Ordering::SeqCst);
+        if monitored_pid != 0 && !found.iter().any(|process| process.pid == monitored_pid) {
+            found.extend(Process::read(monitored_pid).filter(Process::is_alive));
         }
         found
     }
 
+    /// Returns the control groups of all recorded servers, and the one in which this agent starts servers.
     pub(crate) fn groups(&self) -> Vec<Cgroup> {
-        let known = self.known().servers.clone().unwrap_or_default();
-        let mut groups: Vec<Cgroup> = known.into_iter().filter_map(|server| server.group).collect();
+        let servers = self.known().servers.clone().unwrap_or_default();
+        let mut groups: Vec<Cgroup> = servers.into_iter().filter_map(|server| server.group).collect();
         groups.extend(self.cgroup.clone().filter(|group| !groups.contains(group)));
         groups
     }

@@ -1,4 +1,8 @@
-//! Binaries and processes: running them, identifying them, and killing them.
+//! The operating system side of the PostgreSQL server: finding its binaries, running them as its OS user, and
+//! identifying, suspending and killing its processes.
+//!
+//! The structs below are borrowed views of the local server's `Instance`. Their methods are implemented in other
+//! modules.
 
 pub(crate) mod account;
 pub(crate) mod binaries;

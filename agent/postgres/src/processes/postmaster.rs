@@ -1,4 +1,8 @@
-//! Starts the postmaster detached from the agent, adopts a running one, and detects its exit.
+//! Starts the postmaster detached from the agent, detects its exit, and reads its startup logs.
+//!
+//! The server outlives the agent. A restarted agent therefore *adopts* the running postmaster: it finds the process and
+//! monitors it like one that it started itself. Processes are tracked through pidfds, which cannot be confused with a
+//! later process that reuses the ID.
 
 use crate::processes::kill_target::KillTarget;
 use crate::processes::proc_table::{DirId, Process, find_postmaster, is_postmaster};
@@ -30,6 +34,7 @@ const MIN_UPTIME: Duration = Duration::from_secs(30);
 /// Tracks the running postmaster, if any.
 pub struct ServerProcess {
     target: Arc<KillTarget>,
+    /// Publishes the postmaster's process ID, or `None` while no server runs.
     sender: watch::Sender<Option<i32>>,
     current: Mutex<Option<Arc<Postmaster>>>,
     last_unexpected_exit: Mutex<Option<String>>,
@@ -162,6 +167,7 @@ impl ServerProcess {
         Ok(true)
     }
 
+    /// Records an unexpected exit, and notifies the subscribers that no server is running.
     fn on_exit(&self, postmaster: &Postmaster) {
         let status = pidfd::reap(&postmaster.fd);
         if !postmaster.is_stopping() {
@@ -211,10 +217,10 @@ impl Lifecycle<'_> {
             .and_then(|file| Process::read(file.pid))
             .filter(|process| is_postmaster(process, dir_id));
         let process = from_pid_file.or_else(|| find_postmaster(dir_id))?;
-        let watched = self.instance.process().monitor(process.pid, None, || {
+        let monitoring = self.instance.process().monitor(process.pid, None, || {
             process.still_alive() && process.serves(dir_id)
         });
-        match watched {
+        match monitoring {
             Ok(true) => {
                 if let Err(error) = self.prepare_socket_dir() {
                     tracing::warn!(%error, "the running server will not be able to remove its socket files at exit");
@@ -281,7 +287,7 @@ impl Lifecycle<'_> {
         self.instance
             .memory()
             .record_log_sizes(self.instance.server_logs().logs());
-        let clone = || {
+        let clone_log = || {
             log.try_clone()
                 .map_err(PgError::file("open", &self.instance.server_logs().log_path()))
         };
@@ -300,6 +306,7 @@ impl Lifecycle<'_> {
                         // A failure is tolerable, because a scan of the process table also finds the server.
                         libc::write(procs_file.as_raw_fd(), c"0".as_ptr().cast(), 1);
                     }
+                    // The server must not inherit the agent's protection from the OOM killer.
                     set_oom_score(c"0");
                     Ok(())
                 });
@@ -318,7 +325,10 @@ impl Lifecycle<'_> {
         for (name, value) in conf.recovery.iter().flat_map(|recovery| &recovery.settings) {
             command.arg("-c").arg(format!("{name}={value}"));
         }
-        command.stdin(Stdio::null()).stdout(clone()?).stderr(clone()?);
+        command
+            .stdin(Stdio::null())
+            .stdout(clone_log()?)
+            .stderr(clone_log()?);
         let child = command.spawn().map_err(|source| PgError::Process {
             action: "start postgres".to_owned(),
             source,
@@ -402,6 +412,7 @@ impl ServerLogs<'_> {
         self.config.sibling_path(".log").join("startup.log")
     }
 
+    /// Creates a new `startup.log` for the server's standard output and standard error.
     fn startup_log(self) -> Result<std::fs::File, PgError> {
         crate::data_directory::durable_file::ensure_dir(&self.config.sibling_path(".log"), 0o750)?;
         let path = self.log_path();
@@ -438,10 +449,10 @@ impl ServerLogs<'_> {
 
     /// Returns everything that was logged since the last server start.
     pub(crate) fn log_of_last_start(self) -> String {
-        let before = self.memory.log_sizes_at_start();
+        let sizes_at_start = self.memory.log_sizes_at_start();
         let mut text = String::new();
         for (path, _) in self.logs() {
-            let from = before
+            let from = sizes_at_start
                 .iter()
                 .find(|(earlier, _)| *earlier == path)
                 .map_or(0, |(_, length)| *length);

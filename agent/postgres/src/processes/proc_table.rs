@@ -1,4 +1,7 @@
-//! Reads `/proc` to find the processes that belong to a server.
+//! Reads Linux's `/proc` to find and inspect the processes of a PostgreSQL server.
+//!
+//! A process belongs to a server if it runs the `postgres` executable with that server's data directory as its working
+//! directory. This also finds backends whose postmaster has died.
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -260,6 +263,7 @@ fn parse_stat(line: &str) -> Option<Process> {
     let mut fields = rest[1..].split_whitespace();
     let state = *fields.next()?.as_bytes().first()?;
     let parent = fields.next()?.parse().ok()?;
+    // The start time is field 22 in proc(5). The first four fields have been consumed.
     let started = fields.nth(17)?.parse().ok()?;
     Some(Process {
         pid,

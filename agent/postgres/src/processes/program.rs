@@ -66,7 +66,7 @@ impl Program {
 
 impl Programs<'_> {
     /// Runs `program` to completion and returns its output, which is also written to a transcript in the state
-    /// directory. Lines for which `progress` returns true are omitted from both.
+    /// directory. `is_progress_line` is called with every line. Those for which it returns true are omitted from both.
     ///
     /// The program is killed if this future is dropped. If the agent dies, it exits at its next write because the pipe
     /// is closed.
@@ -77,7 +77,7 @@ impl Programs<'_> {
     pub(crate) async fn run(
         self,
         program: Program,
-        mut progress: impl FnMut(&str) -> bool + Send,
+        mut is_progress_line: impl FnMut(&str) -> bool + Send,
     ) -> Result<String, PgError> {
         let path = match &program.bin_dir {
             Some(dir) => dir.join(program.name),
@@ -122,7 +122,7 @@ impl Programs<'_> {
                 .await
                 .map_err(process_error("read from"))?;
             for line in lines.feed(&buffer[..length]) {
-                if progress(&line) {
+                if is_progress_line(&line) {
                     continue;
                 }
                 // Failing to write the transcript, for example on a full disk, must not fail the job.
@@ -164,6 +164,7 @@ impl Programs<'_> {
 /// Splits output at line ends and at the carriage returns of progress reports.
 #[derive(Default)]
 struct LineSplitter {
+    /// The bytes of the incomplete last line.
     rest: Vec<u8>,
 }
 
@@ -188,6 +189,7 @@ impl LineSplitter {
     }
 }
 
+/// Discards the beginning of `output` once it is twice as long as `KEPT_OUTPUT_BYTES`.
 fn trim_front(output: &mut String) {
     if output.len() > 2 * KEPT_OUTPUT_BYTES {
         let from = (output.len() - KEPT_OUTPUT_BYTES..).find(|at| output.is_char_boundary(*at));

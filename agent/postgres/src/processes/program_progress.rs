@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-/// Returns how often the process has blocked. A client blocks once for each response, and not again while it waits for
-/// a lock.
+/// Returns how often the process has blocked so far (its voluntary context switches). A client blocks once for each
+/// response from the server, so the count grows while it makes progress, and stays constant while it waits for a lock.
 fn sleeps(pid: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let count = status
@@ -20,12 +20,12 @@ pub async fn while_program_works<T>(
     work: impl Future<Output = T>,
 ) -> Option<T> {
     let stalled = async {
-        let (mut seen, mut advanced) = (None, Instant::now());
-        while advanced.elapsed() < stall {
+        let (mut last_count, mut last_progress) = (None, Instant::now());
+        while last_progress.elapsed() < stall {
             tokio::time::sleep(stall / 20).await;
             let count = pid.and_then(sleeps);
-            if count > seen {
-                (seen, advanced) = (count, Instant::now());
+            if count > last_count {
+                (last_count, last_progress) = (count, Instant::now());
             }
         }
     };
@@ -40,6 +40,7 @@ pub async fn while_program_works<T>(
 mod tests {
     use super::*;
 
+    /// Runs a shell script, and returns whether it exits without being considered stalled for 2 s.
     async fn finishes(script: &str) -> bool {
         let mut command = tokio::process::Command::new("/bin/sh");
         let mut child = command
@@ -54,6 +55,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_blocked_program_times_out() {
+        // The first script runs for 3 s, longer than the limit, but wakes up regularly. The second never wakes up.
         let busy = finishes("for i in $(seq 30); do sleep 0.1; done");
         assert_eq!(tokio::join!(busy, finishes("exec sleep 60")), (true, false));
     }

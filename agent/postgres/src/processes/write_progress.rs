@@ -1,4 +1,7 @@
-//! Distinguishes slow from stalled checkpoints, replay and shutdowns, whose duration grows with the database.
+//! Distinguishes slow from stalled checkpoints, WAL replay and shutdowns.
+//!
+//! Their duration grows with the database, so no fixed timeout suits them. Instead, the agent samples the activity of
+//! the responsible PostgreSQL processes in `/proc`, and gives up only after a period without progress.
 
 use crate::processes::proc_table::Process;
 use crate::{Instance, Lifecycle, PgError};
@@ -25,6 +28,7 @@ struct Sample {
 impl Sample {
     fn of(process: &Process) -> Sample {
         let title = process.title();
+        // The startup and archiver processes show a WAL file name, which is 24 hexadecimal digits, in their titles.
         let segment = title
             .rsplit(' ')
             .find(|word| word.len() == 24 && word.bytes().all(|byte| byte.is_ascii_hexdigit()));
@@ -51,8 +55,11 @@ impl Sample {
 /// Watches some of the server's auxiliary processes.
 pub(crate) struct WriteProgress {
     roles: &'static [&'static str],
+    /// The latest sample of each process, by process ID.
     samples: BTreeMap<i32, Sample>,
+    /// When the processes were last sampled.
     sampled: Instant,
+    /// When progress was last seen.
     advanced: Instant,
 }
 
@@ -139,6 +146,7 @@ mod tests {
             waits_for_io,
             ..Sample::default()
         };
+        // The arguments are the bytes written, the number of sleeps, and whether the process is waiting for I/O.
         let before = sample(0, 1, false);
         assert!(sample(PAGE_BYTES, 1, false).advanced_since(&before));
         assert!(sample(0, 2, true).advanced_since(&before));

@@ -18,6 +18,7 @@ pub(crate) struct ExternalSlots {
     failed_copies: Mutex<BTreeSet<String>>,
 }
 
+/// Whether the slot serves a receiver outside the cluster. The slots of cluster members begin with `SLOT_PREFIX`.
 fn is_external(slot: &SlotView) -> bool {
     !slot.name.starts_with(SLOT_PREFIX)
 }
@@ -29,11 +30,11 @@ impl Slots<'_> {
         on_primary.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Records the external slots. `present` lists this server's slots if it is the primary.
-    pub(crate) fn record_external_slots(self, present: Option<&[SlotView]>) -> Result<(), PgError> {
+    /// Records the external slots. `local_slots` lists this server's slots on a primary, and is `None` on a standby.
+    pub(crate) fn record_external_slots(self, local_slots: Option<&[SlotView]>) -> Result<(), PgError> {
         // Mark the slots as copies now. Once this server is a standby, they become copies of the next primary's slots,
         // and must be dropped when those are.
-        for slot in present
+        for slot in local_slots
             .unwrap_or_default()
             .iter()
             .filter(|slot| is_external(slot))
@@ -41,12 +42,12 @@ impl Slots<'_> {
             self.ensure_marked_as_copy(&slot.name)?;
         }
         let restart_lsn = |slot: &SlotView| Some((slot.name.clone(), slot.restart_lsn?));
-        let found = present.map(|present| {
-            let external = present.iter().filter(|slot| is_external(slot) && !slot.lost);
+        let restart_lsns = local_slots.map(|local_slots| {
+            let external = local_slots.iter().filter(|slot| is_external(slot) && !slot.lost);
             external.filter_map(restart_lsn).collect()
         });
         let on_primary = self.external.on_primary.lock();
-        *on_primary.unwrap_or_else(PoisonError::into_inner) = found;
+        *on_primary.unwrap_or_else(PoisonError::into_inner) = restart_lsns;
         Ok(())
     }
 
@@ -63,13 +64,13 @@ impl Slots<'_> {
     pub(crate) async fn copy_external_slots(
         self,
         session: &Session,
-        present: &[SlotView],
+        local_slots: &[SlotView],
         primary_slots: &BTreeMap<String, Lsn>,
         replayed: Lsn,
     ) -> Result<(), PgError> {
         let data_dir = &self.config.data_dir;
         for (name, restart_lsn) in primary_slots {
-            let local = present.iter().find(|slot| slot.name == *name);
+            let local = local_slots.iter().find(|slot| slot.name == *name);
             let Some(local) = local else {
                 self.create_external_slot_copy(session, name).await;
                 continue;
@@ -87,7 +88,9 @@ impl Slots<'_> {
                 self.clear_slot_xmin(name, replayed).await?;
             }
         }
-        let inactive = present.iter().filter(|slot| is_external(slot) && !slot.active);
+        let inactive = local_slots
+            .iter()
+            .filter(|slot| is_external(slot) && !slot.active);
         for slot in
             inactive.filter(|slot| !primary_slots.contains_key(&slot.name) && is_copy(data_dir, &slot.name))
         {
@@ -101,6 +104,7 @@ impl Slots<'_> {
     }
 
     async fn create_external_slot_copy(self, session: &Session, name: &str) {
+        // The extra argument is `immediately_reserve`, which makes the slot retain WAL from now on.
         let created = call_function(session, "pg_create_physical_replication_slot", &[name], ", true").await;
         let created = created.and_then(|()| self.ensure_marked_as_copy(name));
         let mut failed_copies = self

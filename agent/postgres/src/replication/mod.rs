@@ -1,4 +1,8 @@
-//! Replication slots, and connections to other servers.
+//! Maintains the local server's replication slots, connects to the servers that it replicates from, and diagnoses why
+//! streaming fails.
+//!
+//! The structs below are borrowed views of an `Instance`, the agent's handle on its local server. Their methods are
+//! implemented in the submodules.
 
 pub(crate) mod external_slots;
 pub(crate) mod logical_slots;

@@ -1,6 +1,8 @@
-//! Builds connection targets for other servers, with the same TLS options as this server's WAL receiver.
+//! Builds the connection parameters (a `Target`) with which the agent logs in to other PostgreSQL servers. They have
+//! the same TLS options as this server's WAL receiver.
 //!
-//! The *source cluster* (or *site*) is the cluster from which a standby cluster replicates.
+//! The other server is either a member of this cluster, or `outside` it: in the *source cluster* (or *site*) from which
+//! this cluster replicates as a read-only standby cluster. The setting `cluster.follows` names that source.
 
 use crate::{PgError, RemoteServers};
 use agent_core::view::Upstream;
@@ -9,6 +11,7 @@ use pg_client::conninfo::{ConninfoError, Environment, Options};
 use std::collections::BTreeMap;
 use std::path::Path;
 
+/// The libpq options whose values are paths.
 const FILE_OPTIONS: [&str; 5] = ["sslrootcert", "sslcert", "sslkey", "sslcrl", "sslcrldir"];
 
 impl RemoteServers<'_> {
@@ -57,6 +60,8 @@ impl RemoteServers<'_> {
     }
 }
 
+/// Builds libpq options from the `stored` TLS options, resolving relative paths against `data_dir`. The special value
+/// `system`, which selects the system's CAs, is not a path.
 fn site_options(
     host: &str,
     port: u16,

@@ -1,4 +1,6 @@
-//! Asks the servers of a source cluster, from which this standby cluster replicates, for their role and WAL position.
+//! Asks the servers of a source cluster for their role and WAL position. The *source cluster* (or *site*) is the one
+//! from which this cluster replicates as a read-only standby cluster. The answers show whether promoting this cluster
+//! would leave two primaries or lose WAL.
 //!
 //! The probe logs in as the WAL receiver does, so it needs no further `pg_hba.conf` entry.
 
@@ -62,6 +64,7 @@ async fn identify(target: &Target) -> Result<RemoteState, Error> {
     let mut server = target.connect().await.map_err(|error| error.last)?;
     let identity = server.command("IDENTIFY_SYSTEM").await?.concat();
     let read_only = server.value("SHOW transaction_read_only").await?;
+    // A server that pgctl manages can be promoted automatically, unless its own cluster is a standby cluster.
     let may_fail_over = match server.value(&format!("SHOW {STANDBY_CLUSTER_PARAMETER}")).await {
         Ok(value) => value == "off",
         // pgctl does not manage this server.
@@ -73,6 +76,7 @@ async fn identify(target: &Target) -> Result<RemoteState, Error> {
         .ok_or_else(|| io::Error::other("invalid response from the server").into())
 }
 
+/// Interprets the row of `IDENTIFY_SYSTEM` and the value of `transaction_read_only`.
 fn parse(identity: &[Option<String>], read_only: &str, may_fail_over: bool) -> Option<RemoteState> {
     let [Some(system_id), Some(timeline), Some(lsn), ..] = identity else {
         return None;

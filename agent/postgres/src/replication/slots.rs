@@ -1,5 +1,7 @@
-//! Maintains a physical replication slot for each member on every node, so that no standby has to be reinitialized
-//! after a failover.
+//! Maintains a physical replication slot for each cluster member on every node, including the standbys.
+//!
+//! Whichever standby is promoted then still has the WAL that the other members need, so none of them has to be
+//! reinitialized after a failover. Nothing streams from most of these slots, so the agent advances them itself.
 
 use crate::configuration::conf_text::sql_literal;
 use crate::replication::walsender::Walsender;
@@ -49,6 +51,7 @@ impl Slots<'_> {
             check_name(name)?;
         }
         let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
+        // Read the end of this server's WAL: `replayed` is set on a standby, and `written` on a primary.
         let positions = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() END, \
                     CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() END";
         let positions = session.rows(ACTION, positions, SQL_TIMEOUT).await?;
@@ -57,9 +60,10 @@ impl Slots<'_> {
             .flatten()
             .map(|end| end?.parse::<Lsn>().ok());
         let (replayed, written) = (positions.next().flatten(), positions.next().flatten());
-        let mut present = read_physical_slots(&session).await?;
-        self.record_external_slots(replayed.is_none().then_some(&present))?;
-        for slot in present
+        // Drop the agent's unused slots that are invalidated or no longer wanted.
+        let mut local_slots = read_physical_slots(&session).await?;
+        self.record_external_slots(replayed.is_none().then_some(&local_slots))?;
+        for slot in local_slots
             .iter()
             .filter(|slot| slot.name.starts_with(SLOT_PREFIX) && !slot.active)
         {
@@ -67,9 +71,10 @@ impl Slots<'_> {
                 call_function(&session, "pg_drop_replication_slot", &[&slot.name], "").await?;
             }
         }
-        present.retain(|slot| slot.active || !slot.lost);
+        local_slots.retain(|slot| slot.active || !slot.lost);
+        // Create the missing slots, reserving WAL immediately, and advance the unused ones.
         for (name, position) in wanted {
-            match present.iter().find(|slot| slot.name == *name) {
+            match local_slots.iter().find(|slot| slot.name == *name) {
                 None => {
                     call_function(&session, "pg_create_physical_replication_slot", &[name], ", true").await?
                 }
@@ -89,14 +94,15 @@ impl Slots<'_> {
                 }
             }
         }
+        // The rest applies only to a standby.
         if let Some(replayed) = replayed {
-            for slot in present.iter().filter(|slot| slot.holds_xmin && !slot.active) {
+            for slot in local_slots.iter().filter(|slot| slot.holds_xmin && !slot.active) {
                 if slot.name.starts_with(SLOT_PREFIX) {
                     self.clear_slot_xmin(&slot.name, replayed).await?;
                 }
             }
             if let Some(external) = external {
-                self.copy_external_slots(&session, &present, external, replayed)
+                self.copy_external_slots(&session, &local_slots, external, replayed)
                     .await?;
             }
         }

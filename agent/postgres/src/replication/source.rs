@@ -1,4 +1,5 @@
-//! Queries the server that a data directory is rewound or copied from.
+//! Queries the *source*: the remote PostgreSQL server that this node's data directory is about to be rewound or copied
+//! from. The checks run before any local data is changed.
 
 use crate::sql::session::Session;
 use crate::{PgError, RemoteServers, sql::status_query, sql_literal};
@@ -115,6 +116,7 @@ impl RemoteServers<'_> {
         Ok(rows.into_iter().flatten().flatten().collect())
     }
 
+    /// Opens an SQL session on `from` as the rewind role.
     pub(crate) async fn open_source(self, from: &Upstream) -> Result<Session, PgError> {
         let credentials = self.instance.credentials();
         let target = self
@@ -128,6 +130,7 @@ impl RemoteServers<'_> {
         Session::open_classifying(&target, to, SQL_TIMEOUT, from.outside).await
     }
 
+    /// Fails unless the source has the system identifier `ours`.
     async fn check_system_id(
         self,
         session: &Session,
@@ -183,6 +186,7 @@ async fn checkpointed_timeline(session: &Session) -> Result<TimelineId, PgError>
         if written.is_none_or(|written| written == recorded) {
             return Ok(recorded);
         }
+        // From version 15 on, the rewind role can request the checkpoint. On older versions, wait for the server's own.
         if column(2) == Some("t") && !checkpoint_requested {
             checkpoint_requested = true;
             session.execute(action, "CHECKPOINT", CHECKPOINT_TIMEOUT).await?;

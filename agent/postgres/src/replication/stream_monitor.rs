@@ -1,4 +1,7 @@
-//! Monitors a standby that has an upstream. While it is not streaming, a background task diagnoses the cause.
+//! Explains why a standby is not streaming from its *upstream*, the server that it replicates from.
+//!
+//! Each time the agent polls its server, this module updates how long streaming has been down. After a short delay it
+//! starts a background task that probes the upstream (see `upstream_probe`). Later polls report that task's findings.
 
 use crate::configuration::conf::INCLUDE_FILE;
 use crate::configuration::conf_text::parse_settings;
@@ -40,11 +43,14 @@ struct MonitorState {
     not_streaming_since: Option<Instant>,
     /// Since when the server has rejected connections, or had no known end of WAL.
     starting_since: Option<Instant>,
+    /// When the titles of the server's processes, as `ps` shows them, were last read.
     titles_read_at: Option<Instant>,
+    /// Whether those titles showed a streaming WAL receiver. This is used while the server accepts no queries.
     receiver_is_streaming: bool,
     /// The segment that the startup process is replaying, and since when.
     replays: Option<(Position, Instant)>,
     is_diagnosing: bool,
+    /// The result of the last diagnosis, and when it finished.
     findings: Option<(Instant, Findings)>,
 }
 
@@ -100,6 +106,7 @@ impl MonitorState {
         self.not_streaming_since.map(|since| now.duration_since(since))
     }
 
+    /// Updates the state, and returns how long the server has been starting up.
     fn starting_for(&mut self, is_starting: bool) -> Option<Duration> {
         self.starting_since = is_starting.then(|| self.starting_since.unwrap_or_else(Instant::now));
         self.starting_since.map(|since| since.elapsed())
@@ -172,6 +179,7 @@ impl StreamDiagnosis<'_> {
         standby_status: Option<StandbyStatus>,
     ) -> Option<StreamingDiagnosis> {
         let postmaster = self.instance.process().pid()?;
+        // `from` is the position from which the standby needs WAL. It is unknown while the server is starting.
         let from = match server {
             Server::Standby(standby) => Some(standby.position),
             Server::Starting => {
@@ -207,6 +215,7 @@ impl StreamDiagnosis<'_> {
         if !is_stalled && !is_starting && too_low.is_empty() {
             return None;
         }
+        // Start a diagnosis if one is due, and report the findings of the previous one.
         let replays = state.replays.filter(|_| from.is_none());
         let due = state
             .findings
@@ -233,7 +242,7 @@ impl StreamDiagnosis<'_> {
         let findings = state
             .findings
             .as_ref()
-            .map(|(_, found)| found.clone())
+            .map(|(_, diagnosis)| diagnosis.clone())
             .unwrap_or_default();
         Some(StreamingDiagnosis {
             replay_wait_event: standby_status.and_then(|standby_status| standby_status.replay_wait_event),
@@ -254,14 +263,14 @@ impl StreamDiagnosis<'_> {
         upstream_config: UpstreamConfig,
         request: DiagnosisRequest,
     ) {
-        let found = self.diagnose_streaming(request).await;
-        if let Some(cause) = cause(&found) {
+        let diagnosis = self.diagnose_streaming(request).await;
+        if let Some(cause) = cause(&diagnosis) {
             tracing::info!(upstream = %upstream_config.upstream.host, found = cause, "the standby is not streaming");
         }
         let mut state = self.monitor.lock();
         state.is_diagnosing = false;
         if state.postmaster == postmaster && state.upstream_config.as_ref() == Some(&upstream_config) {
-            state.findings = Some((Instant::now(), found));
+            state.findings = Some((Instant::now(), diagnosis));
         }
     }
 
@@ -316,6 +325,7 @@ impl StreamDiagnosis<'_> {
         })
     }
 
+    /// Returns the WAL segment that the startup process is replaying, according to the process `titles`.
     fn segment_in(self, titles: &[String]) -> Option<Position> {
         let control = self.instance.data_directory().control_data().ok().flatten()?;
         let title = titles.iter().find(|title| title.contains(" startup "))?;
@@ -334,8 +344,8 @@ fn replayed_segment(title: &str, timeline: TimelineId, segment_size: u64) -> Opt
 }
 
 /// Describes what prevents streaming, if anything was found.
-fn cause(found: &Findings) -> Option<String> {
-    Some(match found.answer.as_ref()? {
+fn cause(diagnosis: &Findings) -> Option<String> {
+    Some(match diagnosis.answer.as_ref()? {
         UpstreamAnswer::Unreachable { why } => format!("could not connect to the upstream: {why}"),
         UpstreamAnswer::Refused { why, .. } => format!("the upstream rejected the connection: {why}"),
         UpstreamAnswer::OtherCluster { system_id } => {
@@ -346,10 +356,10 @@ fn cause(found: &Findings) -> Option<String> {
             format!("the upstream could not start streaming: {why}")
         }
         UpstreamAnswer::Diverged { at } => format!("the upstream's timeline history diverged at {at}"),
-        UpstreamAnswer::Streams | UpstreamAnswer::Other => match found.slot {
+        UpstreamAnswer::Streams | UpstreamAnswer::Other => match diagnosis.slot {
             Some(UpstreamSlotState::Missing) => "the replication slot does not exist".to_owned(),
             Some(UpstreamSlotState::Lost) => "the replication slot was invalidated".to_owned(),
-            _ if found.outdated.is_some() => "the server is running outdated binaries".to_owned(),
+            _ if diagnosis.outdated.is_some() => "the server is running outdated binaries".to_owned(),
             _ => return None,
         },
     })
@@ -361,6 +371,7 @@ mod tests {
 
     #[test]
     fn retrying_older_timelines_does_not_lower_the_timeline() {
+        // Returns the timeline and LSN for a title, given the timeline of the last checkpoint and 16 MiB segments.
         let on = |title: &str, timeline| {
             replayed_segment(title, TimelineId(timeline), 1 << 24).map(|at| (at.timeline.0, at.lsn.0))
         };

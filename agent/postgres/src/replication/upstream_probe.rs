@@ -1,5 +1,6 @@
-//! Diagnoses why a standby is not streaming, by repeating its WAL receiver's requests to the upstream. No view shows
-//! the cause, and the log is in the server's locale.
+//! Diagnoses why a standby is not streaming, by repeating its WAL receiver's requests to the upstream (the server that
+//! it replicates from) and classifying the response. No system view shows the cause, and the server log cannot be
+//! parsed because it may be translated.
 
 use crate::configuration::conf_text::sql_literal;
 use crate::configuration::owned_settings::RESTORE_COMMAND_RELOAD_VERSION;
@@ -58,6 +59,8 @@ impl StreamDiagnosis<'_> {
         findings
     }
 
+    /// Logs in, compares the system identifier and the timeline history, and tries to stream. Both variants carry the
+    /// answer: `Err` only lets `?` end the probe at the first failed request.
     async fn probe_upstream(self, request: &DiagnosisRequest) -> Result<UpstreamAnswer, UpstreamAnswer> {
         let credentials = self.instance.credentials();
         let target = self
@@ -230,14 +233,14 @@ fn timeline_at(history: &TimelineHistory, lsn: Lsn) -> TimelineId {
 /// Returns the possible names of the segment at `start`, in the order in which a server tries them. The WAL before a
 /// timeline switch is also in the first segment of the next timeline.
 fn segment_names_for(history: &TimelineHistory, start: Lsn, segment_size: u64) -> Vec<String> {
-    let mut begun = Lsn(0);
+    let mut timeline_start = Lsn(0);
     let mut timelines = Vec::new();
     for switch in &history.switches {
-        timelines.push((switch.timeline, begun));
-        begun = switch.end;
+        timelines.push((switch.timeline, timeline_start));
+        timeline_start = switch.end;
     }
-    timelines.push((history.timeline, begun));
-    let starts_in_time = |(_, begun): &&(TimelineId, Lsn)| begun.0 < start.0 + segment_size;
+    timelines.push((history.timeline, timeline_start));
+    let starts_in_time = |(_, timeline_start): &&(TimelineId, Lsn)| timeline_start.0 < start.0 + segment_size;
     let covers_start = |timeline: TimelineId| history.end_of(timeline).is_some_and(|end| start < end);
     timelines
         .iter()
@@ -270,6 +273,8 @@ fn expand_placeholders(command: &str, file: &str, path: &str) -> String {
 mod tests {
     use super::*;
 
+    /// The history of timeline 5. Timeline 2 ended in the middle of segment 1, and timeline 3 at the start of segment
+    /// 3.
     fn history() -> TimelineHistory {
         TimelineHistory::parse(TimelineId(5), "2\t0/1800000\tx\n3\t0/3000000\tx\n").expect("a history")
     }

@@ -1,4 +1,9 @@
-//! Sends replication commands to a WAL sender, as a WAL receiver does. Received WAL is discarded.
+//! A minimal client for PostgreSQL's streaming replication protocol. The agent uses it to test whether an upstream
+//! server can stream, and to clear a slot's `xmin`. Received WAL is discarded.
+//!
+//! The byte literals are the protocol's message types: `W` is CopyBothResponse, `d` CopyData, `c` CopyDone and `T`
+//! RowDescription. The first byte within CopyData is `w` for WAL data, `k` for a keepalive, `h` for hot standby
+//! feedback and `r` for a status update.
 
 use crate::ServerCause;
 use agent_core::pg::{Lsn, TimelineId};
@@ -52,6 +57,7 @@ impl From<Error> for WalSenderError {
     }
 }
 
+/// A physical replication connection to a WAL sender.
 pub struct Walsender(Connection);
 
 impl Walsender {

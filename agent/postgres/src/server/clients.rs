@@ -1,4 +1,7 @@
-//! Terminates client sessions on a server that rejects new ones.
+//! Removes client sessions from a server that is configured to reject clients, and reports on those sessions.
+//!
+//! Changing `pg_hba.conf` only blocks new logins. Before a step such as the cutover of a major upgrade, the existing
+//! sessions must be terminated too.
 
 use crate::configuration::conf_text::sql_literal;
 use crate::configuration::hba::UPGRADE_ROLE;

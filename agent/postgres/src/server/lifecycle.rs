@@ -1,4 +1,7 @@
-//! Starts the server.
+//! Starts the PostgreSQL server, always as a standby. Only a later promotion can make it a primary.
+//!
+//! A start first removes what an earlier server has left behind (processes, lock files and signal files) and writes the
+//! configuration. Stopping is in `shutdown`.
 
 use crate::data_directory::control_file::ControlData;
 use crate::data_directory::data_dir::DataDirCondition;
@@ -45,6 +48,7 @@ impl Lifecycle<'_> {
     }
 
     async fn start_inner(self, conf: &ServerConf) -> Result<(), PgError> {
+        // Detect a server that is already running, for example one that an earlier agent started.
         self.adopt().await;
         if let Some(running) = self.instance.process().current() {
             // A server that was just stopped or killed may still appear to be running.
@@ -74,6 +78,7 @@ impl Lifecycle<'_> {
                 .await
         };
         prepare().await?;
+        // If logical slots were fetched from the primary, prepare again to write them into the data directory.
         if self.instance.logical_slots().stage_missing_slots(conf).await {
             prepare().await?;
         }
@@ -92,6 +97,7 @@ impl Lifecycle<'_> {
         self.wait_for_lock_file(pid).await
     }
 
+    /// Checks the data directory, cleans up after the previous server, and writes all files that the start needs.
     fn prepare_start(self, conf: &ServerConf) -> Result<(), PgError> {
         let data_dir = &self.config.data_dir;
         let unusable = |why: String| PgError::Unusable {
@@ -157,6 +163,7 @@ impl Lifecycle<'_> {
         Ok(())
     }
 
+    /// Waits until the new postmaster `pid` has written `postmaster.pid`. Fails if it exits first.
     async fn wait_for_lock_file(self, pid: i32) -> Result<(), PgError> {
         let begun = Instant::now();
         let path = self.config.data_dir.join("postmaster.pid");

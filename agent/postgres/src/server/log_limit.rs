@@ -1,4 +1,7 @@
 //! Keeps the server's log directory below a size limit, which PostgreSQL cannot do itself.
+//!
+//! The oldest logs are deleted first. When the current log grows large, it is *closed*: renamed, after which the server
+//! is told to open a new one. The closed file can then be deleted like any other.
 
 use crate::Lifecycle;
 use std::path::{Path, PathBuf};
@@ -79,6 +82,8 @@ mod tests {
 
     #[test]
     fn deletes_oldest_logs_and_closes_a_large_one() {
+        // Names and sizes, newest first. With a limit of 100, the total is exceeded at Sunday's log, and the current
+        // log, Tuesday's, is larger than a quarter of the limit.
         let logs = [
             ("Tue.log.closed-2", 30),
             ("Tue.log", 26),

@@ -1,4 +1,8 @@
-//! Starting, stopping, disconnecting and promoting the server.
+//! Changes the run state of the local PostgreSQL server: starts and stops it, disconnects it from its upstream during a
+//! failover, and promotes it.
+//!
+//! The structs below are borrowed views of an `Instance`, the agent's handle on that server. Their methods are
+//! implemented in the submodules. To *adopt* a server is to take over monitoring one that is already running.
 
 pub(crate) mod adopt;
 pub(crate) mod clients;

@@ -99,6 +99,7 @@ impl Promotion<'_> {
         let instance = self.instance.clone();
         let task = tokio::task::spawn_blocking(move || {
             instance.promotion().reserve_timelines(reserved)?;
+            // Tests can interrupt the agent at this point.
             agent_ports::failpoint::reach("promotion-timeline-reserved");
             let path = instance.config().data_dir.join(PROMOTE_SIGNAL);
             durable_file::replace_unsynced(&path, "", 0o600)?;
@@ -138,6 +139,7 @@ impl Promotion<'_> {
     }
 }
 
+/// Returns the WAL position of a server that has left recovery. Fails unless it is on the `reserved` timeline.
 fn promoted_position(status: &StatusRow, reserved: TimelineId) -> Result<Position, PgError> {
     let timeline = status
         .walfile

@@ -54,10 +54,11 @@ impl Standby<'_> {
                     (replayed, polls_without_wal) = (status.replay, 0);
                     progress.advance();
                 }
+                // Only an incomplete record remains, so every complete one has been replayed.
                 Ok(StatusRow { replay: Some(at), .. })
                     if self
                         .instance
-                        .run_blocking(move |this| Ok(this.standby().is_partial_record(at, end)))
+                        .run_blocking(move |instance| Ok(instance.standby().is_partial_record(at, end)))
                         .await? =>
                 {
                     return Ok(());
@@ -99,6 +100,7 @@ impl Standby<'_> {
         }
     }
 
+    /// Whether the WAL from `start` to `end` is only the beginning of a record, which can never be replayed.
     fn is_partial_record(self, start: Lsn, end: Position) -> bool {
         self.instance
             .data_directory()
@@ -114,8 +116,8 @@ impl Standby<'_> {
             })
     }
 
-    /// Records this node's WAL position at the time when it was granted the primary role. `None` if another node has
-    /// the role.
+    /// Records the WAL position that this node had when the cluster chose it as the next primary. `None` if another
+    /// node was chosen.
     pub fn set_granted(self, granted: Option<Position>) {
         *self
             .instance

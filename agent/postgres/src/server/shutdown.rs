@@ -84,16 +84,17 @@ impl Lifecycle<'_> {
             Err(PgError::Process { source, .. }) if source.raw_os_error() == Some(libc::ESRCH) => {}
             other => other?,
         }
+        // Wait for the shutdown. Both writing pages and a falling number of client backends count as progress.
         let mut progress = WriteProgress::of(&["checkpointer", "startup"]);
-        let mut clients = usize::MAX;
+        let mut fewest_clients = usize::MAX;
         while self.instance.process().pid() == Some(postmaster.pid)
             && !(can_return_early && shutdown_is_recorded()?)
         {
             if let Some(pids) = consumers.take_if(|_| begun.elapsed() >= CONSUMER_GRACE) {
                 self.instance.process().signal_children(&pids, Signal::SIGTERM);
             }
-            let slow = begun.elapsed() >= SESSION_GRACE / 2;
-            if slow {
+            let is_slow = begun.elapsed() >= SESSION_GRACE / 2;
+            if is_slow {
                 let remaining = self
                     .instance
                     .process()
@@ -101,13 +102,13 @@ impl Lifecycle<'_> {
                     .into_iter()
                     .filter(Process::answers_clients)
                     .count();
-                if remaining < clients {
-                    clients = remaining;
+                if remaining < fewest_clients {
+                    fewest_clients = remaining;
                     progress.advance();
                 }
             }
             let stalled = progress.stalled_for(self.instance);
-            let limit = if switchover && clients > 0 {
+            let limit = if switchover && fewest_clients > 0 {
                 stall.min(SESSION_GRACE)
             } else {
                 stall
@@ -119,10 +120,10 @@ impl Lifecycle<'_> {
                     why: self.blockers(),
                 });
             }
-            if stalled >= SESSION_GRACE && clients == 0 {
+            if stalled >= SESSION_GRACE && fewest_clients == 0 {
                 self.disconnect_external_senders();
             }
-            tokio::time::sleep(if slow { SLOW_POLL } else { POLL }).await;
+            tokio::time::sleep(if is_slow { SLOW_POLL } else { POLL }).await;
         }
         self.stopped()
     }
@@ -130,9 +131,9 @@ impl Lifecycle<'_> {
     /// Terminates the WAL senders of external receivers. Members keep theirs, because they need the shutdown
     /// checkpoint.
     fn disconnect_external_senders(self) {
-        let member = format!("walsender {} ", self.instance.credentials().replication_user);
+        let member_title = format!("walsender {} ", self.instance.credentials().replication_user);
         for child in self.instance.process().children() {
-            if child.is_one_of(&["walsender "]) && !child.is_one_of(&[&member]) {
+            if child.is_one_of(&["walsender "]) && !child.is_one_of(&[&member_title]) {
                 child.signal(Signal::SIGTERM);
             }
         }
@@ -217,6 +218,7 @@ impl Lifecycle<'_> {
         self.wait_exit(KILL_TIMEOUT).await
     }
 
+    /// Builds the result of a stop, with the end of WAL if the server was shut down cleanly as a primary.
     fn stopped(self) -> Result<Stopped, PgError> {
         let control = self
             .instance

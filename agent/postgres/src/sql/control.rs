@@ -58,14 +58,14 @@ impl PersistentSession {
         T: Send + 'static,
         F: for<'a> FnOnce(&'a mut Connected) -> BoxFuture<'a, Result<T, PgError>> + Send + 'static,
     {
-        let mut slot = Arc::clone(&self.connected).lock_owned().await;
+        let mut session_slot = Arc::clone(&self.connected).lock_owned().await;
         let (sender, receiver) = oneshot::channel();
         let (this, instance) = (self.clone(), instance.clone());
         tokio::spawn(async move {
-            let result = match this.connect(&instance, &mut slot).await {
+            let result = match this.connect(&instance, &mut session_slot).await {
                 Ok(_) if sender.is_closed() => {
                     if this.single_use {
-                        *slot = None;
+                        *session_slot = None;
                     }
                     return;
                 }
@@ -73,9 +73,9 @@ impl PersistentSession {
                 Err(error) => Err(error),
             };
             if this.single_use || matches!(result, Err(PgError::Connect { .. })) {
-                *slot = None;
+                *session_slot = None;
             }
-            drop(slot);
+            drop(session_slot);
             // The caller may have timed out.
             let _ = sender.send(result);
         });
@@ -85,15 +85,17 @@ impl PersistentSession {
         })?
     }
 
+    /// Returns the session in `slot`, and first logs in again if it is closed or belongs to an earlier postmaster.
     async fn connect<'a>(
         &self,
         instance: &Instance,
         slot: &'a mut Option<Connected>,
     ) -> Result<&'a mut Connected, PgError> {
         let postmaster = instance.process().pid().unwrap_or_default();
-        let usable = |open: &Connected| open.postmaster == postmaster && !open.session.is_closed();
-        if let Some(open) = slot.take().filter(usable) {
-            return Ok(slot.insert(open));
+        let usable =
+            |connection: &Connected| connection.postmaster == postmaster && !connection.session.is_closed();
+        if let Some(connection) = slot.take().filter(usable) {
+            return Ok(slot.insert(connection));
         }
         self.open_to.store(0, Ordering::SeqCst);
         let session = match self.database {
@@ -154,6 +156,7 @@ pub(crate) struct ControlSessions {
     pub first_commit: PersistentSession,
     /// Like `first_commit`, in the fallback database.
     pub first_commit_fallback: PersistentSession,
+    /// Since when the main session has owed an answer. `None` once it has answered.
     main_silent_since: Mutex<Option<Instant>>,
 }
 
@@ -192,7 +195,7 @@ impl ControlSessions {
     pub(crate) fn vacate_template(&self) {
         if let Ok(mut slot) = Arc::clone(&self.fallback.connected).try_lock_owned()
             && slot
-                .take_if(|open| open.opened.elapsed() >= MAX_TEMPLATE_USE)
+                .take_if(|connection| connection.opened.elapsed() >= MAX_TEMPLATE_USE)
                 .is_some()
         {
             tokio::spawn(async move {
@@ -221,15 +224,17 @@ impl ControlQueries<'_> {
         T: Send + 'static,
         F: for<'a> FnOnce(&'a mut Connected) -> BoxFuture<'a, Result<T, PgError>> + Clone + Send + 'static,
     {
+        // Race the main session against the fallback session, which starts only once the main one has been silent for
+        // `FALLBACK_AFTER`. A lock timeout on the main session leaves the answer to the fallback.
         let sessions = self.instance.control();
         let silent_for = sessions
             .main_silent_since()
             .get_or_insert_with(Instant::now)
             .elapsed();
-        let (instance, on_main) = (self.instance.clone(), operation.clone());
-        let main = sessions.main.run(self.instance, move |open| {
+        let (instance, main_operation) = (self.instance.clone(), operation.clone());
+        let main = sessions.main.run(self.instance, move |connection| {
             async move {
-                let answer = on_main(open).await?;
+                let answer = main_operation(connection).await?;
                 // Reset this here, so that it also happens if the fallback session was faster.
                 *instance.control().main_silent_since() = None;
                 Ok(answer)
@@ -270,8 +275,8 @@ impl ControlQueries<'_> {
         timeout: Duration,
     ) -> Result<Rows, PgError> {
         let sql = sql.to_owned();
-        self.with_control(action, timeout, move |open| {
-            async move { open.session.rows(action, &sql, NO_TIMEOUT).await }.boxed()
+        self.with_control(action, timeout, move |connection| {
+            async move { connection.session.rows(action, &sql, NO_TIMEOUT).await }.boxed()
         })
         .await
     }

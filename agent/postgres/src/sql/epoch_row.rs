@@ -1,6 +1,7 @@
 //! Makes a new primary's first commit, which proves that its commits reach its synchronous standbys.
 //!
 //! It also records the *epoch* in the database. An epoch is a numbered period in which at most one node may be primary.
+//! Despite the name "epoch row", the number is stored in the sequence `pgctl.epoch`.
 
 use crate::configuration::reload::current_flush;
 use crate::sql::control::{FALLBACK_AFTER, is_lock_timeout};
@@ -29,7 +30,7 @@ impl Promotion<'_> {
     /// failure.
     pub async fn write_epoch_row(self, epoch: Epoch, deadline: Duration) -> Result<Lsn, PgError> {
         let session = &self.instance.control().first_commit;
-        let usual = async {
+        let in_usual_database = async {
             match session
                 .run(self.instance, move |open| {
                     record_and_commit(&mut open.session, epoch).boxed()
@@ -55,7 +56,7 @@ impl Promotion<'_> {
         };
         let committed = async {
             tokio::select! {
-                result = usual => result,
+                result = in_usual_database => result,
                 Some(lsn) = fallback => Ok(lsn),
             }
         };
@@ -89,6 +90,7 @@ async fn record_and_commit(session: &mut Session, epoch: Epoch) -> Result<Lsn, P
     commit(session).await
 }
 
+/// Commits a transaction that writes only a WAL message, and waits for the synchronous standbys.
 async fn commit(session: &mut Session) -> Result<Lsn, PgError> {
     let begin = "BEGIN; SET LOCAL synchronous_commit = on; SELECT pg_logical_emit_message(true, 'pgctl', '')";
     session.execute(ACTION, begin, NO_TIMEOUT).await?;
@@ -103,6 +105,7 @@ async fn commit(session: &mut Session) -> Result<Lsn, PgError> {
     current_flush(session, ACTION).await
 }
 
+/// Stores the epoch and the current time in the agent's sequences, without waiting for a standby.
 async fn record(session: &Session, epoch: Epoch) -> Result<(), PgError> {
     heartbeat::create_sequences(session).await?;
     let set = format!(

@@ -1,4 +1,8 @@
-//! Health probes of the server: a query on an open session, a new login, and a commit.
+//! Probes whether the local PostgreSQL server is responsive: with a query on an open session, a new login, a commit,
+//! and the state of the postmaster process.
+//!
+//! The probes only report what they see. The agent's health monitor decides what a lack of response means. The commit
+//! probe writes a timestamp to the sequence `pgctl.pulse_unix_us`, in whose released name "pulse" means this probe.
 
 use crate::sql::heartbeat::{self, NOW_MICROS_SQL};
 use crate::sql::session::{Session, is_too_many_connections};
@@ -50,6 +54,7 @@ pub struct SessionProbe {
 /// Probes the server with a commit on a persistent session.
 #[derive(Default)]
 pub struct CommitProbe {
+    /// The open session, with the process ID of its postmaster.
     session: Option<(i32, Session)>,
     /// The postmaster on which the sequences were last checked, and when.
     checked: Option<(i32, Instant)>,
@@ -104,8 +109,8 @@ impl CommitProbe {
     /// Returns false on a standby, without committing.
     async fn commit(&mut self, instance: &Instance, pid: i32, deadline: Duration) -> Result<bool, PgError> {
         let session = cached_session(&mut self.session, instance, pid, &COMMIT_SETTINGS, deadline).await?;
-        let recovering = "SELECT pg_is_in_recovery()";
-        if session.text(ACTION, recovering, deadline).await?.as_deref() != Some("f") {
+        let in_recovery_sql = "SELECT pg_is_in_recovery()";
+        if session.text(ACTION, in_recovery_sql, deadline).await?.as_deref() != Some("f") {
             return Ok(false);
         }
         if self
@@ -179,6 +184,7 @@ impl HealthProbes<'_> {
         self.instance.process().crashes()
     }
 
+    /// Converts the result of probing postmaster `pid` into an outcome. An error that the server sent is a response.
     fn classify_probe(self, pid: i32, result: Result<(), PgError>) -> ProbeOutcome {
         if self.instance.process().pid() != Some(pid) {
             return ProbeOutcome::NotApplicable;

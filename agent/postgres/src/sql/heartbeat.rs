@@ -1,5 +1,8 @@
-//! Creates the sequences in which a primary records its epoch (the number of its period as primary) and the time. They
-//! show how far a restored server has recovered.
+//! Creates the sequences in which a primary records its progress. They show how far a restored server has recovered:
+//!
+//! * `pgctl.epoch`: the *epoch*, a number that grows with each change of primary.
+//! * `pgctl.epoch_unix_us`: the time at which that epoch was recorded.
+//! * `pgctl.pulse_unix_us`: the time of a recent commit by the periodic health probe. The view `pgctl.pulse` shows it.
 //!
 //! Sequences are WAL-logged like tables, but no `FOR ALL TABLES` publication includes them, and they leave no dead rows
 //! whose removal would cancel queries on standbys.
@@ -18,7 +21,8 @@ const VIEW_SQL: &str = "CREATE OR REPLACE VIEW pgctl.pulse AS \
 /// The current time, as the sequences store it.
 pub(crate) const NOW_MICROS_SQL: &str = "(extract(epoch FROM clock_timestamp()) * 1e6)::bigint";
 
-/// The kind and name of each relation in the agent's schema, such as `S epoch`.
+/// Returns the `relkind` and name of each of the agent's relations, such as `S epoch`. `S` is a sequence, `r` a table
+/// and `v` a view.
 async fn relations(session: &Session) -> Result<Vec<String>, PgError> {
     let sql = "SELECT concat(relkind, ' ', relname) FROM pg_class WHERE relnamespace = to_regnamespace('pgctl') \
         AND relname IN ('epoch', 'epoch_unix_us', 'pulse_unix_us', 'epochs', 'pulse')";
@@ -31,9 +35,10 @@ async fn relations(session: &Session) -> Result<Vec<String>, PgError> {
         .collect())
 }
 
+/// Runs `ddl` under the advisory lock. Refuses if the schema `pgctl` belongs to a role that is not a superuser.
 async fn run_ddl(session: &Session, ddl: &str) -> Result<(), PgError> {
-    let foreign = "SELECT rolname FROM pg_namespace JOIN pg_roles r ON r.oid = nspowner WHERE nspname = 'pgctl' AND NOT rolsuper";
-    if let Some(owner) = session.text(ACTION, foreign, NO_TIMEOUT).await? {
+    let untrusted_owner_sql = "SELECT rolname FROM pg_namespace JOIN pg_roles r ON r.oid = nspowner WHERE nspname = 'pgctl' AND NOT rolsuper";
+    if let Some(owner) = session.text(ACTION, untrusted_owner_sql, NO_TIMEOUT).await? {
         let why = format!(
             "schema \"pgctl\" is owned by role \"{owner}\", which is not a superuser; rename that schema"
         );
@@ -46,8 +51,13 @@ async fn run_ddl(session: &Session, ddl: &str) -> Result<(), PgError> {
 
 /// Creates the sequences if they are missing. The session must have a lock timeout and commit locally.
 pub(crate) async fn create_sequences(session: &Session) -> Result<(), PgError> {
-    let found = relations(session).await?;
-    if found.iter().filter(|relation| relation.starts_with('S')).count() < 3 {
+    let existing = relations(session).await?;
+    if existing
+        .iter()
+        .filter(|relation| relation.starts_with('S'))
+        .count()
+        < 3
+    {
         run_ddl(session, CREATE_SQL).await?;
     }
     Ok(())
@@ -57,12 +67,12 @@ pub(crate) async fn create_sequences(session: &Session) -> Result<(), PgError> {
 /// An agent of those versions recreates `pgctl.epochs` when it is promoted, so no other kind of relation may take that
 /// name.
 pub(crate) async fn replace_tables(session: &Session) -> Result<(), PgError> {
-    let found = relations(session).await?;
-    let tables = found.iter().filter_map(|relation| relation.strip_prefix("r "));
+    let existing = relations(session).await?;
+    let tables = existing.iter().filter_map(|relation| relation.strip_prefix("r "));
     let drops: Vec<String> = tables
         .map(|table| format!("DROP TABLE IF EXISTS pgctl.{table}; "))
         .collect();
-    if !drops.is_empty() || !found.iter().any(|relation| relation == "v pulse") {
+    if !drops.is_empty() || !existing.iter().any(|relation| relation == "v pulse") {
         run_ddl(session, &(drops.concat() + VIEW_SQL)).await?;
     }
     Ok(())

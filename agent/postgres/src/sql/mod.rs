@@ -1,4 +1,8 @@
-//! SQL sessions with the server, and what the agent reads and stores through them.
+//! The agent's SQL access to its local PostgreSQL server: sessions, the status query, health probes, and the few roles
+//! and sequences that the agent maintains.
+//!
+//! The structs below are borrowed views of an `Instance`, the agent's handle on that server. Their methods are
+//! implemented in the submodules.
 
 pub(crate) mod control;
 pub(crate) mod epoch_row;

@@ -1,6 +1,8 @@
-//! Observes the server and its data directory. The result is the input of the agents' decisions.
+//! Produces an *observation*: a snapshot of the local PostgreSQL server and its data directory, taken with one status
+//! query and a few file reads. The agent polls this, and bases its decisions on the result.
 //!
-//! An ordinary observation takes at most about a second, whatever the state of the server and its disk.
+//! An ordinary observation takes at most about a second, whatever the state of the server and its disk. A *standby
+//! limit* is a parameter, such as `max_connections`, that must not be lower on a standby than on its primary.
 
 mod server_state;
 
@@ -28,8 +30,8 @@ use std::time::{Duration, Instant};
 const SERVER_TIMEOUT: Duration = Duration::from_millis(600);
 /// How long a disk access may take.
 const DISK_TIMEOUT: Duration = Duration::from_millis(300);
-/// The timeout of each query with which a standby determines its WAL position during a failover. The failover needs the
-/// answer, however busy the standby is.
+/// The timeout of each query with which a standby determines its WAL position during a failover. It reports that
+/// position with its *pledge* to stop following the old primary, so the answer is needed however busy the standby is.
 pub(crate) const PLEDGE_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// State that is kept between observations. Where a field stores a process ID, its fact holds only for that postmaster.
@@ -39,8 +41,10 @@ pub(crate) struct ObservationCache {
     caught_up: AtomicI32,
     /// The postmaster to which a session has been opened.
     connected: AtomicI32,
+    /// The settings that wait for a restart.
     pending: PendingRestart,
     pub(crate) installed: InstalledVersion,
+    /// The last control file that was read. It is reported while the disk does not respond, as is `data_identity`.
     control: Mutex<Option<ControlData>>,
     data_identity: Mutex<DataIdentity>,
     /// This node's WAL position at the time when it was granted the primary role.
@@ -153,6 +157,7 @@ impl Observer<'_> {
             Some(Ok(status)) => StandbyStatus::from_row(status, control.as_ref()),
             _ => None,
         };
+        // Whether the server presents the TLS certificate that the agent manages.
         let certified = match &server {
             Some(Ok(status)) => Some(
                 self.instance
@@ -447,7 +452,7 @@ impl Observer<'_> {
                 }
             })
             .await;
-        let mut last = self.memory.control.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_control = self.memory.control.lock().unwrap_or_else(PoisonError::into_inner);
         let mut last_identity = self
             .memory
             .data_identity
@@ -455,12 +460,12 @@ impl Observer<'_> {
             .unwrap_or_else(PoisonError::into_inner);
         match observed {
             Some(observed) => {
-                *last = observed.control;
+                *last_control = observed.control;
                 last_identity.clone_from(&observed.data_identity);
                 observed
             }
             None => DiskObservation {
-                control: *last,
+                control: *last_control,
                 data_identity: last_identity.clone(),
                 // An external standby cannot be ruled out, so the node must not be promoted at bootstrap.
                 external_standby: true,
@@ -469,6 +474,7 @@ impl Observer<'_> {
         }
     }
 
+    /// Returns whether the data directory is absent, usable, left inconsistent by a rewind, or otherwise unusable.
     pub(crate) fn condition(self) -> DataDirCondition {
         if let Some(why) = self.instance.config_files().foreign_server_reason() {
             return DataDirCondition::Unusable(why);

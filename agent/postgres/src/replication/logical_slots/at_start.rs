@@ -1,5 +1,8 @@
-//! Copies missing logical slots whenever a standby starts for another reason, such as after a rewind. Otherwise the
-//! standby would need an extra restart to get them, and could be promoted before that.
+//! Copies the primary's logical replication slots to a standby that is about to start anyway, such as after a rewind.
+//!
+//! PostgreSQL reads slot files only at startup. Without this, the standby would need an extra restart to get the slots,
+//! and could be promoted before that. To *stage* a slot is to fetch its state file from the primary and keep it in
+//! memory until it is written to `pg_replslot` just before the start.
 
 use super::{SlotSettings, plan, state_file};
 use crate::{LogicalSlots, PgError, ServerConf};
@@ -18,17 +21,18 @@ impl LogicalSlots<'_> {
     /// Stages the missing slots, and returns whether there are any to install. The configuration must have been
     /// written.
     pub(crate) async fn stage_missing_slots(self, conf: &ServerConf) -> bool {
-        // Nothing would advance a copy in a standby cluster.
+        // Skip this if slots are already staged, and in a standby cluster (a read-only cluster that replicates from
+        // another one, whose servers are `outside`). Nothing would advance a copy there.
         let is_staged = !self.instance.slot_copies().lock().staged.is_empty();
         let Some(upstream) = conf
             .upstream
             .as_ref()
-            .filter(|it| !it.outside && !is_staged && !conf.standby_cluster)
+            .filter(|candidate| !candidate.outside && !is_staged && !conf.standby_cluster)
         else {
             return false;
         };
-        let is_new = self.config.data_dir.join("backup_label").exists();
-        let timeout = if is_new {
+        let is_fresh_base_backup = self.config.data_dir.join("backup_label").exists();
+        let timeout = if is_fresh_base_backup {
             STAGING_TIMEOUT
         } else {
             CONSISTENT_STAGING_TIMEOUT

@@ -1,8 +1,9 @@
 //! Keeps copies of the primary's logical slots on standbys, so that consumers keep their position after a failover.
 //!
-//! PostgreSQL reads slot files only at startup. So a standby gets the state file of the primary's slot before its next
-//! start, and the copy is then advanced to follow the consumer. A standby with such a copy needs
-//! `hot_standby_feedback`, or the primary would remove catalog rows that decoding requires.
+//! PostgreSQL reads slot files only at startup. So a standby first *stages* a slot: it fetches the state file from the
+//! primary and keeps it in memory. It *installs* the file in `pg_replslot` before its next start, and then *advances*
+//! the copy to follow the consumer. A standby with such a copy needs `hot_standby_feedback`, or the primary would
+//! remove catalog rows that decoding requires.
 //!
 //! From version 17 on, PostgreSQL synchronizes `failover` slots itself if `sync_replication_slots` is on. But it does
 //! not persist a copy until the consumer advances, and a former primary's own slots block it.
@@ -84,6 +85,7 @@ struct SlotCopy {
 }
 
 impl SlotCopy {
+    /// Describes a copy installed at `at`. A recent `previous` copy in the same data directory counts as a failure.
     fn after(previous: Option<&SlotCopy>, data: Option<DataId>, at: Instant) -> SlotCopy {
         let longest = RETRY_DELAYS[RETRY_DELAYS.len() - 1];
         let failed = previous.filter(|previous| previous.data == data && at - previous.at < 2 * longest);
@@ -94,6 +96,7 @@ impl SlotCopy {
         }
     }
 
+    /// Whether the slot may be copied again: the data directory was replaced, or the retry delay has passed.
     fn may_repeat(&self, data: Option<DataId>, now: Instant) -> bool {
         self.data != data || now - self.at >= RETRY_DELAYS[self.failures.min(RETRY_DELAYS.len() - 1)]
     }
@@ -106,20 +109,22 @@ impl LogicalSlotCopies {
 
     /// Discards what was learned from the primary, once the server no longer follows it.
     pub(crate) fn reset(&self) {
-        let mut inner = self.lock();
-        let installed = std::mem::take(&mut inner.installed);
-        *inner = CopyState {
+        let mut state = self.lock();
+        let installed = std::mem::take(&mut state.installed);
+        *state = CopyState {
             installed,
             ..CopyState::default()
         };
     }
 
+    /// Reports which slots the standby lacks, whether a restart would install any, and whether the server with the
+    /// process ID `postmaster` has yet to be compared with the primary.
     pub(crate) fn missing(&self, postmaster: Option<i32>) -> MissingSlots {
-        let inner = self.lock();
+        let state = self.lock();
         MissingSlots {
-            names: inner.missing.keys().cloned().collect(),
-            at_start: !inner.staged.is_empty(),
-            unchecked: inner.compared != postmaster,
+            names: state.missing.keys().cloned().collect(),
+            at_start: !state.staged.is_empty(),
+            unchecked: state.compared != postmaster,
         }
     }
 }
@@ -137,14 +142,14 @@ impl LogicalSlots<'_> {
     /// the next start.
     pub async fn synchronize_logical_slots(self, primary: &Upstream) -> Result<(), PgError> {
         {
-            let mut inner = self.instance.slot_copies().lock();
-            if inner
+            let mut state = self.instance.slot_copies().lock();
+            if state
                 .last_sync
                 .is_some_and(|last_sync| last_sync.elapsed() < SYNC_INTERVAL)
             {
                 return Ok(());
             }
-            inner.last_sync = Some(Instant::now());
+            state.last_sync = Some(Instant::now());
         }
         let postmaster = self.instance.process().pid();
         let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
@@ -156,17 +161,18 @@ impl LogicalSlots<'_> {
         let source = self.instance.remote_servers().open_source(primary).await?;
         let local_slots = self.list(&session).await?;
         let primary_slots = self.list(&source).await?;
+        // Compare both lists, and record since when each slot has been missing.
         let sync_plan = {
-            let mut inner = self.instance.slot_copies().lock();
-            if inner.seen_on_primary.0.as_ref() != Some(primary) {
-                inner.seen_on_primary = (Some(primary.clone()), BTreeSet::new());
+            let mut state = self.instance.slot_copies().lock();
+            if state.seen_on_primary.0.as_ref() != Some(primary) {
+                state.seen_on_primary = (Some(primary.clone()), BTreeSet::new());
             }
-            inner
+            state
                 .seen_on_primary
                 .1
                 .extend(primary_slots.iter().map(|slot| slot.name.clone()));
             // The retry delay applies to a slot, not to a later one with the same name.
-            inner
+            state
                 .installed
                 .retain(|name, _| primary_slots.iter().any(|slot| slot.name == *name));
             // The primary may have dropped a slot while this node was down. A leftover copy would hold back vacuum
@@ -175,7 +181,7 @@ impl LogicalSlots<'_> {
             let copies = local_slots.iter().filter(|slot| {
                 self.instance.major() < STANDBY_DECODING_VERSION || state_file::is_copy(data_dir, &slot.name)
             });
-            inner
+            state
                 .seen_on_primary
                 .1
                 .extend(copies.map(|slot| slot.name.clone()));
@@ -183,14 +189,14 @@ impl LogicalSlots<'_> {
                 &local_slots,
                 &primary_slots,
                 slot_settings.syncs_natively,
-                &inner.seen_on_primary.1,
+                &state.seen_on_primary.1,
             );
             let missing = sync_plan.missing.iter().map(|slot| slot.name.clone());
             let since = |name: String| {
                 // If the slot had a copy that was invalidated, it is old enough already, so skip the wait for
                 // `MIN_SLOT_AGE`.
                 let had_copy = local_slots.iter().any(|copy| copy.name == name);
-                let since = inner.missing.get(&name).copied();
+                let since = state.missing.get(&name).copied();
                 let since = since.or_else(|| {
                     Instant::now()
                         .checked_sub(MIN_SLOT_AGE)
@@ -198,10 +204,11 @@ impl LogicalSlots<'_> {
                 });
                 (name, since.unwrap_or_else(Instant::now))
             };
-            inner.missing = missing.map(since).collect();
-            inner.compared = postmaster;
+            state.missing = missing.map(since).collect();
+            state.compared = postmaster;
             sync_plan
         };
+        // Execute the plan.
         for name in &sync_plan.remove {
             tracing::info!(
                 slot = name,
@@ -264,6 +271,7 @@ impl LogicalSlots<'_> {
             .map(drop)
     }
 
+    /// Returns the logical slots of the server that `session` is connected to.
     async fn list(self, session: &Session) -> Result<Vec<LogicalSlot>, PgError> {
         let failover_columns = match self.instance.major() >= SLOT_SYNC_VERSION {
             true => "failover, synced",
@@ -286,17 +294,17 @@ impl LogicalSlots<'_> {
         syncs_natively: bool,
         free_slots: usize,
     ) -> Result<(), PgError> {
-        let data = data_id::read(&self.config.data_dir).id;
+        let data_dir_id = data_id::read(&self.config.data_dir).id;
         let eligible = {
-            let inner = self.instance.slot_copies().lock();
+            let state = self.instance.slot_copies().lock();
             let is_eligible = |slot: &&LogicalSlot| {
-                let since = inner.missing.get(&slot.name);
+                let since = state.missing.get(&slot.name);
                 // PostgreSQL persists its own copy as soon as the active consumer passes the copy's start.
                 let will_be_synced = syncs_natively && slot.failover && slot.active;
-                let installed = inner.installed.get(&slot.name);
+                let installed = state.installed.get(&slot.name);
                 !will_be_synced
                     && since.is_some_and(|since| since.elapsed() >= MIN_SLOT_AGE)
-                    && installed.is_none_or(|installed| installed.may_repeat(data, Instant::now()))
+                    && installed.is_none_or(|installed| installed.may_repeat(data_dir_id, Instant::now()))
             };
             missing.iter().filter(is_eligible).cloned().collect::<Vec<_>>()
         };
@@ -384,7 +392,7 @@ impl LogicalSlots<'_> {
     pub(crate) fn install_staged_slots(self) -> Result<(), PgError> {
         let staged = std::mem::take(&mut self.instance.slot_copies().lock().staged);
         let dir = state_file::slots_dir(&self.config.data_dir);
-        let data = data_id::read(&self.config.data_dir).id;
+        let data_dir_id = data_id::read(&self.config.data_dir).id;
         for (name, file) in staged {
             let slot = dir.join(&name);
             if !slot.exists() {
@@ -399,10 +407,10 @@ impl LogicalSlots<'_> {
                 slot = name,
                 "starting the server with a copy of the primary's logical replication slot"
             );
-            let mut inner = self.instance.slot_copies().lock();
-            inner.missing.remove(&name);
-            let installed = SlotCopy::after(inner.installed.get(&name), data, Instant::now());
-            inner.installed.insert(name, installed);
+            let mut state = self.instance.slot_copies().lock();
+            state.missing.remove(&name);
+            let installed = SlotCopy::after(state.installed.get(&name), data_dir_id, Instant::now());
+            state.installed.insert(name, installed);
         }
         Ok(())
     }

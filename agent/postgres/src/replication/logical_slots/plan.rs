@@ -1,5 +1,5 @@
-//! Decides how a standby must update its copies of the primary's logical slots. This is a pure function of both
-//! servers' slots.
+//! Decides how a standby must update its copies of the primary's logical replication slots. The copies let consumers
+//! keep their position after a failover. The decision is a pure function of both servers' slots.
 
 use crate::replication::slots::{SLOT_PREFIX, UPGRADE_SLOT_PREFIX};
 use agent_core::pg::Lsn;
@@ -50,10 +50,12 @@ pub fn plan(
         match local.iter().find(|local| local.name == slot.name) {
             None => plan.missing.push(slot.clone()),
             Some(copy) if copy.active => {}
+            // Replace a copy that was invalidated, or that blocks PostgreSQL's own synchronization by using the name.
             Some(copy) if copy.lost || (natively && !copy.synced) => {
                 plan.remove.push(slot.name.clone());
                 plan.missing.push(slot.clone());
             }
+            // PostgreSQL has not persisted its own copy yet, so a promotion would lose it.
             Some(copy) if natively && copy.temporary => plan.missing.push(slot.clone()),
             Some(copy) if copy.synced => {}
             Some(copy) if copy.confirmed_lsn < slot.confirmed_lsn => plan.advance.push(slot.clone()),

@@ -1,7 +1,8 @@
-//! Reads and patches a replication slot's state file, `pg_replslot/NAME/state`.
+//! Reads and patches a replication slot's state file, `pg_replslot/NAME/state`. The agent copies these files from the
+//! primary to the standbys, so that logical slots survive a failover.
 //!
 //! The file starts with a magic number, a checksum, a version and a length, followed by the slot's name and its
-//! database OID.
+//! database OID. The constants below are byte offsets into it.
 
 use std::path::Path;
 

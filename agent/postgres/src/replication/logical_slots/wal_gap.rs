@@ -47,6 +47,7 @@ impl LogicalSlots<'_> {
         let sql = format!(
             "SELECT pg_create_restore_point('pgctl_promotion'), pg_switch_wal() WHERE pg_current_wal_insert_lsn() < '{end}'"
         );
+        // Repeat until the insert position has reached `end`, when the statement returns no row.
         while !self
             .instance
             .control_queries()
