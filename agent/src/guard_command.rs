@@ -1,4 +1,8 @@
 //! The `pgctl-agent guard` subcommand: its arguments, and the setup of the guard process.
+//!
+//! The guard is a separate process that kills or freezes ("fences") the PostgreSQL server when the primary's lease, its
+//! time-limited permission to accept writes, expires. It does so even if the agent hangs. A `Rule` names a safety
+//! mechanism that a test can disable.
 
 use crate::config::{Log, LogFormat};
 use crate::lease::clock;
@@ -81,6 +85,7 @@ impl GuardArguments {
     }
 }
 
+/// Suspends and resumes the server's processes through the cgroup freezer.
 struct CgroupFreezer(TreeKiller);
 
 impl Freezer for CgroupFreezer {

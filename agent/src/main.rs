@@ -118,8 +118,10 @@ fn main() -> ExitCode {
     }
 }
 
+/// Runs the agent. When a major upgrade has replaced its server, restarts this program in the same process.
 fn run(arguments: Arguments, mut loaded: Loaded) -> anyhow::Result<()> {
     retire_old_server(&loaded)?;
+    // With `--beside`, this is the new cluster's agent in a major upgrade, and the old cluster's agent has started it.
     let predecessor = arguments
         .beside
         .then(|| PredecessorInfo::apply(&mut loaded.config));

@@ -57,8 +57,9 @@ pub async fn keep_alive_without_a_cluster() -> Infallible {
 
 /// Feeds systemd's watchdog, and updates the status line when the node's role changes.
 ///
-/// A notification is sent only if both the node loop and the lease thread have made progress, so the watchdog fires if
-/// either hangs. A witness has no node loop.
+/// A notification is sent only if both the node loop (which manages PostgreSQL) and the lease thread (which renews the
+/// permission to be primary) have made progress, so the watchdog fires if either hangs. A witness, a voter without
+/// PostgreSQL, has no node loop.
 pub async fn keep_alive(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let mut heartbeats = node.heartbeat.subscribe();
     let mut lease_iterations = node.lease.iterations();
@@ -81,9 +82,9 @@ pub async fn keep_alive(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             () = next_heartbeat => {}
             _ = stop.wait_for(|stop| *stop) => return,
         }
-        let now = node.lease.iterations();
-        if now != lease_iterations {
-            lease_iterations = now;
+        let current_iterations = node.lease.iterations();
+        if current_iterations != lease_iterations {
+            lease_iterations = current_iterations;
             send(&[NotifyState::Watchdog]);
         }
     }

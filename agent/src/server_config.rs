@@ -34,7 +34,8 @@ pub fn server_config(
     }
 }
 
-/// Returns the roles for replication and rewind. A standby cluster uses the role of its source cluster.
+/// Returns the roles for replication and rewind. A standby cluster uses the role of the source cluster that it
+/// replicates from (`following.site`).
 #[must_use]
 pub fn credentials(state: &ClusterState) -> Credentials {
     if let Some(following) = state.following.as_ref().filter(|_| state.is_standby_cluster()) {

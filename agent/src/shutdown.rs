@@ -1,7 +1,8 @@
 //! Signal handling and shutdown.
 //!
-//! Stopping or restarting the agent leaves the server running. On a host shutdown the server is stopped cleanly, after
-//! a switchover if it is the primary.
+//! Stopping or restarting the agent leaves the server running. A primary then lasts only as long as its lease, the
+//! time-limited permission to accept writes that the agent renews. On a host shutdown the server is stopped cleanly,
+//! after a switchover if it is the primary.
 
 use crate::driver::node::Node;
 use crate::upgrade::{NewAgentRequest, NodeFile};
@@ -73,10 +74,14 @@ async fn wait_for_stdin_eof(trigger: StopTrigger) -> bool {
 /// Returns the settings that a reload never changes, as one string for comparison. A mistake in them passes validation,
 /// but keeps the agent from starting.
 fn identity(config: &config::NodeConfig) -> String {
-    let server = config
-        .postgres
-        .as_ref()
-        .map(|it| (&it.data_dir, &it.bin_dir, &it.os_user, it.listen));
+    let server = config.postgres.as_ref().map(|postgres| {
+        (
+            &postgres.data_dir,
+            &postgres.bin_dir,
+            &postgres.os_user,
+            postgres.listen,
+        )
+    });
     let names = (&config.cluster.name, &config.node.name, &config.node.state_dir);
     format!(
         "{:?}",
@@ -137,7 +142,7 @@ pub fn on_signal(
     let (path, loaded_text) = (file.path.clone(), limits::read_to_string(&file.path).ok());
     let fixed_settings = identity(&file.config);
     tokio::spawn(async move {
-        let mut why = tokio::select! {
+        let mut server_stop_reason = tokio::select! {
             _ = terminate.recv() => None,
             _ = interrupt.recv() => None,
             _ = shutdown.recv() => Some("container is stopping"),
@@ -145,10 +150,12 @@ pub fn on_signal(
             stops_server = wait_for_stdin_eof(trigger) => stops_server.then_some("the old cluster's agent is stopping this node"),
         };
         if let Ok(true) = tokio::task::spawn_blocking(service_manager::is_host_shutting_down).await {
-            why = why.or(Some("host is shutting down"));
+            server_stop_reason = server_stop_reason.or(Some("host is shutting down"));
         }
-        if let Some(why) = why {
-            tracing::info!("{why}: stopping PostgreSQL, after a switchover if it is the primary");
+        if let Some(server_stop_reason) = server_stop_reason {
+            tracing::info!(
+                "{server_stop_reason}: stopping PostgreSQL, after a switchover if it is the primary"
+            );
             tokio::select! {
                 () = targets.stop() => {}
                 never = notify::extend_stop_timeout() => match never {},
@@ -157,6 +164,7 @@ pub fn on_signal(
             tracing::info!(
                 "received stop request; PostgreSQL keeps running (a primary only until its lease expires)"
             );
+            // The agent of a primary may be restarting, so ask the other nodes to wait for it.
             if let Some(node) = targets.node.get().filter(|node| node.lease.status().valid())
                 && let Ok(false) = tokio::task::spawn_blocking(service_manager::is_service_stopping).await
             {
@@ -187,7 +195,8 @@ pub async fn consensus_failed(node: &Node) -> anyhow::Error {
     anyhow::anyhow!("agent is exiting because Raft has stopped on this node: {error}")
 }
 
-/// Fences the server if this node holds a lease. Then waits briefly for the watchdog to be disarmed.
+/// Stops renewing the lease, and kills the server if this node holds one. Then waits briefly for the watchdog device to
+/// be disarmed.
 pub async fn release_lease(node: &Node) {
     let status = node.lease.status();
     node.lease.stop_renewing(status.epoch);
@@ -196,7 +205,7 @@ pub async fn release_lease(node: &Node) {
         .as_ref()
         .filter(|_| status.deadline.is_some() || status.suspended)
     {
-        // After this timeout, the guard is left to kill the server.
+        // After this timeout, the guard (a separate process) is left to kill the server.
         let _ = tokio::time::timeout(Duration::from_secs(10), server.fencer.kill_server(status.epoch)).await;
     }
     let armed = || {

@@ -1,4 +1,7 @@
-//! Publishes the snapshot from which the health endpoints respond.
+//! Publishes the snapshot from which the HTTP health endpoints respond.
+//!
+//! A background task rebuilds the snapshot whenever the cluster state, the lease or the last observation of PostgreSQL
+//! changes, or the server starts or stops accepting writes (the "client gate").
 
 use super::node::Node;
 use agent_core::health::{HealthSnapshot, HeldLease, LastKnown, Probe};
@@ -11,7 +14,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 /// Events within this time are combined into one snapshot.
 const DEBOUNCE: Duration = Duration::from_millis(5);
 
-/// Builds a current snapshot.
+/// Builds a current snapshot. `previous` supplies the values that carry over, such as the start time of the postmaster.
 #[must_use]
 pub fn snapshot(node: &Node, name: &str, previous: &HealthSnapshot) -> HealthSnapshot {
     let postmaster = node

@@ -1,6 +1,8 @@
-//! Moves a standby's data directory aside, or deletes it, so that the node can be reinitialized.
+//! Moves a standby's data directory aside, or deletes it, so that the node can be reinitialized from a new copy.
 //!
-//! Every check runs before the server stops: a standby that cannot be replaced keeps serving.
+//! The checks run before the server stops: a standby that cannot be replaced keeps serving. An operator's request is
+//! either recorded in the Raft log or, while the cluster's protocol version is too old for that, kept in the agent's
+//! memory. An epoch is a numbered period with at most one primary, so a new epoch means that the primary has changed.
 
 use super::actions::proposals::record_event;
 use super::actions::stop::stop;
@@ -44,6 +46,8 @@ pub(super) async fn check_volumes(instance: &Instance, delete_old_data: bool) ->
     Ok(())
 }
 
+/// Checks that `source`, the server to copy from, is usable, and then moves the data directory aside. `why` is the
+/// reason, which is `REINIT_REQUESTED` for an operator's request. If the move fails, such a request ends as failed.
 pub(super) async fn set_data_aside(
     node: &Arc<Node>,
     server: &ManagedServer,
@@ -53,13 +57,13 @@ pub(super) async fn set_data_aside(
     let state = node.consensus.state();
     let epoch = state.epoch;
     let pg = node.observed.borrow().as_ref().map(|(_, pg)| Arc::clone(pg));
-    let recorded = pg.as_ref().and_then(|pg| state.reinit_due(node.id(), pg));
+    let replicated_request = pg.as_ref().and_then(|pg| state.reinit_due(node.id(), pg));
     let is_requested = why == REINIT_REQUESTED;
-    if is_requested && recorded.is_none() && !node.lock_state().memory.reinit_requested {
+    if is_requested && replicated_request.is_none() && !node.lock_state().memory.reinit_requested {
         // The request was paused or canceled after the decision.
         return Ok(());
     }
-    if recorded.is_none()
+    if replicated_request.is_none()
         && let Some(message) = node.lock_state().reinit.recent_blocker(node.clock.now())
     {
         return Err(ReinitError::StillBlocked(message.to_owned()).into());
@@ -71,7 +75,7 @@ pub(super) async fn set_data_aside(
         }
         return Err(error.into());
     }
-    let request = match recorded {
+    let request = match replicated_request {
         Some(reinit) => {
             let begin = ProcedureCommand::BeginReinit {
                 node: node.id(),
@@ -105,7 +109,7 @@ pub(super) async fn set_data_aside(
                 .record_blocker(node.clock.now(), error.to_string());
         }
         // A pending request would keep the standby from starting and from following a new primary.
-        if let Some(reinit) = recorded {
+        if let Some(reinit) = replicated_request {
             let end = ProcedureCommand::End {
                 key: reinit.key(),
                 failure: Some(error.to_string()),
@@ -139,6 +143,8 @@ async fn stop_or_kill(server: &ManagedServer) -> Result<(), PerformError> {
     Ok(())
 }
 
+/// Stops the server and moves its data directory aside. Also deletes the directory if `request` asks for that and was
+/// made in `epoch`.
 async fn replace(
     node: &Arc<Node>,
     server: &ManagedServer,
@@ -210,6 +216,8 @@ fn check_epoch(node: &Node, epoch: Epoch) -> Result<(), ReinitError> {
 /// Checks that the primary has every commit of this node, and that another standby has them too if there is one.
 async fn check_redundant(node: &Node, server: &ManagedServer, source: &Upstream) -> Result<(), PerformError> {
     let state = node.consensus.state();
+    // The data may be deleted only if it has no WAL that the current primary lacks. `lineage` is the epoch whose
+    // primary the data is known to follow.
     let never_promoted = node
         .observed
         .borrow()

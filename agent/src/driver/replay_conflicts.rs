@@ -1,4 +1,7 @@
-//! Terminates the queries that block WAL replay on a standby that a change of primary is waiting for.
+//! Terminates the queries that block WAL replay on a standby, when a change of primary is waiting for that replay.
+//!
+//! A query that conflicts with recovery can hold up replay for `max_standby_streaming_delay`, and the promotion with
+//! it.
 
 use super::actions::background::spawn_background;
 use super::actions::proposals::record_event;
@@ -15,15 +18,16 @@ use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(15);
 
+/// Returns how urgently this standby must replay its WAL, or `None` if no change of primary is waiting for it.
 fn urgency(node: &Node, state: &ClusterState, pg: &PgObservation) -> Option<ReplayUrgency> {
     let peers = node.peers(node.clock.now(), MAX_REPORT_AGE);
-    let holder = peers.iter().find(|report| state.holder == Some(report.node));
+    let primary_report = peers.iter().find(|report| state.holder == Some(report.node));
     replay_urgency(
         state,
         node.id(),
         node.lease.status().pledge,
         pg,
-        holder.map(|report| &**report),
+        primary_report.map(|report| &**report),
     )
 }
 
@@ -36,13 +40,13 @@ pub(super) fn resolve(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation
 
 async fn unblock(node: Arc<Node>) -> Result<(), TaskError> {
     let server = server_of(&node)?;
-    let current = || {
+    let current_urgency = || {
         let pg = node.observed.borrow().as_ref()?.1.clone();
         urgency(&node, &node.consensus.state(), &pg)
     };
     let mut terminated = BTreeSet::new();
     tokio::time::sleep(POLL).await;
-    while let Some(urgency) = current() {
+    while let Some(urgency) = current_urgency() {
         match server
             .instance
             .standby()

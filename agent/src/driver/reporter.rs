@@ -1,5 +1,8 @@
-//! Sends this node's status report to the coordinator on the Raft leader, periodically and after important changes. The
-//! reply contains the other nodes' reports.
+//! Sends this node's status report to the coordinator, the part of the Raft leader that makes cluster-wide decisions. A
+//! report is sent periodically and after important changes. The reply contains the other nodes' reports.
+//!
+//! The `holder` is the node that holds the lease, the time-limited permission to be primary during one numbered epoch.
+//! The fields of the report are documented on `NodeReport`.
 
 use super::node::Node;
 use super::peers::{PeerError, Peers, call_with_timeout, envelope};
@@ -80,6 +83,7 @@ pub fn report(node: &Node) -> NodeReport {
     }
 }
 
+/// Returns the incarnation of each node that has reported: the number of its agent's current start.
 fn incarnations(node: &Node) -> Vec<(NodeId, u64)> {
     let view = node.reports.view();
     let reports = view.reports.values();
@@ -88,6 +92,8 @@ fn incarnations(node: &Node) -> Vec<(NodeId, u64)> {
         .collect()
 }
 
+/// Returns how much of the Raft log has taken effect on this node (`effective`), and on all nodes that have reported
+/// recently (`visible`).
 fn progress(node: &Node) -> Progress {
     let mut local = node.lock_state().applied.progress;
     if node.server.is_none() {
@@ -99,6 +105,8 @@ fn progress(node: &Node) -> Progress {
     local
 }
 
+/// Returns the state of the two mechanisms that stop writes when the lease expires: the guard, a separate process that
+/// kills the server, and the kernel lease, a packet filter that blocks its traffic.
 fn fencing_report(node: &Node) -> FencingReport {
     let guard_error = node.lease.guard_error();
     FencingReport {
@@ -118,7 +126,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let peers = Peers::new(&node.connector);
     let mut state = node.consensus.watch();
     loop {
-        let next = tokio::time::Instant::now() + MIN_REPORT_INTERVAL;
+        let earliest_next_report = tokio::time::Instant::now() + MIN_REPORT_INTERVAL;
         if let Err(error) = send(&node, &peers).await {
             tracing::debug!(
                 error = error.to_string(),
@@ -131,10 +139,11 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             _ = state.changed() => {}
             _ = stop.wait_for(|stop| *stop) => return,
         }
-        tokio::time::sleep_until(next).await;
+        tokio::time::sleep_until(earliest_next_report).await;
     }
 }
 
+/// Records this node's report locally. If another node is the Raft leader, sends it there and records the reply.
 async fn send(node: &Arc<Node>, peers: &Peers) -> Result<(), PeerError> {
     let own_report = report(node);
     node.reports.record(own_report.clone(), Duration::ZERO);

@@ -1,4 +1,8 @@
-//! The file operations of an in-place restore on this node.
+//! The file operations of an in-place restore (point-in-time recovery of the running cluster) on this node.
+//!
+//! The old data directory is renamed ("set aside") and a backup is restored in its place. The agent then supplies the
+//! server with the WAL that a recovery plan lists. The restore ends either by keeping the restored data or by moving
+//! the old directory back.
 //!
 //! Invariant: a marker file exists in the state directory from before the old data directory is renamed until it is
 //! moved back or the restored server is promoted. While the marker exists, the server starts only with its recovery
@@ -55,15 +59,15 @@ pub(super) fn may_report_position(node: &Node) -> bool {
 
 /// Resumes supplying WAL to the restored server after an agent restart.
 pub(crate) fn resume_wal_supply(node: &Node, restores: &dyn Restores) {
-    let order = {
+    let plan = {
         let driver_state = node.lock_state();
         driver_state
             .restore_marker()
             .filter(|marker| marker.data.ready)
             .map(RestoreMarker::recovery_request)
     };
-    if order.is_some()
-        && let Err(error) = restores.set_recovery_plan(order)
+    if plan.is_some()
+        && let Err(error) = restores.set_recovery_plan(plan)
     {
         tracing::error!(
             %error,
@@ -72,13 +76,17 @@ pub(crate) fn resume_wal_supply(node: &Node, restores: &dyn Restores) {
     }
 }
 
-fn set_wal_supply(node: &Node, order: Option<ActiveRecoveryPlan>) -> Result<(), PerformError> {
+/// Sets the plan that defines which WAL the restored server may fetch. `None` stops the supply.
+fn set_wal_supply(node: &Node, plan: Option<ActiveRecoveryPlan>) -> Result<(), PerformError> {
     match node.restores.get() {
-        Some(restores) => restores.set_recovery_plan(order).map_err(PerformError::Restore),
+        Some(restores) => restores.set_recovery_plan(plan).map_err(PerformError::Restore),
         None => Ok(()),
     }
 }
 
+/// Prepares the data directory for recovery to `target`, and reports a failure to the cluster. `round` numbers the
+/// targets of the restore `id`, which the operator can change. With `resumes`, the data that is already restored is
+/// kept, and only the plan changes.
 pub(super) async fn restore(
     node: Arc<Node>,
     id: RequestId,
@@ -139,6 +147,7 @@ async fn try_restore(
         .plan(system_id, major, target)
         .await
         .map_err(PerformError::Restore)?;
+    // If an earlier attempt has already set the old data directory aside, keep its location and its recorded condition.
     let aside = match &previous {
         Some(marker) => marker.aside.clone(),
         None => server
@@ -148,7 +157,7 @@ async fn try_restore(
             .then(|| server.instance.data_directory().pre_restore_path()),
     };
     let data_state = node.lock_state().data_state();
-    let current = AsideCondition {
+    let current_condition = AsideCondition {
         broken: data_state.broken,
         needs_wal: data_state.rewound,
     };
@@ -160,10 +169,13 @@ async fn try_restore(
             backup: planned.backup.clone(),
         },
         aside,
-        aside_condition: previous.as_ref().map_or(current, |marker| marker.aside_condition),
+        aside_condition: previous
+            .as_ref()
+            .map_or(current_condition, |marker| marker.aside_condition),
         order: planned.recovery_plan,
         settings: planned.settings,
     };
+    // Store the marker before any directory changes, and then restore the backup.
     if !resumes {
         set_marker(node, Some(marker.clone())).await?;
         node.set_data_state(None, false).await?;

@@ -1,5 +1,9 @@
 //! The marker file of an in-place restore, `restored-in-place.json` in the agent's state directory.
 //!
+//! An in-place restore renames the data directory ("sets it aside") and restores a backup in its place. The marker lets
+//! a restarted agent know that the server must start with its recovery target, and where the old directory is. The
+//! field names are a released format.
+//!
 //! Invariant: a damaged or unreadable marker is an error, and is never taken for a missing one.
 
 use agent_core::decide::node::RestoredData;
@@ -99,6 +103,7 @@ impl RestoreMarkerFile {
 }
 
 impl RestoreMarker {
+    /// Returns the plan from which the agent supplies WAL to the restored server.
     pub(super) fn recovery_request(&self) -> ActiveRecoveryPlan {
         ActiveRecoveryPlan {
             recovery_plan: self.order.clone(),

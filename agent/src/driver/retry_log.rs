@@ -1,4 +1,7 @@
-//! Chooses the log level of operations that are retried. They fail briefly whenever a node starts or stops.
+//! Chooses the log level for failures of operations that are retried.
+//!
+//! Such operations fail briefly whenever a node starts or stops, so only a lasting series of failures deserves a
+//! warning.
 
 use agent_core::time::MonoTime;
 use std::time::Duration;
@@ -11,7 +14,8 @@ const GRACE: Duration = Duration::from_secs(15);
 pub(super) struct Failures(Option<(MonoTime, MonoTime)>);
 
 impl Failures {
-    /// Records a failed attempt, and returns whether the series has outlasted the grace period.
+    /// Records an attempt that began at `started` and failed at `now`. Returns whether the series has outlasted
+    /// `GRACE`. A pause of `GRACE` or more since the last failure starts a new series.
     pub(super) fn record(&mut self, started: MonoTime, now: MonoTime) -> bool {
         let series = self.0.filter(|(_, last)| started < last.plus(GRACE));
         let first = series.map_or(started, |(first, _)| first);

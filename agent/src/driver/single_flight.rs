@@ -3,6 +3,7 @@
 use std::sync::{Mutex, PoisonError};
 use tokio::sync::watch;
 
+/// The latest run of an operation. `K` identifies the request, and `T` is the result.
 #[derive(Default)]
 pub(super) struct SingleFlight<K, T>(Mutex<Option<Run<K, T>>>);
 
@@ -16,6 +17,7 @@ impl<K: PartialEq, T: Copy + Send + Sync + 'static> SingleFlight<K, T> {
     pub async fn run(&self, key: K, work: impl Future<Output = T> + Send + 'static) -> Option<T> {
         let mut result = {
             let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            // Forget the latest run if it is for another key, has finished, or its task is gone.
             latest.take_if(|run| {
                 run.key != key || run.result.borrow().is_some() || run.result.has_changed().is_err()
             });

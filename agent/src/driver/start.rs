@@ -1,4 +1,7 @@
-//! Starts the local server, and completes a pending restart.
+//! Starts the local PostgreSQL server, and completes a pending restart.
+//!
+//! In a standby cluster, the upstream is `outside`: it is a server of the source cluster, which `following.site`
+//! describes.
 
 use super::error::PerformError;
 use super::node::{ManagedServer, Node, startup_conf};
@@ -29,13 +32,14 @@ pub(super) async fn start(node: &Arc<Node>, server: &ManagedServer, conf: Conf) 
     if let Some((first, following)) = conf
         .upstream
         .as_ref()
-        .filter(|it| it.outside)
+        .filter(|upstream| upstream.outside)
         .zip(state.following.as_ref())
     {
         let servers = following.site.servers.iter();
         let others = servers.filter(|(host, port)| (host, *port) != (&first.host, first.port));
         start_conf.other_upstreams = others.cloned().collect();
     }
+    // If it is this node's turn in a rolling restart, this start counts as its restart.
     let restart = state
         .restart
         .as_ref()
@@ -43,9 +47,9 @@ pub(super) async fn start(node: &Arc<Node>, server: &ManagedServer, conf: Conf) 
     if let Some(restart) = restart {
         node.lock_state().memory.restarted_for = Some(restart.request.clone());
     }
-    let started = server.instance.lifecycle().start(&start_conf).await;
-    node.lock_state().memory.job_failed_at = started.is_err().then(|| node.clock.now());
-    started?;
+    let start_result = server.instance.lifecycle().start(&start_conf).await;
+    node.lock_state().memory.job_failed_at = start_result.is_err().then(|| node.clock.now());
+    start_result?;
     let pid = *server.instance.postmaster().borrow();
     let restarted = node.lock_state().restart.record_start(pid);
     applied.conf = Some(conf).filter(|_| start_conf.other_upstreams.is_empty());

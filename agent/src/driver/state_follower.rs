@@ -1,7 +1,11 @@
-//! Passes each newly applied cluster state to the lease thread. After a change of the Raft voters, reports to the
-//! cluster when the lease no longer relies on the former voters (see "Voter changes" in `docs/safety.md`).
+//! Passes each newly applied cluster state to the thread that maintains the lease, the primary's time-limited
+//! permission to accept writes. A majority of the Raft voters renews the lease.
 //!
-//! Invariant: a new epoch takes effect immediately. Disk writes, name resolution and proposals run in the background.
+//! After a change of voters, this module reports to the cluster when the lease no longer relies on the former voters.
+//! The change is then "settled" (see "Voter changes" in `docs/safety.md`).
+//!
+//! Invariant: a new epoch (the period of a new primary) takes effect immediately. Disk writes, name resolution and
+//! proposals run in the background.
 
 use super::node::Node;
 use crate::lease::LeaseStatus;
@@ -24,13 +28,13 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub async fn follow_state(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let mut states = node.consensus.watch();
     let mut leases = node.lease.watch();
-    let mut names = agent_ports::resolver::AddressCache::default().watch();
+    let mut resolved_addresses = agent_ports::resolver::AddressCache::default().watch();
     let mut promise_task = TaskSlot::default();
     let mut settle_task = TaskSlot::default();
     loop {
         let state = states.borrow_and_update().clone();
         let lease = *leases.borrow_and_update();
-        names.borrow_and_update();
+        resolved_addresses.borrow_and_update();
         if !state.cluster_id.is_empty() {
             node.lease.apply_cluster_state(node.id(), &state);
             node.lease.refresh_addresses();
@@ -53,7 +57,7 @@ pub async fn follow_state(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             changed = states.changed() => if changed.is_err() { return },
             // Renewals matter here only during a change of voters.
             _ = leases.changed(), if unsettled => {}
-            _ = names.changed() => {}
+            _ = resolved_addresses.changed() => {}
             () = promise_task.finished() => {}
             () = settle_task.finished() => {}
             _ = stop.wait_for(|stop| *stop) => return,
@@ -96,6 +100,7 @@ impl TaskSlot {
         }
     }
 
+    /// Waits for the running task to end. Never completes if there is none.
     async fn finished(&mut self) {
         match &mut self.0 {
             Some(work) => {

@@ -1,5 +1,8 @@
-//! Operates the devices that power off another node's machine (STONITH): for the coordinator's failovers, for requests
-//! from other agents, and for an operator's tests.
+//! Operates the devices that power off another node's machine (STONITH): for failovers, for requests from other agents,
+//! and for an operator's tests.
+//!
+//! The coordinator is the part of the Raft leader that runs failovers. An epoch is a numbered period with at most one
+//! primary. The device's confirmation that the primary's machine is off is committed to the Raft log as a "proof".
 
 use super::coordinator::Coordinator;
 use super::node::Node;
@@ -29,6 +32,7 @@ impl Coordinator {
     /// Powers off the machine of `target` in the background. At most one attempt per epoch runs at a time.
     pub(super) fn power_off(self: &Arc<Self>, state: &ClusterState, target: NodeId, epoch: Epoch) {
         {
+            // Mark an attempt as running (`ended` is `None`), and return if one already is.
             let memory = &mut self.lock_inner().memory;
             let progress = memory.stonith.take().filter(|progress| progress.epoch == epoch);
             let progress = progress.unwrap_or(StonithProgress {
@@ -84,7 +88,7 @@ impl Coordinator {
         name: &str,
         epoch: Epoch,
         deadline: Duration,
-        last: bool,
+        is_last_attempt: bool,
     ) -> bool {
         let started = wall();
         let outcome = self.node.stonith.power_off(name, deadline).await;
@@ -102,8 +106,8 @@ impl Coordinator {
             }
         };
         let off = failure.is_none();
-        let first = self.record_attempt(epoch, failure.as_ref(), off || last);
-        if let Some(failure) = failure.filter(|_| first) {
+        let is_first_failure = self.record_attempt(epoch, failure.as_ref(), off || is_last_attempt);
+        if let Some(failure) = failure.filter(|_| is_first_failure) {
             let text = format!("{name}, the primary of epoch {epoch}: {failure}");
             let note = Command::Note {
                 kind: "turn-off-failed".to_owned(),
@@ -125,11 +129,11 @@ impl Coordinator {
         let Some(progress) = progress.filter(|progress| progress.epoch == epoch) else {
             return false;
         };
-        let first = progress.failure.is_none() && failure.is_some();
+        let is_first_failure = progress.failure.is_none() && failure.is_some();
         progress.tries += 1;
         progress.failure = failure.cloned();
         progress.ended = ended.then_some(now);
-        first
+        is_first_failure
     }
 }
 
@@ -232,12 +236,13 @@ impl DriverDevices {
         }
     }
 
+    /// Has the agent of node `by` query the power state of `target` or, with `off`, power it off.
     async fn request_from(&self, by: NodeId, target: NodeId, off: bool) -> DeviceTest {
         let state = self.node.consensus.state();
         let reply = if by == self.node.id() {
             Ok(run_device_request(&self.node, target, off).await)
         } else {
-            let device = match off {
+            let device_timeout = match off {
                 true => Duration::from_millis(state.settings.stonith_deadline_ms),
                 false => STATUS_TIMEOUT,
             };
@@ -249,7 +254,7 @@ impl DriverDevices {
                         node: target.0,
                         off,
                     };
-                    call_with_timeout(device + NETWORK_MARGIN, client.fence(request)).await
+                    call_with_timeout(device_timeout + NETWORK_MARGIN, client.fence(request)).await
                 }
             }
         };

@@ -1,8 +1,10 @@
 //! The gRPC service through which agents exchange status reports and prepare a failover.
 //!
-//! A voter is *bound* while its *promise* to support the current primary lasts. Afterward, the coordinator can ask it
-//! to *release* the old epoch. The node then *pledges*: it records on disk that it will never support that epoch again,
-//! disconnects its standby, and reports its end of WAL. See sections 2 and 3 of `docs/safety.md`.
+//! An *epoch* is a numbered period with at most one primary. A voter is *bound* while its time-limited *promise* to
+//! support the current primary lasts. A *receipt*, which confirms that the primary has stopped, ends that time early.
+//! Afterward, the coordinator on the Raft leader can ask the voter to *release* the old epoch. The node then *pledges*:
+//! it records on disk that it will never support that epoch again, disconnects its standby, and reports its end of WAL.
+//! See sections 2 and 3 of `docs/safety.md`.
 
 pub(super) mod release;
 
@@ -36,6 +38,7 @@ impl SupervisionService {
         SupervisionService { node, coordinator }
     }
 
+    /// Checks that a message is addressed to this node of this cluster, and returns its sender.
     fn check_envelope(&self, envelope: Option<&Envelope>) -> Result<NodeId, Status> {
         let state = self.node.consensus.state();
         let envelope = envelope.ok_or_else(|| Status::invalid_argument("the message has no envelope"))?;
@@ -74,6 +77,7 @@ impl Supervision for SupervisionService {
                 "the node in the report does not match the sender",
             ));
         }
+        // Only the Raft leader accepts reports. The reply's `taken` field says whether this one was accepted.
         let taken = self.node.consensus.raft_leader() == Some(self.node.id());
         if !taken {
             return Ok(Response::new(ReportReply {
@@ -153,6 +157,7 @@ impl Supervision for SupervisionService {
         ))
     }
 
+    /// Probes, from this node, the servers of the source cluster (`site`) that a standby cluster replicates from.
     async fn probe_site(
         &self,
         request: Request<ProbeSiteRequest>,

@@ -1,7 +1,8 @@
 //! Prepares a switchover on the primary: checks that it will be quick before any client is paused.
 //!
 //! Writes stop for as long as the shutdown checkpoint and the target's replay take. The primary rehearses both while it
-//! still serves clients, and proceeds only after a rehearsal that was short enough.
+//! still serves clients, and proceeds only after a rehearsal that was short enough. It then pauses the connection
+//! poolers and reports to the coordinator, the part of the Raft leader that directs the switchover.
 
 use super::actions::proposals::propose_until_committed;
 use super::error::TaskError;
@@ -38,7 +39,9 @@ enum PrepareError {
     NotConfirmed,
 }
 
-/// Whether to proceed after a rehearsal. Each one leaves fewer dirty buffers for the next, until the write rate limits that.
+/// Returns whether to proceed after a rehearsal that lasted `took`. Each rehearsal leaves fewer dirty buffers for the
+/// next, until the write rate limits that. So one within `limit` is accepted once it no longer halves the `previous`
+/// time.
 fn is_short_enough(took: Duration, previous: Option<Duration>, limit: Duration) -> bool {
     took <= QUICK_REHEARSAL || (took <= limit && previous.is_some_and(|previous| took * 2 > previous))
 }
@@ -69,7 +72,7 @@ pub(super) async fn prepare(node: Arc<Node>, request: RequestId) -> Result<(), T
         switchover,
         deadline,
     };
-    let is_current = |now: &Option<Switchover>| now.as_ref() == Some(&preparer.switchover);
+    let is_current = |current: &Option<Switchover>| current.as_ref() == Some(&preparer.switchover);
     let rehearsed = tokio::select! {
         rehearsed = preparer.rehearse() => Some(rehearsed),
         () = async { drop(states.wait_for(|state| !is_current(&state.switchover)).await) } => None,
@@ -99,6 +102,7 @@ pub(super) async fn prepare(node: Arc<Node>, request: RequestId) -> Result<(), T
 }
 
 impl Preparer<'_> {
+    /// Publishes the progress in this node's status report. `obstacle` says what the switchover is waiting for.
     fn report(&self, checkpointing: bool, obstacle: &str) {
         let preparation = Preparation {
             request: self.switchover.request.clone(),
@@ -111,12 +115,13 @@ impl Preparer<'_> {
         }
     }
 
+    /// Times a checkpoint and the target's replay of it, until together they are short enough or the deadline passes.
     async fn rehearse(&self) -> Result<(), PrepareError> {
         let instance = &self.server.instance;
         self.report(true, "the primary is performing a checkpoint");
         let mut checkpoint = instance.checkpoints().timed_checkpoint().await?;
         let (begun, limit, mut previous) = (Instant::now(), self.deadline / DEADLINE_PER_PAUSE, None);
-        let wait = |obstacle: String| {
+        let report_obstacle = |obstacle: String| {
             self.report(false, &obstacle);
             if begun.elapsed() < self.deadline {
                 Ok(())
@@ -125,12 +130,12 @@ impl Preparer<'_> {
             }
         };
         loop {
-            let (mark, marked) = (instance.checkpoints().current_wal_flush().await?, Instant::now());
-            while let Some(obstacle) = self.obstacle(mark).await {
-                wait(obstacle)?;
+            let (flush_lsn, flushed_at) = (instance.checkpoints().current_wal_flush().await?, Instant::now());
+            while let Some(obstacle) = self.obstacle(flush_lsn).await {
+                report_obstacle(obstacle)?;
                 tokio::time::sleep(POLL).await;
             }
-            let replay = marked.elapsed();
+            let replay = flushed_at.elapsed();
             // A restart in place is expected to take as long as its shutdown.
             let in_place = self.switchover.to == self.switchover.from;
             if in_place
@@ -139,7 +144,7 @@ impl Preparer<'_> {
             {
                 return Ok(());
             }
-            wait(format!(
+            report_obstacle(format!(
                 "writes would stop for too long: a checkpoint takes {} and the target's replay takes {} (limit: {}); \
                  reduce the write load or raise switchover_deadline_ms",
                 HumanDuration(checkpoint),
@@ -151,14 +156,15 @@ impl Preparer<'_> {
         }
     }
 
-    /// Returns the reason why the target could not take over at `mark` immediately, if any.
-    async fn obstacle(&self, mark: Lsn) -> Option<String> {
+    /// Returns the reason why the target could not take over at `flush_lsn` immediately, if any.
+    async fn obstacle(&self, flush_lsn: Lsn) -> Option<String> {
         let Switchover { from, to, .. } = self.switchover;
         let (state, reports, now) = (
             self.node.consensus.state(),
             self.node.reports.view(),
             self.node.clock.now(),
         );
+        // A check is `open` if it has passed. `found` is its detail message.
         let checks = switchover_checks(&state, &reports, now, from, to);
         if let Some(blocked) = checks.into_iter().find(|check| !check.open) {
             return Some(blocked.found);
@@ -189,17 +195,18 @@ impl Preparer<'_> {
             _ => "check its disk, long queries and recovery_min_apply_delay",
         };
         let left = Size(primary.position.lsn.bytes_since(replayed));
-        if replayed < mark {
+        if replayed < flush_lsn {
             return Some(format!(
                 "node \"{name}\" has {left} of WAL left to replay; {hint}"
             ));
         }
         // After the switchover, this node replaces the target as a standby. So the new primary's first commit needs as
         // many ready standbys as the current synchronous rule does.
+        // The rule requires confirmations from `k` of its members.
         let rule = state.sync_rule()?;
         let is_ready = |member: &&NodeId| {
             primary.standbys.iter().any(|sender| {
-                sender.replay >= mark
+                sender.replay >= flush_lsn
                     && state
                         .parse_application_name(**member, &sender.application_name)
                         .is_some()

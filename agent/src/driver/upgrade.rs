@@ -1,4 +1,7 @@
-//! The driver's tasks for a major upgrade: hooks at cutover, and importing the old server's configuration.
+//! Two background tasks of the agent during a major upgrade, in which an old and a new cluster run side by side.
+//!
+//! One runs the operator's hooks at cutover, when clients are switched between the clusters. The other imports changes
+//! of the old server's configuration into the new one.
 
 use super::node::{Node, server_conf};
 use crate::integrations::HookEvent;
@@ -7,22 +10,24 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 const IMPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long to wait for the server to accept clients after the cluster state has allowed them.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs the hooks when clients leave or reach this primary without a change of its role.
+/// Runs the demotion hooks when this primary starts to reject clients, and the promotion hooks when it accepts them
+/// again. Its role does not change in a cutover, so nothing else would run them.
 pub async fn run_hooks_when_clients_move(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let (Some(server), Some(hooks)) = (&node.server, node.hooks.get()) else {
         return drop(stop.wait_for(|stop| *stop).await);
     };
     let mut states = node.consensus.watch();
-    let mut admitted = states.borrow_and_update().clients.refused.is_none();
+    let mut admitted_before = states.borrow_and_update().clients.refused.is_none();
     loop {
         tokio::select! {
             changed = states.changed() => if changed.is_err() { return },
             _ = stop.wait_for(|stop| *stop) => return,
         }
         let admits = states.borrow_and_update().clients.refused.is_none();
-        let has_changed = std::mem::replace(&mut admitted, admits) != admits;
+        let has_changed = std::mem::replace(&mut admitted_before, admits) != admits;
         let Some(epoch) = node.writable().filter(|_| has_changed) else {
             continue;
         };

@@ -1,4 +1,7 @@
 //! Archives and removes WAL when the server cannot: on a full volume, and on a former primary.
+//!
+//! The backlog is the WAL that has not been archived yet. `state.history` has one record per epoch (a numbered period
+//! with at most one primary), with the node that was primary (`holder`) and its timeline.
 
 use super::node::{ManagedServer, Node};
 use agent_core::pg::{ControlFile, Lsn};
@@ -32,6 +35,8 @@ pub async fn run(node: Arc<Node>, stop: watch::Receiver<bool>) {
     }
 }
 
+/// If the WAL volume is nearly full, removes archived WAL that no member needs. Archives the backlog in that case, and
+/// also if this node has been a primary and the current primary's timeline history is known.
 async fn clear_backlog(node: &Node, server: &ManagedServer) -> Result<(), PgError> {
     let _backlog_guard = server.wal_backlog.lock().await;
     if !is_managed(node) {
@@ -50,11 +55,11 @@ async fn clear_backlog(node: &Node, server: &ManagedServer) -> Result<(), PgErro
         .is_some_and(|disk| !disk.has_headroom(reserve));
     let mut horizon = None;
     if full {
-        let ignored = dispensable_slots(node, server).await?;
+        let ignored_slots = dispensable_slots(node, server).await?;
         let segments = server
             .instance
             .wal_archiver()
-            .remove_archived_wal(members(node), ignored.clone())
+            .remove_archived_wal(members(node), ignored_slots.clone())
             .await?;
         if segments > 0 {
             tracing::warn!(segments, "removed archived WAL because the volume is nearly full");
@@ -62,7 +67,7 @@ async fn clear_backlog(node: &Node, server: &ManagedServer) -> Result<(), PgErro
         horizon = server
             .instance
             .wal_archiver()
-            .wal_horizon(members(node), ignored)
+            .wal_horizon(members(node), ignored_slots)
             .await?;
     }
     let backlog = backlog(node, horizon);
@@ -135,17 +140,18 @@ fn members(node: &Node) -> BTreeMap<String, ControlFile> {
 async fn dispensable_slots(node: &Node, server: &ManagedServer) -> Result<Vec<String>, PgError> {
     let state = node.consensus.state();
     let control = node.observed.borrow().as_ref().and_then(|(_, pg)| pg.control);
-    let served = state.history.iter().rfind(|record| record.opened_at.is_some());
+    // Find the latest epoch whose primary accepted writes.
+    let last_writable_epoch = state.history.iter().rfind(|record| record.opened_at.is_some());
     // On an earlier timeline this node's WAL may have diverged, and only the slots keep it out of the archive.
-    let Some(served) =
-        served.filter(|record| control.is_some_and(|control| control.newest_timeline() >= record.timeline))
+    let Some(last_writable_epoch) = last_writable_epoch
+        .filter(|record| control.is_some_and(|control| control.newest_timeline() >= record.timeline))
     else {
         return Ok(Vec::new());
     };
     if !server
         .instance
         .wal_archiver()
-        .archive_serves_standbys(served.holder == node.id())
+        .archive_serves_standbys(last_writable_epoch.holder == node.id())
         .await?
     {
         return Ok(Vec::new());
@@ -157,6 +163,8 @@ async fn dispensable_slots(node: &Node, server: &ManagedServer) -> Result<Vec<St
     Ok(absent.map(|(id, _)| state.slot_name(id)).collect())
 }
 
+/// Collects what the archiver needs to know: the current primary's timeline history, the timelines that this node wrote
+/// as primary, and the position before which WAL may be removed.
 fn backlog(node: &Node, removable_before: Option<Lsn>) -> Backlog {
     let state = node.consensus.state();
     let peers = node.peers(node.clock.now(), REPORT_MAX_AGE);

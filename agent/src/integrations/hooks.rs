@@ -1,7 +1,7 @@
 //! Runs the operator's hooks on promotions, demotions and restarts of the local server.
 //!
-//! Hooks run one at a time, in event order. An event that a newer epoch has superseded is skipped, so that a hook never
-//! moves an address to a former primary.
+//! Hooks run one at a time, in event order. Each event belongs to an epoch, a numbered period with at most one primary.
+//! An event that a newer epoch has superseded is skipped, so that a hook never moves an address to a former primary.
 //!
 //! A file records that `promotion` has run and `demotion` has not, so that the next agent runs `demotion` after a
 //! crash.
@@ -132,17 +132,17 @@ impl Hooks {
         report: impl Fn(Option<String>) + Send + 'static,
     ) -> Hooks {
         let (queue, events) = mpsc::unbounded_channel();
-        let started = Hooks {
+        let handle = Hooks {
             hooks: Arc::new(hooks),
             queue,
             newest: Arc::default(),
             was_promoted: Arc::new(files.promoted.exists().into()),
         };
-        if !started.hooks.is_empty() {
-            let (hooks, newest) = (started.hooks.clone(), started.newest.clone());
+        if !handle.hooks.is_empty() {
+            let (hooks, newest) = (handle.hooks.clone(), handle.newest.clone());
             tokio::spawn(run_all(hooks, Arc::new(files), events, newest, consensus, report));
         }
-        started
+        handle
     }
 
     /// Whether an earlier agent left `demotion` to be run. Only the first call can return true.
@@ -177,15 +177,17 @@ impl Hooks {
     }
 }
 
+/// Runs the hooks of each queued event in turn, and records each outcome as a cluster event. `newest` is the epoch of
+/// the latest queued event.
 async fn run_all(
     hooks: Arc<Vec<Hook>>,
     files: Arc<HookFiles>,
-    mut latest_event_epoch: mpsc::UnboundedReceiver<QueuedEvent>,
+    mut events: mpsc::UnboundedReceiver<QueuedEvent>,
     newest: Arc<AtomicU64>,
     consensus: Arc<dyn Consensus>,
     report: impl Fn(Option<String>),
 ) {
-    while let Some(event) = latest_event_epoch.recv().await {
+    while let Some(event) = events.recv().await {
         let (task_files, moment) = (files.clone(), event.moment);
         let lock = tokio::task::spawn_blocking(move || task_files.begin(moment)).await;
         if let Ok(Err(error)) = &lock {
@@ -197,13 +199,8 @@ async fn run_all(
                 continue;
             }
             let superseded = || {
-                let latest_event_epoch = Epoch(newest.load(Ordering::SeqCst));
-                is_superseded(
-                    event.moment,
-                    event.epoch,
-                    latest_event_epoch,
-                    consensus.state().epoch,
-                )
+                let events = Epoch(newest.load(Ordering::SeqCst));
+                is_superseded(event.moment, event.epoch, events, consensus.state().epoch)
             };
             let outcome = run_with_retries(hook, &event, consensus.as_ref(), superseded).await;
             has_run = true;
@@ -248,8 +245,8 @@ async fn run_all(
 
 /// Returns whether an event of `epoch` is obsolete.
 ///
-/// `latest_event_epoch` is the epoch of the latest queued event, which supersedes all earlier ones. `cluster_epoch` is the cluster's epoch,
-/// possibly another node's, which supersedes only promotions.
+/// `latest_event_epoch` is the epoch of the latest queued event, which supersedes all earlier ones. `cluster_epoch` is
+/// the cluster's epoch, possibly another node's, which supersedes only promotions.
 fn is_superseded(moment: HookEvent, epoch: Epoch, latest_event_epoch: Epoch, cluster_epoch: Epoch) -> bool {
     let is_promotion = matches!(moment, HookEvent::BeforePromotion | HookEvent::Promotion);
     latest_event_epoch > epoch || (is_promotion && cluster_epoch > epoch)
@@ -305,6 +302,7 @@ async fn run_with_retries(
     Ok("superseded by a newer epoch".to_owned())
 }
 
+/// Runs a hook once, with a JSON description of the event on its standard input.
 async fn run(hook: &Hook, event: &QueuedEvent, consensus: &dyn Consensus) -> Result<(), RunError> {
     let state = consensus.state();
     let me = consensus.node_id();
@@ -365,14 +363,14 @@ mod tests {
     #[test]
     fn newer_epoch_supersedes_earlier_events() {
         let (third, fourth) = (Epoch(3), Epoch(4));
-        for (moment, latest_event_epoch, newest, superseded) in [
+        for (moment, latest_event_epoch, cluster_epoch, superseded) in [
             (HookEvent::Promotion, third, third, false),
             (HookEvent::Promotion, third, fourth, true),
             (HookEvent::Demotion, third, fourth, false),
             (HookEvent::Demotion, fourth, fourth, true),
         ] {
             assert_eq!(
-                is_superseded(moment, third, latest_event_epoch, newest),
+                is_superseded(moment, third, latest_event_epoch, cluster_epoch),
                 superseded,
                 "{moment:?}"
             );

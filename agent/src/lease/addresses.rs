@@ -1,5 +1,8 @@
 //! Tracks the addresses and responsiveness of the other voters.
 //!
+//! The primary renews its lease, its time-limited permission to accept writes, by sending a UDP datagram to each voter
+//! in every renewal interval. A "silence" is the time by which a peer's datagram is late.
+//!
 //! Datagrams go both to the addresses that a voter's name resolves to and to the source address of its latest datagram.
 //! Neither replaces the other: a DNS record may be stale, and a source address only shows where the sender was.
 
@@ -13,7 +16,11 @@ use std::time::Duration;
 /// How many unanswered renewals can be timed at once.
 const MAX_TIMED_RENEWALS: usize = 32;
 
-/// The peers, the renewal interval, and when this node's latest renewals were sent.
+/// The address book of the lease thread. Its fields are:
+///
+/// * `.0`: the peers.
+/// * `.1`: the renewal interval.
+/// * `.2`: this node's latest renewals and when they were sent, newest first.
 #[derive(Debug, Default)]
 pub(super) struct Addresses(BTreeMap<NodeId, Peer>, Duration, VecDeque<(Stamp, ClockReading)>);
 
@@ -35,8 +42,8 @@ struct Peer {
     agent_incarnation: Option<u64>,
 }
 
-/// Identifies a renewal by its epoch, the start counter (incarnation) of the lease holder's agent, and its round. It
-/// increases with every renewal.
+/// Identifies a renewal by its epoch (the numbered period of one primary), the start counter (incarnation) of the
+/// primary's agent, and its round number. It increases with every renewal.
 type Stamp = (Epoch, u64, u64);
 
 impl Addresses {
@@ -161,10 +168,10 @@ mod tests {
         text.parse().expect("an address")
     }
 
-    fn book_with(found: &[&str]) -> Addresses {
+    fn book_with(resolved: &[&str]) -> Addresses {
         let mut book = Addresses::default();
         book.set_members([(PEER, "w:7".to_owned())].into());
-        book.set_resolved(PEER, "w:7", found.iter().map(|a| at(a)).collect());
+        book.set_resolved(PEER, "w:7", resolved.iter().map(|a| at(a)).collect());
         book
     }
 
@@ -191,6 +198,7 @@ mod tests {
     fn silence_is_delay_beyond_interval_within_an_epoch() {
         let mut book = book_with(&[]);
         book.set_interval(Duration::from_millis(100));
+        // Records a renewal that arrives at `ms` milliseconds, and returns the longest silences.
         let mut hear = |epoch, round, ms| {
             let datagram = Datagram {
                 epoch: Epoch(epoch),
@@ -220,11 +228,14 @@ mod tests {
         book.set_interval(Duration::from_millis(100));
         let time = |ms| ClockReading::default().plus(Duration::from_millis(ms));
         let answers = [1, 2, 3].map(|round| datagram(round, Kind::Granted));
-        for it in &answers {
-            book.record_sent((it.epoch, it.incarnation, it.round), time(it.round * 100));
+        for answer in &answers {
+            book.record_sent(
+                (answer.epoch, answer.incarnation, answer.round),
+                time(answer.round * 100),
+            );
         }
-        for it in &answers {
-            book.record_datagram(it, at("10.0.0.1:7"), time(it.round * 100 + 320));
+        for answer in &answers {
+            book.record_datagram(answer, at("10.0.0.1:7"), time(answer.round * 100 + 320));
         }
         assert_eq!(book.longest_silences_ms(), [(PEER, 320)]);
     }

@@ -1,4 +1,7 @@
-//! Reads the two clocks that the lease uses: `CLOCK_BOOTTIME` and `CLOCK_MONOTONIC_RAW`.
+//! Reads the two clocks that time the lease, the primary's time-limited permission to accept writes.
+//!
+//! `CLOCK_BOOTTIME` keeps counting while the machine is suspended, but NTP can change its rate. `CLOCK_MONOTONIC_RAW`
+//! is not adjusted by NTP, but stops during a suspend.
 
 use agent_core::time::ClockReading;
 use nix::time::{ClockId, clock_gettime};

@@ -1,8 +1,9 @@
 //! The lease thread's connection to the guard: sends it deadlines and tracks which ones it has confirmed.
 //!
-//! The guard is a separate process that kills the server at the lease deadline. On request, it freezes the server at
-//! the deadline instead and kills it later. That is called a deferral. See "The guard" and "Suspension" in
-//! `docs/safety.md`.
+//! The lease is a node's time-limited permission to be primary during one numbered epoch. The guard is a separate
+//! process that kills ("fences") the server at the lease deadline. Sending it a deadline "arms" it. On request, it
+//! freezes the server at the deadline instead and kills it later. That is called a deferral. See "The guard" and
+//! "Suspension" in `docs/safety.md`.
 
 use agent_core::ids::Epoch;
 use agent_core::time::ClockReading;
@@ -35,7 +36,8 @@ struct LinkState {
     last_reply: Option<ClockReading>,
     /// The latest deadline that a guard has confirmed.
     confirmed: Option<ClockReading>,
-    /// The last deferral request to this guard: the time of the deferred kill, or `None` to cancel the deferral.
+    /// The last deferral request to this guard, if any: the time of the deferred kill, or `Some(None)` for a
+    /// cancellation.
     requested_deferral: Option<Option<ClockReading>>,
     deferral: Deferral,
     /// The epoch for which an earlier agent has armed this guard.
@@ -96,6 +98,9 @@ impl GuardLink {
 
     /// Reads the guard's replies, sends it the current deadline, and has it replaced if it has not replied within
     /// `timeout`. Returns the latest epoch whose server the guard reports having killed.
+    ///
+    /// `held` is the epoch and deadline of this node's lease, if it has one. `kill_at` requests a deferral until that
+    /// time.
     pub fn synchronize(
         &mut self,
         held: Option<(Epoch, ClockReading)>,
@@ -110,7 +115,7 @@ impl GuardLink {
         }
         let socket = self.socket.clone()?;
         let mut fenced_epoch = None;
-        let lost = loop {
+        let loss_reason = loop {
             match guard::receive(&socket) {
                 Ok(Some(frame)) => fenced_epoch = self.state.on_frame(frame, now).max(fenced_epoch),
                 Ok(None) => {
@@ -122,7 +127,7 @@ impl GuardLink {
                 Err(_) => break Some("guard process exited"),
             }
         };
-        let lost = lost.or_else(|| {
+        let loss_reason = loss_reason.or_else(|| {
             let frame = self
                 .state
                 .next_deferral_frame(held, kill_at, now)
@@ -131,7 +136,7 @@ impl GuardLink {
                 .err()
                 .map(|_| "could not send to the guard process")
         });
-        if let Some(why) = lost {
+        if let Some(why) = loss_reason {
             self.guard.report_lost(&socket, why);
             self.socket = None;
             self.state.deferral = Deferral::None;
@@ -215,6 +220,8 @@ impl LinkState {
         })
     }
 
+    /// Records a reply from the guard. Returns the epoch that was last sent to it, if it has killed that epoch's
+    /// server.
     fn on_frame(&mut self, frame: Frame, now: ClockReading) -> Option<Epoch> {
         self.last_reply = Some(now);
         self.unanswered_since = None;

@@ -4,10 +4,12 @@
 //! in `docs/safety.md`.
 //!
 //! Invariants:
+//!
 //! * The thread never waits for a disk, name resolution, the async runtime, or a lock that is held across any of them.
-//!   The pledge file is written by the task that handles the request, and names are resolved in the background
-//!   (`agent_ports::resolver`).
-//! * The thread itself triggers the fence when the lease expires, without involving the driver.
+//!   The pledge file, in which a voter commits never to support a former primary again, is written by the task that
+//!   handles the request. Names are resolved in the background (`agent_ports::resolver`).
+//! * When the lease expires, the thread itself has the server killed ("fenced"), without involving the rest of the
+//!   agent.
 
 mod addresses;
 pub mod clock;

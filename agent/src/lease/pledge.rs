@@ -1,8 +1,10 @@
 //! A voter's durable state: its pledge and its longest possible promise. The file is checksummed and replaced
 //! atomically.
 //!
-//! A *promise* is a voter's commitment, given with each lease renewal, to support no new primary for a fixed time. A
-//! *pledge* is its permanent commitment never to support an earlier epoch again. See "The lease" in `docs/safety.md`.
+//! An *epoch* is a numbered period with at most one primary, whose *lease* (permission to accept writes) the voters
+//! keep renewing. A *promise* is a voter's commitment, given with each renewal, to support no new primary for a fixed
+//! time. A *pledge* is its permanent commitment never to support an earlier epoch again. See "The lease" in
+//! `docs/safety.md`.
 
 use agent_core::ids::Epoch;
 use agent_ports::durable;
@@ -21,7 +23,8 @@ const LENGTH: usize = 8 + 8 + 8 + 4;
 pub struct Pledge {
     /// The voter supports no epoch below this one.
     pub epoch: Epoch,
-    /// The voter gives no longer promise. After a restart, it waits this long before it supports a new primary.
+    /// The longest promise that the voter may give. After a restart, it waits this long before it supports a new
+    /// primary.
     pub promise_limit: Duration,
 }
 
@@ -103,9 +106,9 @@ impl PledgeFile {
         durable::replace(&self.path, &bytes).map_err(|source| self.io_error("write", source))
     }
 
-    fn io_error(&self, doing: &'static str, source: io::Error) -> PledgeError {
+    fn io_error(&self, action: &'static str, source: io::Error) -> PledgeError {
         PledgeError::File {
-            doing,
+            doing: action,
             path: self.path.clone(),
             source,
         }

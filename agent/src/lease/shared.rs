@@ -1,10 +1,13 @@
 //! The handle through which the rest of the agent reads and controls the lease.
 //!
 //! Terms used here (see "The lease" in `docs/safety.md`):
+//!
+//! * The *lease* is the time-limited permission of one node, the *holder*, to be primary during a numbered *epoch*.
 //! * With each renewal, a voter *promises* to support no new primary for a fixed time, and is *bound* until then.
-//! * A *fence receipt* confirms that the old primary has stopped, and ends the promise early.
+//! * To *fence* a server is to stop it. A *fence receipt* confirms that for the old primary, and ends the promise
+//!   early.
 //! * A voter that is no longer bound *releases* the old epoch by *pledging*, on disk, never to support it again.
-//! * The *guard* is a separate process that kills or freezes the server at the deadline.
+//! * The *guard* is a separate process that kills the server at the deadline, or freezes it (*suspension*).
 //! * The *kernel lease* is a packet filter that blocks the server's clients before the deadline.
 
 use super::addresses::Addresses;
@@ -100,6 +103,7 @@ impl Shared {
         self.lease_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Publishes the lease's status to watchers, and passes a changed deadline or kill time on to the packet filter.
     pub(super) fn publish(&self, lease_state: &LeaseState) {
         let status = lease_state.status();
         let mut before = status;
@@ -180,10 +184,10 @@ impl Lease {
     /// needs a longer promise than the local voter may give ([`Lease::allows_promise`]) is not applied yet.
     pub fn apply_cluster_state(&self, me: NodeId, state: &ClusterState) {
         let names = state.members.iter().map(|(node, member)| (*node, &member.peer));
-        let found = names
+        let resolved = names
             .clone()
             .map(|(_, name)| self.shared.names.cached(name, RESOLVE_INTERVAL));
-        let found: Vec<_> = found.collect();
+        let resolved: Vec<_> = resolved.collect();
         let mut lease_state = self.shared.lock();
         lease_state.me = me;
         let key = Key::derive(&state.cluster_id, state.secrets.replication_password.expose());
@@ -197,8 +201,8 @@ impl Lease {
         lease_state
             .peers
             .set_members(names.clone().map(|(node, name)| (node, name.clone())).collect());
-        for ((node, name), found) in names.zip(found) {
-            lease_state.peers.set_resolved(node, name, found);
+        for ((node, name), resolved) in names.zip(resolved) {
+            lease_state.peers.set_resolved(node, name, resolved);
         }
         if state.voters.has_old_sets() && lease_state.voters.version != state.voters.version {
             // The old voters are needed until the next renewal.
@@ -214,8 +218,9 @@ impl Lease {
         }
         let (lease, interval) = (lease_state.timing.lease(), lease_state.timing.renew());
         lease_state.peers.set_interval(interval);
-        let held = lease_state.holder.as_ref().map(Holder::epoch);
-        match (state.holder == Some(me), held) {
+        // Start, keep or drop the role of lease holder, as the cluster state says.
+        let held_epoch = lease_state.holder.as_ref().map(Holder::epoch);
+        match (state.holder == Some(me), held_epoch) {
             (true, Some(epoch)) if epoch == state.epoch => {
                 if let Some(holder) = lease_state.holder.as_mut() {
                     holder.set_lease(lease);
@@ -254,18 +259,18 @@ impl Lease {
             .filter(|(node, ..)| *node != lease_state.me);
         let lookups: Vec<(NodeId, String, Duration)> = others
             .map(|(node, name, heard)| {
-                let age = match lease_state.is_silent(heard, now) {
+                let max_age = match lease_state.is_silent(heard, now) {
                     true => SILENT_RESOLVE_INTERVAL,
                     false => RESOLVE_INTERVAL,
                 };
-                (node, name.to_owned(), age)
+                (node, name.to_owned(), max_age)
             })
             .collect();
         drop(lease_state);
         let mut changed = false;
-        for (node, name, age) in lookups {
-            let found = self.shared.names.cached(&name, age);
-            changed |= self.shared.lock().peers.set_resolved(node, &name, found);
+        for (node, name, max_age) in lookups {
+            let resolved = self.shared.names.cached(&name, max_age);
+            changed |= self.shared.lock().peers.set_resolved(node, &name, resolved);
         }
         if changed {
             // Renew immediately, because a voter that was unreachable may now be reachable.
@@ -370,12 +375,12 @@ impl Lease {
         // Disarm the packet filter first, or the end of the lease would close it briefly. That would reset the
         // connection of a standby that is still receiving the shutdown checkpoint.
         self.disarm_kernel_lease(epoch);
-        let mut guard = self.shared.lock();
-        let lease_state = &mut *guard;
+        let mut state_lock = self.shared.lock();
+        let lease_state = &mut *state_lock;
         lease_state.fenced = lease_state.fenced.max(epoch);
         lease_state.end_up_to(epoch);
-        if let Some(guarded) = &mut lease_state.guard_link {
-            guarded.disarm(epoch);
+        if let Some(guard_link) = &mut lease_state.guard_link {
+            guard_link.disarm(epoch);
         }
         self.shared.publish(lease_state);
     }

@@ -1,8 +1,9 @@
 //! The lease state of one node: its voter and lease holder state machines, and the actions that they require.
 //!
-//! With each renewal, a voter *promises* to support no new primary for a fixed time, and is *bound* until then. The
-//! *guard* is a separate process that kills the server at the deadline or, during a *suspension*, freezes it. See "The
-//! lease" in `docs/safety.md`.
+//! The *lease* is the time-limited permission of one node, the *holder*, to be primary during a numbered *epoch*. With
+//! each renewal, a voter *promises* to support no new primary for a fixed time, and is *bound* until then. A voter that
+//! has *pledged* to a later epoch never supports an earlier one again. The *guard* is a separate process that kills
+//! (*fences*) the server at the deadline or, during a *suspension*, freezes it. See "The lease" in `docs/safety.md`.
 
 use super::addresses::Addresses;
 use super::clock;
@@ -96,16 +97,17 @@ impl LeaseState {
         }
     }
 
+    /// Whether the guard has agreed to freeze the server at the deadline instead of killing it.
     fn defers(&self) -> bool {
         self.guard_link.as_ref().is_some_and(GuardLink::defers)
     }
 
     /// The deadline that the guard has confirmed, unless the lease has ended for good.
     fn resumable_deadline(&self, now: ClockReading) -> Option<ClockReading> {
-        let holder = self
-            .holder
-            .as_ref()
-            .filter(|it| it.epoch() > self.fenced && (it.is_valid(now) || it.is_suspended(now)))?;
+        let holder = self.holder.as_ref().filter(|holder_state| {
+            holder_state.epoch() > self.fenced
+                && (holder_state.is_valid(now) || holder_state.is_suspended(now))
+        })?;
         self.guard_link.as_ref()?.limit(holder.deadline()?)
     }
 
@@ -168,6 +170,7 @@ impl LeaseState {
         Some(fenced_epoch)
     }
 
+    /// Ends this node's leases of `epoch` and earlier epochs.
     pub(super) fn end_up_to(&mut self, epoch: Epoch) {
         for holder in [self.holder.as_mut(), self.previous_holder.as_mut()]
             .into_iter()
@@ -240,16 +243,17 @@ impl LeaseState {
         self.next_renewal = now.plus(pause);
         self.peers
             .record_sent((renewal.epoch, self.incarnation, renewal.round), now);
+        // A probe is the renewal of a suspended lease that asks for no promise.
         let promise = if renewal.is_probe {
             Duration::ZERO
         } else {
             self.timing.promise()
         };
         let restart_by = self.restart_by.filter(|_| self.defers() && !renewal.is_probe);
-        let restarting = restart_by.map(|by| Kind::Restarting {
+        let restart_notice = restart_by.map(|by| Kind::Restarting {
             timeout: now.until_any(by),
         });
-        let mut out = Vec::new();
+        let mut datagrams = Vec::new();
         for node in self.voters.all() {
             if node == self.me {
                 let answer = self
@@ -267,8 +271,8 @@ impl LeaseState {
                     incarnation: self.incarnation,
                     kind: Kind::Renew { promise },
                 };
-                for kind in std::iter::once(datagram.kind).chain(restarting) {
-                    out.extend(
+                for kind in std::iter::once(datagram.kind).chain(restart_notice) {
+                    datagrams.extend(
                         self.peers
                             .addresses_of(node)
                             .map(|address| (address, Datagram { kind, ..datagram })),
@@ -276,7 +280,7 @@ impl LeaseState {
                 }
             }
         }
-        out
+        datagrams
     }
 
     /// Records that voter `by` has acknowledged a renewal of `epoch`.
@@ -408,9 +412,10 @@ mod tests {
 
     #[test]
     fn repeated_renewal_does_not_extend_the_promise() {
-        let mut holders = granted_again(5);
+        let mut state = granted_again(5);
         let holder = NodeId(2);
-        holders.peers.set_members([(holder, "n2:7".to_owned())].into());
+        state.peers.set_members([(holder, "n2:7".to_owned())].into());
+        // Delivers renewal `round` at `ms`. Returns whether it was answered, and how long the voter is still bound.
         let mut renew = |round, ms| {
             let renewal = Datagram {
                 from: holder,
@@ -423,8 +428,8 @@ mod tests {
                 },
             };
             let from = "10.0.0.2:7".parse().expect("an address");
-            let answered = holders.receive(renewal, from, at(ms)).is_some();
-            (answered, holders.voter.bound_for(Epoch(8), at(ms)))
+            let answered = state.receive(renewal, from, at(ms)).is_some();
+            (answered, state.voter.bound_for(Epoch(8), at(ms)))
         };
         assert_eq!(renew(4, 1_000), (true, Duration::from_millis(100)));
         for (round, ms, left) in [(4, 1_060, 40), (3, 1_090, 10), (4, 1_200, 0)] {
@@ -440,12 +445,12 @@ mod tests {
 
     #[test]
     fn expiry_before_next_confirmation_fences_the_server() {
-        let mut holders = granted_again(4);
+        let mut state = granted_again(4);
         assert_eq!(
-            holders.expired_epoch(at(99)),
+            state.expired_epoch(at(99)),
             None,
             "the lease of epoch 5 still holds"
         );
-        assert_eq!(holders.expired_epoch(at(150)), Some(Epoch(6)));
+        assert_eq!(state.expired_epoch(at(150)), Some(Epoch(6)));
     }
 }

@@ -1,4 +1,8 @@
 //! The snapshot of the lease that the lease thread publishes.
+//!
+//! The lease is a node's time-limited permission to be primary during one numbered epoch. A majority of the voters
+//! keeps renewing it. When it expires, a separate process, the guard, kills ("fences") the server or freezes
+//! ("suspends") it.
 
 use super::clock;
 use agent_core::decide::node::LeaseView;
@@ -16,7 +20,7 @@ pub struct LeaseStatus {
     pub deadline: Option<ClockReading>,
     /// The latest epoch whose server this agent has fenced.
     pub fenced: Epoch,
-    /// The epoch that this node's voter has pledged to.
+    /// This node has durably committed (pledged) to support no epoch before this one.
     pub pledge: Epoch,
     /// The clock reading before the latest renewal that a majority acknowledged. `None` without a valid lease.
     pub renewed: Option<ClockReading>,
@@ -42,7 +46,8 @@ impl LeaseStatus {
             .is_some_and(|deadline| !clock::read().any_reached(deadline))
     }
 
-    /// Converts the status to the input of a decision.
+    /// Converts the status to the input of a decision. `unguarded` is the reason why this node has no guard, if it has
+    /// none.
     #[must_use]
     pub fn view(&self, unguarded: Option<String>) -> LeaseView {
         LeaseView {
@@ -56,6 +61,7 @@ impl LeaseStatus {
         }
     }
 
+    /// Whether `next` is this status after an ordinary renewal, which need not wake the watchers.
     pub(super) fn differs_only_by_renewal(&self, next: &LeaseStatus) -> bool {
         let renewed = LeaseStatus {
             deadline: self.deadline.and(next.deadline),

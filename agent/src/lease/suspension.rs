@@ -1,14 +1,16 @@
 //! Enables suspension, and prepares the lease for a planned restart of the agent.
 //!
-//! With suspension, an expired lease freezes the server instead of killing it, so that it can resume with its sessions.
-//! See "Suspension" in `docs/safety.md`.
+//! The lease is the primary's time-limited permission to accept writes. When it expires, a separate process, the guard,
+//! normally kills the server. With suspension, the guard freezes the server instead, so that it can resume with its
+//! sessions. The kernel lease is a packet filter that blocks the server's traffic without a lease. See "Suspension" in
+//! `docs/safety.md`.
 
 use super::clock;
 use super::shared::Lease;
 use super::status::keep_until;
 use std::time::Duration;
 
-/// How long the voters wait for a restarting agent, unless their promises are longer.
+/// How long the voters wait for a restarting agent, unless they have promised to support this primary for longer.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(6);
 const PREPARE_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(2);
@@ -38,6 +40,8 @@ impl Lease {
             *lease_state.restart_by.insert(clock::read().plus(limit))
         };
         self.wake();
+        // Wait until the guard has agreed to freeze the server, the packet filter keeps its connections, and a renewal
+        // has announced the restart to the voters.
         let prepared = async {
             while self.status().kill_at.is_none() {
                 tokio::time::sleep(POLL).await;

@@ -1,4 +1,8 @@
 //! The lease thread's loop: waits for a datagram, a reply from the guard or the next deadline.
+//!
+//! The lease is a node's time-limited permission to be primary during one numbered epoch. This thread renews it with
+//! UDP datagrams to the voters, and answers the renewals of other nodes. The guard is a separate process that kills the
+//! server when the lease expires, or freezes ("suspends") it.
 
 use super::clock;
 use super::guard_link::GuardLink;
@@ -105,6 +109,7 @@ fn run(shared: &Arc<Shared>) {
         let Ok((length, from)) = shared.socket.recv_from(&mut buffer) else {
             continue;
         };
+        // A check of whether this UDP port is reachable is answered without involving the lease.
         if let Some(answer) = proto::reachability::answer(&buffer[..length]) {
             send(shared, from, answer);
             continue;
@@ -153,7 +158,7 @@ fn step(shared: &Shared) -> (Duration, Option<Arc<Socket>>) {
         outgoing = lease_state
             .renewals(now)
             .into_iter()
-            .filter_map(|(to, d)| Some((to, d.encode(key.as_ref()?))))
+            .filter_map(|(to, datagram)| Some((to, datagram.encode(key.as_ref()?))))
             .collect();
         wait = if outgoing.is_empty() {
             MAX_WAIT
@@ -161,10 +166,11 @@ fn step(shared: &Shared) -> (Duration, Option<Arc<Socket>>) {
             now.until_any(lease_state.next_renewal)
         };
     }
+    // Wake up no later than the lease expires.
     for deadline in [lease_state.holder.as_ref(), lease_state.previous_holder.as_ref()]
         .into_iter()
         .flatten()
-        .filter_map(|h| h.deadline())
+        .filter_map(|holder| holder.deadline())
     {
         let left = now.until_any(deadline);
         if !left.is_zero() {

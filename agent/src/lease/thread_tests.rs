@@ -1,4 +1,7 @@
-//! Tests of several leases in one process, with real sockets and a scripted resolver.
+//! Tests of several lease threads in one process, with real sockets and a scripted resolver.
+//!
+//! The holder is the node that may be primary during a numbered epoch. Its lease is valid once a majority of the voters
+//! has answered its UDP renewals, so it must find their addresses.
 
 use super::*;
 use agent_core::cluster::{ClusterState, Command, Member, MemberKind, Secrets};
@@ -30,12 +33,12 @@ struct TestNode {
 }
 
 /// Starts a lease on a free local port. `incarnation` is the agent's start counter.
-fn start_node(records: &Arc<FakeResolver>, incarnation: u64) -> TestNode {
+fn start_node(resolver: &Arc<FakeResolver>, incarnation: u64) -> TestNode {
     let dir = tempfile::tempdir().expect("a directory");
     let free = UdpSocket::bind("127.0.0.1:0").expect("a port");
     let address = free.local_addr().expect("bound");
     drop(free);
-    let names = AddressCache::new(records.clone());
+    let names = AddressCache::new(resolver.clone());
     let promise = Duration::from_secs(3);
     let lease = start_with_resolver(
         names,
@@ -93,8 +96,8 @@ fn state(peers: &[&str]) -> ClusterState {
 
 #[test]
 fn hung_name_lookup_does_not_block_an_epoch() {
-    let records = Arc::new(FakeResolver::default());
-    let (holder, voter) = (start_node(&records, 1), start_node(&records, 1));
+    let resolver = Arc::new(FakeResolver::default());
+    let (holder, voter) = (start_node(&resolver, 1), start_node(&resolver, 1));
     let state = state(&[&holder.address.to_string(), &voter.address.to_string(), "dead:7"]);
     voter.lease.apply_cluster_state(NodeId(2), &state);
     holder.lease.apply_cluster_state(NodeId(1), &state);
@@ -110,41 +113,42 @@ fn hung_name_lookup_does_not_block_an_epoch() {
 
 #[test]
 fn finds_moved_voter_and_learns_holder_address() {
-    let records = Arc::new(FakeResolver::default());
-    let (holder, voter) = (start_node(&records, 1), start_node(&records, 1));
+    let resolver = Arc::new(FakeResolver::default());
+    let (holder, voter) = (start_node(&resolver, 1), start_node(&resolver, 1));
     // The voter's old address, which no longer replies.
-    let before = UdpSocket::bind("127.0.0.1:0").expect("a port");
+    let old_socket = UdpSocket::bind("127.0.0.1:0").expect("a port");
     let set_record = |address| {
-        records
+        resolver
             .0
             .lock()
             .expect("not poisoned")
             .insert("w:7".to_owned(), address)
     };
-    set_record(before.local_addr().expect("bound"));
+    set_record(old_socket.local_addr().expect("bound"));
     // The voter cannot resolve the lease holder's name.
     let state = state(&["dead:7", "w:7"]);
     voter.lease.apply_cluster_state(NodeId(2), &state);
     holder.lease.apply_cluster_state(NodeId(1), &state);
     let refresh = || holder.lease.refresh_addresses();
-    before
+    old_socket
         .set_read_timeout(Some(Duration::from_millis(20)))
         .expect("set");
-    wait_until("the holder asks where the voter was", || {
+    wait_until("the holder sends a renewal to the voter's old address", || {
         refresh();
-        before.recv_from(&mut [0; LENGTH]).is_ok()
+        old_socket.recv_from(&mut [0; LENGTH]).is_ok()
     });
     set_record(voter.address);
-    wait_until("the voter answers where it is now", || {
+    wait_until("the voter confirms the lease from its new address", || {
         refresh();
         holder.lease.status().valid()
     });
+    // Swap the roles. Node 2 knows the address of node 1 only from the datagrams that it has received.
     let mut next_state = state.clone();
     next_state.epoch = Epoch(2);
     next_state.holder = Some(NodeId(2));
     holder.lease.apply_cluster_state(NodeId(1), &next_state);
     voter.lease.apply_cluster_state(NodeId(2), &next_state);
-    wait_until("the next holder knows where its voter is", || {
+    wait_until("the new holder reaches the former one", || {
         voter.lease.status().valid()
     });
 }

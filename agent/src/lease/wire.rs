@@ -1,6 +1,7 @@
 //! The wire format of lease datagrams. They have a fixed size and are authenticated with a per-cluster key.
 //!
-//! The lease holder sends renewals, and each voter replies. See "The lease" in `docs/safety.md`.
+//! The lease is the time-limited permission of one node, the lease holder, to be primary during a numbered epoch. The
+//! holder sends renewals over UDP, and each voter replies. See "The lease" in `docs/safety.md`.
 
 use agent_core::ids::{Epoch, NodeId};
 use hmac::{Hmac, Mac};

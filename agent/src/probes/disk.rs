@@ -1,4 +1,7 @@
-//! Disk probes: a synchronous write of one page, like that of a commit.
+//! Disk health probes: a synchronous write of one page, like that of a commit, once a second.
+//!
+//! The same threads measure the free space and maintain the ballast file, which reserves space that is freed when the
+//! volume is full.
 
 use super::DiskSpace;
 use super::volume::Volume;
@@ -54,11 +57,11 @@ fn run(shared: &Shared, kind: VolumeKind, data_dir: &Path) {
         lock(&probe_state.stopwatch).start();
         match find_target(kind, data_dir) {
             Some(target) => {
-                let written = write_through(&target.volume.probe_file());
-                record_write(probe_state, &target, written, &mut last_error);
+                let write_result = write_through(&target.volume.probe_file());
+                record_write(probe_state, &target, write_result, &mut last_error);
                 // The space check and ballast allocation are not timed, because they may take longer.
-                let found = target.inspect(shared.ballast.load(Ordering::SeqCst));
-                *lock(&probe_state.last_result) = Some(found);
+                let disk = target.inspect(shared.ballast.load(Ordering::SeqCst));
+                *lock(&probe_state.last_result) = Some(disk);
             }
             None => {
                 lock(&probe_state.stopwatch).succeeded();
@@ -94,7 +97,7 @@ fn find_target(kind: VolumeKind, data_dir: &Path) -> Option<ProbeTarget> {
 }
 
 impl ProbeTarget {
-    /// Measures the free space and maintains the ballast file.
+    /// Measures the free space and maintains the ballast file, whose configured size is `ballast` bytes.
     fn inspect(&self, ballast: u64) -> Disk {
         let space = self.volume.space();
         let allocated = space
@@ -120,13 +123,14 @@ impl ProbeTarget {
     }
 }
 
+/// Records the outcome of a probe write. An error is logged only if it differs from `last_error`.
 fn record_write(
     probe_state: &DiskProbeState,
     target: &ProbeTarget,
-    written: Result<(), Error>,
+    write_result: Result<(), Error>,
     last_error: &mut String,
 ) {
-    let message = written
+    let message = write_result
         .as_ref()
         .err()
         .map(ToString::to_string)
@@ -137,7 +141,7 @@ fn record_write(
     }
     last_error.clone_from(&message);
     // Only these errors indicate a faulty disk. A full volume has responded, and is reported through its free space.
-    let broken = written
+    let broken = write_result
         .err()
         .and_then(|error| error.raw_os_error())
         .is_some_and(|code| code == libc::EIO || code == libc::EROFS);

@@ -1,4 +1,4 @@
-//! Counts incidents within a sliding time window.
+//! Counts incidents, such as server crashes, within a sliding time window for the health probes.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -10,6 +10,7 @@ const MAX_INCIDENTS: usize = 100;
 pub(super) struct Incidents {
     window: Duration,
     at: VecDeque<Instant>,
+    /// The running total that `count_up_to` has reached.
     counted: u64,
 }
 

@@ -105,8 +105,8 @@ impl Probes {
 
     /// Returns the current probe results.
     ///
-    /// Call this several times a second. Silence is accumulated from one call to the next, so that a pause of the agent
-    /// is not attributed to the server.
+    /// Call this several times a second. The time without a response is accumulated from one call to the next, so that
+    /// a pause of the agent is not attributed to the server.
     #[must_use]
     pub fn results(&self) -> ProbeResults {
         let shared = &self.running.shared;
@@ -124,6 +124,7 @@ impl Probes {
         drop(crashes);
         let ms_since = |at: Instant| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX);
         ProbeResults {
+            // `kept` and `fresh` are the released field names for the persistent and the new session.
             kept: lock(&shared.persistent_session).tick(now),
             fresh: lock(&shared.new_session).tick(now),
             commit: lock(&shared.commit).tick(now),
@@ -144,13 +145,16 @@ impl Probes {
         self.running.shared.ballast.store(bytes, Ordering::SeqCst);
     }
 
-    /// Records a WAL position of this server or of a standby.
+    /// Records a WAL position of this server or of a standby. More new WAL than the commit probe writes is evidence
+    /// that the server serves clients.
     pub fn record_wal_position(&self, position: Position) {
         let mut end = lock(&self.running.shared.wal_end);
-        if end.is_some_and(|(known, _)| position.lsn.bytes_since(known.lsn) > PROBE_WAL_BYTES) {
+        if end.is_some_and(|(previous, _)| position.lsn.bytes_since(previous.lsn) > PROBE_WAL_BYTES) {
             *lock(&self.running.shared.client_served) = Some(Instant::now());
         }
-        if end.is_none_or(|(known, _)| known.timeline != position.timeline || known.lsn < position.lsn) {
+        if end
+            .is_none_or(|(previous, _)| previous.timeline != position.timeline || previous.lsn < position.lsn)
+        {
             *end = Some((position, Instant::now()));
         }
     }

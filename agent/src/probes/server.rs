@@ -1,4 +1,5 @@
-//! The server probes: a query on a persistent session, a new login and a commit.
+//! The health probes of the PostgreSQL server, each on its own thread: a query on a persistent session (`probe-kept`),
+//! a new login (`probe-fresh`) and a commit (`probe-commit`).
 
 use super::stopwatch::Stopwatch;
 use super::{Shared, lock};
@@ -66,6 +67,7 @@ where
     Ok(())
 }
 
+/// Runs one probe, and records its start and its outcome in `stopwatch`.
 async fn timed(stopwatch: &Mutex<Stopwatch>, probe_future: impl Future<Output = ProbeOutcome>) {
     lock(stopwatch).start();
     let outcome = probe_future.await;

@@ -1,4 +1,4 @@
-//! Measures how long a probe has gone without a response.
+//! Measures how long a health probe has gone without a response. That time is called the silence.
 
 use agent_core::probe_results::ProbeStatus;
 use std::time::{Duration, Instant};

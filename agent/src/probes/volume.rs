@@ -1,4 +1,7 @@
 //! The volumes that hold the server's data and WAL, and their free space.
+//!
+//! The agent keeps two files on each volume: the one that the disk health probe writes, and the ballast file, which
+//! reserves space that is freed when the volume is full.
 
 use super::{DiskSpace, ballast};
 use agent_core::units::Size;
@@ -48,19 +51,20 @@ impl Volume {
 
     /// Returns the total space, and the space available to unprivileged users.
     pub(super) fn space(&self) -> Result<DiskSpace, Error> {
-        let found = nix::sys::statvfs::statvfs(&self.dir)?;
-        let unit = found.fragment_size();
+        let stats = nix::sys::statvfs::statvfs(&self.dir)?;
+        let unit = stats.fragment_size();
         Ok(DiskSpace {
-            free: found.blocks_available() * unit,
-            total: found.blocks() * unit,
+            free: stats.blocks_available() * unit,
+            total: stats.blocks() * unit,
         })
     }
 
-    /// Creates, keeps or deletes the ballast file. Returns its resulting size in bytes.
+    /// Creates, keeps or deletes the ballast file, whose configured size is `setting`. Returns its resulting size in
+    /// bytes.
     pub(super) fn maintain_ballast(&self, setting: u64, space: DiskSpace) -> Result<u64, Error> {
         let path = self.ballast_file();
         let allocated = match std::fs::metadata(&path) {
-            Ok(found) => found.blocks() * 512,
+            Ok(metadata) => metadata.blocks() * 512,
             Err(error) if error.kind() == ErrorKind::NotFound => 0,
             Err(error) => return Err(error),
         };

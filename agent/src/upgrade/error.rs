@@ -18,7 +18,7 @@ use tokio_postgres::error::SqlState;
 
 const START_AGAIN: &str = "run `pgctl upgrade abort` and start again";
 
-/// The reason why changes of the named database may be missing on the subscriber.
+/// The reason why logical replication may have missed changes of the named database.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Gap {
     #[error("the replication slot for database \"{0}\" was lost")]
@@ -52,6 +52,7 @@ pub(super) enum AgentError {
     Timeout { agent: String },
     #[error("no agent of the new cluster responded: {}", join(.0))]
     NoneResponded(Vec<AgentError>),
+    /// The request that makes the new cluster accept or reject clients failed.
     #[error("request to the new cluster's agent {agent} failed: {detail}")]
     AdmissionFailed { agent: String, detail: String },
     #[error("the new cluster's agent {agent} did not respond")]
@@ -158,6 +159,7 @@ pub(super) enum UpgradeError {
         "replication fails in database \"{database}\"; see the server log of the subscribing cluster's primary"
     )]
     WorkerRestarting { database: String },
+    /// A marker row, which is written on the publisher to prove that replication has caught up, did not arrive in time.
     #[error("replication of database \"{database}\" did not catch up within {} ms", timeout.as_millis())]
     MarkerTimeout { database: String, timeout: Duration },
     #[error("the marker row is missing from table \"pgctl_upgrade.mark\"; {START_AGAIN}")]

@@ -1,4 +1,9 @@
-//! The steps of an upgrade by logical replication, on the old cluster's primary.
+//! The steps of a major upgrade by logical replication, which run on the old cluster's primary.
+//!
+//! Each phase has a method that is called repeatedly until it advances the phase: `build` waits for the new cluster,
+//! `copy` makes the initial copy, `follow` monitors replication, and `run_switched` runs while the new cluster serves
+//! clients. `finish` or `abort` ends the upgrade. With `copies_files`, the initial copy is a base backup converted by
+//! `pg_upgrade` instead of a copy of the rows. A "gap" means that replication may have missed changes.
 
 use super::error::{Gap, UpgradeError};
 use super::primary::{Primary, connect, fetch_new_cluster, query_without_timeout};
@@ -26,6 +31,7 @@ pub(super) struct UpgradeExecutor<'a> {
     pub server: &'a Instance,
     pub state: &'a ClusterState,
     pub upgrade: &'a Upgrade,
+    /// The numbered period of the current primary in which this step runs.
     pub epoch: Epoch,
 }
 
@@ -77,6 +83,8 @@ impl UpgradeExecutor<'_> {
         schema::databases(&old.open("postgres").await?).await
     }
 
+    /// Creates the upgrade's database role, and advances to copying once the new cluster's primary accepts a
+    /// connection.
     pub(super) async fn build(&self) -> Result<(), UpgradeError> {
         let session = self.local_session().await?;
         let sql = upgrade_role_sql(self.upgrade.password.expose());
@@ -93,6 +101,7 @@ impl UpgradeExecutor<'_> {
         Ok(self.server.open("postgres", SqlRole::Agent, &[]).await?)
     }
 
+    /// Copies each database's schema, subscribes the new cluster to its rows, and checks the progress.
     pub(super) async fn copy(&self) -> Result<(), UpgradeError> {
         let (old, new) = (self.old_primary()?, self.new_primary().await?);
         let system_id = fetch_new_cluster(self.upgrades, self.state, self.upgrade)
@@ -129,6 +138,8 @@ impl UpgradeExecutor<'_> {
         self.check_copy_progress(&old, &new, &databases).await
     }
 
+    /// Reports the progress of the initial copy. Once every table is copied, runs `ANALYZE` and advances to
+    /// `Following`.
     async fn check_copy_progress(
         &self,
         old: &Primary,
@@ -238,6 +249,7 @@ impl UpgradeExecutor<'_> {
         Ok(())
     }
 
+    /// Fails while a rollout, a schema change that pgctl executes, is in progress.
     pub(super) fn require_no_rollout(&self) -> Result<(), UpgradeError> {
         let busy = self
             .state
@@ -253,6 +265,8 @@ impl UpgradeExecutor<'_> {
         Ok(())
     }
 
+    /// Runs while the new cluster serves clients: keeps replicating back to the old cluster, so that a rollback stays
+    /// possible, and handles the operator's `request` to roll back or finish.
     pub(super) async fn run_switched(&self, request: Option<UpgradeRequest>) -> Result<(), UpgradeError> {
         let (old, new) = (self.old_primary()?, self.new_primary().await?);
         let channel = connect(self.upgrades, &new.agent).await?;
@@ -355,7 +369,8 @@ impl UpgradeExecutor<'_> {
     }
 }
 
-/// Chooses the commit mode of each subscription: see [`crate::upgrade::replication::continuity`].
+/// Chooses whether each subscription commits synchronously (see [`crate::upgrade::replication::continuity`]), and
+/// returns whether replication is lagging.
 async fn adapt_commits(
     from: &Primary,
     to: &Primary,

@@ -8,7 +8,7 @@
 //! * `steps`, `executor`: the procedure runner's interface, and the steps.
 //! * `new_cluster`: the new cluster's agent on each node, its configuration, inherited state and ports.
 //! * `replication`: the initial copy, logical replication in either direction, and proofs that it is complete.
-//! * `cutover`: switches clients, and copies or reports everything other than rows.
+//! * `cutover`: switches clients to the new cluster or back, and copies or reports everything other than rows.
 //! * `finish`: the final backup, the cleanup, and the replacement of the old cluster.
 //! * `pg_upgrade`: the offline method, during which clients wait.
 //! * `primary`: finds either cluster's primary and opens sessions.
@@ -19,7 +19,7 @@
 //! Invariants:
 //! * Each cluster accepts clients according to its own replicated state, and the new cluster's state follows the old
 //!   one's. A cutover is therefore a single entry in one log.
-//! * The node loop, the lease and promotions never wait for this module.
+//! * The agent's management of its server, including promotions, never waits for this module.
 
 mod cutover;
 mod error;
@@ -65,16 +65,17 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The node's components that upgrades use.
 pub struct Upgrades {
     pub consensus: Arc<dyn Consensus>,
-    /// `None` on a witness.
+    /// `None` on a witness, a node without PostgreSQL.
     pub server: Option<Instance>,
     pub connector: Connector,
     pub file: NodeFile,
-    /// Returns the epoch in which the local server currently accepts writes.
+    /// Returns the epoch (the numbered period of one primary) in which the local server currently accepts writes.
     pub writable: Box<dyn Fn() -> Option<Epoch> + Send + Sync>,
     /// Returns the latest reports of all nodes.
     pub reports: Box<dyn Fn() -> Arc<ClusterView> + Send + Sync>,
     /// Returns the poolers, which are paused during a cutover.
     pub poolers: Box<dyn Fn() -> Option<Arc<Poolers>> + Send + Sync>,
+    /// The progress counters that operators see.
     pub meters: agent_runner::Meters,
     pub persistent_error: replication::persistent_error::PersistentError,
 }

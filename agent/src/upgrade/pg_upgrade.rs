@@ -1,5 +1,5 @@
 //! The offline method of a major upgrade, with `pg_upgrade`. It runs on the primary's node, before and after the server
-//! stops, and converts that node's data directory.
+//! stops, and converts that node's data directory. A `Successor` describes the new version's binaries and directories.
 //!
 //! The new cluster's agents run from the start, without a data directory. The one on this node receives the converted
 //! directory once it is complete.
@@ -67,8 +67,8 @@ impl UpgradeExecutor<'_> {
     /// Initializes the new data directory and runs `pg_upgrade --check`. Clients are unaffected.
     pub(super) async fn prepare_pg_upgrade(&self) -> Result<(), UpgradeError> {
         let successor = self.successor().await?;
-        let begun = self.server.pg_upgrade().begin_successor(&successor).await;
-        begun.map_err(UpgradeError::Preparation)?;
+        let result = self.server.pg_upgrade().begin_successor(&successor).await;
+        result.map_err(UpgradeError::Preparation)?;
         self.check_compatibility(&successor).await?;
         self.advance_to(UpgradePhase::Ready).await
     }
@@ -78,6 +78,8 @@ impl UpgradeExecutor<'_> {
         checked.map_err(UpgradeError::Preparation)
     }
 
+    /// If the operator has requested the cutover, runs the last checks and begins to stop the old server. A failed
+    /// check drops the request and reports why.
     pub(super) async fn stop_if_requested(&self) -> Result<(), UpgradeError> {
         let successor = self.successor().await?;
         if successor.progress() != ConversionProgress::Initialized {
@@ -152,7 +154,7 @@ impl UpgradeExecutor<'_> {
                 let servers = || {
                     view.reports
                         .values()
-                        .filter_map(|(_, it)| Some((it.node, it.pg.as_ref()?)))
+                        .filter_map(|(_, report)| Some((report.node, report.pg.as_ref()?)))
                 };
                 let local_control = servers()
                     .find(|(node, _)| *node == me)
@@ -172,7 +174,7 @@ impl UpgradeExecutor<'_> {
     /// Runs `pg_upgrade`, and reverts to the old version if it fails. Writes are unavailable until then.
     pub(super) async fn convert(&self) -> Result<(), UpgradeError> {
         let successor = self.successor().await?;
-        let done = match successor.progress() {
+        let result = match successor.progress() {
             ConversionProgress::Converted => Ok(()),
             ConversionProgress::Initialized
                 if successor.transfer == TransferMode::Swap && !self.is_replicated().await =>
@@ -189,7 +191,7 @@ impl UpgradeExecutor<'_> {
                 Err(UpgradeError::ConversionInterrupted)
             }
         };
-        let Err(why) = done else {
+        let Err(why) = result else {
             return self.advance_to(UpgradePhase::Switched).await;
         };
         tracing::warn!(
@@ -225,6 +227,7 @@ impl UpgradeExecutor<'_> {
             return Ok(true);
         }
         let cluster = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
+        // Wait until the new cluster's primary (`holder`) accepts writes (`gate_open`).
         let primary = cluster.members.iter().find(|member| member.holder);
         let Some(primary) = primary.filter(|member| member.gate_open == Some(true)) else {
             return Ok(false);

@@ -1,4 +1,6 @@
 //! Locates the primary of the old or the new cluster of a major upgrade, and opens sessions with it.
+//!
+//! In a cluster's state, the `holder` is the member that is the primary, and `gate_open` means that it accepts writes.
 
 use super::Upgrades;
 use super::error::{AgentError, UpgradeError};
@@ -41,7 +43,7 @@ pub(super) struct Primary {
     pub upgrade_started: WallTime,
     /// Every server of the cluster, by node name.
     servers: BTreeMap<String, HostPort>,
-    /// The new version, and whether this cluster runs it.
+    /// The new major version, and whether this cluster is the one that runs it.
     version: (u32, bool),
     password: Secret,
 }
@@ -125,8 +127,8 @@ impl Primary {
         node.map_or_else(|| self.clone(), |(name, _)| self.on_node(name))
     }
 
-    /// Returns a handle for the old cluster that uses the bypass ports, which are never forwarded. For use before a
-    /// cutover.
+    /// Returns a handle for the old cluster that uses its bypass ports. Unlike its regular ports, they are never
+    /// forwarded to the new cluster. For use before a cutover.
     pub fn through_bypass(&self, upgrade: &Upgrade) -> Primary {
         let mut moved = self.clone();
         for server in moved.servers.values_mut().chain([&mut moved.address]) {
@@ -143,16 +145,16 @@ impl Primary {
             .with("dbname", database)
             .with("application_name", APPLICATION_NAME)
             .with("options", SESSION_OPTIONS);
-        let to = format!("{} at {}", database, self.address);
-        let session = Session::open(&target, to, CONNECT_TIMEOUT).await?;
+        let description = format!("{} at {}", database, self.address);
+        let session = Session::open(&target, description, CONNECT_TIMEOUT).await?;
         // For a moment after a rollback, an old port can still lead to the new cluster.
         let (new_version, is_new) = self.version;
         let sql =
             format!("SELECT 1 WHERE current_setting('server_version_num')::int / 10000 = {new_version}");
-        let found = session
+        let runs_new_version = session
             .text("read the server version", &sql, CONNECT_TIMEOUT)
             .await?;
-        match found.is_some() == is_new {
+        match runs_new_version.is_some() == is_new {
             true => Ok(session),
             false => Err(UpgradeError::WrongCluster {
                 address: self.address.clone(),
@@ -294,6 +296,7 @@ pub(super) async fn fetch_new_cluster(
     Err(AgentError::NoneResponded(errors))
 }
 
+/// Opens a gRPC channel to the agent at `agent`, a `host:port`.
 pub(super) async fn connect(upgrades: &Upgrades, agent: &str) -> Result<Channel, AgentError> {
     let endpoint = Endpoint::from_shared(format!("http://{agent}")).map_err(AgentError::InvalidAddress)?;
     let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT);

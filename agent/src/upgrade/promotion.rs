@@ -1,4 +1,8 @@
-//! A promotion in the history of either cluster, with the facts that decide whether replication survived it.
+//! A promotion in the history of the old or the new cluster of a major upgrade, with the facts that decide whether
+//! logical replication between them survived it.
+//!
+//! A cluster records each promotion as an `EpochRecord`, whose `holder` is the promoted node and whose `why` is a
+//! description of the cause.
 
 use agent_core::cluster::{Cause, EpochRecord};
 use agent_core::time::WallTime;

@@ -1,4 +1,7 @@
-//! The facts that choose how a standby's data directory is repaired: by a rewind, or by a copy from some source.
+//! The history from which the agent decides how to repair a standby's data directory: with a rewind, or with a new copy
+//! from a backup or another server.
+//!
+//! Failed rewinds are counted per epoch, the numbered period in which one node is primary.
 
 use agent_core::decide::node::{CopySource, RestorableBackup};
 use agent_core::ids::Epoch;

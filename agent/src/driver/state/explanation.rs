@@ -1,4 +1,7 @@
 //! The reasons that `pgctl explain` shows for this node.
+//!
+//! The agent repeatedly decides what to do with its server, and each decision comes with reasons. A copy of the data
+//! directory outlasts the decision that started it, so the reasons for that decision are kept while the copy runs.
 
 use agent_core::decide::node::NodeAction;
 use agent_core::reason::Reason;
@@ -21,7 +24,8 @@ impl Explanation {
         reasons.clone_into(&mut self.reasons);
     }
 
-    /// Records a decision. During a copy, the reasons for choosing its source are appended.
+    /// Records a decision. While a long operation on the data directory runs (`has_job`), the reasons for choosing the
+    /// source of the copy, if any, are appended.
     pub fn record(&mut self, reasons: &[Reason], actions: &[NodeAction], has_job: bool) {
         let is_copy =
             |action: &NodeAction| matches!(action, NodeAction::Copy { .. } | NodeAction::Restore { .. });

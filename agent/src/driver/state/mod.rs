@@ -1,6 +1,8 @@
-//! The driver's mutable state, grouped by the part of the driver that maintains it.
+//! The mutable state of the driver, the part of the agent that observes the local server and executes decisions. It is
+//! grouped by the part of the driver that maintains it. An epoch is a numbered period with at most one primary.
 //!
 //! Invariants:
+//!
 //! * One lock protects all of [`DriverState`], so a decision or a report sees the groups at a single moment.
 //! * No method here blocks or does I/O, because the node loop takes that lock in every iteration.
 
@@ -45,7 +47,8 @@ pub(super) struct DriverState {
 }
 
 impl DriverState {
-    /// Returns the state at the start of the agent, from what the state directory records.
+    /// Returns the state at the start of the agent, from what the state directory records. `incarnation` is the number
+    /// of this start.
     pub fn new(incarnation: u64, stored: DataState, restore_marker: Option<RestoreMarker>) -> DriverState {
         let mut state = DriverState::default();
         state.memory.incarnation = incarnation;
@@ -61,6 +64,9 @@ impl DriverState {
         self.memory.needs_wal = data_state.rewound;
     }
 
+    /// Returns the facts about the data directory that are stored on disk: the epoch whose primary it follows
+    /// (`lineage`), whether a rewind or copy was interrupted (`broken`), and whether it needs WAL to become consistent
+    /// (`rewound`).
     pub fn data_state(&self) -> DataState {
         DataState {
             lineage: self.memory.lineage,
@@ -69,7 +75,8 @@ impl DriverState {
         }
     }
 
-    /// Drops the WAL marker of a synchronous set change unless it belongs to `rule`.
+    /// Forgets the WAL position that standbys must confirm to complete a change of the synchronous standbys, unless it
+    /// was recorded for `rule`.
     pub fn retain_sync_mark_for(&mut self, rule: Option<&SyncRule>) {
         if self
             .memory

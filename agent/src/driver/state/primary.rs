@@ -1,4 +1,8 @@
-//! The milestones of this node's time as the primary, from its promotion until its server is fenced.
+//! The milestones of this node's time as the primary, from its promotion until its server is fenced (stopped, so that
+//! it cannot acknowledge writes).
+//!
+//! An epoch is a numbered period with at most one primary. A fence receipt confirms that the primary of an epoch has
+//! stopped, which lets a successor be promoted early. Its `incarnation` is the number of the agent's start.
 
 use agent_core::ids::Epoch;
 use agent_core::view::{FenceReceipt, Preparation};

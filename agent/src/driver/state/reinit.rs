@@ -1,4 +1,5 @@
-//! The local state of a reinitialization, in addition to the replicated request.
+//! The in-memory state of a reinitialization, which replaces a standby's data directory with a new copy. It supplements
+//! the request that is replicated through Raft.
 
 use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;
@@ -10,7 +11,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// An operator's request.
 #[derive(Debug, Clone, Copy)]
 pub struct ReinitRequest {
-    /// The epoch of the request. `delete_old_data` applies only while it is the current one.
+    /// The epoch (the numbered period of one primary) in which the request was made. `delete_old_data` applies only
+    /// while it is the current one.
     pub epoch: Epoch,
     pub delete_old_data: bool,
 }
@@ -18,10 +20,10 @@ pub struct ReinitRequest {
 /// A pending request and the last obstacle.
 #[derive(Default)]
 pub struct ReinitState {
-    /// A request that is kept only in memory, because the cluster's feature level was too low to replicate it as a
-    /// procedure.
+    /// A request that is kept only in memory, because the protocol version that all agents understand was too old to
+    /// replicate it.
     pub request: Option<ReinitRequest>,
-    /// The time and error message of the last failed volume check.
+    /// The time and error message of the last failed check that the volumes allow a new copy.
     blocked: Option<(MonoTime, String)>,
 }
 

@@ -1,4 +1,5 @@
-//! The latest scan for the end of WAL during bootstrap.
+//! Caches the latest scan of the local WAL files for the end of WAL. The agent scans during bootstrap, the first start
+//! of a cluster.
 
 use agent_core::pg::{Lsn, SystemId, WalScan};
 
@@ -17,7 +18,7 @@ impl LatestWalScan {
 
     /// Returns the scan if it was made under `key`.
     pub fn get(&self, key: ScanKey) -> Option<WalScan> {
-        let (scanned, scan) = self.0.as_ref()?;
-        (*scanned == key).then(|| scan.clone())
+        let (scan_key, scan) = self.0.as_ref()?;
+        (*scan_key == key).then(|| scan.clone())
     }
 }

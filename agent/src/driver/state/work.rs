@@ -1,4 +1,4 @@
-//! The work that runs outside the node loop, and its failures.
+//! Tracks the work that runs outside the node loop (the agent's observe, decide and act cycle), and its failures.
 //!
 //! Invariant: at most one job, and one background task of each kind, runs at a time.
 
@@ -61,7 +61,7 @@ impl WorkState {
 /// stalls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BackgroundTask {
-    /// Makes the epoch's first commit, and then starts accepting writes.
+    /// Makes the new primary's first commit, and then starts accepting writes from clients.
     OpenClientGate,
     /// Records the WAL position that standbys must confirm to complete a synchronous set change.
     MarkSync,
@@ -83,6 +83,7 @@ pub enum BackgroundTask {
     RestoreAgentLines,
     /// Finds the end of WAL during bootstrap.
     ScanWal,
+    /// Stops the server so that it cannot acknowledge writes.
     Fence,
 }
 

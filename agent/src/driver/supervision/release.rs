@@ -1,6 +1,11 @@
-//! Releases the old epoch on this node: records the pledge, disconnects the standby and reads its end of WAL.
+//! This node's part in a failover or switchover: it releases the old epoch, the numbered period of the old primary.
 //!
-//! Invariant: a position is reported only after the pledge is on disk. The terms are defined in the parent module.
+//! A node that has renewed the primary's lease is *bound* by a *promise* to support no other primary for a fixed time.
+//! A *receipt*, which confirms that the primary has stopped, ends that time early. Once it is free, the node *pledges*:
+//! it records on disk that it will never support the old epoch again. It then disconnects its standby and reports its
+//! end of WAL, from which the coordinator on the Raft leader chooses the new primary.
+//!
+//! Invariant: a position is reported only after the pledge is on disk.
 
 use crate::driver::node::{ManagedServer, Node, server_conf};
 use crate::driver::peers::PeerError;
@@ -107,6 +112,7 @@ async fn disconnect_standby(node: &Arc<Node>, server: &ManagedServer, epoch: Epo
         return Release::default();
     }
     let restored = node.lock_state().memory.restored.is_some();
+    // An old primary that shut down cleanly reports the end of WAL from its receipt.
     let stopped = node
         .lock_state()
         .primary
@@ -139,6 +145,7 @@ async fn disconnect_standby(node: &Arc<Node>, server: &ManagedServer, epoch: Epo
     if data_is_unusable || !matches!(observation.server, Server::Standby(_)) {
         return Release::default();
     }
+    // Only tests turn this safety rule off, to show that they detect its absence.
     if Rule::PledgedStandbyDisconnects.is_off() {
         return release_at(observation.position());
     }

@@ -62,6 +62,7 @@ impl Refusal {
     }
 }
 
+/// The admin console of one pooler. Each command uses a new connection.
 pub(super) struct Console {
     /// Identifies the pooler in the cluster state.
     pub address: String,

@@ -1,8 +1,12 @@
 //! Pauses PgBouncer while the primary changes, so that its clients wait instead of receiving errors.
 //!
-//! A switchover or cutover only pauses the poolers. One task per agent resumes them, whenever the cluster state says
-//! that clients can be served and no procedure on this node holds a [`Hold`]. So no error path, cancellation or crash
-//! can leave a pooler paused.
+//! A switchover, or the cutover of a major upgrade, only pauses the poolers. One task per agent resumes them, whenever
+//! the cluster state says that clients can be served and no procedure on this node holds a [`Hold`]. So no error path,
+//! cancellation or crash can leave a pooler paused.
+//!
+//! A pause is first recorded in the Raft log with its epoch (the numbered period of one primary), so that other agents
+//! can resume the poolers if this node fails. That requires `state.level`, the protocol version that all agents
+//! understand, to be at least `POOLER_PAUSE_LEVEL`.
 
 mod console;
 mod selection;
@@ -73,8 +77,8 @@ pub struct Poolers {
     consensus: Arc<dyn Consensus>,
     lease: Lease,
     local: Mutex<LocalPauseState>,
-    /// The last `Upgrade::new_turn`, which numbers the switches of clients in a major upgrade, in which the new cluster
-    /// was seen to accept clients.
+    /// In a major upgrade, the sequence number of the latest switch of clients after which the new cluster was seen to
+    /// accept them.
     new_cluster_serves: watch::Sender<Option<u64>>,
     on_event: Box<dyn Fn(PoolerEvent) + Send + Sync>,
 }
@@ -147,14 +151,15 @@ impl Poolers {
     }
 
     /// Reports that the new cluster of an upgrade accepts clients, which this cluster's state cannot show.
-    pub fn new_cluster_serves(&self, new_turn: u64) {
-        self.new_cluster_serves.send_replace(Some(new_turn));
+    pub fn new_cluster_serves(&self, sequence: u64) {
+        self.new_cluster_serves.send_replace(Some(sequence));
     }
 
     /// Resumes the poolers whenever the state allows it, until `stop`.
     pub async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
         let mut states = self.consensus.watch();
         let mut cutovers = self.new_cluster_serves.subscribe();
+        // `rerouting` is set once clients are rejected, as in a cutover. The resume then waits for `REROUTE_DELAY`.
         let (mut rerouting, mut last_served_epoch) = (false, None);
         loop {
             let mut local = self.local.lock().await;
@@ -168,12 +173,12 @@ impl Poolers {
                 }
                 continue;
             }
-            let new_turn = *cutovers.borrow_and_update();
-            let moved = state.upgrade.as_ref().is_some_and(|upgrade| {
+            let serving_sequence = *cutovers.borrow_and_update();
+            let clients_on_new_cluster = state.upgrade.as_ref().is_some_and(|upgrade| {
                 upgrade.new_cluster_admission().refused.is_none()
-                    && new_turn == Some(upgrade.new_cluster_sequence)
+                    && serving_sequence == Some(upgrade.new_cluster_sequence)
             });
-            if state.accepts_clients() || moved {
+            if state.accepts_clients() || clients_on_new_cluster {
                 self.resume_for_older_agents(&mut local, &state, &mut last_served_epoch);
                 if std::mem::take(&mut rerouting) && !self.pending_resumes(&local, &state).is_empty() {
                     drop(local);
@@ -222,6 +227,7 @@ impl Poolers {
         pending_resumes
     }
 
+    /// Adds to `into` the databases that `pause`, recorded by node `owner`, may still keep paused.
     fn add_pending(&self, into: &mut PoolerDatabases, owner: NodeId, pause: &PoolerPause) {
         for console in &self.consoles {
             if let Some(names) = pending(console, pause, owner == self.consensus.node_id()) {
@@ -232,8 +238,9 @@ impl Poolers {
         }
     }
 
+    /// Resumes every pending database, and checks poolers that had an error. Then updates the records in the Raft log.
     async fn resume(&self, local: &mut LocalPauseState, state: &ClusterState) {
-        let (node, pending_resumes, probe) = (
+        let (node, pending_resumes, should_probe) = (
             self.consensus.node_id(),
             self.pending_resumes(local, state),
             local.failing,
@@ -244,7 +251,7 @@ impl Poolers {
                     .await
                     .into_iter()
                     .collect(),
-                None if probe => console.inspect().await.map(drop),
+                None if should_probe => console.inspect().await.map(drop),
                 None => Ok(()),
             }
         });
@@ -370,8 +377,8 @@ async fn pause_all(console: &Console, databases: &[Selected]) -> Result<(), Cons
     for (session_pooling, timeout) in [(false, PAUSE_TIMEOUT), (true, SESSION_GRACE)] {
         let group = databases
             .iter()
-            .filter(|it| it.session_pooling == session_pooling);
-        for result in join_all(group.map(|it| console.pause(&it.name, timeout))).await {
+            .filter(|database| database.session_pooling == session_pooling);
+        for result in join_all(group.map(|database| console.pause(&database.name, timeout))).await {
             match result {
                 Err(ConsoleError::Timeout { .. }) if session_pooling => {}
                 result => result?,

@@ -21,6 +21,7 @@ pub(super) struct Identity {
     pub backends: BTreeSet<i32>,
 }
 
+/// A PgBouncer database that is to be paused.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Selected {
     pub name: String,
@@ -29,6 +30,7 @@ pub(super) struct Selected {
     pub session_pooling: bool,
 }
 
+/// The cluster that a PgBouncer database connects to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Owner {
     ThisCluster,

@@ -10,11 +10,11 @@ use std::os::fd::{AsRawFd, OwnedFd};
 type MacAddress = [u8; 6];
 
 /// Sends a gratuitous ARP (RFC 826) or an unsolicited neighbor advertisement (RFC 4861, 7.2.6).
-pub(super) fn announce_address(interface: &str, index: u32, address: &IpNet) -> io::Result<()> {
+pub(super) fn announce_address(interface: &str, interface_index: u32, address: &IpNet) -> io::Result<()> {
     let mac = mac_address(interface)?;
     match address.ip {
-        IpAddr::V4(ip) => send_gratuitous_arp(index, mac, ip),
-        IpAddr::V6(ip) => send_neighbor_advertisement(index, mac, ip),
+        IpAddr::V4(ip) => send_gratuitous_arp(interface_index, mac, ip),
+        IpAddr::V6(ip) => send_neighbor_advertisement(interface_index, mac, ip),
     }
 }
 
@@ -28,34 +28,33 @@ fn mac_address(interface: &str) -> io::Result<MacAddress> {
 }
 
 /// Sends both an ARP request and an unsolicited reply, because some hosts heed only one of them.
-fn send_gratuitous_arp(index: u32, mac: MacAddress, ip: Ipv4Addr) -> io::Result<()> {
+fn send_gratuitous_arp(interface_index: u32, mac: MacAddress, ip: Ipv4Addr) -> io::Result<()> {
     let socket = socket(
         AddressFamily::Packet,
         SockType::Datagram,
         SockFlag::SOCK_CLOEXEC,
         None,
     )?;
+    // The ARP operation codes are 1 for a request and 2 for a reply.
     for operation in [1, 2] {
         // Ethernet and IPv4, with addresses of 6 and 4 bytes.
         let mut frame = vec![0, 1, 8, 0, 6, 4, 0, operation];
+        // The sender's and the target's addresses are the same.
         for _ in 0..2 {
             frame.extend(mac);
             frame.extend(ip.octets());
         }
-        broadcast(&socket, index, &frame)?;
+        broadcast(&socket, interface_index, &frame)?;
     }
     Ok(())
 }
 
-#[allow(
-    unsafe_code,
-    reason = "no library makes the address of a frame for everybody on a link"
-)]
-fn broadcast(socket: &OwnedFd, index: u32, frame: &[u8]) -> io::Result<()> {
+#[allow(unsafe_code, reason = "no library builds a link-layer broadcast address")]
+fn broadcast(socket: &OwnedFd, interface_index: u32, frame: &[u8]) -> io::Result<()> {
     let to = libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as u16,
         sll_protocol: (libc::ETH_P_ARP as u16).to_be(),
-        sll_ifindex: index.cast_signed(),
+        sll_ifindex: interface_index.cast_signed(),
         sll_hatype: 0,
         sll_pkttype: 0,
         sll_halen: 6,
@@ -78,17 +77,21 @@ fn broadcast(socket: &OwnedFd, index: u32, frame: &[u8]) -> io::Result<()> {
     }
 }
 
-fn send_neighbor_advertisement(index: u32, mac: MacAddress, ip: Ipv6Addr) -> io::Result<()> {
+fn send_neighbor_advertisement(interface_index: u32, mac: MacAddress, ip: Ipv6Addr) -> io::Result<()> {
     const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
     let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?;
     // Receivers discard neighbor discovery messages with any other hop limit.
     socket.set_multicast_hops_v6(255)?;
-    socket.set_multicast_if_v6(index)?;
+    socket.set_multicast_if_v6(interface_index)?;
     // A neighbor advertisement with the override flag. The kernel fills in the checksum.
     let mut message = vec![136, 0, 0, 0, 0x20, 0, 0, 0];
     message.extend(ip.octets());
+    // The option "target link-layer address" (type 2), with a length of one 8-byte unit.
     message.extend([2, 1]);
     message.extend(mac);
-    socket.send_to(&message, &SocketAddrV6::new(ALL_NODES, 0, 0, index).into())?;
+    socket.send_to(
+        &message,
+        &SocketAddrV6::new(ALL_NODES, 0, 0, interface_index).into(),
+    )?;
     Ok(())
 }

@@ -1,8 +1,8 @@
 //! A virtual IP (VIP) that moves with the primary, for clients that support only one address.
 //!
 //! The address is added with a lifetime of a few seconds, and renewed while the node accepts clients. The kernel
-//! therefore removes it even if the agent dies. This is not part of fencing: a server without a lease replies on no
-//! address.
+//! therefore removes it even if the agent dies. Protection against split brain does not depend on this: a primary whose
+//! lease (its time-limited permission to accept writes) has expired replies on no address.
 
 mod announce;
 mod ipnet;
@@ -47,7 +47,7 @@ impl Addresses {
         mut stop: watch::Receiver<bool>,
     ) {
         let mut assignment = Assignment::default();
-        let mut checked: Option<Instant> = None;
+        let mut interface_checked_at: Option<Instant> = None;
         let failure = |error: io::Error| format!("could not update the virtual IP {self}: {error}");
         loop {
             tokio::select! {
@@ -59,8 +59,8 @@ impl Addresses {
             let wanted = accepts_clients();
             if !assignment.is_due(wanted) {
                 // A standby reports a missing interface before a failover depends on it.
-                if !wanted && checked.is_none_or(|at| at.elapsed() >= ADDRESS_LIFETIME) {
-                    checked = Some(Instant::now());
+                if !wanted && interface_checked_at.is_none_or(|at| at.elapsed() >= ADDRESS_LIFETIME) {
+                    interface_checked_at = Some(Instant::now());
                     report(interface_index(&self.interface).err().map(failure));
                 }
                 continue;
@@ -68,9 +68,9 @@ impl Addresses {
             let addresses = self.clone();
             let is_new = assignment.since.is_none();
             let announcements = assignment.announcements;
-            let done = tokio::task::spawn_blocking(move || addresses.apply(wanted, announcements));
-            let done = done.await.map_err(io::Error::other).and_then(|done| done);
-            match &done {
+            let result = tokio::task::spawn_blocking(move || addresses.apply(wanted, announcements));
+            let result = result.await.map_err(io::Error::other).and_then(|result| result);
+            match &result {
                 Ok(()) if wanted && is_new => {
                     tracing::info!(addresses = %self, "virtual IP assigned to this node")
                 }
@@ -79,7 +79,7 @@ impl Addresses {
                 }
                 Ok(()) | Err(_) => {}
             }
-            report(done.err().map(failure));
+            report(result.err().map(failure));
             assignment.record_attempt(wanted);
         }
     }
@@ -122,9 +122,11 @@ struct Assignment {
 }
 
 impl Assignment {
+    /// Returns whether the address must be added, renewed, announced or removed now. `wanted` says whether this node
+    /// should have it.
     fn is_due(&self, wanted: bool) -> bool {
         match (wanted, self.since, self.last) {
-            (false, assignment, _) => assignment.is_some(),
+            (false, assigned_at, _) => assigned_at.is_some(),
             (true, None, _) | (true, _, None) => true,
             (true, Some(since), Some(last)) => {
                 let announcement_is_due = ANNOUNCE_SCHEDULE

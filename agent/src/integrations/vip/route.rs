@@ -1,4 +1,4 @@
-//! Adds and removes interface addresses through rtnetlink(7).
+//! Adds and removes the virtual IP on a network interface through rtnetlink(7).
 
 use super::IpNet;
 use nix::errno::Errno;
@@ -12,7 +12,7 @@ const HEADER_LENGTH: usize = 16;
 const IFA_ADDRESS: u16 = 1;
 const IFA_LOCAL: u16 = 2;
 const IFA_CACHEINFO: u16 = 6;
-/// Skips duplicate address detection, because the address's previous owner has lost its lease.
+/// Skips duplicate address detection, because the address's previous owner is no longer the primary.
 const IFA_F_NODAD: u8 = 2;
 
 pub(super) enum Change {
@@ -54,6 +54,7 @@ fn message(interface: u32, address: &IpNet, operation: &Change) -> Vec<u8> {
         IpAddr::V6(ip) => (libc::AF_INET6, ip.octets().to_vec()),
     };
     let flags = flags | libc::NLM_F_REQUEST | libc::NLM_F_ACK;
+    // struct nlmsghdr. Its first field, the length, is filled in at the end.
     let mut message = vec![0; 4];
     message.extend(kind.to_ne_bytes());
     message.extend((flags as u16).to_ne_bytes());

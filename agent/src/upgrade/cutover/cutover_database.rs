@@ -1,7 +1,9 @@
-//! The per-database steps of a cutover or rollback.
+//! The per-database steps of a cutover, which switches clients to the new cluster of a major upgrade, or of a rollback,
+//! which switches them back.
 //!
 //! While neither cluster accepts clients, the remaining changes are replicated, sequences are copied, and the slot for
-//! reverse replication is positioned.
+//! reverse replication (from the cluster that gains the clients to the one that loses them) is positioned. Consumers
+//! are the operator's own logical replication clients, whose slots move with the clients.
 
 use crate::config::HostPort;
 use crate::upgrade::cutover::database_pair::{DatabasePair, SlotOrigin};
@@ -29,7 +31,7 @@ pub(in crate::upgrade) struct PreparedCutover {
 }
 
 /// Does all the work that is possible before clients are paused: opens sessions, lets replication catch up, and creates
-/// the slots.
+/// the slots. Clients move from the source, `from`, to the target, `to`.
 pub(in crate::upgrade) async fn prepare(
     from: &Primary,
     to: &Primary,
@@ -45,6 +47,7 @@ pub(in crate::upgrade) async fn prepare(
             extension_rows: ExtensionRows::default(),
             consumers: Vec::new(),
         };
+        // Check that the subscriber has not lost replicated commits in a failover of its own.
         if continuity::verify(to, &pair.to).await?.is_none() {
             return Err(Gap::SubscriberFailedOver(name.clone()).into());
         }

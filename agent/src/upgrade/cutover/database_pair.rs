@@ -1,4 +1,8 @@
-//! The state of one database during a cutover or rollback, and the checks that its two sessions run together.
+//! The state of one database while a major upgrade switches clients between two clusters (a cutover, or its rollback),
+//! and the checks that need a session on both.
+//!
+//! Clients move from the source (`from`) to the target (`to`). A consumer is one of the operator's own logical
+//! replication clients, whose slot moves with them.
 
 use crate::upgrade::cutover::extension_rows::ExtensionRows;
 use crate::upgrade::cutover::sequences::Sequences;
@@ -60,6 +64,8 @@ impl DatabasePair {
         })
     }
 
+    /// Commits a marker on the source, and waits until replication has delivered it, and so every earlier commit, to
+    /// the target.
     pub async fn wait_for_marker(&self, timeout: Duration) -> Result<(), UpgradeError> {
         wait_for_marker(&self.from, &self.to, &self.database, MarkerKind::Cutover, timeout).await
     }

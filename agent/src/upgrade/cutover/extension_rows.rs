@@ -1,8 +1,9 @@
-//! Copies user data in the tables of extensions, such as `pg_cron` jobs and the `pg_partman` configuration.
+//! Copies user data in the tables of extensions, such as `pg_cron` jobs and the `pg_partman` configuration, between the
+//! two clusters of a major upgrade.
 //!
 //! An extension declares these tables with `pg_extension_config_dump`. They cannot be replicated continuously, because
-//! the extension would act on them in both clusters. So they are rewritten at each cutover and rollback, with the rows
-//! that `pg_dump` would copy.
+//! the extension would act on them in both clusters. So they are rewritten whenever clients are switched (at cutover
+//! and rollback), with the rows that `pg_dump` would copy.
 //!
 //! Invariant: a cluster that never received an extension's rows is never their source, because the other cluster may
 //! have the only copy.
@@ -48,7 +49,7 @@ pub(in crate::upgrade) struct ExtensionRows {
 impl ExtensionRows {
     /// Finds the tables and copies them once, so that any rejection happens before clients are paused.
     pub async fn prepare(from: &Session, to: &Session) -> Result<ExtensionRows, UpgradeError> {
-        let mut found = ExtensionRows::default();
+        let mut extension_rows = ExtensionRows::default();
         for row in query_without_timeout(from, &config_tables_query()).await? {
             let [Some(extension), Some(name), Some(condition)] = row.as_slice() else {
                 continue;
@@ -61,13 +62,15 @@ impl ExtensionRows {
                 .collect();
             let over_limit_sql = format!("SELECT 1 FROM {name} {condition} OFFSET {MAX_ROWS} LIMIT 1");
             if common.is_empty() {
-                found
+                extension_rows
                     .skipped
                     .push(format!("{name} (the other version has no such table)"));
             } else if query_text(from, ACTION, &over_limit_sql).await?.is_some() {
-                found.skipped.push(format!("{name} (more than {MAX_ROWS} rows)"));
+                extension_rows
+                    .skipped
+                    .push(format!("{name} (more than {MAX_ROWS} rows)"));
             } else {
-                let extension_tables = found.by_extension.entry(extension.clone()).or_default();
+                let extension_tables = extension_rows.by_extension.entry(extension.clone()).or_default();
                 extension_tables.is_referenced |= is_referenced(to, name).await?;
                 extension_tables.tables.push(Table {
                     name: name.clone(),
@@ -76,26 +79,27 @@ impl ExtensionRows {
                 });
             }
         }
+        // Copy each extension's rows once, and skip the extensions whose rows the target rejects.
         let mut rejected = Vec::new();
-        for (extension, extension_tables) in &mut found.by_extension {
-            let written = async {
+        for (extension, extension_tables) in &mut extension_rows.by_extension {
+            let copy = async {
                 extension_tables.last_applied = extension_tables.statements(from).await?;
                 query_without_timeout(to, &extension_tables.last_applied).await?;
                 record_received(extension, to).await
             };
-            if let Err(why) = written.await {
+            if let Err(why) = copy.await {
                 rejected.push((extension.clone(), why.to_string()));
             }
         }
         for (extension, why) in rejected {
-            found.by_extension.remove(&extension);
+            extension_rows.by_extension.remove(&extension);
             // Drop the error's detail, which quotes the whole row.
             let why = why.split(';').next().unwrap_or_default();
-            found.skipped.push(format!(
+            extension_rows.skipped.push(format!(
                 "{extension} (the other version rejected the rows: {why})"
             ));
         }
-        Ok(found)
+        Ok(extension_rows)
     }
 
     /// Makes the target's rows equal to the source's.
@@ -140,7 +144,8 @@ impl ExtensionTables {
     }
 }
 
-/// Records that a cluster has received the rows of `extension`, and may be their source from now on.
+/// Records that a cluster has received the rows of `extension`, and may be their source from now on. The list is stored
+/// as the comment of pgctl's upgrade schema.
 async fn record_received(extension: &str, session: &Session) -> Result<(), UpgradeError> {
     let received = query_text(session, ACTION, &format!("SELECT {RECEIVED_SQL}"))
         .await?
@@ -168,6 +173,7 @@ fn config_tables_query() -> String {
     )
 }
 
+/// Returns whether `table` is the target of a foreign key from outside its extension's tables.
 async fn is_referenced(session: &Session, table: &str) -> Result<bool, UpgradeError> {
     let sql = format!(
         "SELECT 1 FROM pg_constraint WHERE contype = 'f' AND confrelid = to_regclass({}) \

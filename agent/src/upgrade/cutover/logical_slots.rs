@@ -1,5 +1,5 @@
-//! Moves logical replication consumers, such as Debezium, to the other cluster. Each gets a slot of the same name,
-//! which has every change that the consumer may not have read.
+//! Moves logical replication consumers, such as Debezium, to the other cluster when a major upgrade switches clients.
+//! Each gets a slot of the same name, which has every change that the consumer may not have read.
 //!
 //! The two clusters' LSNs are unrelated, so a consumer that stores its own position must be given the new one.
 //!
@@ -44,7 +44,8 @@ pub(in crate::upgrade) async fn migrate_logical_slots(pair: &mut DatabasePair) -
     if pending.is_empty() {
         return Ok(());
     }
-    // Commits after this marker reach the target when the new slots already exist.
+    // Wait until a marker committed now has been replicated. Later commits reach the target when the new slots already
+    // exist.
     pair.wait_for_marker(CATCH_UP_TIMEOUT).await?;
     wait_for_consumers(pair, &pending).await?;
     for (temporary, slot) in pending {

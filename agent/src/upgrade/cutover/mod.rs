@@ -1,5 +1,13 @@
-//! Cutover and rollback: prepares the other cluster, pauses clients, and commits the one log entry that decides which
-//! cluster serves them.
+//! Switches clients between the two clusters of a major upgrade: a cutover to the new one, or a rollback to the old
+//! one.
+//!
+//! Both run on the old cluster's primary, in the same steps:
+//!
+//! * Compare the clusters (`UpgradeGate`) and prepare the target, while clients are still served.
+//! * Pause the connection poolers and reject clients (phase `CuttingOver` or `RollingBack`).
+//! * Replicate the remaining changes, and compare again.
+//! * Commit the one Raft log entry that decides which cluster serves clients: phase `Switched` for the new one, or
+//!   `Following` for the old one.
 
 pub(super) mod cutover_database;
 pub(super) mod database_pair;
@@ -44,11 +52,13 @@ impl UpgradeExecutor<'_> {
             databases: &databases,
             direction: Direction::Cutover,
         };
-        let ready = async {
+        let prepared = async {
             readiness?;
             if lost_commits_since(&old, self.upgrade.phase_since) {
                 return Err(UpgradeError::OldClusterLostCommits);
             }
+            // Decide whether the old ports will be forwarded to the new cluster. If so, the subscriptions must reach
+            // the old server through a port that bypasses the forwarding.
             let (forwards, obstacles) = self.decide_on_forwarding().await?;
             let publisher = if forwards {
                 old.through_bypass(self.upgrade)
@@ -67,15 +77,18 @@ impl UpgradeExecutor<'_> {
                 channel,
             ))
         };
-        let (snapshot, ready, channel) = match ready.await {
-            Ok(ready) => ready,
+        let (snapshot, prepared, channel) = match prepared.await {
+            Ok(prepared) => prepared,
             Err(why) => {
                 self.set_status(&format!("could not start the cutover: {why}"), true, None)
                     .await;
                 return Ok(());
             }
         };
-        let Some(begun) = self.begin_switch_with(&ready, UpgradePhase::CuttingOver).await? else {
+        let Some(paused_at) = self
+            .begin_switch_with(&prepared, UpgradePhase::CuttingOver)
+            .await?
+        else {
             return Ok(());
         };
         let turn = self.wait_for_phase(UpgradePhase::CuttingOver).await?;
@@ -83,12 +96,19 @@ impl UpgradeExecutor<'_> {
             while self.server.clients().admits_clients() != Some(false) {
                 tokio::time::sleep(POLL).await;
             }
-            tracing::info!(after = %HumanDuration(begun.elapsed()), "all client sessions have ended");
+            tracing::info!(after = %HumanDuration(paused_at.elapsed()), "all client sessions have ended");
             agent_ports::failpoint::reach("cutover-clients-closed");
-            cutover_database::finish_replication(&ready.pairs, gate.pass_again(&snapshot, &ready.pairs)).await
+            cutover_database::finish_replication(&prepared.pairs, gate.pass_again(&snapshot, &prepared.pairs))
+                .await
         };
-        self.record_outcome(begun, turn, work, UpgradePhase::Switched, UpgradePhase::Following)
-            .await?;
+        self.record_outcome(
+            paused_at,
+            turn,
+            work,
+            UpgradePhase::Switched,
+            UpgradePhase::Following,
+        )
+        .await?;
         let state = self.upgrades.consensus.state();
         if let Some(upgrade) = state
             .upgrade
@@ -98,9 +118,10 @@ impl UpgradeExecutor<'_> {
             agent_ports::failpoint::reach("cutover-recorded");
             set_new_cluster_admission(&channel, &new, upgrade.new_cluster_admission()).await?;
             self.release_poolers(upgrade);
-            self.report_pause(begun, &ready.remarks(snapshot.remarks)).await;
+            self.report_pause(paused_at, &prepared.remarks(snapshot.remarks))
+                .await;
         } else {
-            cutover_database::drop_new_consumer_slots(&ready.pairs).await;
+            cutover_database::drop_new_consumer_slots(&prepared.pairs).await;
         }
         Ok(())
     }
@@ -117,24 +138,27 @@ impl UpgradeExecutor<'_> {
             databases: &databases,
             direction: Direction::Rollback,
         };
-        let ready = async {
+        let prepared = async {
             self.adopt_changes(&new).await?;
             let snapshot = gate.pass(Vec::new()).await?;
             Ok::<_, UpgradeError>((snapshot, cutover_database::prepare(&new, &old, &databases).await?))
         };
-        let (snapshot, ready) = match ready.await {
-            Ok(ready) => ready,
+        let (snapshot, prepared) = match prepared.await {
+            Ok(prepared) => prepared,
             Err(why) => {
                 self.set_status(&format!("could not start the rollback: {why}"), true, None)
                     .await;
                 return Ok(());
             }
         };
-        let Some(begun) = self.begin_switch_with(&ready, UpgradePhase::RollingBack).await? else {
+        let Some(paused_at) = self
+            .begin_switch_with(&prepared, UpgradePhase::RollingBack)
+            .await?
+        else {
             return Ok(());
         };
         let turn = self.wait_for_phase(UpgradePhase::RollingBack).await?;
-        let wanted = self
+        let admission = self
             .upgrades
             .consensus
             .state()
@@ -142,21 +166,31 @@ impl UpgradeExecutor<'_> {
             .as_ref()
             .map(Upgrade::new_cluster_admission);
         let work = async {
-            let wanted = wanted.ok_or(UpgradeError::Ended)?;
-            set_new_cluster_admission(&channel, &new, wanted).await?;
-            cutover_database::finish_replication(&ready.pairs, gate.pass_again(&snapshot, &ready.pairs)).await
+            let admission = admission.ok_or(UpgradeError::Ended)?;
+            set_new_cluster_admission(&channel, &new, admission).await?;
+            cutover_database::finish_replication(&prepared.pairs, gate.pass_again(&snapshot, &prepared.pairs))
+                .await
         };
-        self.record_outcome(begun, turn, work, UpgradePhase::Following, UpgradePhase::Switched)
-            .await?;
+        self.record_outcome(
+            paused_at,
+            turn,
+            work,
+            UpgradePhase::Following,
+            UpgradePhase::Switched,
+        )
+        .await?;
         if self.current_phase() == Some(UpgradePhase::Following) {
-            while self.server.clients().admits_clients() != Some(true) && begun.elapsed() < CUTOVER_TIMEOUT {
+            while self.server.clients().admits_clients() != Some(true)
+                && paused_at.elapsed() < CUTOVER_TIMEOUT
+            {
                 tokio::time::sleep(POLL).await;
             }
-            self.report_pause(begun, &ready.remarks(snapshot.remarks)).await;
+            self.report_pause(paused_at, &prepared.remarks(snapshot.remarks))
+                .await;
             agent_ports::failpoint::reach("rollback-recorded");
             cutover_database::reverse_replication(&old, &new, &databases).await?;
         } else {
-            cutover_database::drop_new_consumer_slots(&ready.pairs).await;
+            cutover_database::drop_new_consumer_slots(&prepared.pairs).await;
         }
         Ok(())
     }
@@ -172,27 +206,29 @@ impl UpgradeExecutor<'_> {
         (Vec::new(), Some(remark))
     }
 
+    /// Calls `begin_switch`, and drops the slots that the preparation created for consumers if the switch does not
+    /// begin.
     async fn begin_switch_with(
         &self,
-        ready: &PreparedCutover,
+        prepared: &PreparedCutover,
         phase: UpgradePhase,
     ) -> Result<Option<Instant>, UpgradeError> {
-        let begun = async {
-            let backends = match ready.pairs.first() {
+        let paused_at = async {
+            let backends = match prepared.pairs.first() {
                 Some(pair) => backend_ids(&pair.from).await?,
                 None => BTreeSet::new(),
             };
             self.begin_switch(phase, backends).await
         };
-        let begun = begun.await;
-        if !matches!(begun, Ok(Some(_))) {
-            cutover_database::drop_new_consumer_slots(&ready.pairs).await;
+        let paused_at = paused_at.await;
+        if !matches!(paused_at, Ok(Some(_))) {
+            cutover_database::drop_new_consumer_slots(&prepared.pairs).await;
         }
-        begun
+        paused_at
     }
 
-    /// Pauses the poolers and enters `phase`, which rejects clients; `None` if a pooler cannot be paused. `backends` are the
-    /// process IDs of the server that clients write to.
+    /// Pauses the poolers and enters `phase`, which rejects clients. Returns when the pause began, or `None` if a
+    /// pooler cannot be paused. `backends` are the process IDs of the server that clients write to.
     pub(super) async fn begin_switch(
         &self,
         phase: UpgradePhase,
@@ -208,7 +244,7 @@ impl UpgradeExecutor<'_> {
                 return Ok(None);
             }
         };
-        let begun = Instant::now();
+        let paused_at = Instant::now();
         self.advance_to(phase).await?;
         if hold.is_some() {
             // Keep the hold until the local state shows the new phase. Otherwise the task that resumes the poolers
@@ -219,7 +255,7 @@ impl UpgradeExecutor<'_> {
             });
             drop(tokio::time::timeout(CUTOVER_TIMEOUT, applied).await);
         }
-        Ok(Some(begun))
+        Ok(Some(paused_at))
     }
 
     /// Lets the poolers resume, because the new cluster accepts clients.
@@ -229,17 +265,17 @@ impl UpgradeExecutor<'_> {
         }
     }
 
-    /// Runs `work` within the remaining pause, and records which cluster serves clients: phase `success_phase` on success,
-    /// `failure_phase` otherwise.
+    /// Runs `work` within the remaining pause, and records which cluster serves clients: `success_phase` on success,
+    /// `failure_phase` otherwise. `turn` is the result of `wait_for_phase`, and identifies this attempt.
     async fn record_outcome(
         &self,
-        begun: Instant,
+        paused_at: Instant,
         turn: u64,
         work: impl Future<Output = Result<(), UpgradeError>>,
         success_phase: UpgradePhase,
         failure_phase: UpgradePhase,
     ) -> Result<(), UpgradeError> {
-        let remaining = CUTOVER_TIMEOUT.saturating_sub(begun.elapsed());
+        let remaining = CUTOVER_TIMEOUT.saturating_sub(paused_at.elapsed());
         let outcome = match tokio::time::timeout(remaining, work).await {
             Ok(outcome) => outcome,
             Err(_) => Err(UpgradeError::PauseTooLong(CUTOVER_TIMEOUT)),
@@ -247,7 +283,7 @@ impl UpgradeExecutor<'_> {
         let why = match outcome {
             Ok(()) => match self.advance_from_turn(turn, success_phase).await {
                 Ok(()) => {
-                    tracing::info!(after = %HumanDuration(begun.elapsed()), side = success_phase.name(), "recorded which cluster serves clients");
+                    tracing::info!(after = %HumanDuration(paused_at.elapsed()), side = success_phase.name(), "recorded which cluster serves clients");
                     return self.wait_for_phase(success_phase).await.map(drop);
                 }
                 // The entry may have been committed despite the error. The log accepts whichever of the two entries
@@ -266,8 +302,8 @@ impl UpgradeExecutor<'_> {
         Ok(())
     }
 
-    async fn report_pause(&self, begun: Instant, remarks: &str) {
-        let pause = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+    async fn report_pause(&self, paused_at: Instant, remarks: &str) {
+        let pause = u64::try_from(paused_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         tracing::info!(pause_ms = pause, "switched clients to the other cluster");
         self.set_status(remarks, false, Some(pause)).await;
     }
@@ -289,8 +325,8 @@ impl UpgradeExecutor<'_> {
             let upgrade = state.upgrade.as_ref();
             upgrade.is_some_and(|upgrade| upgrade.phase == phase && upgrade.id == self.upgrade.id)
         };
-        let seen = tokio::time::timeout(CUTOVER_TIMEOUT, states.wait_for(has_phase)).await;
-        match seen {
+        let result = tokio::time::timeout(CUTOVER_TIMEOUT, states.wait_for(has_phase)).await;
+        match result {
             Ok(Ok(state)) => Ok(state.clients.sequence),
             _ => Err(UpgradeError::StateNotApplied(CUTOVER_TIMEOUT)),
         }

@@ -1,5 +1,5 @@
-//! Handles `NOT VALID` check constraints, which old rows may violate. They are dropped on the new cluster before the
-//! initial copy, and added again afterward.
+//! Handles `NOT VALID` check constraints in a major upgrade. Old rows may violate them, so they are dropped on the new
+//! cluster (the subscriber) before logical replication makes its initial copy, and added again afterward.
 
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::{query_pairs, query_without_timeout};
@@ -14,22 +14,23 @@ const CONSTRAINTS: &str = "SET LOCAL search_path = pg_catalog; \
     WHERE contype = 'c' AND NOT convalidated AND coninhcount = 0 ORDER BY 1";
 
 pub(in crate::upgrade) async fn remove(subscriber: &Session) -> Result<(), UpgradeError> {
-    for drop in query_pairs(subscriber, CONSTRAINTS).await?.keys() {
-        query_without_timeout(subscriber, drop).await?;
+    for drop_sql in query_pairs(subscriber, CONSTRAINTS).await?.keys() {
+        query_without_timeout(subscriber, drop_sql).await?;
     }
     Ok(())
 }
 
+/// Adds each such constraint of the publisher that the subscriber lacks.
 pub(in crate::upgrade) async fn restore(
     publisher: &Session,
     subscriber: &Session,
 ) -> Result<(), UpgradeError> {
     let present = query_pairs(subscriber, CONSTRAINTS).await?;
-    for (drop, add) in query_pairs(publisher, CONSTRAINTS).await? {
-        if !present.contains_key(&drop) {
+    for (drop_sql, add_sql) in query_pairs(publisher, CONSTRAINTS).await? {
+        if !present.contains_key(&drop_sql) {
             query_without_timeout(
                 subscriber,
-                &format!("SET LOCAL session_replication_role = replica; {add}"),
+                &format!("SET LOCAL session_replication_role = replica; {add_sql}"),
             )
             .await?;
         }

@@ -1,4 +1,5 @@
-//! Copies the values of sequences, which logical replication ignores. Time and memory are linear in their number.
+//! Copies the values of sequences when a major upgrade switches clients to the other cluster, because logical
+//! replication ignores them. Time and memory are linear in their number.
 
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::{query_pairs, query_without_timeout};
@@ -59,17 +60,18 @@ impl Sequences {
     }
 }
 
+/// Sets on `to` each sequence whose value differs from the one last copied. Returns the current values of the batch.
 async fn copy(batch: &[Sequence], from: &Session, to: &Session) -> Result<Vec<Value>, UpgradeError> {
     let values = read(batch, from).await?;
     let changed = batch
         .iter()
         .zip(&values)
-        .filter(|(it, value)| it.copied != Some(**value));
+        .filter(|(sequence, value)| sequence.copied != Some(**value));
     let rows: Vec<String> = changed
-        .map(|(it, value)| {
+        .map(|(sequence, value)| {
             format!(
                 "({}, '{}'::int8, {})",
-                sql_literal(&it.name),
+                sql_literal(&sequence.name),
                 value.last,
                 value.is_called
             )
@@ -85,23 +87,23 @@ async fn copy(batch: &[Sequence], from: &Session, to: &Session) -> Result<Vec<Va
 }
 
 async fn read(batch: &[Sequence], from: &Session) -> Result<Vec<Value>, UpgradeError> {
-    let oids: Vec<&str> = batch.iter().map(|it| it.oid.as_str()).collect();
+    let oids: Vec<&str> = batch.iter().map(|sequence| sequence.oid.as_str()).collect();
     let sql = format!(
         "SELECT pg_catalog.pg_sequence_last_value(id) FROM unnest('{{{}}}'::oid[]) WITH ORDINALITY s (id, n) ORDER BY n",
         oids.join(",")
     );
-    let called: Vec<Option<String>> = query_without_timeout(from, &sql)
+    let last_values: Vec<Option<String>> = query_without_timeout(from, &sql)
         .await?
         .into_iter()
         .flatten()
         .collect();
-    if called.len() != batch.len() {
+    if last_values.len() != batch.len() {
         return Err(UpgradeError::UnexpectedRows(READ_ACTION));
     }
     // `pg_sequence_last_value` returns NULL after `RESTART` or `setval(..., false)`, although the sequence has a value.
-    let unused = batch.iter().zip(&called).filter(|(_, last)| last.is_none());
+    let unused = batch.iter().zip(&last_values).filter(|(_, last)| last.is_none());
     let statements: Vec<String> = unused
-        .map(|(it, _)| format!("SELECT last_value, is_called FROM {}", it.name))
+        .map(|(sequence, _)| format!("SELECT last_value, is_called FROM {}", sequence.name))
         .collect();
     let mut unused = match statements.is_empty() {
         true => Vec::new().into_iter(),
@@ -119,6 +121,6 @@ async fn read(batch: &[Sequence], from: &Session) -> Result<Vec<Value>, UpgradeE
             is_called: is_called? == "t",
         })
     };
-    let values: Option<Vec<Value>> = called.into_iter().map(value).collect();
+    let values: Option<Vec<Value>> = last_values.into_iter().map(value).collect();
     values.ok_or(UpgradeError::UnexpectedRows(READ_ACTION))
 }

@@ -1,5 +1,8 @@
-//! Backs up the new cluster and verifies the backup before `finish` makes a rollback impossible. Afterward, hands the old
-//! version's backups over to the new cluster's retention.
+//! Backs up the new cluster of a major upgrade and verifies the backup, before `pgctl upgrade finish` makes a rollback
+//! impossible. Afterward, hands the old version's backups over to the new cluster's retention.
+//!
+//! In a backup repository, an incarnation is the set of backups and WAL of one cluster name and system identifier. The
+//! old and the new cluster each have their own.
 
 use crate::upgrade::error::AgentError;
 use crate::upgrade::executor::UpgradeExecutor;
@@ -99,6 +102,7 @@ impl UpgradeExecutor<'_> {
 
     async fn back_up(&self) -> Result<(), BackupError> {
         let cluster = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
+        // `holder` marks the member that is the primary.
         let primary = cluster.members.iter().find(|member| member.holder);
         let primary = primary.ok_or(BackupError::NoPrimary)?;
         let repositories = self.upgrades.file.config.repositories.clone();
@@ -162,7 +166,8 @@ async fn verify_backup(
     run_on_new_thread(work).await
 }
 
-/// Runs `work` on a thread that the lease does not depend on.
+/// Runs `work` on its own thread and runtime, so that it cannot delay the agent's time-critical tasks. Dropping the
+/// returned future cancels it.
 async fn run_on_new_thread(
     work: impl Future<Output = Result<(), BackupError>> + Send + 'static,
 ) -> Result<(), BackupError> {

@@ -1,7 +1,9 @@
-//! The end of an upgrade with `--replace`: node by node, the new cluster's agent replaces the old one.
+//! The end of a major upgrade with `--replace`: node by node, the new cluster's agent replaces the old one. This is
+//! called the node's move.
 //!
 //! The old agent stops the new agent and its server, writes `successor.toml`, and executes itself again. A restart
-//! before that file exists repeats the move, and a restart afterward completes it.
+//! before that file exists repeats the move, and a restart afterward completes it. Each former server's kernel lease, a
+//! packet filter on its port, is removed so that it cannot block the port.
 
 use crate::config::Loaded;
 use crate::config::successor::Successor;
@@ -31,6 +33,8 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(15);
 #[error("this node is moving to the upgraded cluster")]
 pub struct Replaced;
 
+/// Describes a member of the new cluster for choosing which node moves next. `state` is the old cluster's. In `member`,
+/// `holder` means that it is the primary, and `gate_open` that it accepts writes.
 fn candidate(state: &ClusterState, member: &Member) -> Candidate {
     let old = state.member_named(&member.name);
     let is_reporting = member.report_age_ms.is_some_and(|age| age < 2_000);
@@ -79,6 +83,7 @@ impl Upgrades {
         });
         // In a paused cluster, nothing would start the server again.
         let is_settled = cluster.pause.is_none() && cluster.sync.is_none_or(|sync| !sync.changing);
+        // With `pg_upgrade`, the primary's node must first finish converting its data directory.
         let converts = upgrade.transfer.is_some() && state.holder == Some(self.consensus.node_id());
         (upgrade.phase == UpgradePhase::Finished || has_begun)
             && is_settled

@@ -1,4 +1,5 @@
-//! The errors of supervising the new cluster's agent. The supervisor logs each one and tries again a second later.
+//! The errors of supervising the second agent that a major upgrade runs on each node for the new cluster. The
+//! supervisor logs each error and tries again a second later.
 
 use crate::config::ConfigError;
 use crate::upgrade::error::{PortOffsetError, UpgradeError};

@@ -1,7 +1,9 @@
-//! Keeps the old PostgreSQL and HTTP ports working after a cutover, by redirecting them to the new cluster on each node.
+//! Keeps the old PostgreSQL and HTTP ports working after the cutover of a major upgrade, by redirecting them to the new
+//! cluster on each node. The new cluster's ports are higher by `port_offset`.
 //!
-//! The old agent derives the redirects from the state that decides which cluster serves. A new agent that outlives it keeps
-//! them. The old servers still need each other, so a third port bypasses the redirect. See `docs/safety.md`, "Port forwarding".
+//! The old cluster's agent derives the redirects from the replicated state that decides which cluster serves clients.
+//! If the new cluster's agent outlives it, that agent keeps them. The old servers still need to reach each other, so a
+//! third port bypasses the redirect. See "Port forwarding" in `docs/safety.md`.
 
 use crate::upgrade::cutover::reconcile::Difference;
 use crate::upgrade::error::UpgradeError;
@@ -64,6 +66,7 @@ impl Ports<'_> {
         }
     }
 
+    /// Returns the redirect from the bypass port to this node's old server.
     fn bypass(&self, upgrade: &Upgrade) -> Option<Redirect> {
         let address = self.postgres?;
         Some(Redirect {
@@ -96,6 +99,7 @@ impl RedirectTable {
         }
     }
 
+    /// Installs `wanted`, unless it is installed already and the table still exists.
     async fn set(&mut self, wanted: Vec<Redirect>) -> Result<(), RedirectError> {
         let is_current = self.installed.take().as_ref() == Some(&wanted);
         let table = Redirects::for_agent(&self.state_dir);
@@ -190,13 +194,15 @@ impl UpgradeExecutor<'_> {
         Ok((forwards, [unreachable, consumers].concat()))
     }
 
+    /// Returns a difference for each running server that cannot be reached through its bypass port.
     async fn test_bypass(&self) -> Result<Vec<Difference>, UpgradeError> {
-        let mut found = Vec::new();
+        let mut differences = Vec::new();
         for (_, member) in self.state.data_members() {
             let Some((host, port)) = member.server() else {
                 continue;
             };
             let bypass = self.upgrade.bypass_port(port);
+            // `transfer` is set for the offline method, `pg_upgrade`, where only the port is tested.
             let works = match self.upgrade.transfer {
                 None => self
                     .old_primary()?
@@ -213,13 +219,13 @@ impl UpgradeExecutor<'_> {
                     "needs port {} to be unused and open, and NAT support in nf_tables",
                     u32::from(port) + 2 * u32::from(self.upgrade.port_offset)
                 );
-                found.push(Difference::new(
+                differences.push(Difference::new(
                     format!("port-forwarding:{}", member.name),
                     detail,
                 ));
             }
         }
-        Ok(found)
+        Ok(differences)
     }
 
     /// Finds the `pgoutput` consumers. Through a forwarded port, they would resume at an LSN of the old cluster and

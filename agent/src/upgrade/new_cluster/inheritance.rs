@@ -1,5 +1,8 @@
-//! Sends the old cluster's replicated state to the new cluster during a major upgrade, and copies the new cluster's
-//! changes back for a rollback.
+//! Sends the old cluster's replicated state, such as its settings, to the new cluster during a major upgrade, and
+//! copies the new cluster's changes back for a rollback.
+//!
+//! The message is a `Predecessor`, which describes the old cluster. An `Inheritance` is the part of the state that the
+//! new cluster takes over.
 
 use crate::upgrade::Upgrades;
 use crate::upgrade::error::{AgentError, UpgradeError};
@@ -30,6 +33,7 @@ impl Upgrades {
                 .filter(|it| it.phase != UpgradePhase::Aborting);
             let mut failed = false;
             if let Some((upgrade, predecessor)) = upgrade.zip(state.as_predecessor()) {
+                // Compare without the sequence number, so that only a change of the contents is sent.
                 let content = Predecessor {
                     sequence: 0,
                     ..predecessor.clone()

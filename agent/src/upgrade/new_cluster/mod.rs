@@ -1,4 +1,5 @@
-//! Runs the new cluster's agent on each node, and gives it the old cluster's state and ports.
+//! During a major upgrade, runs a second agent on each node for the new cluster, and gives it the old cluster's state
+//! and ports.
 
 mod error;
 pub(super) mod forwarding;

@@ -1,7 +1,11 @@
-//! Supervises the new cluster's agent on each node during an upgrade, and cleans up after an abort.
+//! Supervises the new cluster's agent on each node during a major upgrade, and cleans up after an abort.
 //!
 //! The new agent is this same program with its own configuration, and exits with its parent. As usual, its server keeps
 //! running and the next agent adopts it.
+//!
+//! `upgrade.transfer` is set if the upgrade runs `pg_upgrade` offline instead of using logical replication. A
+//! `Successor` describes the new version's directories. A node "moves" when its new agent replaces the old one for
+//! good.
 
 use crate::upgrade::new_cluster::error::NewAgentError;
 use crate::upgrade::new_cluster::node_file::new_cluster_name;
@@ -61,15 +65,17 @@ impl Upgrades {
         let stopped = stop.clone();
         loop {
             let state = states.borrow_and_update().clone();
-            let wanted = state
+            let active_upgrade = state
                 .upgrade
                 .as_ref()
                 .filter(|upgrade| upgrade.phase != UpgradePhase::Aborting);
             let is_pg_upgrade_rollback =
                 |upgrade: &&Upgrade| upgrade.transfer.is_some() && upgrade.phase == UpgradePhase::RollingBack;
             let mut has_moved = false;
+            // Bring the new agent into the state that the upgrade requires. `Ok(true)` means that there is nothing to
+            // poll until the cluster state changes.
             let work = async {
-                match wanted {
+                match active_upgrade {
                     Some(upgrade) if is_pg_upgrade_rollback(&upgrade) => {
                         stop_agent(agent.take()).await;
                         self.stop_new_cluster_here(&state, upgrade).await.map(|()| false)
@@ -99,24 +105,24 @@ impl Upgrades {
                     }
                 }
             };
-            let done = tokio::select! {
-                done = work => Some(done),
+            let result = tokio::select! {
+                result = work => Some(result),
                 _ = stop.wait_for(|stop| *stop) => None,
             };
-            let Some(done) = done else {
+            let Some(result) = result else {
                 stop_agent(agent).await;
                 return Ok(());
             };
             if has_moved {
                 return Err(Replaced);
             }
-            if let Err(why) = &done {
+            if let Err(why) = &result {
                 tracing::warn!(
                     why = why.to_string(),
                     "could not manage the new cluster's agent on this node"
                 );
             }
-            let is_idle = matches!(done, Ok(true));
+            let is_idle = matches!(result, Ok(true));
             let keep_running = tokio::select! {
                 changed = states.changed() => changed.is_ok(),
                 () = tokio::time::sleep(POLL_INTERVAL), if !is_idle => true,
@@ -152,6 +158,8 @@ impl Upgrades {
         }
     }
 
+    /// Writes the new agent's configuration and starts it, unless it is running. Then maintains the upgrade's role, and
+    /// cleans up after a reverted `pg_upgrade` run.
     async fn ensure_new_agent(
         &self,
         state: &ClusterState,
@@ -227,8 +235,8 @@ impl Upgrades {
         })
     }
 
-    /// Kills this node's new server, waits until no lease renewal that this node has granted in the new cluster can
-    /// still be valid, and then reports that.
+    /// Kills this node's new server. Then waits until every lease renewal (time-limited permission to be primary) that
+    /// this node has granted in the new cluster has expired, and reports that.
     async fn stop_new_cluster_here(
         &self,
         state: &ClusterState,
@@ -288,7 +296,7 @@ impl Upgrades {
             return;
         };
         let session: &dyn SqlSession = &session;
-        let done = async {
+        let work = async {
             let standby = session.rows("SELECT pg_is_in_recovery()").await?;
             let standby = standby.first().and_then(|row| row.first()?.as_deref()) != Some("f");
             match (standby, upgrade.phase) {
@@ -301,7 +309,7 @@ impl Upgrades {
                 (false, _) => Ok(()),
             }
         };
-        if let Err(why) = done.await {
+        if let Err(why) = work.await {
             tracing::warn!(
                 why = why.to_string(),
                 "could not configure the upgrade's role on the new server"
@@ -458,7 +466,7 @@ async fn stop_agent(agent: Option<Child>) {
     let Some(mut agent) = agent else { return };
     drop(agent.stdin.take());
     if tokio::time::timeout(EXIT_TIMEOUT, agent.wait()).await.is_err() {
-        // If its server is a primary, the guard fences it.
+        // If its server is a primary, the separate guard process kills it when its lease expires.
         let _ = agent.kill().await;
     }
 }

@@ -1,5 +1,8 @@
-//! Builds the configuration of this node's agent in the new cluster: the old configuration with other directories,
-//! ports and binaries.
+//! Builds the configuration of the second agent that a major upgrade runs on this node for the new cluster: the old
+//! configuration with other directories, ports and binaries.
+//!
+//! `to` is the new major version. `upgrade.transfer` is set if the upgrade runs `pg_upgrade` offline instead of using
+//! logical replication. Empty `upgrade.options` mean that an earlier release of pgctl started the upgrade.
 
 use crate::config::{self, FencePolicy, HostPort, NodeConfig, Postgres};
 use crate::upgrade::error::PortOffsetError;
@@ -59,6 +62,7 @@ impl PredecessorInfo {
 /// The new cluster's directories on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::upgrade) struct UpgradePaths {
+    /// The new agent's state directory.
     pub state_dir: PathBuf,
     /// `None` on a witness.
     pub data_dir: Option<PathBuf>,
@@ -153,6 +157,7 @@ impl NodeFile {
             entry.insert("witness".to_owned(), member.postgres.is_empty().into());
             members.push(Value::Table(entry));
         }
+        // Record how far the ports of the old cluster, and of those that it replaced, are below the new ones.
         let earlier = config.cluster.forward_port_offsets.iter();
         let former_ports = [&0]
             .into_iter()

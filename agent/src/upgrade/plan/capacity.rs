@@ -1,4 +1,5 @@
-//! Sizes the new servers for logical replication, and checks what the old server and its machine must provide.
+//! For `pgctl upgrade plan`: sizes the new version's servers for logical replication, and checks what the old server
+//! and its machine must provide. `to` is the new major version.
 
 use crate::upgrade::cutover::reconcile::SUBSCRIBER_LIMITS;
 use crate::upgrade::error::UpgradeError;
@@ -79,7 +80,8 @@ pub(in crate::upgrade) fn default_parameters(databases: u64, to: u32) -> BTreeMa
     all.map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-/// Runs the capacity checks for the methods that run both clusters concurrently.
+/// Runs the capacity checks for the upgrade methods that run both clusters concurrently. `copies_files` is set if the
+/// initial copy is a base backup instead of a copy of the rows.
 pub(in crate::upgrade) async fn checks(
     session: &dyn SqlSession,
     parameters: &Parameters,
@@ -112,6 +114,7 @@ pub(in crate::upgrade) async fn checks(
         None => Some("could not read the available memory".to_owned()),
     };
 
+    // Estimate how much WAL the replication slots retain during the initial copy.
     let rate = wal_rate(session).await?;
     let retained = rate.saturating_mul(scale.bytes / COPY_BYTES_PER_SECOND);
     // The parameter is -1, and therefore absent here, if there is no limit.
@@ -134,21 +137,21 @@ pub(in crate::upgrade) async fn checks(
         )
     });
 
-    let restart = "Increase these parameters with `pgctl config set postgres.NAME=VALUE`, then run `pgctl restart --pending`.";
+    let restart_hint = "Increase these parameters with `pgctl config set postgres.NAME=VALUE`, then run `pgctl restart --pending`.";
     Ok(vec![
         check_result(
             "rollback-workers",
             "the old cluster has enough workers and origins for a rollback",
             Severity::Block,
             too_low.collect(),
-            restart,
+            restart_hint,
         ),
         check_result(
             "locks",
             "the lock table is large enough to read the schema",
             Severity::Block,
             lacks_locks.into_iter().collect(),
-            restart,
+            restart_hint,
         ),
         check_result(
             "memory",
@@ -196,6 +199,7 @@ async fn wal_rate(session: &dyn SqlSession) -> Result<u64, UpgradeError> {
     };
     let first = position().await?;
     tokio::time::sleep(WAL_SAMPLE_INTERVAL).await;
+    // The samples are half a second apart.
     Ok(position().await?.saturating_sub(first) * 2)
 }
 

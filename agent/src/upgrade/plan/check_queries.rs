@@ -1,4 +1,8 @@
-//! The checks of `pgctl upgrade plan` that are a single query. `$TO` stands for the new major version.
+//! The checks of `pgctl upgrade plan` that are a single query. `$TO` stands for the new major version, and
+//! `$MAX_TEMPLATE_BYTES` for the size limit of a template database.
+//!
+//! Each title states the condition under which the check passes. The IDs are released names. The cutover is the moment
+//! at which clients are switched to the new cluster.
 
 use crate::upgrade::plan::findings::Severity;
 use crate::upgrade::replication::wal_marker;
@@ -35,6 +39,8 @@ const FOR_PG_UPGRADE: [&str; 6] = [
 
 const ALL_TABLES: &str = "all-tables-publications";
 
+/// Returns whether the check `id` is needed. `replicates` is false for the `pg_upgrade` method, and `level` is the
+/// protocol version that all agents of the cluster understand.
 pub(in crate::upgrade) fn applies(id: &str, replicates: bool, level: u64) -> bool {
     (replicates || FOR_PG_UPGRADE.contains(&id))
         && (id != ALL_TABLES || level < wal_marker::MIN_FEATURE_LEVEL)

@@ -1,4 +1,7 @@
-//! The read-only checks of `pgctl upgrade plan`, which find blockers while the server keeps serving.
+//! The read-only checks of `pgctl upgrade plan`, which find blockers of a major upgrade while the server keeps serving.
+//!
+//! `Check` is the definition of a check that consists of one query, and `Found` is the result of any check. Check IDs,
+//! such as `room` (disk space), are released names.
 
 use crate::upgrade::cutover::reconcile::MAX_TEMPLATE_BYTES;
 use crate::upgrade::error::UpgradeError;
@@ -14,6 +17,9 @@ use proto::upgrade::{Check as Found, PlanReply};
 use std::path::Path;
 
 /// Runs the checks against the local server, and computes the new cluster's parameters.
+///
+/// `to` is the new major version. `transfer` is the mode of `pg_upgrade`, or `None` for logical replication. With
+/// `copies_files`, the initial copy is a base backup instead of a copy of the rows.
 pub(in crate::upgrade) async fn plan(
     server: &Instance,
     state: &ClusterState,
@@ -23,14 +29,14 @@ pub(in crate::upgrade) async fn plan(
     copies_files: bool,
     view: &ClusterView,
 ) -> Result<PlanReply, UpgradeError> {
-    let cluster = open(server, "postgres").await?;
+    let cluster_session = open(server, "postgres").await?;
     let mut results = vec![
         check_new_version(server, to, bin_dir).await,
         check_agents(state),
         check_watchdog(state, view),
     ];
     let databases = "SELECT datname, pg_database_size(oid) FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY oid";
-    let databases = cluster.rows(databases).await?;
+    let databases = cluster_session.rows(databases).await?;
     let mut bytes = 0;
     let mut names: Vec<String> = Vec::new();
     for row in databases {
@@ -43,7 +49,7 @@ pub(in crate::upgrade) async fn plan(
         results.push(check_extensions(server, &new_bin_dir, to, &names).await?);
     }
     let tablespaces = "SELECT coalesce(sum(pg_tablespace_size(oid)), 0) FROM pg_tablespace WHERE pg_tablespace_location(oid) <> ''";
-    let tablespaces = query_column(cluster.as_ref(), tablespaces).await?;
+    let tablespaces = query_column(cluster_session.as_ref(), tablespaces).await?;
     let tablespaces: u64 = tablespaces
         .first()
         .and_then(|bytes| bytes.parse().ok())
@@ -56,6 +62,7 @@ pub(in crate::upgrade) async fn plan(
         disk_space::check_space(state, view, in_data_dir, transfer),
         "Free disk space, or mount another volume for the new data directory. Copying pauses before a disk is full.",
     ));
+    // Run the single-query checks: first those of the cluster, then those of each database.
     let is_applicable = |check: &&Check| applies(check.id, transfer.is_none(), state.level);
     let mut checks: Vec<(&Check, Vec<String>)> = CHECKS
         .iter()
@@ -70,7 +77,7 @@ pub(in crate::upgrade) async fn plan(
         .iter_mut()
         .filter(|(it, _)| it.scope == CheckScope::Cluster)
     {
-        *findings = query_column(cluster.as_ref(), &query(check)).await?;
+        *findings = query_column(cluster_session.as_ref(), &query(check)).await?;
     }
     let mut scale = ClusterScale {
         databases: names.len() as u64,
@@ -86,6 +93,7 @@ pub(in crate::upgrade) async fn plan(
             let found = query_column(session.as_ref(), &query(check)).await?;
             findings.extend(found.into_iter().map(|line| format!("{name}: {line}")));
         }
+        // Track the largest number of user tables and relations (OIDs from 16384 upward) in any database.
         for (max_count, kinds) in [
             (&mut scale.tables, "IN ('r', 'p')"),
             (&mut scale.relations, "IS NOT NULL"),
@@ -113,8 +121,8 @@ pub(in crate::upgrade) async fn plan(
         ..PlanReply::default()
     };
     if transfer.is_none() {
-        let parameters = Parameters::read(cluster.as_ref()).await?;
-        results.extend(capacity::checks(cluster.as_ref(), &parameters, scale, copies_files).await?);
+        let parameters = Parameters::read(cluster_session.as_ref()).await?;
+        results.extend(capacity::checks(cluster_session.as_ref(), &parameters, scale, copies_files).await?);
         reply.parameters = parameters.for_new_servers(scale, to)?.into_iter().collect();
         reply.initdb_options = server.pg_upgrade().matching_initdb_options(to).await?;
         // Drop the old cluster's checksum option, because copying rows is an opportunity to enable data checksums.
@@ -141,22 +149,22 @@ async fn query_column(session: &dyn SqlSession, sql: &str) -> Result<Vec<String>
 
 async fn check_new_version(server: &Instance, to: u32, bin_dir: Option<&str>) -> Found {
     let current_major = server.version_num() / 10_000;
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     if to <= current_major {
-        found.push(format!(
+        findings.push(format!(
             "the cluster runs version {current_major}, and version {to} is not newer"
         ));
     } else if !agent_postgres::SUPPORTED_MAJORS.contains(&to) {
-        found.push(format!("this agent does not support PostgreSQL {to}"));
+        findings.push(format!("this agent does not support PostgreSQL {to}"));
     } else if let Err(why) = find_bin_dir(bin_dir, to).await {
-        found.push(why.to_string());
+        findings.push(why.to_string());
     }
     let hint = "Install the new version's server packages on every node, or specify the directory of the binaries with --bin-dir.";
     check_result(
         "new-version",
         "the new PostgreSQL binaries are installed",
         Severity::Block,
-        found,
+        findings,
         hint,
     )
 }
@@ -182,7 +190,7 @@ async fn check_extensions(
             ));
         }
     };
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for database in databases {
         let session = open(server, database).await?;
         let used = query_column(
@@ -191,23 +199,24 @@ async fn check_extensions(
         )
         .await?;
         let missing = used.into_iter().filter(|name| !available.contains(name));
-        found.extend(missing.map(|name| format!("{database}: {name}")));
+        findings.extend(missing.map(|name| format!("{database}: {name}")));
     }
     let hint = format!(
         "Install the extension packages for version {to} on every node, or remove unused extensions with DROP EXTENSION."
     );
-    Ok(check_result(id, title, Severity::Block, found, &hint))
+    Ok(check_result(id, title, Severity::Block, findings, &hint))
 }
 
+/// Checks that the feature level, the protocol version that all agents understand, supports major upgrades.
 fn check_agents(state: &ClusterState) -> Found {
-    let found =
+    let finding =
         (state.level < UPGRADE_LEVEL).then(|| format!("the cluster is at feature level {}", state.level));
     let hint = "Update the agents that `pgctl status` lists as outdated.";
     check_result(
         "agents",
         "every agent supports major upgrades",
         Severity::Block,
-        found.into_iter().collect(),
+        finding.into_iter().collect(),
         hint,
     )
 }

@@ -1,5 +1,5 @@
-//! Checks that the hosts have disk space for a second cluster. The first is still serving clients, and a full disk
-//! would stop it.
+//! Checks that the hosts have disk space for the second cluster of a major upgrade. The first is still serving clients,
+//! and a full disk would stop it.
 
 use agent_core::cluster::{ClusterState, TransferMode};
 use agent_core::probe_results::Disk;
@@ -27,6 +27,7 @@ pub(in crate::upgrade) fn check_space(
     transfer: Option<TransferMode>,
 ) -> Vec<String> {
     let nodes = state.data_members().map(|(id, member)| {
+        // In these modes, `pg_upgrade` copies no files on the primary's node (`holder`).
         let shares_files = matches!(
             transfer,
             Some(TransferMode::Link | TransferMode::Clone | TransferMode::Swap)

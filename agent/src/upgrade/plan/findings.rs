@@ -1,4 +1,5 @@
-//! Turns the findings of a check into its entry in the plan.
+//! Turns the findings of a check into its entry in the output of `pgctl upgrade plan`. The entry's released field names
+//! are `found` for the findings and `next` for the hint.
 
 use proto::upgrade::Check;
 

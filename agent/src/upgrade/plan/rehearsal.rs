@@ -15,6 +15,8 @@ use std::sync::Arc;
 static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 impl Upgrades {
+    /// Runs the rehearsal for major version `to`, with at least the parameter values in `minimums`. Each error is a
+    /// finding that blocks the upgrade.
     pub(in crate::upgrade) async fn rehearse(
         self: Arc<Self>,
         to: u32,
@@ -39,13 +41,13 @@ impl Upgrades {
             };
             Ok::<_, UpgradeError>(server.pg_upgrade().rehearse(&successor, &minimums).await?)
         });
-        let found = task.await.unwrap_or_else(|error| Err(error.into()));
-        let found = found.unwrap_or_else(|error| vec![error.to_string()]);
+        let findings = task.await.unwrap_or_else(|error| Err(error.into()));
+        let findings = findings.unwrap_or_else(|error| vec![error.to_string()]);
         check_result(
             "rehearsal",
             "the new version accepts the configuration and the schema",
             Severity::Block,
-            found.iter().map(|line| redact::status_message(line)).collect(),
+            findings.iter().map(|line| redact::status_message(line)).collect(),
             "Change these settings or objects on the old cluster. One error can cause the later ones.",
         )
     }

@@ -1,4 +1,4 @@
-//! Validates the transfer mode that a request asks of `pg_upgrade`.
+//! Validates the transfer mode that a request for a major upgrade asks of `pg_upgrade`: link, clone, copy or swap.
 
 use agent_core::cluster::{ClusterState, TransferMode};
 use agent_ports::grpc_error::refuse;
@@ -7,7 +7,8 @@ use tonic::{Code, Status};
 /// The first version whose `pg_upgrade` can swap files.
 const MIN_SWAP_VERSION: u32 = 18;
 
-/// Parses and validates a transfer mode. Returns `None` for an upgrade by logical replication.
+/// Parses and validates a transfer mode for an upgrade to major version `to`. An empty `name` yields `None`, which
+/// means an upgrade by logical replication.
 #[allow(clippy::result_large_err, reason = "the RPC's own type")]
 pub(in crate::upgrade) fn parse_transfer(
     name: &str,

@@ -1,8 +1,9 @@
-//! Compares tables between the two clusters while clients write to them.
+//! Implements `pgctl upgrade compare`: compares tables between the two clusters of a major upgrade while clients write
+//! to them.
 //!
 //! Rows are assigned to buckets by key, and each bucket has a row count and a sum of hashes. If two scans differ, a
 //! short lock gives both servers equivalent snapshots, and the result is exact. If the lock is not available, each
-//! bucket must be seen equal at least once.
+//! bucket must be seen equal at least once. `wait_for_marker` waits until the subscriber has every commit so far.
 
 use crate::upgrade::Upgrades;
 use crate::upgrade::error::UpgradeError;
@@ -46,7 +47,8 @@ struct TableComparison {
 /// The row count and sum of hashes of each bucket.
 type Buckets = BTreeMap<String, (String, String)>;
 
-/// Compares the table that comes after `after_table` of `after_database`; `None` after the last.
+/// Compares the table that comes after `after_table` of `after_database` and, with `batch`, further ones of its
+/// database. Returns `None` after the last table.
 pub(in crate::upgrade) async fn compare_next(
     upgrades: &Upgrades,
     after_database: &str,
@@ -174,6 +176,7 @@ async fn compare_table(
     table: &str,
 ) -> Result<TableComparison, UpgradeError> {
     let sql = checksum_query(from, table).await?;
+    // The buckets that have not been seen equal yet. `None` means that the next scan considers all buckets.
     let mut unmatched: Option<Vec<String>> = None;
     let mut rows = 0;
     let mut idle_rounds = 0;
@@ -182,6 +185,7 @@ async fn compare_table(
             tokio::time::sleep(ROUND_INTERVAL).await;
             wait_for_marker(from, to, database, MarkerKind::Comparison, CATCH_UP_TIMEOUT).await?;
         }
+        // From the second round on, try to get matching snapshots. One scan of those is conclusive.
         let is_exact = unmatched.is_some()
             && take_matching_snapshots(publisher, (from, to), database, table)
                 .await

@@ -1,11 +1,12 @@
-//! Proves that a subscriber has missed no change across its own failovers.
+//! Proves that the subscribing cluster of a major upgrade has missed no change across its own failovers.
 //!
 //! A subscriber confirms what its primary has flushed. If its next primary lacks some of that, the publisher's slot has
 //! moved on, and PostgreSQL skips the difference without an error. A subscription with `synchronous_commit = on`
 //! confirms only what survives a failover, but it cannot keep up with every load.
 //!
 //! So a subscription is synchronous while it keeps up, and asynchronous while it does not. A [`Baseline`] in the
-//! subscriber's database records the mode and the timeline on which the subscriber was last known to be complete.
+//! subscriber's database records the mode and the timeline on which the subscriber was last known to be complete. The
+//! lag is measured with a marker: a write on the publisher whose arrival at the subscriber is awaited.
 
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::Primary;
@@ -43,7 +44,10 @@ struct Baseline {
 impl Baseline {
     /// Whether every promotion since this baseline kept all that the subscriber had confirmed.
     fn holds(self, promotions: &[Promotion]) -> bool {
-        let Some(start) = promotions.iter().rposition(|it| it.timeline == self.timeline) else {
+        let Some(start) = promotions
+            .iter()
+            .rposition(|promotion| promotion.timeline == self.timeline)
+        else {
             return false;
         };
         promotions[start..].windows(2).all(|pair| {
@@ -105,6 +109,7 @@ pub(in crate::upgrade) async fn record_baseline(
     if Baseline::read(session).await? == Some(baseline) {
         return Ok(());
     }
+    // `pgctl_upgrade.mark` is a sequence or a table, depending on the kind of marker in use.
     let kind = if wal_marker::is_used(session).await? {
         "SEQUENCE"
     } else {
@@ -227,6 +232,8 @@ mod tests {
 
     #[test]
     fn continuity_depends_on_commit_mode_and_promotions() {
+        // The baseline is timeline 5 on n1. Each case lists the later promotions, and whether the baseline holds for a
+        // synchronous and for an asynchronous subscription.
         let failover = promotion(9, "n2");
         for (later, expected) in [
             (vec![], [true, true]),

@@ -1,4 +1,4 @@
-//! Identifies a replicated database in both clusters.
+//! Identifies a database that a major upgrade replicates between the old and the new cluster.
 
 /// A database of the old cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]

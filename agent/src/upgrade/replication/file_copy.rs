@@ -1,7 +1,7 @@
-//! The initial copy for a database whose rows would take too long to copy.
+//! The initial copy of a major upgrade with `--copy-files`, for a database whose rows would take too long to copy.
 //!
-//! The files are copied, recovered to the exact LSN at which replication starts, and converted by `pg_upgrade`. The
-//! primary keeps serving clients meanwhile.
+//! The files are copied, recovered to the exact LSN at which logical replication starts, and converted by `pg_upgrade`.
+//! The primary keeps serving clients meanwhile. A `Successor` describes the new version's binaries and directories.
 
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::executor::UpgradeExecutor;
@@ -98,6 +98,7 @@ impl UpgradeExecutor<'_> {
         Ok(end)
     }
 
+    /// Subscribes each database of the new cluster to the slot that was created for the copy.
     pub(in crate::upgrade) async fn subscribe_after_file_copy(
         &self,
         old: &Primary,

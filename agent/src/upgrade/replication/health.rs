@@ -1,4 +1,4 @@
-//! Reports the lag of replication between the clusters, and the error that stops it.
+//! Reports the lag of logical replication between the two clusters of a major upgrade, and the error that stops it.
 
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::executor::UpgradeExecutor;
@@ -33,6 +33,7 @@ impl UpgradeExecutor<'_> {
             error,
         })
         .await;
+        // Pause the upgrade if the same table keeps failing on its way to the new cluster.
         let table_error = failure
             .as_ref()
             .filter(|it| matches!(it, UpgradeError::TableReplication { .. }) && !is_reverse);
@@ -56,6 +57,7 @@ impl UpgradeExecutor<'_> {
         if before == Some(&health) {
             return;
         }
+        // Clear the status message (`note`) if it only repeats an error that is now resolved.
         if health.error.is_none()
             && before.is_some_and(|it| it.error.is_some() && it.error == self.upgrade.note)
         {
@@ -70,6 +72,7 @@ impl UpgradeExecutor<'_> {
     }
 }
 
+/// Returns how often the workers of the upgrade's subscriptions have failed.
 async fn failed_workers(subscriber: &Session) -> Result<u64, UpgradeError> {
     let sql = format!(
         "SELECT sum(apply_error_count + sync_error_count) FROM pg_stat_subscription_stats WHERE subname = '{UPGRADE_OBJECT_NAME}'"
@@ -112,7 +115,8 @@ async fn find_failure(
     subscriber: &Session,
     status: ReplicationStatus,
 ) -> Result<Option<UpgradeError>, UpgradeError> {
-    let (copying, worker) = match status {
+    // `relid` is set for a table synchronization worker, and NULL for the apply worker.
+    let (error_condition, relid_test) = match status {
         ReplicationStatus::CopyHadErrors => (
             "AND EXISTS (SELECT FROM pg_stat_subscription_stats t WHERE t.subid = s.oid \
              AND t.apply_error_count + t.sync_error_count > 0)",
@@ -122,8 +126,8 @@ async fn find_failure(
     };
     let restarts = format!(
         "SELECT d.datname FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
-         WHERE subname = '{UPGRADE_OBJECT_NAME}' AND subenabled {copying} AND NOT EXISTS (SELECT FROM pg_stat_subscription w \
-         JOIN pg_stat_activity a USING (pid) WHERE w.subid = s.oid AND w.relid IS {worker} \
+         WHERE subname = '{UPGRADE_OBJECT_NAME}' AND subenabled {error_condition} AND NOT EXISTS (SELECT FROM pg_stat_subscription w \
+         JOIN pg_stat_activity a USING (pid) WHERE w.subid = s.oid AND w.relid IS {relid_test} \
          AND a.backend_start < now() - interval '2 s') LIMIT 1"
     );
     let Some(database) = query_without_timeout(subscriber, &restarts)
@@ -154,10 +158,11 @@ fn last_error(log: &str) -> Option<(Option<String>, String)> {
         let (_, rest) = line.split_once(before)?;
         Some(rest.split_once(after)?.0.to_owned())
     };
+    // Read the log backward, so that an error's context lines and the worker's exit are seen before the error itself.
     let (mut table, mut has_exited) = (None, false);
-    let mut finished = Vec::new();
+    let mut copied_tables = Vec::new();
     for line in log.lines().rev() {
-        finished.extend(between(line, ", table \"", "\" has finished"));
+        copied_tables.extend(between(line, ", table \"", "\" has finished"));
         table = between(line, "target relation \"", "\"")
             .or_else(|| between(line, "COPY ", ", line "))
             .or_else(|| between(line, "row-level security enabled: \"", "\""))
@@ -167,8 +172,8 @@ fn last_error(log: &str) -> Option<(Option<String>, String)> {
             continue;
         };
         let is_current = match &table {
-            Some(table) => !finished.contains(table),
-            None => has_exited && finished.is_empty(),
+            Some(table) => !copied_tables.contains(table),
+            None => has_exited && copied_tables.is_empty(),
         };
         if is_current {
             // Cut the message before any quoted value, which may be row data.

@@ -1,4 +1,5 @@
-//! Compares the settings and authentication files of the two servers on one node.
+//! Compares the settings and authentication files of the old and the new server on one node, before a major upgrade
+//! switches clients from one (the source) to the other (the target).
 
 use super::Difference;
 use crate::upgrade::error::UpgradeError;
@@ -106,6 +107,7 @@ fn compare_settings(
         .filter(|(name, _)| !MANAGED_PARAMETERS.contains(&name.as_str()))
     {
         let detail = match (target.get(name), parameters.get(name).map(String::as_str)) {
+            // The target's version lacks this parameter. A name with a dot is a custom one, which any version accepts.
             (_, None) if !name.contains('.') => {
                 compared.unknown.push(name.clone());
                 continue;

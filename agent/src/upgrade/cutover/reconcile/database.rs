@@ -1,5 +1,5 @@
-//! Compares one replicated database between the clusters before a cutover or rollback, and copies what logical
-//! replication does not.
+//! Compares one replicated database between the two clusters of a major upgrade, and copies what logical replication
+//! does not. This precedes a cutover or rollback, which switches clients from the source (`from`) to the target (`to`).
 
 use super::inventory::Inventory;
 use super::{Difference, Direction, large_objects};
@@ -10,6 +10,7 @@ use crate::upgrade::replication::marker::{MarkerKind, wait_for_marker};
 use crate::upgrade::replication::{ReplicationLink, UPGRADE_OBJECT_NAME};
 use agent_postgres::{Session, sql_literal};
 
+/// Selects the database's objects that are compared between the clusters.
 pub(super) const OBJECTS: &str = include_str!("objects.sql");
 
 /// Selects the name and detail of each object whose changes a cutover would lose or duplicate.
@@ -19,6 +20,7 @@ const NOT_REPLICATED: &str = "SET LOCAL search_path = pg_catalog; \
     UNION ALL SELECT 'enabled-subscription:' || subname, 'would keep writing to the cluster that loses the clients; disable it' \
     FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
     WHERE d.datname = current_database() AND subname <> 'pgctl_upgrade' AND subenabled";
+/// Like `NOT_REPLICATED`, for the objects that are checked only before a cutover.
 const ONLY_ON_THE_OLD_CLUSTER: &str = "SET LOCAL search_path = pg_catalog; \
     SELECT 'subscription:' || subname, 'is not copied' FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
     WHERE d.datname = current_database() AND subname <> 'pgctl_upgrade' \
@@ -44,31 +46,31 @@ pub(super) async fn check(
     let (from, to) = tokio::try_join!(link.from.open(name), link.to.open(name))?;
     // The source has run the application's event triggers for these changes already.
     query_without_timeout(&to, "SET session_replication_role = replica").await?;
-    let mut found = Inventory::read(&from, OBJECTS)
+    let mut differences = Inventory::read(&from, OBJECTS)
         .await?
         .apply_to(&to, OBJECTS)
         .await?;
     let version = large_objects::version(&from).await?;
-    found.extend(large_objects::synchronize(&from, &to).await?);
+    differences.extend(large_objects::synchronize(&from, &to).await?);
     let mut exceptions = query_pairs(&from, NOT_REPLICATED).await?;
     if direction == Direction::Cutover {
         exceptions.extend(query_pairs(&from, ONLY_ON_THE_OLD_CLUSTER).await?);
-        found.extend(copy_ledger(&from, &to).await?);
+        differences.extend(copy_ledger(&from, &to).await?);
     }
-    found.extend(
+    differences.extend(
         exceptions
             .into_iter()
             .map(|(name, detail)| Difference::new(name, detail)),
     );
-    found.extend(refresh_materialized_views(link, &from, &to).await?);
+    differences.extend(refresh_materialized_views(link, &from, &to).await?);
     if let Err(why) = try_reverse_subscription(link, &from, &to).await {
-        found.push(Difference::new(
+        differences.push(Difference::new(
             "reverse-replication:subscription",
             why.to_string(),
         ));
     }
     Ok((
-        found.into_iter().map(|it| it.in_database(name)).collect(),
+        differences.into_iter().map(|it| it.in_database(name)).collect(),
         version,
     ))
 }
@@ -88,7 +90,7 @@ async fn refresh_materialized_views(
         // Catch up first, so that no refreshed view is older than it is on the source.
         wait_for_marker(from, to, link.database, MarkerKind::Cutover, CATCH_UP_TIMEOUT).await?;
     }
-    let mut found = Vec::new();
+    let mut differences = Vec::new();
     for view in views {
         if let Err(why) = link
             .to
@@ -96,18 +98,18 @@ async fn refresh_materialized_views(
             .await
         {
             let detail = format!("could not be refreshed: {why}");
-            found.push(Difference::new(format!("materialized-view:{view}"), detail));
+            differences.push(Difference::new(format!("materialized-view:{view}"), detail));
         }
     }
-    Ok(found)
+    Ok(differences)
 }
 
-/// Copies the ledger of schema changes. It cannot change during an upgrade. If the ledger consists of views, it is
-/// copied with the schema instead.
+/// Copies the ledger, the tables in which pgctl records the schema changes that it has run. It cannot change during an
+/// upgrade. If the ledger consists of views, it is copied with the schema instead.
 async fn copy_ledger(from: &Session, to: &Session) -> Result<Vec<Difference>, UpgradeError> {
     let tables = "SELECT 'pgctl.' || relname FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('pgctl') \
                   AND relkind = 'r' AND relname IN ('rollout_steps', 'versions')";
-    let mut found = Vec::new();
+    let mut differences = Vec::new();
     for table in query_without_timeout(from, tables)
         .await?
         .into_iter()
@@ -124,13 +126,13 @@ async fn copy_ledger(from: &Session, to: &Session) -> Result<Vec<Difference>, Up
             sql_literal(&rows)
         );
         if let Err(why) = query_without_timeout(to, &write).await {
-            found.push(Difference::new(
+            differences.push(Difference::new(
                 format!("ledger:{table}"),
                 format!("could not be copied: {why}"),
             ));
         }
     }
-    Ok(found)
+    Ok(differences)
 }
 
 /// Why the trial subscription failed. The text continues a sentence that begins with the name of a [`Difference`].
@@ -144,8 +146,8 @@ enum TrialError {
     Rejected(#[source] UpgradeError),
 }
 
-/// Proves that the current publisher can log in to the other cluster, and has every table that the other cluster
-/// publishes.
+/// Tests replication in the reverse direction with a subscription that is rolled back. Proves that the current
+/// publisher can log in to the other cluster, and has every table that the other cluster publishes.
 async fn try_reverse_subscription(
     link: &ReplicationLink<'_>,
     from: &Session,

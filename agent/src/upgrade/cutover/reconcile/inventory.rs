@@ -1,4 +1,7 @@
-//! Compares named items of two servers, and executes the statements that make them equal.
+//! Compares named items of two servers, such as roles and privileges, and executes the statements that make them equal.
+//!
+//! A major upgrade uses this for what logical replication does not copy. The same SQL query runs on both servers, and
+//! returns one row per item with the columns rank, name, definition, establish and remove (see `Item`).
 
 use super::Difference;
 use crate::upgrade::error::UpgradeError;
@@ -19,6 +22,7 @@ struct Item {
     remove: Option<String>,
 }
 
+/// The items of one server, by name.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Inventory(BTreeMap<String, Item>);
 
@@ -57,20 +61,20 @@ impl Mismatch<'_> {
 
 impl Inventory {
     pub async fn read(session: &Session, sql: &str) -> Result<Inventory, UpgradeError> {
-        let item = |row: Vec<Option<String>>| {
+        let parsed_item = |row: Vec<Option<String>>| {
             let [rank, name, definition, establish, remove] = <[_; 5]>::try_from(row).ok()?;
-            let item = Item {
+            let parsed_item = Item {
                 rank: rank?.parse().ok()?,
                 definition,
                 establish,
                 remove,
             };
-            Some((name?, item))
+            Some((name?, parsed_item))
         };
         let items: Option<_> = query_without_timeout(session, sql)
             .await?
             .into_iter()
-            .map(item)
+            .map(parsed_item)
             .collect();
         items
             .map(Inventory)
@@ -91,19 +95,21 @@ impl Inventory {
             source: self.0.get(name),
             target: target.0.get(name),
         });
-        let mut found: Vec<_> = pairs
+        let mut mismatches: Vec<_> = pairs
             .filter(|pair| {
                 let [source, target] = [pair.source, pair.target].map(|item| item.map(|it| &it.definition));
                 source != target && source != Some(&None) && target != Some(&None)
             })
             .collect();
-        found.sort_by_key(Mismatch::order);
-        found
+        mismatches.sort_by_key(Mismatch::order);
+        mismatches
     }
 
     pub fn differences(&self, target: &Inventory) -> Vec<Difference> {
-        let found = self.mismatches(target).into_iter();
-        found.map(|it| Difference::new(it.name, it.detail())).collect()
+        let mismatches = self.mismatches(target).into_iter();
+        mismatches
+            .map(|it| Difference::new(it.name, it.detail()))
+            .collect()
     }
 
     /// Changes `target` so that the result of `sql` there matches this inventory. Returns the differences that remain.

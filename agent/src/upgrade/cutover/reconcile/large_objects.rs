@@ -1,4 +1,4 @@
-//! Copies large objects, which logical replication ignores.
+//! Copies large objects between the two clusters of a major upgrade, because logical replication ignores them.
 
 use super::Difference;
 use super::inventory::Inventory;
@@ -19,6 +19,8 @@ pub(super) async fn version(session: &Session) -> Result<String, UpgradeError> {
     query_value(session, sql).await
 }
 
+/// Makes the large objects of `to` equal to those of `from`: first their contents, compared by checksum, and then their
+/// other properties. Returns the differences that remain.
 pub(super) async fn synchronize(from: &Session, to: &Session) -> Result<Vec<Difference>, UpgradeError> {
     let (wanted, present) = tokio::try_join!(query_pairs(from, CONTENTS), query_pairs(to, CONTENTS))?;
     if wanted.is_empty() && present.is_empty() {

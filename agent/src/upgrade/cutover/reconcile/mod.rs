@@ -1,7 +1,9 @@
-//! Reconciles the old and the new cluster before every cutover and rollback. This check is called the upgrade gate.
+//! Reconciles the old and the new cluster of a major upgrade before clients are switched, in a cutover or a rollback.
+//! This check is called the upgrade gate.
 //!
-//! While clients are still active, it copies everything that logical replication does not to the other cluster. Each
-//! remaining difference blocks the operation unless the operator accepts it by name.
+//! While clients are still active, it copies everything that logical replication does not to the other cluster,
+//! including the "globals": cluster-wide objects such as roles. Each remaining difference blocks the operation unless
+//! the operator accepts it by name.
 
 mod configuration;
 mod database;
@@ -60,6 +62,7 @@ impl Difference {
         }
     }
 
+    /// Changes the name to `KIND:DATABASE:OBJECT`.
     fn in_database(self, database: &str) -> Difference {
         Difference {
             name: self.name.replacen(':', &format!(":{database}:"), 1),
@@ -96,6 +99,7 @@ pub(in crate::upgrade) fn describe(differences: &[&Difference]) -> String {
     parts.join("; ")
 }
 
+/// The reconciliation for one cutover or rollback, which moves clients from `from` to `to`.
 pub(in crate::upgrade) struct UpgradeGate<'a> {
     pub executor: &'a UpgradeExecutor<'a>,
     /// The primary of the cluster that serves clients.
@@ -108,7 +112,8 @@ pub(in crate::upgrade) struct UpgradeGate<'a> {
 /// A snapshot of the objects that clients can still change between the gate and the pause.
 pub(in crate::upgrade) struct GateSnapshot {
     globals: Inventory,
-    /// The session that read `globals`. Its catalog caches are warm, and it does not delay the replication marker.
+    /// The session that read `globals`. Its catalog caches are warm, and reading through it does not delay the wait for
+    /// replication, which uses other sessions.
     session: Session,
     /// The version of each database's large objects, in the order of the databases.
     large_objects: Vec<String>,
@@ -116,9 +121,9 @@ pub(in crate::upgrade) struct GateSnapshot {
 }
 
 impl UpgradeGate<'_> {
-    /// Reconciles the clusters, and fails on any difference that was not accepted. `found` lists differences that the
+    /// Reconciles the clusters, and fails on any difference that was not accepted. `all_differences` starts with those that the
     /// caller already knows.
-    pub async fn pass(&self, mut found: Vec<Difference>) -> Result<GateSnapshot, UpgradeError> {
+    pub async fn pass(&self, mut all_differences: Vec<Difference>) -> Result<GateSnapshot, UpgradeError> {
         let (from, to) = tokio::try_join!(self.from.open("postgres"), self.to.open("postgres"))?;
         // Apply the roles before the databases, whose objects need them. They are applied again below, because a role
         // can be dropped only after its objects.
@@ -129,7 +134,7 @@ impl UpgradeGate<'_> {
             server: self.executor.server,
             bin_dir: &bin_dir,
         };
-        found.extend(self.check_templates(&programs).await?);
+        all_differences.extend(self.check_templates(&programs).await?);
         let mut large_objects = Vec::new();
         for batch in self.databases.chunks(4) {
             let check = |database| async move {
@@ -137,25 +142,26 @@ impl UpgradeGate<'_> {
                 database::check(&ReplicationLink { from, to, database }, self.direction).await
             };
             for (differences, version) in try_join_all(batch.iter().map(check)).await? {
-                found.extend(differences);
+                all_differences.extend(differences);
                 large_objects.push(version);
             }
         }
+        // The source becomes a subscriber once replication is reversed, so check that its limits allow that.
         let limits = SUBSCRIBER_LIMITS.replace("$DATABASES", &self.databases.len().to_string());
         let too_low = query_pairs(&from, &limits).await?.into_iter();
-        found.extend(
+        all_differences.extend(
             too_low.map(|(name, detail)| Difference::new(format!("reverse-replication:{name}"), detail)),
         );
         let configuration = self.compare_configuration(&from).await?;
-        found.extend(configuration.differences);
+        all_differences.extend(configuration.differences);
         let globals = self.read_globals(&from).await?;
-        found.extend(self.apply_globals(globals.clone(), &to).await?);
-        self.require_accepted(&found)?;
+        all_differences.extend(self.apply_globals(globals.clone(), &to).await?);
+        self.require_accepted(&all_differences)?;
         let mut remarks = Vec::new();
-        if !found.is_empty() {
+        if !all_differences.is_empty() {
             remarks.push(format!(
                 "differences: {}",
-                describe(&found.iter().collect::<Vec<_>>())
+                describe(&all_differences.iter().collect::<Vec<_>>())
             ));
         }
         if self.direction == Direction::Cutover && !configuration.unknown.is_empty() {
@@ -176,11 +182,11 @@ impl UpgradeGate<'_> {
         snapshot: &GateSnapshot,
         pairs: &[DatabasePair],
     ) -> Result<(), UpgradeError> {
-        let mut found = Vec::new();
+        let mut differences = Vec::new();
         if let Some(pair) = pairs.first() {
             let globals = self.read_globals(&snapshot.session).await?;
             if globals != snapshot.globals {
-                found = self.apply_globals(globals, &pair.to).await?;
+                differences = self.apply_globals(globals, &pair.to).await?;
             }
         }
         let copies = pairs
@@ -198,15 +204,15 @@ impl UpgradeGate<'_> {
                         .collect(),
                 )
             });
-        found.extend(try_join_all(copies).await?.into_iter().flatten());
-        self.require_accepted(&found)
+        differences.extend(try_join_all(copies).await?.into_iter().flatten());
+        self.require_accepted(&differences)
     }
 
     /// Fails on differences that the operator has not accepted. While some agents are too old for `--accept`,
     /// differences are only reported.
-    fn require_accepted(&self, found: &[Difference]) -> Result<(), UpgradeError> {
+    fn require_accepted(&self, differences: &[Difference]) -> Result<(), UpgradeError> {
         match self.executor.state.level >= UPGRADE_OPTIONS_LEVEL {
-            true => require_accepted(self.executor.upgrade, found),
+            true => require_accepted(self.executor.upgrade, differences),
             false => Ok(()),
         }
     }

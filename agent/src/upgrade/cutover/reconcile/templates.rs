@@ -15,14 +15,17 @@ const TEMPLATES: &str = "SELECT datname, pg_catalog.pg_database_size(oid) FROM p
                          WHERE datistemplate AND datallowconn AND datname <> 'template0'";
 
 impl UpgradeGate<'_> {
+    /// At a cutover, copies each template database that has tables or sequences, or differs on the target. At a
+    /// rollback, only compares them. Returns the differences that remain.
     pub(super) async fn check_templates(
         &self,
         programs: &ClientPrograms<'_>,
     ) -> Result<Vec<Difference>, UpgradeError> {
-        let mut found = Vec::new();
+        let mut remaining = Vec::new();
         for (name, bytes) in query_pairs(&self.from.open("postgres").await?, TEMPLATES).await? {
             let source = self.from.open(&name).await?;
             let wanted = Inventory::read(&source, OBJECTS).await?;
+            // OIDs from 16384 upward belong to user objects.
             let has_tables =
                 "SELECT 1 FROM pg_catalog.pg_class WHERE oid >= 16384 AND relkind IN ('r', 'S') LIMIT 1";
             let has_data = !query_without_timeout(&source, has_tables).await?.is_empty();
@@ -31,24 +34,24 @@ impl UpgradeGate<'_> {
                 Ok(target) => Some(wanted.differences(&Inventory::read(&target, OBJECTS).await?)),
                 Err(_) => None,
             };
-            let why = match differences {
+            let detail = match differences {
                 Some(differences) if differences.is_empty() && !has_data => continue,
                 // An older server cannot load a newer version's dump. A missing database is reported with the others.
                 differences if self.direction == Direction::Rollback => {
-                    found.extend(differences.into_iter().flatten().map(|it| it.in_database(&name)));
+                    remaining.extend(differences.into_iter().flatten().map(|it| it.in_database(&name)));
                     continue;
                 }
                 _ if bytes.parse().is_ok_and(|bytes: u64| bytes <= MAX_TEMPLATE_BYTES) => {
                     match self.copy_template(programs, &name).await {
                         Ok(()) => continue,
-                        Err(why) => format!("could not be copied: {why}"),
+                        Err(detail) => format!("could not be copied: {detail}"),
                     }
                 }
                 _ => "is too large to copy; set IS_TEMPLATE to false to replicate it".to_owned(),
             };
-            found.push(Difference::new(format!("template:{name}"), why));
+            remaining.push(Difference::new(format!("template:{name}"), detail));
         }
-        Ok(found)
+        Ok(remaining)
     }
 
     async fn copy_template(&self, programs: &ClientPrograms<'_>, name: &str) -> Result<(), UpgradeError> {
