@@ -1,4 +1,6 @@
 //! Runs SQL checks against a server and reports their findings. Used by `pgctl audit` and `pgctl doctor`.
+//!
+//! Two JSON fields keep their released names: `mend` is the hint, and `unanswered` lists the checks that could not run.
 
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -123,6 +125,7 @@ struct Report {
 }
 
 impl Report {
+    /// Runs the server-wide checks if `database` is `None`, and otherwise the per-database checks.
     async fn run_checks(&mut self, client: &Client, database: Option<&str>, checks: &[Check]) {
         let database_name = || database.map(str::to_owned);
         for check in checks {
@@ -201,11 +204,13 @@ pub async fn run(format: Format, args: &CheckArgs, checks: &[Check]) -> Result<E
         Format::Json => output::json(&report)?,
         Format::Table => report.show()?,
     }
-    let found = report
+    let reached_threshold = report
         .findings
         .iter()
         .any(|finding| finding.severity >= args.threshold);
-    Ok(ExitCode::from(u8::from(found || !report.unanswered.is_empty())))
+    Ok(ExitCode::from(u8::from(
+        reached_threshold || !report.unanswered.is_empty(),
+    )))
 }
 
 /// Runs all checks and prints the number of findings of each in Prometheus text format. A check that could not run is
@@ -229,13 +234,13 @@ pub async fn metrics(name: &str, args: &CheckArgs, checks: &[Check]) -> Result<E
         {
             continue;
         }
-        let found = report
+        let count = report
             .findings
             .iter()
             .filter(|finding| finding.id == check.id)
             .count();
         output::line(format!(
-            "{name}{{check=\"{}\",severity=\"{}\"}} {found}",
+            "{name}{{check=\"{}\",severity=\"{}\"}} {count}",
             check.id,
             check.severity.name()
         ))?;

@@ -3,6 +3,11 @@
 use ddl::lint::{Options, schema};
 use ddl::plan::{PlanOptions, plan};
 
+/// The schema for all tests. Most updates change the table `w`.
+///
+/// The views `total` and `above` and the functions `all_of_it`, `through_a_view`, `nested` and `atomic` read `w`,
+/// directly or indirectly. `hidden` runs dynamic SQL, and `plain` reads nothing. Three tables have triggers: that of
+/// `logged` writes to `log`, that of `counted` reads its own table, and that of `once` fires once per statement.
 const SCHEMA: &str = "
 CREATE TABLE w (id int PRIMARY KEY, v numeric, a text, parent int, code int, made timestamptz DEFAULT now());
 CREATE TABLE other (id int PRIMARY KEY, w int REFERENCES w (code), x numeric);

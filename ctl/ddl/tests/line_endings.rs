@@ -18,6 +18,7 @@ fn check(sql: &str) -> Vec<AnalyzedFile> {
 
 #[test]
 fn reports_and_fixes_do_not_depend_on_line_endings() {
+    // Each case is a script with LF line endings and a text that its report must contain.
     for (script, expected) in [
         ("-- c\nCREATE INDEX i\nON t (a);\n", "1.sql:2: CREATE INDEX"),
         ("-- c\nALTER TABLE t ADD CHECK (a > 0);\n", "H33"),

@@ -18,7 +18,7 @@ fn analyzed(files: &[(&str, &str)], catalog: Catalog) -> Vec<AnalyzedFile> {
 }
 
 /// Returns the rule and severity of each warning and danger in the last file.
-fn count_findings(files: &[(&str, &str)], catalog: Catalog) -> Vec<(&'static str, Severity)> {
+fn serious_findings(files: &[(&str, &str)], catalog: Catalog) -> Vec<(&'static str, Severity)> {
     let analyzed = analyzed(files, catalog);
     let last = analyzed.last().expect("the result should contain a file");
     let findings = last
@@ -32,7 +32,7 @@ fn count_findings(files: &[(&str, &str)], catalog: Catalog) -> Vec<(&'static str
 }
 
 fn dangers(files: &[(&str, &str)], catalog: Catalog) -> Vec<&'static str> {
-    let findings_of_last_file = count_findings(files, catalog).into_iter();
+    let findings_of_last_file = serious_findings(files, catalog).into_iter();
     findings_of_last_file
         .filter(|(_, severity)| *severity == Severity::Danger)
         .map(|(rule, _)| rule)
@@ -50,7 +50,11 @@ fn objects_created_in_the_same_file_have_no_findings() {
         "CREATE TABLE \"User\" (id int); ALTER TABLE \"User\" RENAME COLUMN id TO \"userId\"; CREATE INDEX ON \"User\" (\"userId\"); DROP TABLE \"User\";",
         "CREATE MATERIALIZED VIEW v AS SELECT 1 AS a; CREATE UNIQUE INDEX ON v (a); REFRESH MATERIALIZED VIEW v;",
     ] {
-        assert_eq!(count_findings(&[("1.sql", sql)], Catalog::default()), [], "{sql}");
+        assert_eq!(
+            serious_findings(&[("1.sql", sql)], Catalog::default()),
+            [],
+            "{sql}"
+        );
     }
 }
 
@@ -61,7 +65,7 @@ fn objects_from_earlier_files_get_warnings() {
         ("2.sql", "CREATE INDEX orders_day ON orders (day);"),
     ];
     assert_eq!(
-        count_findings(&files, Catalog::default()),
+        serious_findings(&files, Catalog::default()),
         [("H45", Severity::Warning)]
     );
     let analyzed = analyzed(&files, Catalog::default());
@@ -81,6 +85,7 @@ fn tracks_rewrites_and_scans_across_renames() {
         CREATE TABLE person (id bigint PRIMARY KEY, m mood, c code, n int NOT NULL, name varchar(10), boss bigint REFERENCES person (id));
         CREATE TABLE pet (id bigint PRIMARY KEY, person bigint, CONSTRAINT of_whom FOREIGN KEY (person) REFERENCES person (id));
         CREATE INDEX person_n ON person (n);";
+    // Each case gives whether the script's last statement rewrites a table, and whether it scans one.
     for (sql, rewrites, scans) in [
         (
             "ALTER TYPE mood RENAME TO old; CREATE TYPE mood AS ENUM ('a'); ALTER TABLE person ALTER m TYPE mood USING m::text::mood;",
@@ -152,8 +157,9 @@ fn tracks_rewrites_and_scans_across_renames() {
 #[test]
 fn detects_tools_that_wrap_files_in_transactions() {
     let build = "CREATE INDEX CONCURRENTLY i ON t (a);";
-    let two = format!("{build}\nALTER TABLE t ADD c int;");
+    let two_statements = format!("{build}\nALTER TABLE t ADD c int;");
     let mark = |mark: &str| format!("{mark}\n{build}");
+    // The expected value is the severity of `H77` (CONCURRENTLY inside a transaction), or `None` if it is not reported.
     for (path, text, expected) in [
         ("1.sql", build.to_owned(), None),
         ("1.sql", mark("-- +goose Up"), Some(Severity::Danger)),
@@ -168,18 +174,22 @@ fn detects_tools_that_wrap_files_in_transactions() {
             Some(Severity::Danger),
         ),
         ("1_x.up.sql", build.to_owned(), None),
-        ("1_x.up.sql", two.clone(), Some(Severity::Danger)),
+        ("1_x.up.sql", two_statements.clone(), Some(Severity::Danger)),
         ("V1__x.sql", build.to_owned(), None),
-        ("V1__x.sql", two.clone(), Some(Severity::Danger)),
+        ("V1__x.sql", two_statements.clone(), Some(Severity::Danger)),
         ("20200101_x/migration.sql", build.to_owned(), None),
-        ("20200101_x/migration.sql", two, Some(Severity::Warning)),
+        (
+            "20200101_x/migration.sql",
+            two_statements,
+            Some(Severity::Warning),
+        ),
     ] {
-        let findings_of_last_file = count_findings(&[(path, &text)], Catalog::default());
-        let refused = findings_of_last_file
+        let findings_of_last_file = serious_findings(&[(path, &text)], Catalog::default());
+        let h77_severity = findings_of_last_file
             .iter()
             .find(|(rule, _)| *rule == "H77")
             .map(|(_, severity)| *severity);
-        assert_eq!(refused, expected, "{path}: {text}");
+        assert_eq!(h77_severity, expected, "{path}: {text}");
     }
     let text = "-- migrate:up\nCREATE INDEX i ON t (a);\n";
     let analyzed = analyzed(&[("1.sql", text)], Catalog::default());

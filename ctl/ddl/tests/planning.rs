@@ -38,6 +38,8 @@ fn steps(sql: &str) -> Vec<Step> {
     planned(sql, &options()).unwrap_or_else(|errors| panic!("{sql}: {errors:?}"))
 }
 
+/// Returns the class name of each planned step. `backfill` is an update in batches, and `outside` is any other command
+/// that runs outside a transaction.
 fn classes(sql: &str) -> Vec<&'static str> {
     steps(sql).iter().map(|step| step.class.name()).collect()
 }
@@ -133,33 +135,37 @@ fn only_non_blocking_steps_wait_without_timeout() {
 
 #[test]
 fn plans_undo_statements() {
-    let all = steps(
+    let planned_steps = steps(
         "ALTER TABLE orders ADD COLUMN a int, ADD CONSTRAINT c CHECK (amount > 0) NOT VALID;
          CREATE TABLE n (id int);
          ALTER TABLE orders DROP COLUMN customer;
          BEGIN; CREATE TABLE a (x int); CREATE VIEW v AS SELECT 1; COMMIT;",
     );
     assert_eq!(
-        all[0].undo,
+        planned_steps[0].undo,
         ["ALTER TABLE orders DROP CONSTRAINT c, DROP COLUMN a"]
     );
-    assert_eq!(all[1].undo, ["DROP TABLE n"]);
-    assert!(all[2].undo.is_empty(), "a dropped column cannot be restored");
-    let all_of = steps("ALTER TABLE orders ADD COLUMN b int, ALTER COLUMN amount SET STATISTICS 500");
+    assert_eq!(planned_steps[1].undo, ["DROP TABLE n"]);
     assert!(
-        all_of[0].undo.is_empty(),
+        planned_steps[2].undo.is_empty(),
+        "a dropped column cannot be restored"
+    );
+    let partly_irreversible =
+        steps("ALTER TABLE orders ADD COLUMN b int, ALTER COLUMN amount SET STATISTICS 500");
+    assert!(
+        partly_irreversible[0].undo.is_empty(),
         "the previous statistics target is unknown"
     );
     assert_eq!(
-        all[3].undo,
+        planned_steps[3].undo,
         ["DROP VIEW v", "DROP TABLE a"],
         "undo runs in reverse order"
     );
-    let all = steps(
+    let planned_steps = steps(
         "ALTER TABLE orders RENAME COLUMN amount TO sum; ALTER TABLE orders RENAME TO \"Sales\"; \
          ALTER TABLE customers RENAME CONSTRAINT customers_pkey TO pk; ALTER TABLE IF EXISTS parts RENAME TO pieces",
     );
-    let undone: Vec<String> = all.iter().map(|step| step.undo.join("; ")).collect();
+    let undone: Vec<String> = planned_steps.iter().map(|step| step.undo.join("; ")).collect();
     let expected = [
         "ALTER TABLE orders RENAME COLUMN sum TO amount",
         "ALTER TABLE \"Sales\" RENAME TO orders",
@@ -171,13 +177,13 @@ fn plans_undo_statements() {
 
 #[test]
 fn keeps_explicit_schema_regardless_of_search_path() {
-    let all = steps(
+    let planned_steps = steps(
         "SET search_path = ''; CREATE TABLE public.n (id int); CREATE INDEX ON public.orders (amount);
          CREATE INDEX ON public.orders ((amount + 1)); CREATE INDEX ON public.orders ((amount + 2));
          ALTER TABLE public.orders ADD CONSTRAINT \"C d\" CHECK (amount > 0)",
     );
-    assert_eq!(all[0].undo, ["DROP TABLE public.n"]);
-    let built: Vec<(&str, &str)> = all[1..4]
+    assert_eq!(planned_steps[0].undo, ["DROP TABLE public.n"]);
+    let built: Vec<(&str, &str)> = planned_steps[1..4]
         .iter()
         .map(|step| match &step.class {
             Class::CreateIndex { table, index, .. } => (table.as_str(), index.as_str()),
@@ -193,10 +199,13 @@ fn keeps_explicit_schema_regardless_of_search_path() {
         built, expected,
         "the schema must be kept, and each index must get a distinct name"
     );
-    assert_eq!(all[4].undo, ["ALTER TABLE public.orders DROP CONSTRAINT \"C d\""]);
-    assert_eq!(all[4].scans, Vec::<String>::new());
     assert_eq!(
-        all[4].locks[0].0, "public.orders",
+        planned_steps[4].undo,
+        ["ALTER TABLE public.orders DROP CONSTRAINT \"C d\""]
+    );
+    assert_eq!(planned_steps[4].scans, Vec::<String>::new());
+    assert_eq!(
+        planned_steps[4].locks[0].0, "public.orders",
         "the lock must name the schema, because the agent looks up the relation by this name"
     );
 }
@@ -214,19 +223,19 @@ fn if_not_exists_statements_have_no_undo() {
 
 #[test]
 fn propagates_session_settings_except_timeouts() {
-    let all = steps(
+    let planned_steps = steps(
         "SET lock_timeout = '5s'; SET search_path = s; SELECT pg_catalog.set_config('work_mem', '1MB', false);
          ALTER TABLE t ADD COLUMN a int; SET LOCAL work_mem = '1GB'; ALTER TABLE t ADD COLUMN b int",
     );
-    assert_eq!(all.len(), 2);
-    for step in &all {
+    assert_eq!(planned_steps.len(), 2);
+    for step in &planned_steps {
         assert_eq!(step.settings.len(), 2, "{:?}", step.settings);
     }
 }
 
 #[test]
 fn rejects_unsupported_statements_with_line_number() {
-    for (sql, line, word) in [
+    for (sql, line, expected_text) in [
         ("SELECT 1;\n\\i other.sql\n", 2, "psql"),
         ("CREATE TABEL x (a int)", 1, "parse"),
         (
@@ -249,7 +258,7 @@ fn rejects_unsupported_statements_with_line_number() {
         let errors = planned(sql, &options()).expect_err(sql);
         assert_eq!(errors.len(), 1, "{sql}: {errors:?}");
         assert!(
-            errors[0].starts_with(&format!("{line}: ")) && errors[0].contains(word),
+            errors[0].starts_with(&format!("{line}: ")) && errors[0].contains(expected_text),
             "{sql}: {errors:?}"
         );
     }
@@ -257,7 +266,7 @@ fn rejects_unsupported_statements_with_line_number() {
 
 #[test]
 fn rejects_update_without_usable_primary_key() {
-    for (sql, word) in [
+    for (sql, expected_text) in [
         ("UPDATE plain SET a = 1", "no primary key"),
         ("UPDATE days SET day = day + 1", "changes day"),
         ("UPDATE days SET (x, id) = (1, 2) WHERE id = 3", "changes id"),
@@ -269,7 +278,7 @@ fn rejects_update_without_usable_primary_key() {
     ] {
         let errors = planned(sql, &options()).expect_err(sql);
         assert!(
-            errors[0].contains(word) && errors[0].contains("BEGIN"),
+            errors[0].contains(expected_text) && errors[0].contains("BEGIN"),
             "{sql}: {errors:?}"
         );
     }
@@ -312,12 +321,12 @@ fn a_file_can_be_one_transaction() {
         },
         as_written: false,
     };
-    let all = planned(
+    let planned_steps = planned(
         "CREATE TABLE a (x int); CREATE INDEX ON a (x); INSERT INTO a VALUES (1)",
         &single_transaction,
     )
     .expect("the steps should be planned");
-    assert_eq!(all.len(), 1);
-    assert_eq!(all[0].sql.len(), 3);
-    assert!(all[0].undo.is_empty(), "an INSERT cannot be undone");
+    assert_eq!(planned_steps.len(), 1);
+    assert_eq!(planned_steps[0].sql.len(), 3);
+    assert!(planned_steps[0].undo.is_empty(), "an INSERT cannot be undone");
 }

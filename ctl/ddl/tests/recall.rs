@@ -17,10 +17,11 @@ fn hazards_are_found_and_harmless_statements_are_not() {
         let files = [("x.sql".to_owned(), rule.example.to_owned())];
         let analyzed = lint(&files, schema(rule.setup), &options);
         let verdict = &analyzed[0].statements[0].verdict;
+        // Every message needs a second sentence, which explains the effect on users.
         for finding in &verdict.findings {
             if !finding.message.contains(". ") {
                 failures.push(format!(
-                    "{}: what does it mean for users? {}",
+                    "{}: the message does not explain the effect on users: {}",
                     finding.rule, finding.message
                 ));
             }
@@ -48,12 +49,12 @@ fn hazards_are_found_and_harmless_statements_are_not() {
                     .iter()
                     .any(|finding| finding.severity == Severity::Danger);
                 if danger || !verdict.rewrites.is_empty() || !verdict.scans.is_empty() {
-                    failures.push(format!("{} is harmless: {verdict:?}", rule.id));
+                    failures.push(format!("{} should be harmless: {verdict:?}", rule.id));
                 }
             }
         }
     }
     println!("{found} of {hazards} hazards found");
-    assert!(hazards > 45, "{hazards}");
+    assert!(hazards > 45, "only {hazards} hazardous examples were checked");
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }

@@ -1,4 +1,5 @@
-//! Tests that `docs/ddl-rules.md` matches the rule definitions.
+//! Tests that `docs/ddl-rules.md` matches the rule definitions. Run the test with `PGCTL_BLESS=1` to regenerate the
+//! page.
 
 use std::path::Path;
 
@@ -12,9 +13,9 @@ fn reference() {
     for line in page.lines() {
         assert!(line.len() <= 120, "line is too long: {line}");
     }
-    let kept = std::fs::read_to_string(&path).unwrap_or_default();
+    let on_disk = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
-        kept == page,
+        on_disk == page,
         "docs/ddl-rules.md is out of date: run this test with PGCTL_BLESS=1"
     );
 }

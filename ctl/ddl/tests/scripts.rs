@@ -172,6 +172,7 @@ fn context_dependent_rules_fire_once_and_only_in_context() {
     let published = "CREATE TABLE t (id int PRIMARY KEY); CREATE PUBLICATION u FOR TABLE t;";
     let parent = "CREATE TABLE p (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, a int);";
     let indexed = "CREATE TABLE t (id int PRIMARY KEY, a int); CREATE INDEX i ON t (a);";
+    // The last value of each case is the expected number of findings of the rule.
     for (rule, setup, sql, expected) in [
         // A missing lock_timeout is reported only at the first blocking statement.
         (
@@ -279,7 +280,7 @@ fn reports_concurrent_detach_with_default_partition() {
 /// A CHECK that is weaker than the bound does not avoid the scan, so the linter must report it.
 #[test]
 fn reports_attach_when_check_does_not_imply_bound() {
-    for (check, safe) in [
+    for (check, implies_bound) in [
         ("id > 0", false),
         ("id IS NOT NULL AND id >= 0 AND id < 10", true),
     ] {
@@ -289,13 +290,14 @@ fn reports_attach_when_check_does_not_imply_bound() {
         let sql = "ALTER TABLE p ATTACH PARTITION c FOR VALUES FROM (0) TO (10);".to_owned();
         let analyzed = lint(&[("x.sql".to_owned(), sql)], schema(&dump), &Options::default()).remove(0);
         let verdict = &analyzed.statements[0].verdict;
-        let found = verdict.findings.iter().any(|finding| finding.rule == "H56");
-        assert_eq!(found, !safe, "{check}: {verdict:?}");
+        let reported = verdict.findings.iter().any(|finding| finding.rule == "H56");
+        assert_eq!(reported, !implies_bound, "{check}: {verdict:?}");
     }
 }
 
 #[test]
 fn rejects_non_schemas_and_marks_partial_dumps_incomplete() {
+    // `None` means that the file is rejected. Otherwise the value is whether the schema counts as complete.
     for (dump, complete) in [
         ("this is no schema", None),
         ("SELECT 1;", None),
@@ -308,8 +310,8 @@ fn rejects_non_schemas_and_marks_partial_dumps_incomplete() {
         ("CREATE TABLE t (id int); ALTER TABLE u ADD c int;", Some(false)),
         ("CREATE TABLE t (id int); CREATE TABEL u;", Some(false)),
     ] {
-        let given = load_schema_file(dump).ok().map(|(catalog, _)| catalog.complete);
-        assert_eq!(given, complete, "{dump}");
+        let actual = load_schema_file(dump).ok().map(|(catalog, _)| catalog.complete);
+        assert_eq!(actual, complete, "{dump}");
     }
 }
 

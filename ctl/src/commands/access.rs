@@ -1,4 +1,6 @@
-//! `pgctl access`: manages credentials for users who must not have the cluster secret.
+//! `pgctl access`: manages credentials for users who must not have the cluster secret (the shared key from which the
+//! cluster's certificate authority is derived). A credential is a file that grants a role for a limited time. The
+//! released RPC and JSON names call it an "access".
 
 use crate::arg_error::ArgError;
 use crate::credentials;
@@ -143,8 +145,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
 async fn revoke(globals: &Globals, name: &str) -> Result<(), Failure> {
     let session = globals.session()?;
     let rpc = async |mut client: Client| client.get_accesses(GetAccessesRequest {}).await;
-    let known = session.call(Intent::Read, rpc).await?.accesses;
-    let registered = known
+    let credentials_list = session.call(Intent::Read, rpc).await?.accesses;
+    let registered = credentials_list
         .iter()
         .any(|credential| credential.name.eq_ignore_ascii_case(name) && !credential.role.is_empty());
     change(&session, name, None).await?;
@@ -164,9 +166,9 @@ async fn revoke(globals: &Globals, name: &str) -> Result<(), Failure> {
 
 async fn list(globals: &Globals) -> Result<(), Failure> {
     let rpc = async |mut client: Client| client.get_accesses(GetAccessesRequest {}).await;
-    let found = globals.session()?.call(Intent::Read, rpc).await?;
+    let response = globals.session()?.call(Intent::Read, rpc).await?;
     if globals.output == Format::Json {
-        return output::json(&found);
+        return output::json(&response);
     }
     let time = |unix_ms: u64| {
         if unix_ms == 0 {
@@ -175,7 +177,7 @@ async fn list(globals: &Globals) -> Result<(), Failure> {
             utc(unix_ms)
         }
     };
-    let rows = found.accesses.into_iter().map(|credential| {
+    let rows = response.accesses.into_iter().map(|credential| {
         vec![
             credential.name,
             output::text_or_dash(&credential.role),

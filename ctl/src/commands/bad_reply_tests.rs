@@ -1,4 +1,8 @@
-//! Property tests for malformed replies, such as from a broken agent, another version, or a different service.
+//! Property tests for malformed replies, such as from a broken agent, another version, or a different service. The
+//! `mangled` helpers generate randomly corrupted variants of a valid input.
+//!
+//! An agent reports an error as a gRPC status with the error ID in the metadata key `pgctl-id` and the hint in
+//! `pgctl-next-bin`.
 
 use super::{dsn, history, list, status, topology};
 use crate::failure::Failure;
@@ -68,6 +72,7 @@ proptest! {
             return Ok(());
         };
         prop_assert!(list::headline(&cluster).contains(&cluster.name));
+        // Every row must have one cell per column: 10 in `pgctl list`, and 9 in `pgctl history`.
         prop_assert!(cluster.members.iter().map(list::row).all(|row| row.len() == 10));
         prop_assert_eq!(topology::tree(&cluster).len(), cluster.members.len(), "each member must appear once");
         prop_assert!(!status::lines(&cluster).is_empty());
@@ -104,6 +109,7 @@ proptest! {
             None => prop_assert!(id.is_none_or(|(value, _)| value.to_str().is_err())),
             Some(failure) => {
                 let in_doubt = id.is_some_and(|(_, id)| id == "outcome-unknown");
+                // Exit code 3 means that the outcome is unknown, and 1 that the request was refused.
                 prop_assert_eq!(failure.code(), if in_doubt { 3 } else { 1 });
             }
         }

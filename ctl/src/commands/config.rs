@@ -155,12 +155,17 @@ pub(super) async fn read(ctx: &CommandContext) -> Result<Settings, Failure> {
     ctx.session.call(Intent::Read, rpc).await
 }
 
+/// Applies the assignments to the settings of `version`, which the caller has just read, and returns the new settings.
 async fn change(
     ctx: &CommandContext,
     version: u64,
     mut assignments: Vec<Assignment>,
 ) -> Result<Settings, Failure> {
-    if assignments.iter().any(|one| redact::has_placeholder(&one.value)) {
+    // A value that was copied from redacted output contains placeholders. Ask the agent to keep the stored secrets.
+    if assignments
+        .iter()
+        .any(|assignment| redact::has_placeholder(&assignment.value))
+    {
         assignments.push(Assignment {
             key: redact::KEEP_SECRETS.to_owned(),
             value: "on".to_owned(),
@@ -211,6 +216,7 @@ async fn show(ctx: &CommandContext, doc: bool) -> Result<(), Failure> {
 
 /// Returns `text`, or the contents of the file if `text` has the form `@FILE`.
 fn read_value(key: &str, text: &str) -> Result<String, Failure> {
+    // A schedule such as `@daily` is not a file name.
     if key.ends_with("_schedule") && Schedule::is_macro(text) {
         return Ok(text.to_owned());
     }

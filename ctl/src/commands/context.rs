@@ -1,4 +1,5 @@
-//! `pgctl context`: saves and shows the agent addresses that later commands use.
+//! `pgctl context`: saves and shows the agent addresses that later commands use. A context is a list of addresses and
+//! an optional secret file. The context file holds a default context, and named ones that `--cluster` selects.
 
 use crate::context::{Context, load, load_all, parse, path, store};
 use crate::failure::Failure;
@@ -67,12 +68,13 @@ pub fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             match format {
                 Format::Json => output::json(&context),
                 Format::Table => {
+                    // Print the file's path, the selected context and, without `--cluster`, the named contexts.
                     let secret = context
                         .secret_file
                         .map(|file| format!("secret: {}", file.display()));
                     let lines = [path()?.display().to_string()].into_iter();
-                    let others = contexts.clusters.iter().filter(|_| globals.cluster.is_none());
-                    let others = others
+                    let named_contexts = contexts.clusters.iter().filter(|_| globals.cluster.is_none());
+                    let named_contexts = named_contexts
                         .map(|(name, context)| format!("--cluster {name}: {}", context.endpoints.join(",")));
                     let lines: Vec<String> = lines
                         .chain(
@@ -82,7 +84,7 @@ pub fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                                 .unwrap_or_default(),
                         )
                         .chain(secret)
-                        .chain(others)
+                        .chain(named_contexts)
                         .collect();
                     output::line(lines.join("\n"))
                 }

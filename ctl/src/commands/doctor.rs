@@ -59,7 +59,8 @@ pub async fn run(
     Ok(code)
 }
 
-/// Recommends a timing profile, given the longest time for which one agent received nothing from another.
+/// Recommends a timing profile (a preset of the lease and failover timeouts), given the longest time for which one
+/// agent received nothing from another.
 fn timing_advice(longest_ms: Option<u64>) -> String {
     let Some(longest_ms) = longest_ms else {
         return "timing: the agents have not measured each other yet".to_owned();

@@ -146,6 +146,7 @@ pub(super) async fn connection_string(ctx: &CommandContext, options: &DsnOptions
     Ok(keywords(&servers(ctx, options).await?, options))
 }
 
+/// Returns the servers' hosts and ports. With `--tls`, it also updates the CA certificate file.
 async fn servers(ctx: &CommandContext, options: &DsnOptions) -> Result<Vec<(String, String)>, Failure> {
     let cluster = ctx.session.cluster().await?;
     let hosts = hosts(&cluster);
@@ -170,6 +171,7 @@ pub(super) fn hosts(cluster: &Cluster) -> Vec<(String, String)> {
         .iter()
         .filter(|member| member.kind == "data")
         .collect();
+    // `holder` marks the lease holder, which is the primary.
     members.sort_by_key(|member| !member.holder);
     let address = |text: &str| {
         text.rsplit_once(':')
@@ -193,6 +195,7 @@ fn target_session_attrs(role: Role) -> &'static str {
 /// The time in seconds after which a client skips an unresponsive server.
 const CONNECT_TIMEOUT: u32 = 2;
 
+/// Formats the connection string in libpq's keyword/value format.
 fn keywords(hosts: &[(String, String)], args: &DsnOptions) -> String {
     let names: Vec<&str> = hosts
         .iter()
@@ -283,6 +286,7 @@ fn escaped_host(host: &str) -> String {
     }
 }
 
+/// Percent-encodes every byte that is not unreserved in a URI.
 fn escaped(text: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'~');
     text.bytes()

@@ -1,7 +1,8 @@
-//! `pgctl explain`: shows each check behind the cluster's decisions, its result, and how to unblock it.
+//! `pgctl explain`: shows each check behind the cluster's decisions, its result, and how to unblock it. The checks come
+//! from each node and from the coordinator, the part of the Raft leader that makes cluster-wide decisions.
 //!
-//! In the gRPC messages, a check is a `Gate`. `open` means that it passed, `found` is the detail and `next` is the
-//! hint. `--shut` selects the blocked checks.
+//! In the gRPC messages, whose names are released, a check is a `Gate`. `open` means that it passed, `found` is the
+//! detail and `next` is the hint. `--shut` selects the blocked checks.
 
 use super::CommandContext;
 use crate::failure::Failure;

@@ -58,6 +58,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
                 .to_owned(),
         });
     }
+    // Warn about the contents of unlogged tables, which are not replicated.
     output::warn_unlogged("the failover");
     confirm(&format!("Promote {}?", risk.to), args.yes)?;
     let request = FailoverRequest {
@@ -75,6 +76,8 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     finish(ctx, &outcome)
 }
 
+/// Describes the WAL positions of the target and the primary, and how much data the failover may lose.
+/// `acknowledged_is_safe` means that no acknowledged commit would be lost.
 fn describe(risk: &FailoverRisk) -> Vec<String> {
     let age = |ms: Option<u64>| {
         ms.map_or_else(

@@ -205,6 +205,7 @@ fn row(result: &FenceTestResult) -> Vec<String> {
     ]
 }
 
+/// Fails if an agent could not query the device or, if `off` is set, if the machine was not confirmed as powered off.
 fn check_test_results(test: &FenceTest, off: bool) -> Result<(), Failure> {
     let node = &test.node;
     let refuse = |id: &str, message: String, hint: &str| {

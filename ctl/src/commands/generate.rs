@@ -73,7 +73,7 @@ fn keepalived(cluster: &Cluster, args: &Args) -> Result<String, Failure> {
             "keepalived needs --address IP/BITS and --interface NAME",
         ));
     };
-    let named = args.node.as_ref().map(|name| {
+    let node_address = args.node.as_ref().map(|name| {
         let member = cluster.members.iter().find(|member| member.name == *name);
         member.ok_or_else(|| {
             Failure::usage(format!(
@@ -82,13 +82,13 @@ fn keepalived(cluster: &Cluster, args: &Args) -> Result<String, Failure> {
             ))
         })
     });
-    let named = named.transpose()?.map(|member| member.http.clone());
+    let node_address = node_address.transpose()?.map(|member| member.http.clone());
     let port = cluster
         .members
         .iter()
         .find_map(|member| member.http.rsplit(':').next());
     let port = port.filter(|port| !port.is_empty()).unwrap_or("8008");
-    let agent = named.unwrap_or_else(|| format!("127.0.0.1:{port}"));
+    let agent = node_address.unwrap_or_else(|| format!("127.0.0.1:{port}"));
     // Derive the router ID from the cluster name, so that it is equal on all nodes and unlikely to match another
     // cluster's.
     let router = cluster
@@ -149,7 +149,8 @@ async fn lease_ms(ctx: &CommandContext) -> Result<u64, Failure> {
 }
 
 /// Raises HAProxy's `fall` count, so that it terminates sessions only after the primary's checks have failed for longer
-/// than the lease. The checks repeat every 500 ms.
+/// than the lease (the time-limited permission to be primary). The checks repeat every 500 ms, and the shipped
+/// configuration has `fall 8`.
 fn adjust_checks_for_lease(haproxy: &str, lease_ms: u64) -> String {
     let fall = (lease_ms.div_ceil(500) + 2).max(8);
     haproxy.replace(" fall 8 rise ", &format!(" fall {fall} rise "))
@@ -236,16 +237,17 @@ mod tests {
             .lines()
             .filter(|line| line.contains(" check port "))
             .collect();
-        let once = [
+        let expected_lines = [
             "    server a 10.1.0.1:5433 check port 8010",
             "    server b 10.1.0.2:5433 check port 8010",
         ];
         assert_eq!(text.matches("server pgctl:hold ").count(), 1);
-        assert_eq!(servers[..2], once);
+        assert_eq!(servers[..2], expected_lines);
         assert_eq!(
             servers[2..].join(""),
-            once.map(|line| format!("{line} tcp-ut 10s")).concat()
+            expected_lines.map(|line| format!("{line} tcp-ut 10s")).concat()
         );
+        // Each of the two server blocks has one line fewer than the shipped three-node example.
         assert_eq!(text.lines().count() + 2, HAPROXY.lines().count());
     }
 }

@@ -1,5 +1,8 @@
 //! `pgctl history`: lists each epoch with its time and cause. An epoch is a numbered period in which at most one node
 //! may be primary.
+//!
+//! In an `EpochRecord`, `holder` is that node. The epoch is "granted" when the cluster names its primary, and "opened"
+//! when the primary starts to accept writes. `proof` lists the checks that passed before the promotion.
 
 use super::CommandContext;
 use crate::failure::Failure;

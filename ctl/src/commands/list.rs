@@ -1,4 +1,8 @@
 //! `pgctl list`: shows the members in a table.
+//!
+//! The protocol keeps its released names. `holder` is the primary (the lease holder), and an epoch is a numbered period
+//! with at most one primary. `trouble` is a member's current error, and `ailments` are its health problems. `site` is
+//! set in a standby cluster, which replicates from another cluster.
 
 use super::CommandContext;
 use super::site::describe_site;
@@ -143,6 +147,8 @@ pub fn notes(member: &Member) -> Vec<String> {
     if let Some(fence) = &member.fenced {
         notes.push(format!("FENCED manually ({})", fence.reason));
     }
+    // These two mechanisms stop a primary whose lease has expired: the guard is a process that kills the server, and
+    // the kernel lease is a packet filter that blocks its traffic.
     for (name, layer) in [("guard", &member.guard), ("kernel lease", &member.kernel_lease)] {
         if let Some(layer) = layer.as_ref().filter(|layer| layer.state == "missing") {
             notes.push(format!("no {name} ({})", layer.detail));
@@ -162,6 +168,7 @@ pub fn notes(member: &Member) -> Vec<String> {
             |until| format!("maintenance until {}", utc(until)),
         ));
     }
+    // `held_back` is the reason why the member is excluded from automatic promotion, or empty.
     match member.held_back.as_str() {
         "" if member.nofailover => notes.push("nofailover".to_owned()),
         "" => {}

@@ -126,6 +126,7 @@ fn server_directories(config: &Path) -> Result<Option<[PathBuf; 2]>, Failure> {
 /// Returns the most recently written log file. It also searches the default log directory, because the log of a failed
 /// start is stored there.
 fn newest_log([data, logs]: &[PathBuf; 2]) -> Option<PathBuf> {
+    // `os_account` accesses files with the privileges of the server's account.
     let current = os_account::read_to_string(data.join("current_logfiles")).unwrap_or_default();
     let current = current
         .lines()
@@ -136,8 +137,14 @@ fn newest_log([data, logs]: &[PathBuf; 2]) -> Option<PathBuf> {
         .flatten()
         .map(|entry| entry.path());
     let others = others.filter(|path| path.extension().is_some_and(|ending| ending == "log"));
-    let written = |path: &Path| path.metadata().ok().filter(|it| it.len() > 0)?.modified().ok();
-    others.chain(current).max_by_key(|path| written(path))
+    let modified_time = |path: &Path| {
+        path.metadata()
+            .ok()
+            .filter(|metadata| metadata.len() > 0)?
+            .modified()
+            .ok()
+    };
+    others.chain(current).max_by_key(|path| modified_time(path))
 }
 
 async fn server_log(directories: &[PathBuf; 2], args: &Args) -> Result<(), Failure> {
@@ -155,7 +162,8 @@ async fn server_log(directories: &[PathBuf; 2], args: &Args) -> Result<(), Failu
     if !args.follow {
         return Ok(());
     }
-    let inode = |file: &File| file.metadata().map(|it| it.ino()).ok();
+    // Poll for new complete lines, and switch files when the log is rotated.
+    let inode = |file: &File| file.metadata().map(|metadata| metadata.ino()).ok();
     let mut unprinted = Vec::new();
     loop {
         tokio::time::sleep(POLL).await;

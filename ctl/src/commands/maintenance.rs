@@ -63,6 +63,7 @@ const TO_VACUUM: &str =
      WHERE c.relkind IN ('r', 'm') AND c.relpersistence <> 't'
        AND (age(c.relfrozenxid) > 100000000 OR s.n_dead_tup > 50 + 0.02 * greatest(c.reltuples, 0))
      ORDER BY age(c.relfrozenxid) > 100000000 DESC, s.n_dead_tup DESC";
+/// Selects tables that were never analyzed, or in which more than 2% of the rows have changed since, largest first.
 const TO_ANALYZE: &str =
     "SELECT n.nspname::text, c.relname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
      LEFT JOIN pg_stat_all_tables s ON s.relid = c.oid
@@ -92,36 +93,36 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             "none of the specified databases exists and accepts connections",
         ));
     }
-    let (tables, verb) = match args.what {
+    let (tables_query, command) = match args.what {
         Operation::Vacuum => (TO_VACUUM, "VACUUM (ANALYZE, SKIP_LOCKED)"),
         Operation::Analyze => (TO_ANALYZE, "ANALYZE (SKIP_LOCKED)"),
     };
-    let mut done = 0;
+    let mut tables_done = 0;
     for database in databases.iter().map(|row| &row[0]) {
         let client = server.connect(Some(database)).await?;
         client
             .rows(THROTTLE_SQL)
             .await
-            .map_err(|error| connection_error(done, &error))?;
-        for table in query_strings(&client, tables).await? {
+            .map_err(|error| connection_error(tables_done, &error))?;
+        for table in query_strings(&client, tables_query).await? {
             if args.lasts.is_some_and(|lasts| run_started.elapsed() >= lasts) {
                 eprintln!("time limit reached; run the command again to continue");
                 return Ok(());
             }
             let quoted = format!("{}.{}", name(&table[0]), name(&table[1]));
-            wait_for_standbys(&client, done).await?;
+            wait_for_standbys(&client, tables_done).await?;
             let started = Instant::now();
             // Use the user's search path, because index expressions can depend on it. PostgreSQL evaluates them as the
             // table's owner.
-            let outcome = client.rows_with_user_path(&format!("{verb} {quoted}")).await;
+            let outcome = client.rows_with_user_path(&format!("{command} {quoted}")).await;
             let problem = match outcome {
                 Ok(_) => String::new(),
                 Err(error) if client.is_closed() || error.as_db_error().is_none() => {
-                    return Err(connection_error(done, &error));
+                    return Err(connection_error(tables_done, &error));
                 }
                 Err(error) => cause(&error),
             };
-            done += 1;
+            tables_done += 1;
             show(
                 format,
                 TableResult {
@@ -133,7 +134,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             )?;
         }
     }
-    if done == 0 && format == Format::Table {
+    if tables_done == 0 && format == Format::Table {
         output::line("no table needs maintenance")?;
     }
     Ok(())
@@ -154,11 +155,11 @@ fn show(format: Format, table: TableResult) -> Result<(), Failure> {
 }
 
 /// Waits until the standbys' replay lag is low, so that maintenance does not delay a failover.
-async fn wait_for_standbys(client: &Client, done: usize) -> Result<(), Failure> {
+async fn wait_for_standbys(client: &Client, tables_done: usize) -> Result<(), Failure> {
     let mut reported = false;
     while !query_bool(client, STANDBYS_CAUGHT_UP)
         .await
-        .map_err(|_| connection_lost(done))?
+        .map_err(|_| connection_lost(tables_done))?
     {
         if !reported {
             eprintln!("waiting for a standby to catch up");
@@ -186,16 +187,17 @@ async fn query_strings(client: &Client, sql: &str) -> Result<Vec<Vec<String>>, F
     Ok(rows.collect())
 }
 
-fn connection_error(done: usize, error: &tokio_postgres::Error) -> Failure {
+fn connection_error(tables_done: usize, error: &tokio_postgres::Error) -> Failure {
     eprintln!("{}", cause(error));
-    connection_lost(done)
+    connection_lost(tables_done)
 }
 
-fn connection_lost(done: usize) -> Failure {
+/// Returns the error for a lost connection. `tables_done` is the number of tables processed so far.
+fn connection_lost(tables_done: usize) -> Failure {
     Failure::Refused {
         id: "server-went-away".to_owned(),
         message: format!(
-            "connection to the server was lost after {done} tables, possibly due to a switchover"
+            "connection to the server was lost after {tables_done} tables, possibly due to a switchover"
         ),
         hint: "Run the command again on the current primary (see \"pgctl list\").".to_owned(),
     }

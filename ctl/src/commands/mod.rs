@@ -79,10 +79,10 @@ fn select_data_nodes<'a>(cluster: &'a Cluster, named: &[String]) -> Result<Vec<&
         .iter()
         .find(|name| !servers.iter().any(|member| member.name == **name))
     {
-        let known: Vec<&str> = servers.iter().map(|member| member.name.as_str()).collect();
+        let data_node_names: Vec<&str> = servers.iter().map(|member| member.name.as_str()).collect();
         return Err(Failure::usage(format!(
             "{unknown:?} is not a data node; data nodes: {}",
-            known.join(", ")
+            data_node_names.join(", ")
         )));
     }
     let is_selected = |member: &&Member| named.is_empty() || named.contains(&member.name);

@@ -158,7 +158,13 @@ pub(super) async fn running(session: &Session) -> Vec<String> {
         .iter()
         .filter(|procedure| procedure.ended_unix_ms.is_none());
     unfinished
-        .map(|it| format!("{}: {}", display::title(it), display::summary(it)))
+        .map(|procedure_in_progress| {
+            format!(
+                "{}: {}",
+                display::title(procedure_in_progress),
+                display::summary(procedure_in_progress)
+            )
+        })
         .collect()
 }
 
@@ -207,6 +213,7 @@ async fn find(session: &Session, target: &Target) -> Result<Procedure, Failure> 
         }
     }
     match all.pop() {
+        // A procedure has no ID until every agent supports procedures.
         Some(found) if found.id > 0 => Ok(found),
         Some(_) => Err(Failure::Refused {
             id: "not-understood-by-all".to_owned(),
@@ -227,14 +234,14 @@ pub(super) async fn watch(
     selector: GetRequest,
     mut changed: impl FnMut(&Procedure) -> Result<(), Failure>,
 ) -> Result<Procedure, Failure> {
-    let (mut answered, mut last, mut meter) = (Instant::now(), None, None);
+    let (mut last_response, mut last_stage, mut meter) = (Instant::now(), None, None);
     loop {
         match get(session, &selector).await {
             Ok(current) => {
-                answered = Instant::now();
+                last_response = Instant::now();
                 let stage = Some((current.state, current.step.clone(), current.error.clone()));
-                if stage != last {
-                    (last, meter) = (stage, None);
+                if stage != last_stage {
+                    (last_stage, meter) = (stage, None);
                     changed(&current)?;
                 }
                 if current.ended_unix_ms.is_some() {
@@ -247,7 +254,7 @@ pub(super) async fn watch(
                         .update(display::progress(progress));
                 }
             }
-            Err(failure) if answered.elapsed() > RECONNECT_TIMEOUT => {
+            Err(failure) if last_response.elapsed() > RECONNECT_TIMEOUT => {
                 return Err(Failure::Unknown {
                     message: format!("could not read the state of the procedure: {}", failure.message()),
                     hint: "The procedure continues. Check \"pgctl procedure list --all\".".to_owned(),
@@ -259,6 +266,7 @@ pub(super) async fn watch(
     }
 }
 
+/// Fails unless the procedure ended in the given state.
 fn expect_state(ended: &Procedure, state: State) -> Result<(), Failure> {
     if ended.state() == state {
         return Ok(());

@@ -26,13 +26,15 @@ pub struct Args {
 
 pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let mut psql = Command::new("psql");
-    let names_user = args.wanted.user.is_some()
+    let user_specified = args.wanted.user.is_some()
         || args
             .arguments
             .iter()
             .any(|it| it.starts_with("-U") || it.starts_with("--user"));
+    // With sudo on a data node and no options that select a user, role or TLS, connect to the local server as the
+    // superuser, under the server's account. Otherwise use the cluster's connection string.
     match LocalServer::for_root()
-        .filter(|_| !names_user && args.wanted.tls.is_none() && args.wanted.is_primary())
+        .filter(|_| !user_specified && args.wanted.tls.is_none() && args.wanted.is_primary())
     {
         None => drop(psql.arg(dsn::connection_string(ctx, &args.wanted).await?)),
         Some(local) => {
@@ -44,6 +46,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
                     "this machine is not a node of that cluster; specify a role with --user",
                 ));
             }
+            // `holder` is the name of the primary (the lease holder).
             if cluster.holder != local.node {
                 let primary = output::text_or_dash(&cluster.holder);
                 eprintln!("pgctl: connecting to the standby on this node; the primary is \"{primary}\"");

@@ -1,4 +1,8 @@
-//! `pgctl publication`: creates and shows logical replication publications.
+//! `pgctl publication`: creates and shows logical replication publications. It connects to the server directly and
+//! needs no agent.
+//!
+//! The JSON output keeps its released names: `readers` are the consumers' replication slots, `reads_now` means that a
+//! consumer is connected, and `behind_bytes` is its lag.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};

@@ -1,4 +1,8 @@
-//! Lint rules for indexes, partitions, other objects and transactions.
+//! The descriptions of the DDL lint rules for indexes, partitions, other objects and transactions. The checks
+//! themselves are in the `analysis` and `lint` modules.
+//!
+//! `example` is a statement to which the rule applies, or empty if one statement cannot show it. `setup` creates the
+//! objects that the example needs. A `severity` of `None` marks a rule that produces no finding.
 
 use super::Rule;
 use crate::analysis::Severity;

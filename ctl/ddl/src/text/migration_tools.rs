@@ -91,6 +91,7 @@ const NO_TRANSACTION_MARKERS: [&str; 3] = ["no-transaction", "atlas:txmode none"
 /// Returns the tool that runs this file in a transaction, or `None` if there is no sign of one.
 #[must_use]
 pub fn detect_tool(path: &str, text: &str) -> Option<MigrationTool> {
+    // Normalize the comments to the form of the markers: lowercase, single spaces and no surrounding dashes.
     let comments: Vec<String> = super::lines(text)
         .filter_map(|line| line.trim_start().strip_prefix("--"))
         .map(|comment| {
@@ -125,6 +126,8 @@ pub fn detect_tool(path: &str, text: &str) -> Option<MigrationTool> {
     by_name(path)
 }
 
+/// Recognizes a tool by its naming convention: `123_name/up.sql` (Diesel), `123_name/migration.sql` (Prisma),
+/// `name.up.sql` (sqlx and similar tools), and `V1__name.sql` or `R__name.sql` (Flyway).
 fn by_name(path: &str) -> Option<MigrationTool> {
     let mut parts = path.rsplit(['/', '\\']);
     let (file, dir) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());

@@ -84,6 +84,7 @@ pub fn is_down_migration(name: &str, has_sibling: impl Fn(&str) -> bool) -> bool
     if DOWN_NAMES.contains(&lower.rsplit('.').next().unwrap_or_default()) {
         return true;
     }
+    // Flyway names its undo migrations like `U2__name.sql`.
     let undo = stem.strip_prefix('U').unwrap_or_default();
     if undo.starts_with(|c: char| c.is_ascii_digit()) && undo.contains("__") {
         return true;
@@ -203,10 +204,12 @@ fn split_diesel_timestamp(name: &str) -> Option<(String, &str)> {
     (fits && ends).then(|| (stamp.replace('-', ""), after.trim_start_matches('-')))
 }
 
+/// Splits before the first digit.
 fn split_text(from: &str) -> (&str, &str) {
     from.split_at(from.find(|c: char| c.is_ascii_digit()).unwrap_or(from.len()))
 }
 
+/// Splits off the leading digits as a `Number`.
 fn split_digits(from: &str) -> (Number<'_>, &str) {
     let end = from.find(|c: char| !c.is_ascii_digit()).unwrap_or(from.len());
     let number = from[..end].trim_start_matches('0');

@@ -49,6 +49,7 @@ pub fn split(script: &str) -> Vec<Segment<'_>> {
 
 struct Splitter<'a> {
     script: &'a str,
+    /// The byte offset of the next character.
     at: usize,
     line: usize,
     segments: Vec<Segment<'a>>,
@@ -123,6 +124,7 @@ impl<'a> Splitter<'a> {
                 self.meta();
                 continue;
             }
+            // A semicolon ends the statement unless it is inside parentheses or a function body.
             if byte == b';' {
                 match current.take() {
                     Some(open) if open.parens > 0 || open.block_depth > 0 => {
@@ -142,6 +144,7 @@ impl<'a> Splitter<'a> {
                 }
                 continue;
             }
+            // Any other byte starts or continues a statement. Consume one token.
             let open = current.get_or_insert_with(|| OpenStatement {
                 start: self.at,
                 line: self.line,
@@ -193,10 +196,12 @@ impl<'a> Splitter<'a> {
             && !before.len().checked_sub(2).is_some_and(|at| is_word(before[at]))
     }
 
+    /// Returns whether the previous byte belongs to a word. A `$` there is part of an identifier and starts no string.
     fn word_before(&self) -> bool {
         self.at > 0 && is_word(self.script.as_bytes()[self.at - 1])
     }
 
+    /// Records the comment between the offsets `from` and `to`. `inside` is whether a statement is open.
     fn comment(&mut self, from: usize, to: usize, inside: bool) {
         let comment = Comment {
             line: self.line,
@@ -214,6 +219,7 @@ impl<'a> Splitter<'a> {
         self.comments.push(comment);
     }
 
+    /// Returns the offset after the possibly nested block comment that starts here, or `None` if it is unterminated.
     fn block_comment(&self) -> Option<usize> {
         let bytes = self.script.as_bytes();
         let (mut at, mut depth) = (self.at, 0_usize);
@@ -236,6 +242,7 @@ impl<'a> Splitter<'a> {
         None
     }
 
+    /// Adds a completed statement. Its text stops at `text_end`, and `end` also includes the semicolon, if any.
     fn finish(&mut self, current: OpenStatement, text_end: usize, end: usize) {
         let text = self.script[current.start..text_end].trim_end_matches(is_space);
         self.segments.push(Segment {
@@ -283,6 +290,7 @@ impl<'a> Splitter<'a> {
         }
     }
 
+    /// Adds the rest of the script as one unterminated segment, and returns all segments.
     fn unterminated(mut self, what: &'static str, current: Option<OpenStatement>) -> Vec<Segment<'a>> {
         let line = self.line;
         let start = current.map_or(self.at, |current| current.start);

@@ -1,5 +1,6 @@
 //! Extra statements whose analysis is compared with a real server, beyond the lint rules' examples: type changes, and
-//! statements whose effect depends on the existing schema.
+//! statements whose effect depends on the existing schema. For each, the locks, rewrites and scans that the linter
+//! predicts must match those observed. A case's name appears only in failure messages.
 
 /// The setup of a simple table.
 const T: &str = "CREATE TABLE t (id int PRIMARY KEY, a int, b text);";
@@ -81,7 +82,7 @@ pub const EXTRA_CASES: &[(&str, &str, &str)] = &[
         "ALTER TABLE t ALTER COLUMN b TYPE text USING lower(b)",
     ),
     (
-        "text to a free domain",
+        "text to a domain without constraints",
         "CREATE DOMAIN d AS text; CREATE TABLE t (id int, b text);",
         "ALTER TABLE t ALTER COLUMN b TYPE d",
     ),
@@ -106,18 +107,18 @@ pub const EXTRA_CASES: &[(&str, &str, &str)] = &[
         "ALTER TABLE t ADD COLUMN c int GENERATED ALWAYS AS IDENTITY",
     ),
     (
-        "a free domain",
+        "add a column of a domain without constraints",
         "CREATE DOMAIN d AS int; CREATE TABLE t (id int);",
         "ALTER TABLE t ADD COLUMN c d",
     ),
     (
-        "a key and a sequence",
+        "add a unique serial column",
         T,
         "ALTER TABLE t ADD COLUMN c bigserial UNIQUE",
     ),
     ("rename table", T, "ALTER TABLE t RENAME TO u"),
     (
-        "primary key using a proved index",
+        "primary key using an index on a NOT NULL column",
         "CREATE TABLE t (id int NOT NULL); CREATE UNIQUE INDEX i ON t (id);",
         "ALTER TABLE t ADD PRIMARY KEY USING INDEX i",
     ),
@@ -145,22 +146,22 @@ pub const EXTRA_CASES: &[(&str, &str, &str)] = &[
         "CREATE INDEX x ON t (id)",
     ),
     (
-        "attach what a CHECK proves",
+        "attach with a CHECK that implies the bound",
         "CREATE TABLE t (id int, a int) PARTITION BY RANGE (id); CREATE TABLE t1 (id int, a int, CONSTRAINT k CHECK (id IS NOT NULL AND id >= 0 AND id < 10));",
         "ALTER TABLE t ATTACH PARTITION t1 FOR VALUES FROM (0) TO (10)",
     ),
     (
-        "attach what a CHECK does not prove",
+        "attach with a CHECK that does not imply the bound",
         "CREATE TABLE t (id int, a int) PARTITION BY RANGE (id); CREATE TABLE t1 (id int, a int, CONSTRAINT k CHECK (id IS NOT NULL AND id >= 0 AND id <= 10)); INSERT INTO t1 VALUES (1);",
         "ALTER TABLE t ATTACH PARTITION t1 FOR VALUES FROM (0) TO (10)",
     ),
     (
-        "attach dates that a CHECK proves",
+        "attach with a CHECK that implies a date range",
         "CREATE TABLE t (d date NOT NULL) PARTITION BY RANGE (d); CREATE TABLE t1 (d date NOT NULL, CONSTRAINT k CHECK (d >= '2024-05-01' AND d < '2024-05-31')); INSERT INTO t1 VALUES ('2024-05-02');",
         "ALTER TABLE t ATTACH PARTITION t1 FOR VALUES FROM ('2024-05-01') TO ('2024-06-01')",
     ),
     (
-        "attach a list that a CHECK proves",
+        "attach with a CHECK that implies a list bound",
         "CREATE TABLE t (s text NOT NULL) PARTITION BY LIST (s); CREATE TABLE t1 (s text NOT NULL, CONSTRAINT k CHECK (s = 'a')); INSERT INTO t1 VALUES ('a');",
         "ALTER TABLE t ATTACH PARTITION t1 FOR VALUES IN ('a', 'b')",
     ),
@@ -175,12 +176,12 @@ pub const EXTRA_CASES: &[(&str, &str, &str)] = &[
         "ALTER TABLE t ATTACH PARTITION t1 FOR VALUES FROM (0) TO (10)",
     ),
     (
-        "attach beside a default partition with the CHECK that is printed for it",
+        "attach when the default partition has the suggested CHECK",
         "CREATE TABLE t (id int) PARTITION BY RANGE (id); CREATE TABLE td (id int, CONSTRAINT k2 CHECK (id IS NULL OR id < 0 OR id >= 10)); INSERT INTO td VALUES (100); ALTER TABLE t ATTACH PARTITION td DEFAULT; CREATE TABLE t1 (id int, CONSTRAINT k CHECK (id IS NOT NULL AND id >= 0 AND id < 10)); INSERT INTO t1 VALUES (1);",
         "ALTER TABLE t ATTACH PARTITION t1 FOR VALUES FROM (0) TO (10)",
     ),
     (
-        "attach a list with NULL and the CHECK that is printed for it",
+        "attach a list bound with NULL, using the suggested CHECK",
         "CREATE TABLE t (s text) PARTITION BY LIST (s); CREATE TABLE t1 (s text, CONSTRAINT k CHECK (s IS NULL OR s IN ('a', 'b'))); INSERT INTO t1 VALUES ('a');",
         "ALTER TABLE t ATTACH PARTITION t1 FOR VALUES IN ('a', 'b', NULL)",
     ),
@@ -190,25 +191,25 @@ pub const EXTRA_CASES: &[(&str, &str, &str)] = &[
         "ALTER TABLE t ADD COLUMN c int",
     ),
     (
-        "drop a child of a key",
+        "drop a table with a foreign key",
         "CREATE TABLE p (id int PRIMARY KEY); CREATE TABLE t (id int, a int REFERENCES p);",
         "DROP TABLE t",
     ),
     ("reindex table", T, "REINDEX TABLE t"),
     ("sequence", "CREATE SEQUENCE s;", "ALTER SEQUENCE s AS int"),
-    ("explain that runs", T, "EXPLAIN ANALYZE DELETE FROM t"),
+    ("EXPLAIN ANALYZE", T, "EXPLAIN ANALYZE DELETE FROM t"),
     (
-        "a change in WITH",
+        "data-modifying CTE",
         T,
         "WITH d AS (DELETE FROM t RETURNING id) SELECT count(*) FROM d",
     ),
     (
-        "a default of a steady function",
+        "default that calls a non-volatile function",
         T,
         "ALTER TABLE t ADD COLUMN c text DEFAULT repeat('x', 3)",
     ),
     (
-        "a default of a volatile function",
+        "default that calls a volatile function",
         T,
         "ALTER TABLE t ADD COLUMN c text DEFAULT timeofday()",
     ),

@@ -265,13 +265,13 @@ async fn schema_after(server: &Server, client: &Client, script: &str) -> anyhow:
         .prepare(client, &reset_sql)
         .await
         .map_err(|error| anyhow!("the setup: {error:?}"))?;
-    let mut ran = Ok(());
+    let mut outcome = Ok(());
     for segment in split(script) {
         if let Err(error) = client.batch_execute(segment.text).await {
             let why = error
                 .as_db_error()
                 .map_or_else(|| error.to_string(), ToString::to_string);
-            ran = Err(anyhow!("{}: {why}", segment.text));
+            outcome = Err(anyhow!("{}: {why}", segment.text));
             break;
         }
     }
@@ -291,7 +291,7 @@ async fn schema_after(server: &Server, client: &Client, script: &str) -> anyhow:
         .batch_execute("RESET ALL")
         .await
         .expect("the settings should be reset");
-    ran.map(|()| snapshot)
+    outcome.map(|()| snapshot)
 }
 
 /// Returns the safer form of the script, after checking that it was handled as expected.
@@ -350,6 +350,7 @@ fn shadow_column_stays_in_sync_and_replaces_original() {
             .expect("connecting to the server should succeed");
         let setup = "CREATE TABLE \"T\" (id int, \"Old\" text, g int GENERATED ALWAYS AS (id + 1) STORED);
                     INSERT INTO \"T\" VALUES (1, '1'), (2, '2');";
+        // Each case holds the minimum major version, the statement, the changed column and its final values.
         for (since, sql, column, expected) in [
             (
                 13,
@@ -383,9 +384,9 @@ fn shadow_column_stays_in_sync_and_replaces_original() {
             for segment in split(safe) {
                 client.batch_execute(segment.text).await.expect(segment.text);
                 if segment.text.starts_with("CREATE TRIGGER") {
-                    let written = "INSERT INTO \"T\" VALUES (3, '3')";
+                    let concurrent_insert = "INSERT INTO \"T\" VALUES (3, '3')";
                     client
-                        .batch_execute(written)
+                        .batch_execute(concurrent_insert)
                         .await
                         .expect("the row should be inserted");
                 }

@@ -1,4 +1,5 @@
-//! Tests that `src/catalog/functions.txt`, the volatility table of built-in functions, matches real servers.
+//! Tests that `src/catalog/functions.txt`, the volatility table of built-in functions, matches real servers. Run the
+//! test with `PGCTL_BLESS=1` to update the file.
 
 use super::on_each_version;
 use super::server::rows;
@@ -27,7 +28,7 @@ type Table = BTreeMap<String, Vec<String>>;
 fn function_table_matches_every_server() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/catalog/functions.txt");
     let stored = std::fs::read_to_string(&path).unwrap_or_default();
-    let known = Mutex::new(read(&stored));
+    let merged_table = Mutex::new(read(&stored));
     on_each_version(async |server| {
         let client = server.connect().await.expect("a connection should be available");
         let rows = rows(&client, FUNCTIONS)
@@ -39,12 +40,19 @@ fn function_table_matches_every_server() {
             server.version,
             rows.len()
         );
-        let mut known = known.lock().expect("the mutex should not be poisoned");
+        let mut merged_table = merged_table.lock().expect("the mutex should not be poisoned");
         for row in rows {
-            known.entry(row[1].clone()).or_default().push(row[0].clone());
+            merged_table
+                .entry(row[1].clone())
+                .or_default()
+                .push(row[0].clone());
         }
     });
-    let page = render_table(known.into_inner().expect("one at a time"));
+    let page = render_table(
+        merged_table
+            .into_inner()
+            .expect("the mutex should not be poisoned"),
+    );
     if std::env::var_os("PGCTL_BLESS").is_some() {
         std::fs::write(&path, &page).expect("the table can be written");
     }
@@ -80,6 +88,7 @@ fn render_table(mut table: Table) -> String {
         // A function that is volatile on any version counts as volatile.
         names.retain(|name| kind == "volatile" || !volatile.contains(name));
         let _ = write!(page, "{kind}:");
+        // Start as if the line were full, so that the first name goes on a new line.
         let mut length = MAX_LINE_LENGTH;
         for name in names {
             length += name.len() + 1;

@@ -24,6 +24,7 @@ const NOT_TRACED: [&str; 3] = ["H46", "H47", "H74"];
 /// Rules whose examples need newer syntax, with the first version that supports it.
 const MIN_VERSIONS: [(&str, u16); 5] = [("H06", 18), ("H19", 18), ("H21", 18), ("H31", 17), ("H40", 18)];
 
+/// Runs `test` once for each installed PostgreSQL version, each time with a new server.
 fn on_each_version<F: Future<Output = ()>>(test: impl Fn(Server) -> F) {
     for bin_dir in lab::binaries::postgres_bin_dirs().expect("the PostgreSQL binaries should be found") {
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -64,27 +65,30 @@ fn examples(version: u16) -> Vec<(&'static str, &'static str, &'static str)> {
 /// Lists the differences between the linter's analysis and the behavior observed on the server. If `truncates` is true,
 /// the statement is a TRUNCATE, and only its locks are compared.
 fn differences(analyzed: &AnalyzedStatement, trace: &server::Trace, truncates: bool) -> Vec<String> {
-    let mut found = Vec::new();
+    let mut mismatches = Vec::new();
     let verdict = &analyzed.verdict;
     for (name, mode) in &verdict.locks {
         let (name, mode) = (name.to_string(), mode.to_string());
         let real = trace.locks.get(&name);
         if real != Some(&mode) {
-            found.push(format!("{name}: claimed {mode}, is {real:?}"));
+            mismatches.push(format!("{name}: predicted {mode}, observed {real:?}"));
         }
     }
     for (name, mode) in &trace.locks {
-        let claimed = verdict.locks.keys().any(|claimed| claimed.to_string() == *name);
+        let predicted = verdict
+            .locks
+            .keys()
+            .any(|predicted| predicted.to_string() == *name);
         // Weaker locks block only exclusive lock requests, and indexes are locked with their tables.
         let matters = strength(mode) >= strength("RowExclusiveLock") && !cases::is_index_or_sequence(name);
-        if !claimed && matters {
-            found.push(format!("{name}: is {mode}, not claimed"));
+        if !predicted && matters {
+            mismatches.push(format!("{name}: observed {mode}, which was not predicted"));
         }
     }
     let rewrites: BTreeSet<String> = verdict.rewrites.iter().map(ToString::to_string).collect();
     if rewrites != trace.rewritten && !truncates {
-        found.push(format!(
-            "rewrites: claimed {rewrites:?}, are {:?}",
+        mismatches.push(format!(
+            "rewrites: predicted {rewrites:?}, observed {:?}",
             trace.rewritten
         ));
     }
@@ -95,12 +99,12 @@ fn differences(analyzed: &AnalyzedStatement, trace: &server::Trace, truncates: b
             .is_some_and(|mode| strength(mode) >= strength("ShareLock"))
     }) || !rewrites.is_empty();
     if blocking_scan == verdict.scans.is_empty() && !truncates {
-        found.push(format!(
-            "scans: claimed {:?}, are {:?} under {:?}",
+        mismatches.push(format!(
+            "scans: predicted {:?}, observed {:?} under {:?}",
             verdict.scans, trace.scanned, trace.locks
         ));
     }
-    found
+    mismatches
 }
 
 #[test]
@@ -111,7 +115,7 @@ fn analysis_matches_server_behavior() {
             .await
             .expect("connecting to the server should succeed");
         let mut failures = Vec::new();
-        let mut proved = 0;
+        let mut compared = 0;
         for (name, setup, sql) in examples(server.version) {
             if NOT_TRACED.contains(&name) {
                 continue;
@@ -123,7 +127,7 @@ fn analysis_matches_server_behavior() {
             match server.trace(&client, sql).await {
                 Ok(trace) => {
                     let analyzed = analyzed(server.version, setup, sql);
-                    proved += 1;
+                    compared += 1;
                     for difference in differences(&analyzed, &trace, sql.starts_with("TRUNCATE")) {
                         failures.push(format!("{name} ({sql}): {difference}"));
                     }
@@ -132,8 +136,8 @@ fn analysis_matches_server_behavior() {
             }
         }
         assert!(
-            proved > 60,
-            "only {proved} examples were run on {}",
+            compared > 60,
+            "only {compared} examples were run on {}",
             server.version
         );
         assert!(
@@ -142,7 +146,7 @@ fn analysis_matches_server_behavior() {
             server.version,
             failures.join("\n")
         );
-        println!("{proved} examples proved on {}", server.version);
+        println!("{compared} examples proved on {}", server.version);
     });
 }
 
@@ -154,7 +158,7 @@ fn the_safer_sql_runs() {
             .await
             .expect("connecting to the server should succeed");
         let mut failures = Vec::new();
-        let mut ran = 0;
+        let mut suggestions_run = 0;
         for (name, setup, sql) in examples(server.version) {
             let analyzed = analyzed(server.version, setup, sql);
             for finding in analyzed.verdict.findings {
@@ -169,7 +173,7 @@ fn the_safer_sql_runs() {
                 if matches!(finding.rule, "H61" | "H80") {
                     client.batch_execute(sql).await.expect("the example should run");
                 }
-                ran += 1;
+                suggestions_run += 1;
                 for step in split(&finding.safe_sql) {
                     assert_eq!(step.kind, SegmentKind::Sql, "{}", finding.safe_sql);
                     if let Err(error) = client.batch_execute(step.text).await {
@@ -185,8 +189,8 @@ fn the_safer_sql_runs() {
             }
         }
         assert!(
-            ran > 30,
-            "only {ran} suggestions were run on PostgreSQL {}",
+            suggestions_run > 30,
+            "only {suggestions_run} suggestions were run on PostgreSQL {}",
             server.version
         );
         assert!(

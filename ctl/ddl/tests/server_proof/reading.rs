@@ -1,4 +1,6 @@
-//! Compares how the linter and the server read the same SQL.
+//! Compares how the DDL linter and a real server read the same SQL: identifiers, pasted Unicode characters, foreign
+//! keys on new tables, and fixes. `server.trace` runs SQL in a transaction that is rolled back, and returns its locks,
+//! rewrites and scans.
 
 use crate::server::rows;
 use crate::{analyzed, differences, on_each_version};
@@ -11,6 +13,7 @@ const SETUP: &str = "CREATE TABLE t (id int, a int); \
     CREATE TABLE p (id int PRIMARY KEY); INSERT INTO p VALUES (1); ANALYZE p; \
     CREATE TABLE m (a int) PARTITION BY LIST (a); CREATE TABLE m1 PARTITION OF m FOR VALUES IN (1);";
 
+/// Lints `sql` against `SETUP`, with fixes that must run on every supported version.
 fn check(sql: &str) -> AnalyzedFile {
     let options = Options {
         portable: true,
@@ -37,18 +40,18 @@ fn identifiers_match_the_system_catalog() {
             let sql = format!("CREATE TABLE {name} ({name} serial UNIQUE)");
             server.prepare(&client, &sql).await.expect("the SQL should run");
             let query = "SELECT relname FROM pg_class WHERE relnamespace = 'public'::regnamespace";
-            let stored = rows(&client, query)
+            let server_names = rows(&client, query)
                 .await
                 .expect("the query should succeed")
                 .concat();
             let catalog = schema(&sql);
-            let known = catalog
+            let linter_names = catalog
                 .tables
                 .keys()
                 .chain(catalog.indexes.keys())
                 .chain(catalog.sequences.keys());
-            let known: BTreeSet<String> = known.map(|name| name.name.clone()).collect();
-            assert_eq!(known, BTreeSet::from_iter(stored), "{sql}");
+            let linter_names: BTreeSet<String> = linter_names.map(|name| name.name.clone()).collect();
+            assert_eq!(linter_names, BTreeSet::from_iter(server_names), "{sql}");
         }
         // `@` stands for a name whose two spellings differ only after byte 63.
         for (setup, sql) in [
@@ -98,6 +101,7 @@ fn pasted_characters_are_named_and_rejected_as_by_the_server() {
         server.prepare(&client, SETUP).await.expect("the SQL should run");
         let mut failures = Vec::new();
         for c in ['\u{a0}', '\u{200b}', '\u{3000}', '\u{feff}', '\u{2019}'] {
+            // `@` stands for the character. The flag is whether the report must name its code point.
             for (template, named) in [
                 ("SELECT 1;@ALTER TABLE t ADD b int", true),
                 ("SELECT 1;@", true),
@@ -165,6 +169,7 @@ fn a_foreign_key_on_a_new_table_scans_only_if_it_has_rows() {
 fn portable_fixes_run_on_every_version_and_create_the_same_constraints() {
     on_each_version(async |server| {
         let client = server.connect().await.expect("a connection should be available");
+        // The number is how many statements must be replaced.
         for (sql, fixes) in [
             ("ALTER TABLE t ALTER a SET NOT NULL;", 1),
             ("ALTER TABLE t ADD PRIMARY KEY (id, a);", 1),

@@ -135,8 +135,8 @@ impl Server {
         client.batch_execute("BEGIN").await?;
         let before = relations(client).await?;
         let scans_before = scans(client).await?;
-        let ran = client.batch_execute(sql).await;
-        let traced = match ran {
+        let result = client.batch_execute(sql).await;
+        let traced = match result {
             Ok(()) => collect_trace(client, &before, &scans_before).await,
             Err(error) => Err(error),
         };
@@ -158,6 +158,7 @@ async fn relations(client: &Client) -> Result<Relations, tokio_postgres::Error> 
         .collect())
 }
 
+/// Returns the number of sequential scans of each table in the current transaction, by OID.
 async fn scans(client: &Client) -> Result<BTreeMap<String, u64>, tokio_postgres::Error> {
     let rows = rows(
         client,
@@ -170,6 +171,8 @@ async fn scans(client: &Client) -> Result<BTreeMap<String, u64>, tokio_postgres:
         .collect())
 }
 
+/// Reads the session's locks, and compares the relations with their state before the statement. A table with a new file
+/// node was rewritten.
 async fn collect_trace(
     client: &Client,
     before: &Relations,
@@ -221,6 +224,7 @@ pub fn strength(mode: &str) -> usize {
         .expect("the lock mode should be known")
 }
 
+/// Runs `sql` and returns its rows as text. NULL becomes an empty string.
 pub async fn rows(client: &Client, sql: &str) -> Result<Vec<Vec<String>>, tokio_postgres::Error> {
     let messages = client.simple_query(sql).await?;
     Ok(messages

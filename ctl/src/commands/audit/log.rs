@@ -1,4 +1,7 @@
 //! `pgctl audit log`: shows which users sent which requests to the agents.
+//!
+//! The protocol keeps its released names: a `Visit` is one audit record, `by` is its user, `from` is the client's
+//! address, and `most` is the maximum number of records to return.
 
 use crate::commands::CommandContext;
 use crate::failure::Failure;
@@ -45,13 +48,13 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
         since_unix_ms: now.saturating_sub(u64::try_from(since).unwrap_or(u64::MAX)),
         most: args.last,
     };
-    let mut lines = Vec::new();
+    let mut records = Vec::new();
     let mut errors = Vec::new();
     for member in &cluster.members {
         let member_session = ctx.session.for_endpoint(member.peer.clone(), RESPONSE_TIMEOUT);
         let rpc = async |mut client: Client| client.get_audit(request).await;
         match member_session.call(Intent::Read, rpc).await {
-            Ok(audit) => lines.extend(audit.visits.into_iter().map(|visit| NodeAuditRecord {
+            Ok(audit) => records.extend(audit.visits.into_iter().map(|visit| NodeAuditRecord {
                 node: &member.name,
                 visit,
             })),
@@ -65,9 +68,9 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     if !errors.is_empty() && errors.len() == cluster.members.len() {
         return Err(Failure::refused("audit-unreadable", errors.join("\n  ")));
     }
-    lines.sort_by_key(|line| line.visit.at_unix_ms);
-    let skipped = lines.len().saturating_sub(args.last as usize);
-    for line in lines.iter().skip(skipped) {
+    records.sort_by_key(|line| line.visit.at_unix_ms);
+    let skipped = records.len().saturating_sub(args.last as usize);
+    for line in records.iter().skip(skipped) {
         match ctx.format {
             Format::Json => output::json_line(line)?,
             Format::Table => output::line(format_record(line))?,
@@ -80,8 +83,8 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-fn format_record(line: &NodeAuditRecord<'_>) -> String {
-    let NodeAuditRecord { node, visit } = line;
+fn format_record(record: &NodeAuditRecord<'_>) -> String {
+    let NodeAuditRecord { node, visit } = record;
     let what = match visit.what.is_empty() {
         true => String::new(),
         false => format!(" {}", visit.what),

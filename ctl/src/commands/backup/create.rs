@@ -1,4 +1,7 @@
 //! `pgctl backup create`: starts a base backup and reports its progress.
+//!
+//! An agent takes the backup and streams its progress. In the released names `--order` and `ordered`, to "order" a
+//! backup means to queue it for the cluster to take later.
 
 use crate::commands::select_agent::NodeSelection;
 use crate::failure::Failure;

@@ -1,4 +1,5 @@
-//! `pgctl backup drill`: runs a restore drill (a test restore into a temporary directory) and reports its result.
+//! `pgctl backup drill`: runs a restore drill (a test restore into a temporary directory) and reports its result. An
+//! agent runs the drill and streams its progress.
 
 use super::create::new_backup_id;
 use crate::commands::select_agent::NodeSelection;
@@ -61,6 +62,8 @@ fn print_outcome(format: Format, outcome: &DrillOutcome) -> Result<(), Failure> 
     if format == Format::Json {
         return output::json(outcome);
     }
+    // The canary is a row that the primary's agent writes every second, so it shows how recent the restored data is. An
+    // epoch is a numbered period in which at most one node may be primary.
     let lines = [
         ("drill", outcome.id.clone()),
         (

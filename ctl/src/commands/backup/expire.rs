@@ -1,4 +1,13 @@
-//! `pgctl backup expire`: applies the retention policy of each repository.
+//! `pgctl backup expire`: applies the retention policy of each repository. Objects are marked first, and deleted by a
+//! later run after a grace period.
+//!
+//! The `ExpiryReport` is printed as JSON, so its fields keep their released names:
+//!
+//! * `verdict` is the policy's decision: the backups to keep and the WAL to expire.
+//! * `going` lists the expiring backups.
+//! * `beside` covers the objects other than backups and WAL, and `sort` is their kind.
+//! * `put_off` lists the postponed deletions.
+//! * `rescued` lists the backups that are no longer marked for deletion.
 
 use super::schedule;
 use crate::failure::Failure;
@@ -126,10 +135,11 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
 /// Returns the policy given on the command line, or else the repository's configured policy.
 fn policy(args: &Args, opened: &OpenedRepository) -> Result<Option<RetentionPolicy>, Failure> {
     let calendar = [args.daily, args.weekly, args.monthly, args.yearly];
-    let given = args.last.is_some() || args.within.is_some() || calendar.iter().any(Option::is_some);
-    let mut policy = match (&opened.config.retention, given) {
+    let given_on_command_line =
+        args.last.is_some() || args.within.is_some() || calendar.iter().any(Option::is_some);
+    let mut policy = match (&opened.config.retention, given_on_command_line) {
         (None, false) => return Ok(None),
-        (Some(kept), false) => kept.clone(),
+        (Some(configured_policy), false) => configured_policy.clone(),
         (configured, true) => RetentionPolicy {
             last: args.last,
             within: args.within,
@@ -182,21 +192,21 @@ fn print(result: &RepositoryExpiry) -> Result<(), Failure> {
             bytes(expiry.wal_bytes)
         ))?;
     }
-    for (sort, what) in AUXILIARY_LABELS {
-        let all: Vec<&ExpiringItem> = expiry.beside.iter().filter(|one| one.sort == sort).collect();
-        let marked = all.iter().filter(|one| one.marked_ms.is_some()).count();
-        let Some(first) = all.iter().map(|one| one.due_ms).min() else {
+    for (sort, label) in AUXILIARY_LABELS {
+        let items: Vec<&ExpiringItem> = expiry.beside.iter().filter(|item| item.sort == sort).collect();
+        let marked = items.iter().filter(|item| item.marked_ms.is_some()).count();
+        let Some(first_due_ms) = items.iter().map(|item| item.due_ms).min() else {
             continue;
         };
-        let stored = bytes(all.iter().map(|one| one.stored_bytes).sum());
+        let stored = bytes(items.iter().map(|item| item.stored_bytes).sum());
         output::line(format!(
-            "  expire  {} {what}, {stored}, {marked} already marked; first deletion after {}",
-            all.len(),
-            time(first)
+            "  expire  {} {label}, {stored}, {marked} already marked; first deletion after {}",
+            items.len(),
+            time(first_due_ms)
         ))?;
     }
-    for one in &expiry.put_off {
-        output::line(format!("  deletion postponed: {}: {}", one.backup, one.why))?;
+    for item in &expiry.put_off {
+        output::line(format!("  deletion postponed: {}: {}", item.backup, item.why))?;
     }
     for id in &expiry.rescued {
         output::line(format!("  no longer marked for deletion: {id}"))?;

@@ -1,4 +1,7 @@
-//! `pgctl backup list` and `pgctl backup show`.
+//! `pgctl backup list` and `pgctl backup show`: read the backup metadata directly from a repository, without an agent.
+//!
+//! `incarnation_key` selects the part of the repository that belongs to one cluster name and system identifier. A pin
+//! exempts a backup from retention, and a restore drill is a test restore.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, text_or_dash};
@@ -57,13 +60,17 @@ struct BackupAnnotations {
 
 impl BackupAnnotations {
     async fn read(opened: &OpenedRepository) -> Result<BackupAnnotations, Failure> {
-        let (repository, line) = (&opened.repository, &opened.incarnation_key);
+        let (repository, incarnation_key) = (&opened.repository, &opened.incarnation_key);
         Ok(BackupAnnotations {
-            marked_for_deletion: deletion_due_times(repository, line)
+            marked_for_deletion: deletion_due_times(repository, incarnation_key)
                 .await
                 .map_err(repository_failure)?,
-            pins: pins(repository, line).await.map_err(repository_failure)?,
-            proofs: drill_proofs(repository, line).await.map_err(repository_failure)?,
+            pins: pins(repository, incarnation_key)
+                .await
+                .map_err(repository_failure)?,
+            proofs: drill_proofs(repository, incarnation_key)
+                .await
+                .map_err(repository_failure)?,
         })
     }
 }
@@ -103,14 +110,14 @@ impl BackupSummary<'_> {
 
 fn summarize<'a>(
     entry: &'a BackupMetadata,
-    all: &[BackupMetadata],
+    all_backups: &[BackupMetadata],
     inventory: &Inventory,
-    notes: &BackupAnnotations,
+    annotations: &BackupAnnotations,
 ) -> BackupSummary<'a> {
     let missing_wal = entry.missing_wal(inventory);
     BackupSummary {
         id: &entry.id,
-        state: match (chain(all, &entry.id), missing_wal.is_empty()) {
+        state: match (chain(all_backups, &entry.id), missing_wal.is_empty()) {
             (None, _) => "broken",
             (Some(_), true) => "complete",
             (Some(_), false) => "waiting-for-wal",
@@ -128,17 +135,17 @@ fn summarize<'a>(
         server_version: entry.server_version,
         missing_wal,
         damaged_pages: entry.damaged_pages,
-        warning: unreliable(all, &entry.id).map(|found| found.to_string()),
+        warning: unreliable(all_backups, &entry.id).map(|reason| reason.to_string()),
         tablespaces: &entry.tablespaces,
         parent: entry.parent.as_deref(),
-        expires_unix_ms: notes.marked_for_deletion.get(&entry.id).copied(),
-        proven_unix_ms: notes
+        expires_unix_ms: annotations.marked_for_deletion.get(&entry.id).copied(),
+        proven_unix_ms: annotations
             .proofs
             .iter()
             .filter(|proof| proof.backup == entry.id)
             .map(|proof| proof.at_ms)
             .max(),
-        pins: notes
+        pins: annotations
             .pins
             .iter()
             .filter(|pin| pin.backup == entry.id)
@@ -153,21 +160,21 @@ pub async fn list(format: Format, repository_args: &RepositoryArgs) -> Result<()
     let inventory = inventory_for_all(&opened.repository, &opened.incarnation_key, &entries)
         .await
         .map_err(repository_failure)?;
-    let notes = BackupAnnotations::read(&opened).await?;
-    let all: Vec<BackupSummary> = entries
+    let annotations = BackupAnnotations::read(&opened).await?;
+    let summaries: Vec<BackupSummary> = entries
         .iter()
-        .map(|entry| summarize(entry, &entries, &inventory, &notes))
+        .map(|entry| summarize(entry, &entries, &inventory, &annotations))
         .collect();
-    if let Some(newest) = all.iter().rev().find_map(|backup| backup.warning.as_ref()) {
+    if let Some(newest) = summaries.iter().rev().find_map(|backup| backup.warning.as_ref()) {
         eprintln!("warning: {newest}");
     }
     if format == Format::Json {
-        return output::json(&all);
+        return output::json(&summaries);
     }
     let headings = [
         "BACKUP", "STATE", "ENDED", "DURATION", "NODE", "TIMELINE", "STOP", "SIZE", "STORED", "NOTE",
     ];
-    let rows = all.iter().map(|backup| {
+    let rows = summaries.iter().map(|backup| {
         vec![
             backup.id.to_owned(),
             backup.state.to_owned(),
@@ -196,8 +203,8 @@ pub async fn show(format: Format, repository_args: &RepositoryArgs, id: &str) ->
             format!("backup \"{id}\" does not exist or is unfinished: see `pgctl backup list`"),
         )
     })?;
-    let notes = BackupAnnotations::read(&opened).await?;
-    let backup = summarize(entry, &entries, &inventory, &notes);
+    let annotations = BackupAnnotations::read(&opened).await?;
+    let backup = summarize(entry, &entries, &inventory, &annotations);
     if let Some(warning) = &backup.warning {
         eprintln!("warning: {warning}");
     }
@@ -251,14 +258,15 @@ pub async fn show(format: Format, repository_args: &RepositoryArgs, id: &str) ->
     for (name, value) in lines {
         output::one_line(format!("{name:<15} {value}"))?;
     }
-    for space in backup.tablespaces {
-        let location = space.location.display();
-        let value = format!("{} at {location}, {}", space.oid, bytes(space.bytes));
+    for tablespace in backup.tablespaces {
+        let location = tablespace.location.display();
+        let value = format!("{} at {location}, {}", tablespace.oid, bytes(tablespace.bytes));
         output::line(format!("{:<15} {value}", "tablespace"))?;
     }
     Ok(())
 }
 
+/// Converts to an unsigned value for formatting. A negative value becomes 0.
 fn milliseconds(ms: i64) -> u64 {
     u64::try_from(ms).unwrap_or(0)
 }

@@ -48,7 +48,7 @@ struct Pinned {
 struct Unpinned {
     repository: String,
     backup: String,
-    /// The number of pins or legal holds that were removed.
+    /// The number of pins or legal holds that were removed. The name is a released JSON key.
     taken_off: usize,
 }
 
@@ -93,8 +93,8 @@ pub async fn pin(format: Format, args: &PinArgs) -> Result<(), Failure> {
         (_, Some(until)) => format!("kept until {}", utc(u64::try_from(until).unwrap_or(0))),
         _ => "kept until unpinned with `pgctl backup unpin`".to_owned(),
     };
-    for one in &pinned {
-        output::line(format!("{} in {}: {status}", args.id, one.repository))?;
+    for result in &pinned {
+        output::line(format!("{} in {}: {status}", args.id, result.repository))?;
     }
     Ok(())
 }
@@ -120,19 +120,20 @@ fn check_complete(errors: &[Error]) -> Result<(), Failure> {
     }
 }
 
+/// Removes the backup's pins, or its legal holds, in every selected repository. Fails if there were none.
 pub async fn unpin(format: Format, args: &UnpinArgs) -> Result<(), Failure> {
-    let mut done = Vec::new();
+    let mut results = Vec::new();
     for opened in args.which.open_each_to_change().await? {
         let taken_off = take(&opened.repository, &opened.incarnation_key, &args.id, args.hold)
             .await
             .map_err(repository_failure)?;
-        done.push(Unpinned {
+        results.push(Unpinned {
             repository: opened.config.name,
             backup: args.id.clone(),
             taken_off,
         });
     }
-    if done.iter().all(|one| one.taken_off == 0) {
+    if results.iter().all(|result| result.taken_off == 0) {
         let what = if args.hold { "legal hold" } else { "pin" };
         return Err(Failure::refused(
             "not-pinned",
@@ -140,11 +141,11 @@ pub async fn unpin(format: Format, args: &UnpinArgs) -> Result<(), Failure> {
         ));
     }
     match format {
-        Format::Json => output::json(&done),
-        Format::Table => done.iter().try_for_each(|one| {
+        Format::Json => output::json(&results),
+        Format::Table => results.iter().try_for_each(|result| {
             output::line(format!(
                 "{} in {}: {} removed",
-                args.id, one.repository, one.taken_off
+                args.id, result.repository, result.taken_off
             ))
         }),
     }

@@ -1,4 +1,5 @@
-//! `pgctl backup schedule show`: prints the scheduled jobs and their recent results.
+//! `pgctl backup schedule show`: prints the scheduled jobs and their recent results. In the protocol, `ScheduledWork`
+//! is one kind of job, such as backups or restore drills, and a `WorkRecord` is one finished run.
 
 use crate::failure::Failure;
 use crate::globals::Globals;
@@ -69,7 +70,7 @@ fn job_row(work: &ScheduledWork) -> Vec<String> {
         .running
         .as_ref()
         .map(|running| format!("{} on {}", running.id, running.node));
-    let done = work.last_done.as_ref();
+    let last_success = work.last_done.as_ref();
     vec![
         work.kind.clone(),
         match work.full_every {
@@ -78,13 +79,13 @@ fn job_row(work: &ScheduledWork) -> Vec<String> {
         },
         or_dash(work.next_due_unix_ms.map(utc)),
         or_dash(running),
-        or_dash(done.map(|done| utc(done.ended_unix_ms))),
-        or_dash(done.map(|done| done.node.clone())),
+        or_dash(last_success.map(|last_success| utc(last_success.ended_unix_ms))),
+        or_dash(last_success.map(|last_success| last_success.node.clone())),
     ]
 }
 
 fn record_row(record: &WorkRecord) -> Vec<String> {
-    let what = if record.id.is_empty() {
+    let detail = if record.id.is_empty() {
         record.text.clone()
     } else {
         format!("{}: {}", record.id, record.text)
@@ -96,6 +97,6 @@ fn record_row(record: &WorkRecord) -> Vec<String> {
         record.attempt.to_string(),
         text_or_dash(&record.node),
         format_duration(record.ended_unix_ms.saturating_sub(record.began_unix_ms)),
-        what,
+        detail,
     ]
 }

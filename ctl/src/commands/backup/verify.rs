@@ -1,4 +1,8 @@
 //! `pgctl backup verify`: verifies repositories and optionally repairs them.
+//!
+//! Findings are printed as JSON, so their fields keep their released names: `wrong` is the kind of defect, and
+//! `mended_from` names the repository that supplied the repair. `incarnation_key` selects the part of a repository that
+//! belongs to one cluster name and system identifier.
 
 use crate::arg_error::ArgError;
 use crate::failure::Failure;
@@ -44,8 +48,9 @@ fn percent(text: &str) -> Result<f64, ArgError> {
 }
 
 pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
+    // The day number selects the sample, so that each day verifies a different part.
     let round = u64::try_from(now_ms() / DAY_MS).unwrap_or(0);
-    let share = args.share.map(|part| Sample {
+    let sample = args.share.map(|part| Sample {
         fraction: part,
         round,
     });
@@ -55,14 +60,14 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     };
     let sources = sources(args, &opened).await?;
     let mut results = Vec::new();
-    for one in &opened {
-        let name = &one.config.name;
+    for target in &opened {
+        let name = &target.config.name;
         let mut meter = Meter::new(name);
         let progress = |read, all| meter.update(format!("{} of {}", bytes(read), bytes(all)));
         let mut verified = verify(
-            &one.repository,
-            &one.incarnation_key,
-            share,
+            &target.repository,
+            &target.incarnation_key,
+            sample,
             args.id.as_deref(),
             progress,
         )
@@ -71,16 +76,20 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
         drop(meter);
         if args.repair {
             repair(
-                &one.repository,
-                &one.incarnation_key,
+                &target.repository,
+                &target.incarnation_key,
                 &sources,
                 &mut verified.findings,
             )
             .await
             .map_err(repository_failure)?;
-            encrypt_in_place(&one.repository, &one.incarnation_key, &mut verified.findings)
-                .await
-                .map_err(repository_failure)?;
+            encrypt_in_place(
+                &target.repository,
+                &target.incarnation_key,
+                &mut verified.findings,
+            )
+            .await
+            .map_err(repository_failure)?;
         }
         results.push(RepositoryVerification {
             repository: name.clone(),
@@ -91,12 +100,12 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
         Format::Json => output::json(&results)?,
         Format::Table => results.iter().try_for_each(print)?,
     }
-    for one in &results {
-        for warning in &one.verified.warnings {
-            eprintln!("warning: repository \"{}\": {warning}", one.repository);
+    for target in &results {
+        for warning in &target.verified.warnings {
+            eprintln!("warning: repository \"{}\": {warning}", target.repository);
         }
     }
-    let all = results.iter().flat_map(|one| &one.verified.findings);
+    let all = results.iter().flat_map(|target| &target.verified.findings);
     let (unencrypted, damaged): (Vec<_>, Vec<_>) = all
         .filter(|finding| finding.mended_from.is_none())
         .partition(|finding| finding.wrong == DefectKind::Unencrypted);

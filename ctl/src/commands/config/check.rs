@@ -1,4 +1,9 @@
 //! `pgctl config check`: validates settings, including the lease timing constraints (section 2 of `docs/safety.md`).
+//! The lease is the time-limited permission to be primary, and the constraints ensure that an old primary has stopped
+//! before a new one starts.
+//!
+//! In a `TimingCheck`, `rule` describes a constraint, `arithmetic` shows it with the actual values, and `holds` is
+//! whether it is met. These are released field names.
 
 use super::super::CommandContext;
 use crate::failure::Failure;
@@ -55,6 +60,7 @@ pub fn offline(format: Format, profile: &str, assignments: &[Assignment]) -> Res
     )
 }
 
+/// Prints the result, and fails if any setting is invalid.
 fn finish(format: Format, check: &SettingsCheck) -> Result<(), Failure> {
     if format == Format::Json {
         output::json(check)?;

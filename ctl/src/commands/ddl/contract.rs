@@ -1,5 +1,6 @@
 //! `pgctl ddl contract`: ends the period in which `pgctl ddl expand` serves an old and a new schema version
-//! concurrently, by removing one of them.
+//! concurrently, by removing one of them. The old version is the tables themselves, and the new one is a schema of
+//! views. The steps run as a rollout, a resumable schema change that the agents execute.
 
 use super::apply::{self, RolloutOptions};
 use super::{agents, expand, versions};
@@ -78,6 +79,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         .iter()
         .map(ddl::expand::Table::sql)
         .collect();
+    // Fetch again, now that the version's tables are known, to get their current definitions (`facts`).
     let (facts, _) = versions::fetch_versions(&session, &args.database, &tables).await?;
     let contraction = Contraction {
         keep: match (args.back, args.drop_views) {

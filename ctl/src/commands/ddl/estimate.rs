@@ -1,4 +1,5 @@
-//! Estimates a step's duration and WAL volume from table sizes and conservative disk throughput.
+//! Estimates the duration and WAL volume of one step of a schema change, from table sizes and conservative disk
+//! throughput.
 
 use ddl::model::display_name;
 use ddl::plan::{Class, Step};
@@ -40,19 +41,24 @@ pub struct StepEstimate {
 /// Estimates the cost of one step. `traced` is the result of a trial run on an empty copy of the schema, and takes
 /// precedence over the static analysis.
 pub fn estimate_step(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> StepEstimate {
-    let size = |name: &str| {
+    let table_facts = |name: &str| {
         schema
             .tables
             .iter()
             .find(|table| table.table == display_name(name))
     };
     let sum = |names: &[String], field: fn(&TableFacts) -> u64| {
-        names.iter().filter_map(|name| size(name)).map(field).sum::<u64>()
+        names
+            .iter()
+            .filter_map(|name| table_facts(name))
+            .map(field)
+            .sum::<u64>()
     };
+    // `not_traced` holds the reason why the trial run skipped the step, and is empty if the step ran.
     let rewrites = traced
-        .filter(|it| it.not_traced.is_empty())
-        .map_or(&step.rewrites, |it| &it.rewrites);
-    let scans: Vec<String> = match traced.filter(|it| it.not_traced.is_empty()) {
+        .filter(|trace| trace.not_traced.is_empty())
+        .map_or(&step.rewrites, |trace| &trace.rewrites);
+    let scans: Vec<String> = match traced.filter(|trace| trace.not_traced.is_empty()) {
         Some(traced) => traced
             .scans
             .iter()
@@ -80,19 +86,20 @@ pub fn estimate_step(step: &Step, traced: Option<&Traced>, schema: &SchemaReply)
     if !step.may_wait_for_locks {
         estimate.stops_others_seconds = estimate.seconds;
     }
+    // Index builds and backfills take no blocking lock, so the lists above omit their table. Estimate them separately.
     match &step.class {
         Class::CreateIndex { table, .. } | Class::Reindex { relation: table } => {
-            let bytes = size(table).map_or(0, |table| table.bytes);
+            let bytes = table_facts(table).map_or(0, |table| table.bytes);
             estimate.bytes = bytes;
-            estimate.rows = size(table).map_or(0, |table| table.rows);
+            estimate.rows = table_facts(table).map_or(0, |table| table.rows);
             // The table is scanned twice, and the index is assumed to be a third of its size.
             estimate.seconds = 2 * bytes / SCAN_RATE + bytes / 3 / INDEX_RATE;
             estimate.wal_bytes = bytes / 3;
         }
         Class::Backfill { table, .. } => {
             let table = table.strip_prefix("ONLY ").unwrap_or(table);
-            estimate.rows = size(table).map_or(0, |table| table.rows);
-            estimate.bytes = size(table).map_or(0, |table| table.bytes);
+            estimate.rows = table_facts(table).map_or(0, |table| table.rows);
+            estimate.bytes = table_facts(table).map_or(0, |table| table.bytes);
             estimate.seconds = estimate.rows / BACKFILL_RATE;
             estimate.wal_bytes = estimate.rows * BACKFILL_WAL;
         }

@@ -1,5 +1,5 @@
-//! Collects and reads SQL files. Paths keep their command-line order, and the files of a directory are sorted in
-//! migration order.
+//! Collects and reads the SQL files for `pgctl ddl`. Paths keep their command-line order, and the files of a directory
+//! are sorted in migration order. Down migrations, the scripts that revert a change, are normally skipped.
 
 use crate::failure::Failure;
 use crate::output::escape_control;
@@ -61,12 +61,12 @@ pub fn read(paths: &[PathBuf]) -> CollectedFiles {
         if is_down && !only_down {
             found.skipped.push(path.display().to_string());
         } else if path.is_dir() {
-            let before = found.skipped.len();
+            let skipped_before = found.skipped.len();
             let mut scripts = Vec::new();
             let walked = walk(path, &mut scripts, &mut found.skipped);
             let reason = match walked {
                 Ok(()) if !scripts.is_empty() => None,
-                Ok(()) if found.skipped.len() > before => Some(
+                Ok(()) if found.skipped.len() > skipped_before => Some(
                     "the directory contains only down migrations; specify the files individually to read them"
                         .to_owned(),
                 ),
@@ -102,11 +102,11 @@ fn runs_without_transaction(script: &Path) -> bool {
         (script.with_file_name("metadata.toml"), "run_in_transaction=false"),
         (flyway, "executeintransaction=false"),
     ];
-    sidecars.iter().any(|(path, off)| {
+    sidecars.iter().any(|(path, disabling_setting)| {
         limits::read_to_string(path).is_ok_and(|text| {
             lines(&text).any(|line| {
                 let bare: String = line.chars().filter(|c| !c.is_whitespace()).collect();
-                bare.to_ascii_lowercase().starts_with(off)
+                bare.to_ascii_lowercase().starts_with(disabling_setting)
             })
         })
     })
@@ -178,6 +178,7 @@ fn is_down_path(path: &Path) -> bool {
     is_down_migration(name(path), |other| path.with_file_name(other).exists())
 }
 
+/// Collects the `*.sql` files under `directory` recursively, in migration order. Down migrations go to `skipped`.
 fn walk(directory: &Path, scripts: &mut Vec<PathBuf>, skipped: &mut Vec<String>) -> std::io::Result<()> {
     let mut entries: Vec<PathBuf> = std::fs::read_dir(directory)?
         .map(|entry| entry.map(|entry| entry.path()))
@@ -200,6 +201,7 @@ fn walk(directory: &Path, scripts: &mut Vec<PathBuf>, skipped: &mut Vec<String>)
     Ok(())
 }
 
+/// Reads and decodes one file, or standard input for `-`.
 pub fn source(path: &Path) -> Source {
     let bytes = if path == Path::new("-") {
         read_bounded(std::io::stdin().lock())

@@ -1,4 +1,5 @@
-//! `pgctl ddl janitor`: finds and repairs leftovers of earlier schema changes.
+//! `pgctl ddl janitor`: finds and repairs leftovers of earlier schema changes, such as invalid indexes. An agent does
+//! the work. Each leftover's `repair` is the SQL that fixes it, or empty if it needs manual review.
 
 use super::agents::{self, call_rollout};
 use crate::failure::Failure;
@@ -44,6 +45,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     }
     confirm("Run these statements?", args.yes)?;
     let cluster = session.cluster().await?;
+    // The primary is the member that holds the lease (`holder`).
     let primary = cluster.members.iter().find(|member| member.holder);
     let primary = primary
         .ok_or_else(|| Failure::refused("no-primary", "the cluster has no primary; see `pgctl explain`"))?;

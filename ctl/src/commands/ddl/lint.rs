@@ -102,26 +102,27 @@ pub fn run(format: output::Format, args: &Args) -> Result<ExitCode, Failure> {
     };
     let found = files::read(&args.paths);
     let mut texts = Vec::new();
-    let mut unread = Vec::new();
+    let mut unreadable_files = Vec::new();
     for Source { path, text } in found.sources {
         match text {
             Ok(text) => texts.push((path, text)),
-            Err(why) => unread.push(AnalyzedFile::unreadable(&path, why.line, &why.reason)),
+            Err(why) => unreadable_files.push(AnalyzedFile::unreadable(&path, why.line, &why.reason)),
         }
     }
+    // Treat the files as separately deployed migrations. `alone` lists those that run without a transaction.
     options.history = true;
     options.alone = found.non_transactional;
     if let Some(since) = &args.since {
         options.deployed = count_deployed(since, &texts)?;
-        unread.clear();
+        unreadable_files.clear();
     }
     let mut analyzed = analyze(texts.clone(), catalog, options)?;
     if args.fix {
         fix(&texts, &analyzed)?;
     }
-    analyzed.extend(unread);
+    analyzed.extend(unreadable_files);
     analyzed.extend(found.skipped.iter().map(|path| AnalyzedFile::skipped(path)));
-    let unreadable = analyzed
+    let has_parse_failure = analyzed
         .iter()
         .flat_map(|file| &file.statements)
         .any(|statement| report::parse_failure(statement).is_some());
@@ -141,7 +142,7 @@ pub fn run(format: output::Format, args: &Args) -> Result<ExitCode, Failure> {
         .flat_map(|file| &file.statements)
         .flat_map(|statement| &statement.verdict.findings)
         .any(|finding| finding.severity >= threshold);
-    Ok(ExitCode::from(match (unreadable, found) {
+    Ok(ExitCode::from(match (has_parse_failure, found) {
         (true, _) => 2,
         (false, true) => 1,
         (false, false) => 0,
@@ -176,6 +177,7 @@ fn print(text: &str) -> Result<(), Failure> {
     }
 }
 
+/// Merges the configuration file with the command-line options.
 fn options(args: &Args) -> Result<Options, Failure> {
     let path = args
         .config
@@ -194,6 +196,7 @@ fn options(args: &Args) -> Result<Options, Failure> {
     if let Some(version) = args.pg {
         options.pg = version;
     }
+    // Without a target version, fixes must be valid on every supported version.
     options.portable = args.fix && !version_known;
     options.transaction |= args.transaction;
     options.ignore.extend(args.ignore.iter().cloned());
@@ -233,6 +236,7 @@ fn analyze(
     with_stack(move || ddl::lint::lint(&texts, catalog, &options))
 }
 
+/// Rewrites the files in place with their automatic fixes. Standard input is skipped.
 fn fix(texts: &[(String, String)], analyzed: &[AnalyzedFile]) -> Result<(), Failure> {
     for ((path, text), file) in texts.iter().zip(analyzed) {
         let (new, count) = ddl::lint::apply_fixes(text, file);

@@ -61,6 +61,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<ExitCode, Failure> {
         Verb::Contract(args) => contract::run(globals, args).await,
         Verb::Versions(args) => versions::run(globals, args).await,
         Verb::Status(_) => rollout::status(globals).await,
+        // The last argument is `undo`, which applies only to an abort.
         Verb::Pause(_) => rollout::send_command(globals, "pause", false).await,
         Verb::Resume(_) => rollout::send_command(globals, "resume", false).await,
         Verb::Abort(args) => rollout::abort(globals, args).await,

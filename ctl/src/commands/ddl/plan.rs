@@ -87,7 +87,7 @@ struct StepOutput {
     scans: Vec<String>,
     /// Differences between the static analysis and the trace. The trace is authoritative.
     differences: Vec<String>,
-    /// The server's messages during the trace.
+    /// The server's messages during the trace. Like the other fields, it keeps its released JSON name.
     said_by_the_server: Vec<String>,
     /// The error that the step raised during the trace, or empty.
     error: String,
@@ -98,6 +98,7 @@ struct StepOutput {
     /// Current activity in the cluster that would affect the step.
     warnings: Vec<String>,
     findings: Vec<FindingOutput>,
+    /// The estimated duration and WAL volume.
     forecast: StepEstimate,
 }
 
@@ -123,6 +124,7 @@ fn plan_output(planned: &PlannedRollout, trace: Option<&TraceReply>, database: &
     }
 }
 
+/// Combines a step's static analysis with its trace. If the trace succeeded, its observations replace the predictions.
 fn step_output(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> StepOutput {
     let forecast = estimate::estimate_step(step, traced, schema);
     let predicted: std::collections::BTreeMap<String, String> = step
@@ -130,7 +132,7 @@ fn step_output(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> St
         .iter()
         .map(|(name, mode)| (ddl::model::display_name(name).to_owned(), mode.clone()))
         .collect();
-    let observed = traced.filter(|it| it.not_traced.is_empty() && it.error.is_empty());
+    let observed = traced.filter(|trace| trace.not_traced.is_empty() && trace.error.is_empty());
     let mut differences = Vec::new();
     let (mut locks, mut rewrites, mut scans) = (predicted.clone(), step.rewrites.clone(), step.scans.clone());
     if let Some(observed) = observed {
@@ -166,9 +168,9 @@ fn step_output(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> St
         rewrites,
         scans,
         differences,
-        said_by_the_server: traced.map(|it| it.said.clone()).unwrap_or_default(),
-        error: traced.map(|it| it.error.clone()).unwrap_or_default(),
-        not_traced: traced.map(|it| it.not_traced.clone()).unwrap_or_default(),
+        said_by_the_server: traced.map(|trace| trace.said.clone()).unwrap_or_default(),
+        error: traced.map(|trace| trace.error.clone()).unwrap_or_default(),
+        not_traced: traced.map(|trace| trace.not_traced.clone()).unwrap_or_default(),
         rewritten: step.rewritten,
         warnings: warnings(step, schema),
         findings: step

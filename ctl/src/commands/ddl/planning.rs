@@ -135,6 +135,7 @@ pub fn steps_to_proto(steps: &[Step]) -> Vec<wire::Step> {
                 mode: mode.clone(),
             })
             .collect(),
+        // `patient` is the released protocol name for running without a lock timeout.
         patient: step.may_wait_for_locks,
         undo: step.undo.clone(),
         line: u32::try_from(step.line).unwrap_or(u32::MAX),
@@ -143,6 +144,8 @@ pub fn steps_to_proto(steps: &[Step]) -> Vec<wire::Step> {
     steps.collect()
 }
 
+/// Flattens a step's class into one message whose fields are shared by all classes. `object` is the index, relation or
+/// partition that the step acts on.
 fn class_to_proto(step_class: &Class) -> wire::Class {
     let kind = step_class.name().to_owned();
     let base = wire::Class {

@@ -1,5 +1,9 @@
 //! `pgctl ddl status`, `pause`, `resume`, `abort` and `history`: monitor and control rollouts, which are schema changes
 //! that the agents execute in resumable steps.
+//!
+//! The protocol keeps its released names. The `Direct` RPC sends a command (`order`) to the rollout. `live` is the
+//! progress of the running step, and `doing` its current activity. A "stall" is time for which other sessions had to
+//! wait, and `fingerprint` identifies the schema at completion.
 
 use super::agents::{self, call_rollout};
 use crate::failure::Failure;

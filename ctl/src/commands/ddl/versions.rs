@@ -1,4 +1,8 @@
 //! `pgctl ddl versions`: lists the schema versions and when each was last written to.
+//!
+//! `pgctl ddl expand` creates a version: a schema of views for the new application, while the old one keeps using the
+//! tables. `pgctl ddl contract` later removes one of the two. A shadow column is the added column that holds a changed
+//! column's values in the new type.
 
 use super::agents::{self, call_rollout};
 use crate::failure::Failure;
@@ -94,7 +98,7 @@ fn format_unix_time(unix: Option<i64>) -> String {
         .map_or_else(|| "-".to_owned(), |seconds| utc(seconds.saturating_mul(1000)))
 }
 
-/// Fetches the facts about `tables` and the schema versions from an agent.
+/// Fetches the current definitions of `tables` (`Facts`) and all schema versions from an agent.
 pub async fn fetch_versions(
     session: &Session,
     database: &str,
@@ -122,6 +126,7 @@ pub async fn fetch_versions(
 /// Returns a session with only the primary's agent, because a standby may not have replayed the latest change yet.
 pub async fn primary(session: &Session) -> Result<Session, Failure> {
     let cluster = session.cluster().await?;
+    // The primary is the member that holds the lease (`holder`).
     let primary = cluster.members.iter().find(|member| member.holder);
     let primary = primary
         .ok_or_else(|| Failure::refused("no-primary", "the cluster has no primary; see `pgctl explain`"))?;

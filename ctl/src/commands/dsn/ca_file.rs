@@ -13,15 +13,15 @@ const PEM_END: &str = "-----END CERTIFICATE-----";
 
 /// Adds the cluster's CA certificates to `file`, unless a server uses a different CA.
 pub(super) async fn write(ctx: &CommandContext, cluster: &Cluster, file: &Path) -> Result<(), Failure> {
-    let others = cluster
+    let nodes_with_other_ca = cluster
         .members
         .iter()
         .filter(|member| member.certified == Some(false));
-    let others: Vec<&str> = others.map(|member| member.name.as_str()).collect();
-    if !others.is_empty() {
+    let nodes_with_other_ca: Vec<&str> = nodes_with_other_ca.map(|member| member.name.as_str()).collect();
+    if !nodes_with_other_ca.is_empty() {
         return Err(Failure::Refused {
             id: "other-certificates".to_owned(),
-            message: format!("these nodes do not use a server certificate from the cluster's CA: {}", others.join(", ")),
+            message: format!("these nodes do not use a server certificate from the cluster's CA: {}", nodes_with_other_ca.join(", ")),
             hint: "If ssl_cert_file is set, specify its CA certificate with sslrootcert. Otherwise, configure a cluster secret (docs/security.md)."
                 .to_owned(),
         });
@@ -32,7 +32,7 @@ pub(super) async fn write(ctx: &CommandContext, cluster: &Cluster, file: &Path) 
             .await
     };
     let ca_certificates = ctx.session.call(Intent::Read, rpc).await?.certificates;
-    let failed = |error: std::io::Error| {
+    let to_failure = |error: std::io::Error| {
         Failure::local(format!(
             "could not update CA certificate file \"{}\": {error}",
             file.display()
@@ -41,7 +41,7 @@ pub(super) async fn write(ctx: &CommandContext, cluster: &Cluster, file: &Path) 
     let existing = match limits::read(file) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-        Err(error) => return Err(failed(error)),
+        Err(error) => return Err(to_failure(error)),
     };
     if !existing.trim().is_empty() && !existing.contains(PEM_BEGIN) {
         return Err(Failure::local(format!(
@@ -49,10 +49,10 @@ pub(super) async fn write(ctx: &CommandContext, cluster: &Cluster, file: &Path) 
             file.display()
         )));
     }
-    let kept = missing(&existing, &ca_certificates).count();
-    if kept > 0 {
+    let unrelated_count = missing(&existing, &ca_certificates).count();
+    if unrelated_count > 0 {
         eprintln!(
-            "note: file \"{}\" also contains {kept} other certificate(s), which clients continue to trust",
+            "note: file \"{}\" also contains {unrelated_count} other certificate(s), which clients continue to trust",
             file.display()
         );
     }
@@ -60,10 +60,11 @@ pub(super) async fn write(ctx: &CommandContext, cluster: &Cluster, file: &Path) 
     if addition.is_empty() {
         return Ok(());
     }
-    append(file, &addition).map_err(failed)
+    append(file, &addition).map_err(to_failure)
 }
 
-/// Appending preserves the file's owner, mode and links, and clients never read an empty file.
+/// Appends `text` to the file. Appending preserves the file's owner, mode and links, and clients never read an empty
+/// file.
 fn append(path: &Path, text: &str) -> std::io::Result<()> {
     if let Some(directory) = path.parent() {
         fs::create_dir_all(directory)?;

@@ -1,4 +1,5 @@
-//! Formats connection strings for drivers that do not use libpq.
+//! Formats connection strings for specific drivers, for `pgctl dsn --for`. Most of them do not use libpq and accept
+//! different options.
 
 use super::{
     CONNECT_TIMEOUT, DsnOptions, Role, absolute, escaped, escaped_host, target_session_attrs,

@@ -1,4 +1,5 @@
-//! `pgctl dump restore`: writes a dump to a file, or loads it into a database.
+//! `pgctl dump restore`: writes a logical dump from a repository to a file, or loads it into a database. A dump with an
+//! empty `database` holds the global objects, such as roles, as plain SQL.
 
 use crate::failure::Failure;
 use crate::new_file::NewFile;
@@ -224,6 +225,7 @@ async fn load_unpacked(
             let file = file.map_err(|error| Failure::local(format!("could not open the dump: {error}")))?;
             Archive::in_file(file, program(args, "pg_restore"), &work.0)?
         };
+        // pgctl restores selected tables itself. For selected schemas, it passes a list of entries to `pg_restore`.
         let selection = Selection::of(&archive.toc, requested(&archive.toc, args)?);
         if !args.table.is_empty() {
             return table_restore::load(&archive, selection, Rows::Archive, &target, args.clean);
@@ -250,8 +252,9 @@ fn requested<'a>(toc: &'a Toc, args: &Args) -> Result<Vec<&'a Entry>, Failure> {
     let mut candidates = Vec::new();
     for schema in &args.schema {
         let name = schema.as_bytes();
-        let is_it = |entry: &Entry| entry.schema == name || (entry.kind == "SCHEMA" && entry.name == name);
-        if !toc.entries.iter().any(is_it) {
+        let belongs_to_schema =
+            |entry: &Entry| entry.schema == name || (entry.kind == "SCHEMA" && entry.name == name);
+        if !toc.entries.iter().any(belongs_to_schema) {
             return Err(not_found("schema", schema));
         }
         candidates.extend(toc.entries.iter().filter(|entry| entry.schema == name));
@@ -265,6 +268,7 @@ fn requested<'a>(toc: &'a Toc, args: &Args) -> Result<Vec<&'a Entry>, Failure> {
     candidates.retain(|entry| entry.is_relation());
     let mut tables = Vec::new();
     for table in &args.table {
+        // Try the argument as a bare table name first, then as `SCHEMA.TABLE`.
         let before = tables.len();
         tables.extend(candidates.iter().filter(|entry| entry.name == table.as_bytes()));
         if tables.len() == before {

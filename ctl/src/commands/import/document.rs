@@ -6,7 +6,8 @@ use yaml_rust2::{ScanError, Yaml, YamlLoader};
 
 type Table = Map<String, Value>;
 
-/// The reasons why Patroni settings have no counterpart, by path prefix.
+/// The reasons why Patroni settings have no counterpart, by path prefix. The first match applies, and a prefix that
+/// ends in `_` matches every key that starts with it.
 const REASONS: [(&str, &str); 28] = [
     ("etcd", "pgctl has built-in Raft and needs no external DCS"),
     ("etcd3", "pgctl has built-in Raft and needs no external DCS"),
@@ -171,6 +172,7 @@ pub(super) fn is_true(text: &str) -> bool {
         .any(|word| word.eq_ignore_ascii_case(text))
 }
 
+/// Removes the list at `path` and returns its scalar elements as text.
 pub(super) fn take_lines(document: &mut Value, path: &str) -> Vec<String> {
     match take(document, path) {
         Some(Value::Array(lines)) => lines.iter().filter_map(text_of).collect(),

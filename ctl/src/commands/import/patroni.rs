@@ -1,4 +1,7 @@
 //! Converts Patroni's configuration into `node.toml` files and cluster settings that the agent accepts.
+//!
+//! The `take` functions remove each setting from the parsed document as it is converted. Whatever remains at the end is
+//! reported as not imported.
 
 use super::document::{is_true, list_remaining, quoted, take, take_lines, take_table, take_text, text_of};
 use agent_core::pg::overrides_setting;
@@ -7,6 +10,8 @@ use serde_json::{Value, json};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+/// The default port on which the agents connect to each other. Further nodes on the same machine use the following
+/// ports.
 const PEER_PORT: usize = 7432;
 const SOCKETS: &str = "unix_socket_directories";
 
@@ -124,6 +129,7 @@ fn node_name(given: &str) -> String {
     valid_name(&given.to_ascii_lowercase(), &['_'], 40)
 }
 
+/// Determines a node's name and host from its Patroni file. `earlier` holds the nodes that were read before it.
 fn node(
     file: &Path,
     mut document: Value,
@@ -174,6 +180,7 @@ fn node(
     })
 }
 
+/// Converts the Patroni file of each node, given with its path. `dynamic` is the output of `patronictl show-config`.
 pub fn import(documents: Vec<(PathBuf, Value)>, dynamic: Option<Value>) -> Result<Imported, ImportError> {
     let mut imported = Imported::default();
     let mut nodes: Vec<Node> = Vec::new();
@@ -309,6 +316,7 @@ fn script(parameters: &[(String, String)], settings: &mut Value) -> Option<Strin
     })
 }
 
+/// Returns the contents of one node's `node.toml`.
 fn node_file(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Result<String, ImportError> {
     let state_dir = match node.index_on_host {
         0 => "/var/lib/pgctl".to_owned(),
@@ -326,7 +334,7 @@ fn node_file(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Resul
         ),
     ];
     lines.extend(tags(&mut node.document, imported));
-    let any = if node.host.starts_with('[') {
+    let wildcard_address = if node.host.starts_with('[') {
         "[::]"
     } else {
         "0.0.0.0"
@@ -338,7 +346,7 @@ fn node_file(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Resul
             shared.members
         ),
         format!(
-            "\n[peer]\nlisten = \"{any}:{}\"\nadvertise = {}",
+            "\n[peer]\nlisten = \"{wildcard_address}:{}\"\nadvertise = {}",
             PEER_PORT + node.index_on_host,
             quoted(&node.peer())
         ),
@@ -380,6 +388,7 @@ fn node_file(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Resul
     Ok(lines.join("\n") + "\n" + &shared.bootstrap)
 }
 
+/// Converts Patroni's tags to lines of the `[node]` section. Boolean tags that are false are omitted.
 fn tags(document: &mut Value, imported: &mut Imported) -> Vec<String> {
     let (mut lines, mut tags) = (Vec::new(), Vec::new());
     for (name, value) in take_table(document, "tags") {
@@ -437,6 +446,7 @@ fn addresses(node: &mut Node, section: &str, default_port: &str, imported: &mut 
     ]
 }
 
+/// Returns the lines of the `[postgres]` section.
 fn postgres(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Result<Vec<String>, ImportError> {
     let mut lines = addresses(node, "postgresql", "5432", imported).to_vec();
     let [data_dir, bin_dir, config_dir] = ["data_dir", "bin_dir", "config_dir"].map(|key| {

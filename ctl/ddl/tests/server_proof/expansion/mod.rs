@@ -1,8 +1,8 @@
 //! Tests expand and contract on real servers. Expansion opens a new schema version (views in the schema `app_v2`) next
 //! to the tables that the old application uses. Contraction removes one of the two versions.
 //!
-//! The fixture runs the steps as the agent would in a rollout, but without a cluster. The role `app` owns the schema,
-//! and `program` is the application's role.
+//! The fixture runs the steps as the agent would in a rollout (a schema change run step by step), but without a
+//! cluster. The role `app` owns the schema, and `program` is the application's role.
 
 mod partitions;
 mod prepared;
@@ -80,14 +80,15 @@ impl Fixture {
         query_value(&self.admin, sql).await
     }
 
+    /// Queries the server's description of the tables, which is the input for planning.
     pub async fn facts(&self, tables: &[String]) -> Facts {
         let names: Vec<String> = tables.iter().map(|name| format!("'{name}'")).collect();
         let sql = FACTS_SQL
             .replace(":role", "'app'")
             .replace(":tables", &format!("ARRAY[{}]::text[]", names.join(", ")));
         // Use the agent's search path, so that names are schema-qualified.
-        let answer = format!("SET search_path = pg_catalog; {sql}; ");
-        let text = query_value(&self.admin, &answer).await;
+        let query = format!("SET search_path = pg_catalog; {sql}; ");
+        let text = query_value(&self.admin, &query).await;
         self.admin
             .batch_execute("RESET search_path")
             .await
@@ -109,9 +110,10 @@ impl Fixture {
         let change: Change = changes(&[("change.sql".to_owned(), script.to_owned())])?;
         let tables: Vec<String> = change.tables.keys().map(ToString::to_string).collect();
         let (facts, versions) = (self.facts(&tables).await, self.versions().await);
-        validate_change(version, &change, &facts, &versions, overrides).map(|survey| survey.expansion)
+        validate_change(version, &change, &facts, &versions, overrides).map(|validated| validated.expansion)
     }
 
+    /// Returns the steps that open the version `app_v2`. Panics if the change is rejected.
     pub async fn plan(&self, script: &str) -> Vec<Step> {
         let expansion = self.validate("app_v2", script, Overrides::default()).await;
         let expansion = expansion.unwrap_or_else(|errors| panic!("the change was rejected: {errors:?}"));
@@ -141,6 +143,7 @@ impl Fixture {
         Ok(())
     }
 
+    /// Runs one step. A backfill (an update of all rows) runs in ten batches.
     pub async fn step(&self, step: &Step) -> Result<(), tokio_postgres::Error> {
         match &step.class {
             Class::Transaction => {

@@ -1,5 +1,10 @@
 //! Tests `pgctl ddl expand` on partitioned tables, including partitions that are created while it runs. The old
-//! application uses the table `parts`, and the new one the view `app_v2.parts`.
+//! application uses the table `parts`, and the new one the view `app_v2.parts`. `pgctl_new_amount` is the added column
+//! that stores `amount` in its new type.
+//!
+//! `fixture.contraction(keep, seconds)` plans the removal of one version. `Keep::New` makes the change permanent, and
+//! `Keep::Old` rolls it back. `seconds` is how long the removed version must have been unused, or `None` to skip that
+//! check.
 
 use super::super::on_each_version;
 use super::{Fixture, error_message, query_value};
@@ -112,14 +117,20 @@ fn expands_partitioned_table_with_row_movement() {
             .expect("the rows should be inserted");
         assert_eq!(row(&fixture, 903).await, "4 1.70 2");
         assert_eq!(row(&fixture, 904).await, "1 1.70 2");
-        let differ = "SELECT count(*) FROM parts WHERE pgctl_new_amount IS DISTINCT FROM round(amount)";
-        assert_eq!(fixture.query_value(differ).await, "0", "the versions differ");
+        let mismatch_count_sql =
+            "SELECT count(*) FROM parts WHERE pgctl_new_amount IS DISTINCT FROM round(amount)";
+        assert_eq!(
+            fixture.query_value(mismatch_count_sql).await,
+            "0",
+            "the versions differ"
+        );
 
         // A reader that names a partition directly also counts as usage.
-        let early = fixture
+        let premature_contraction = fixture
             .contraction(Keep::New, Some(1))
             .await
             .expect("the steps should be planned");
+        // Let the writes above grow older than the required second, so that only the reader counts as usage.
         tokio::time::sleep(std::time::Duration::from_millis(2_500)).await;
         let reader = server
             .connect()
@@ -130,7 +141,7 @@ fn expands_partitioned_table_with_row_movement() {
             .await
             .expect("the reading transaction should start");
         let refused = fixture
-            .run(&early)
+            .run(&premature_contraction)
             .await
             .expect_err("contraction should fail while the removed version is in use");
         assert!(
@@ -184,8 +195,8 @@ fn expands_partitioned_table_with_row_movement() {
             before,
             "the indexes must match those before the expansion"
         );
-        let seen = query_value(&app, "SELECT amount FROM app_v2.parts WHERE id = 900").await;
-        assert_eq!(seen, "8", "the views must remain after the contraction");
+        let amount = query_value(&app, "SELECT amount FROM app_v2.parts WHERE id = 900").await;
+        assert_eq!(amount, "8", "the views must remain after the contraction");
     });
 }
 
@@ -194,23 +205,25 @@ fn abort_after_any_step_restores_partitioned_table() {
     on_each_version(async |server| {
         let fixture = Fixture::new(&server, SETUP).await;
         let (schema, count) = (fixture.schema().await, fixture.plan(CHANGE).await.len());
-        for done in 0..=count {
+        // Run each possible prefix of the plan on a fresh schema, then undo it.
+        for steps_run in 0..=count {
             let fixture = Fixture::new(&server, SETUP).await;
             let plan = fixture.plan(CHANGE).await;
             fixture
-                .run(&plan[..done])
+                .run(&plan[..steps_run])
                 .await
                 .unwrap_or_else(|error| panic!("{}", error_message(&error)));
             fixture
-                .undo(&plan[..done])
+                .undo(&plan[..steps_run])
                 .await
-                .unwrap_or_else(|error| panic!("after step {done}: {}", error_message(&error)));
-            assert_eq!(fixture.schema().await, schema, "after {done} steps");
+                .unwrap_or_else(|error| panic!("after step {steps_run}: {}", error_message(&error)));
+            assert_eq!(fixture.schema().await, schema, "after {steps_run} steps");
         }
         fixture
             .run(&fixture.plan(CHANGE).await)
             .await
             .expect("the new version should open");
+        // An index that is local to a partition blocks the contraction, but not the rollback.
         fixture
             .worker
             .batch_execute("CREATE INDEX own ON parts_1 (amount)")
@@ -263,6 +276,7 @@ async fn run_skipping_missing_partitions(fixture: &Fixture, steps: &[Step]) {
 #[test]
 fn partition_changes_during_expansion_leave_indexes_valid() {
     on_each_version(async |server| {
+        // A partition that is created between planning and the first change to the table stops the expansion.
         let create_partition = "CREATE TABLE parts_4 PARTITION OF parts FOR VALUES IN (4)";
         let fixture = Fixture::new(&server, SETUP).await;
         let plan = fixture.plan(CHANGE).await;
@@ -287,6 +301,7 @@ fn partition_changes_during_expansion_leave_indexes_valid() {
 
         let fixture = Fixture::new(&server, SETUP).await;
         let plan = fixture.plan(CHANGE).await;
+        // Partitions that are created, dropped or detached after the new columns exist do not stop it.
         run_skipping_missing_partitions(&fixture, &plan[..3]).await;
         fixture
             .worker

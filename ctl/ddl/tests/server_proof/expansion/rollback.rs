@@ -1,5 +1,9 @@
 //! Tests that aborting `pgctl ddl expand` at any step restores the old schema and loses no writes. The old application
-//! uses the tables, and the new one the views in `app_v2`.
+//! uses the tables, with amounts in cents. The new one uses the views in `app_v2`, with decimal amounts.
+//!
+//! `fixture.contraction(keep, seconds)` plans the removal of one version. `Keep::New` makes the change permanent,
+//! `Keep::Old` rolls it back, and `Keep::Tables` drops the views afterward. `seconds` is how long the removed version
+//! must have been unused, or `None` to skip that check.
 
 use super::super::on_each_version;
 use super::side_by_side::{CHANGE, SETUP};
@@ -26,10 +30,10 @@ fn abort_after_any_step_restores_schema_and_keeps_rows() {
         let fixture = Fixture::new(&server, SETUP).await;
         let (schema, count) = (fixture.schema().await, fixture.plan(CHANGE).await.len());
         assert!(count > 15, "only {count} steps");
-        for done in 0..=count {
+        for steps_run in 0..=count {
             let fixture = Fixture::new(&server, SETUP).await;
             let plan = fixture.plan(CHANGE).await;
-            for step in &plan[..done] {
+            for step in &plan[..steps_run] {
                 fixture
                     .step(step)
                     .await
@@ -40,32 +44,33 @@ fn abort_after_any_step_restores_schema_and_keeps_rows() {
                 .batch_execute(OLD_WRITES)
                 .await
                 .expect("the old application's writes should succeed");
+            // The ID, amount and parcel of row 5000.
             let mut expected = "5000 250 9";
-            if done == count {
+            if steps_run == count {
                 fixture
                     .admin
                     .batch_execute(NEW_WRITES)
                     .await
                     .expect("the new application's writes should succeed");
-                let seen = fixture
+                let converted_row = fixture
                     .query_value("SELECT format('%s %s', amount, parcel) FROM orders WHERE id = 5001")
                     .await;
                 assert_eq!(
-                    seen, "726 11",
+                    converted_row, "726 11",
                     "the old application must see the new application's write, converted"
                 );
                 expected = "5000 500 ";
             }
             let data = fixture.query_value(DATA).await;
             fixture
-                .undo(&plan[..done])
+                .undo(&plan[..steps_run])
                 .await
-                .unwrap_or_else(|error| panic!("after step {done}: {}", error_message(&error)));
-            assert_eq!(fixture.schema().await, schema, "after {done} steps");
+                .unwrap_or_else(|error| panic!("after step {steps_run}: {}", error_message(&error)));
+            assert_eq!(fixture.schema().await, schema, "after {steps_run} steps");
             assert_eq!(
                 fixture.query_value(DATA).await,
                 data,
-                "the data changed when reverting {done} steps"
+                "the data changed when reverting {steps_run} steps"
             );
             let row = fixture
                 .query_value("SELECT format('%s %s %s', id, amount, parcel) FROM orders WHERE id = 5000")
@@ -80,11 +85,11 @@ fn removes_version_left_by_aborted_rollout() {
     on_each_version(async |server| {
         let fixture = Fixture::new(&server, SETUP).await;
         let (schema, count) = (fixture.schema().await, fixture.plan(CHANGE).await.len());
-        for done in [1, 2, 3, count / 2, count - 1, count] {
+        for steps_run in [1, 2, 3, count / 2, count - 1, count] {
             let fixture = Fixture::new(&server, SETUP).await;
             let plan = fixture.plan(CHANGE).await;
             fixture
-                .run(&plan[..done])
+                .run(&plan[..steps_run])
                 .await
                 .expect("the steps should be planned and run");
             fixture
@@ -100,12 +105,12 @@ fn removes_version_left_by_aborted_rollout() {
             fixture
                 .run(&rollback)
                 .await
-                .unwrap_or_else(|error| panic!("after step {done}: {}", error_message(&error)));
-            assert_eq!(fixture.schema().await, schema, "after {done} steps");
+                .unwrap_or_else(|error| panic!("after step {steps_run}: {}", error_message(&error)));
+            assert_eq!(fixture.schema().await, schema, "after {steps_run} steps");
             assert_eq!(
                 fixture.query_value(DATA).await,
                 data,
-                "the data changed when reverting {done} steps"
+                "the data changed when reverting {steps_run} steps"
             );
         }
     });
@@ -142,7 +147,9 @@ fn rejects_rollback_in_use_and_incomplete_contraction() {
             "{}",
             error_message(&refused)
         );
+        // The views cannot be dropped while the version is still open.
         assert!(fixture.contraction(Keep::Tables, None).await.is_err());
+        // Contraction must not silently drop an object that depends on an old column and has no replacement.
 
         fixture
             .worker
@@ -178,7 +185,7 @@ fn rejects_rollback_in_use_and_incomplete_contraction() {
             .worker
             .batch_execute("DROP INDEX orders_amount")
             .await
-            .expect("an index less");
+            .expect("the original index should be dropped");
         let contraction = fixture
             .contraction(Keep::New, None)
             .await

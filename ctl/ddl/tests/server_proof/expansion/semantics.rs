@@ -1,6 +1,9 @@
 //! Tests what each application reads after the other has written, during `pgctl ddl expand`. The old application uses
 //! the table `t`, and the new one the view `app_v2.t`. `pgctl_new_a` is the added column that stores `a` in its new
 //! type.
+//!
+//! `fixture.contraction(Keep::New, seconds)` plans the steps that make the change permanent. `seconds` is how long the
+//! old version must have been unused, or `None` to skip the safety checks.
 
 use super::super::on_each_version;
 use super::{Fixture, error_message, query_value};
@@ -20,6 +23,7 @@ const CHANGE: &str = "
 ALTER TABLE t ALTER COLUMN a TYPE numeric USING a * 10;
 ";
 
+/// Runs the expansion for `CHANGE`, after which both versions can be used.
 async fn open(fixture: &Fixture) {
     let overrides = Overrides {
         null_becomes_default: true,
@@ -40,6 +44,8 @@ fn each_version_reads_writes_of_the_other() {
     on_each_version(async |server| {
         let fixture = Fixture::new(&server, SETUP).await;
         open(&fixture).await;
+        // Each case holds some writes, and the value of `a` in row 3 as the old and the new application then read it.
+        // An empty string stands for NULL.
         for (writes, old, new) in [
             ("INSERT INTO t VALUES (3, 5, 'x')", "5", "50"),
             ("INSERT INTO app_v2.t (id, a) VALUES (3, 57)", "5", "57"),
@@ -193,21 +199,27 @@ fn renames_need_no_trigger_and_versions_can_be_chained() {
             "1",
             "a rename must not add a trigger"
         );
-        let broken = fixture
+        let trigger_errors = fixture
             .contraction(Keep::New, Some(1))
             .await
             .expect_err("contraction should be rejected because a trigger uses the old column name");
-        assert!(broken.join(" ").contains("trigger touch"), "{broken:?}");
+        assert!(
+            trigger_errors.join(" ").contains("trigger touch"),
+            "{trigger_errors:?}"
+        );
         fixture
             .worker
             .batch_execute("DROP TRIGGER touch ON t")
             .await
             .expect("the trigger should be dropped");
-        let again = fixture
+        let second_version_errors = fixture
             .validate("app_v3", change, Overrides::default())
             .await
             .expect_err("a second version should be rejected while the first is open");
-        assert!(again.join(" ").contains("app_v2"), "{again:?}");
+        assert!(
+            second_version_errors.join(" ").contains("app_v2"),
+            "{second_version_errors:?}"
+        );
         fixture
             .run(
                 &fixture
@@ -294,6 +306,7 @@ fn identity_column_continues_its_sequence() {
             .await
             .expect("SET ROLE should succeed");
         let insert = |into: &str| format!("INSERT INTO {into} (b) VALUES ('c') RETURNING id");
+        // The setup used the IDs 1 and 6. Both versions must continue that sequence in steps of 5.
         let mut last = 6;
         for into in ["t", "app_v2.t", "t", "app_v2.t"] {
             let id: i64 = query_value(&app, &insert(into))

@@ -98,8 +98,10 @@ impl Application {
         answer
     }
 
-    /// Writes until stopped. Returns the expected contents of its rows, and how many times it incremented the shared
-    /// row.
+    /// Writes until stopped. Each round inserts a row, updates and upserts one of the application's own rows, and adds
+    /// 100 cents to row 1, which both applications share.
+    ///
+    /// Returns the expected amount in cents and the note of each own row by ID, and the number of rounds.
     async fn work(self) -> (BTreeMap<u64, (u64, String)>, u64) {
         let note = if self.new { "remark" } else { "note" };
         let mut own_rows: BTreeMap<u64, (u64, String)> = BTreeMap::new();
@@ -122,7 +124,7 @@ impl Application {
                 .iter_mut()
                 .nth(
                     usize::try_from(round * 7).expect("the round number should fit in usize")
-                        % usize::try_from(round).expect("small"),
+                        % usize::try_from(round).expect("the round number should fit in usize"),
                 )
                 .expect("the chosen row should exist");
             row.0 += 7;
@@ -143,11 +145,11 @@ impl Application {
                 self.format_amount(row.0)
             );
             self.transaction(&upsert).await;
-            let all = format!(
+            let increment_shared_row = format!(
                 "UPDATE orders SET amount = amount + {} WHERE id = 1",
                 self.format_amount(100)
             );
-            self.transaction(&all).await;
+            self.transaction(&increment_shared_row).await;
         }
         (own_rows, round)
     }
@@ -157,21 +159,22 @@ impl Application {
 fn concurrent_old_and_new_applications_lose_no_writes() {
     on_each_version(async |server| {
         let fixture = Fixture::new(&server, SETUP).await;
-        let (back, free) = mpsc::unbounded_channel();
+        let (release_sender, free) = mpsc::unbounded_channel();
         for _ in 0..3 {
             let client = server.connect().await.expect("a connection should be available");
             client
                 .batch_execute("SET ROLE program")
                 .await
                 .expect("SET ROLE should succeed");
-            back.send(client)
+            release_sender
+                .send(client)
                 .unwrap_or_else(|_| panic!("the pool was closed"));
         }
         let pool = Arc::new(Pool {
             free: Mutex::new(free),
-            release: back,
+            release: release_sender,
         });
-        let begin = |new: bool| {
+        let start_application = |new: bool| {
             let (stop, transactions) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
             let application = Application {
                 new,
@@ -181,37 +184,47 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
             };
             (tokio::spawn(application.work()), stop, transactions)
         };
-        let (old, stop_old, by_old) = begin(false);
-        wait_until_async("the old program works", || by_old.load(Ordering::Relaxed) > 20).await;
+        // The old application keeps writing through every step of the expansion.
+        let (old, stop_old, old_transactions) = start_application(false);
+        wait_until_async("the old application is writing", || {
+            old_transactions.load(Ordering::Relaxed) > 20
+        })
+        .await;
         let plan = fixture.plan(CHANGE).await;
         for step in &plan {
             fixture
                 .step(step)
                 .await
                 .unwrap_or_else(|error| panic!("{:?}: {}", step.sql, error_message(&error)));
-            let before = by_old.load(Ordering::Relaxed);
-            wait_until_async("the old program goes on", || {
-                by_old.load(Ordering::Relaxed) > before + 8
+            let before = old_transactions.load(Ordering::Relaxed);
+            wait_until_async("the old application makes progress", || {
+                old_transactions.load(Ordering::Relaxed) > before + 8
             })
             .await;
         }
-        let (new, stop_new, by_new) = begin(true);
-        let before = by_old.load(Ordering::Relaxed);
-        wait_until_async("both work", || {
-            by_new.load(Ordering::Relaxed) > 200 && by_old.load(Ordering::Relaxed) > before + 200
+        // Both applications write concurrently.
+        let (new, stop_new, new_transactions) = start_application(true);
+        let before = old_transactions.load(Ordering::Relaxed);
+        wait_until_async("both applications make progress", || {
+            new_transactions.load(Ordering::Relaxed) > 200
+                && old_transactions.load(Ordering::Relaxed) > before + 200
         })
         .await;
-        let differ = "SELECT count(*) FROM orders WHERE amount IS DISTINCT FROM round(pgctl_new_amount * 100) \
+        let mismatch_count_sql = "SELECT count(*) FROM orders WHERE amount IS DISTINCT FROM round(pgctl_new_amount * 100) \
                       OR id <> pgctl_new_id OR customer <> pgctl_new_customer";
-        assert_eq!(fixture.query_value(differ).await, "0", "the versions differ");
+        assert_eq!(
+            fixture.query_value(mismatch_count_sql).await,
+            "0",
+            "the versions differ"
+        );
 
         // Use of the old version is detected, first from its writes and then from a read-only session.
-        let early = fixture
+        let premature_contraction = fixture
             .contraction(Keep::New, Some(2))
             .await
             .expect("the steps should be planned");
         let refused = fixture
-            .run(&early)
+            .run(&premature_contraction)
             .await
             .expect_err("contraction should fail while the old version is in use");
         assert!(
@@ -221,6 +234,7 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
         );
         stop_old.store(true, Ordering::Relaxed);
         let (old_rows, old_rounds) = old.await.expect("the old application should not panic");
+        // Let the last write grow older than the required two seconds, so that only the reader counts as usage.
         tokio::time::sleep(Duration::from_millis(3_500)).await;
         let reader = server.connect().await.expect("a connection should be available");
         reader
@@ -228,7 +242,7 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
             .await
             .expect("the reader's statement should succeed");
         let refused = fixture
-            .run(&early)
+            .run(&premature_contraction)
             .await
             .expect_err("contraction should fail while the old version is in use");
         assert!(
@@ -236,7 +250,11 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
             "{}",
             error_message(&refused)
         );
-        reader.batch_execute("COMMIT").await.expect("a reader");
+        reader
+            .batch_execute("COMMIT")
+            .await
+            .expect("the reader should commit");
+        // Once the old version is unused, the contraction succeeds while the new application keeps writing.
 
         let contraction = fixture
             .contraction(Keep::New, Some(2))
@@ -248,15 +266,16 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
                 .await
                 .unwrap_or_else(|error| panic!("{:?}: {}", step.sql, error_message(&error)));
         }
-        let before = by_new.load(Ordering::Relaxed);
-        wait_until_async("the new program goes on", || {
-            by_new.load(Ordering::Relaxed) > before + 100
+        let before = new_transactions.load(Ordering::Relaxed);
+        wait_until_async("the new application makes progress", || {
+            new_transactions.load(Ordering::Relaxed) > before + 100
         })
         .await;
         stop_new.store(true, Ordering::Relaxed);
         let (new_rows, new_rounds) = new.await.expect("the new application should not panic");
 
         assert_eq!(fixture.versions().await[0].state, State::Contracted);
+        // Every write of both applications must be in the contracted table.
         for (id, (cents, note)) in old_rows.iter().chain(&new_rows) {
             let row = query_value(
                 &fixture.admin,
@@ -267,11 +286,11 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
             .await;
             assert_eq!(row, format!("{cents} {note}"), "row {id}");
         }
-        let all = fixture
+        let shared_amount = fixture
             .query_value("SELECT round(amount)::text FROM public.orders WHERE id = 1")
             .await;
         assert_eq!(
-            all,
+            shared_amount,
             (old_rounds + new_rounds).to_string(),
             "every increment of the shared row must be counted"
         );

@@ -1,5 +1,8 @@
 //! Tests that `pgctl ddl expand` reports objects that it cannot migrate by name, with a remedy, before anything
 //! changes.
+//!
+//! That command changes a column's type or name while the old application keeps running. It adds a column of the new
+//! type, and a schema of views for the new application. That schema is the "version", here `app_v2`.
 
 use super::super::on_each_version;
 use super::{Fixture, error_message};
@@ -176,6 +179,7 @@ fn rejects_objects_that_cannot_be_migrated() {
         }
         let fixture = Fixture::new(&server, "CREATE TABLE t (id int PRIMARY KEY, a int)").await;
         let change = "ALTER TABLE t ALTER a TYPE bigint";
+        // A version name must be a valid, unused schema name.
         for name in ["public", "pg_v2", "App", "", "a'b"] {
             assert!(
                 fixture
@@ -206,7 +210,7 @@ fn rejects_objects_that_cannot_be_migrated() {
         // A publication's column list excludes the columns that the expansion adds, but the server refuses to drop a
         // listed column.
         if server.version >= 15 {
-            let listed = async |columns: &str| {
+            let validate_with_column_list = async |columns: &str| {
                 let sql = format!("DROP PUBLICATION u; CREATE PUBLICATION u FOR TABLE t ({columns})");
                 fixture
                     .admin
@@ -215,10 +219,10 @@ fn rejects_objects_that_cannot_be_migrated() {
                     .expect("the publication should be created");
                 fixture.validate("app_v2", change, Overrides::default()).await
             };
-            listed("id")
+            validate_with_column_list("id")
                 .await
                 .expect("a column list without the changed column should be accepted");
-            let refused = listed("id, a")
+            let refused = validate_with_column_list("id, a")
                 .await
                 .expect_err("a column list with the changed column should be rejected");
             assert!(
@@ -237,6 +241,7 @@ fn rejects_objects_that_cannot_be_migrated() {
             .validate("app_v2", change, Overrides::default())
             .await
             .expect_err("a role without privileges should be rejected");
+        // One error is for the missing CREATE privilege, and one for not owning the table.
         assert!(refused.len() == 2, "{refused:?}");
     });
 }
@@ -274,10 +279,11 @@ fn invalid_conversions_fail_before_affecting_applications() {
             let fixture = Fixture::new(&server, setup).await;
             let schema = fixture.schema().await;
             let plan = fixture.plan(change).await;
-            let mut done = 0;
+            // Run the steps until one fails.
+            let mut steps_run = 0;
             let refused = loop {
-                match fixture.step(&plan[done]).await {
-                    Ok(()) => done += 1,
+                match fixture.step(&plan[steps_run]).await {
+                    Ok(()) => steps_run += 1,
                     Err(error) => break error_message(&error),
                 }
             };
@@ -287,7 +293,10 @@ fn invalid_conversions_fail_before_affecting_applications() {
                 .batch_execute("INSERT INTO t VALUES (7, '7')")
                 .await
                 .expect("applications can still write");
-            fixture.undo(&plan[..done]).await.expect("the steps are reverted");
+            fixture
+                .undo(&plan[..steps_run])
+                .await
+                .expect("the steps are reverted");
             assert_eq!(fixture.schema().await, schema, "{change}");
         }
         // A conversion that fails for an existing value stops the backfill, and the expansion can still be reverted.
@@ -314,6 +323,7 @@ fn invalid_conversions_fail_before_affecting_applications() {
             "{}",
             error_message(&refused)
         );
+        // The two completed steps registered the version and added the new column.
         fixture.undo(&plan[..2]).await.expect("the steps are reverted");
     });
 }

@@ -49,6 +49,7 @@ tags:
 watchdog: {mode: automatic, device: /dev/watchdog1}
 ";
 
+/// Imports a cluster of two nodes: `N1`, and a copy of it with another name and address.
 fn imported() -> Imported {
     let second = N1.replace("N1.example", "n2").replace("10.0.0.1:", "10.0.0.2:");
     let documents = [N1, &second].map(|text| read(text).expect("YAML"));
