@@ -74,7 +74,8 @@ impl RaftTiming {
         election_max: Duration::from_millis(3_000),
     };
 
-    /// Returns the Raft timing that suits a lease timing.
+    /// Returns the Raft timing that suits the timing of the primary's lease (its time-limited permission to accept
+    /// writes).
     #[must_use]
     pub fn for_lease(lease: &Timing) -> RaftTiming {
         if lease.is_wan() {
@@ -163,6 +164,7 @@ mod tests {
     fn election_slots_are_disjoint_and_follow_leader_lease() {
         for timing in [RaftTiming::LAN, RaftTiming::WAN] {
             let nodes = (1..=5).map(|id| timing.staggered_for(NodeId(id)));
+            // Each window is the earliest and the latest time at which a node starts an election.
             let mut windows: Vec<(Duration, Duration)> = nodes
                 .map(|staggered| {
                     (

@@ -62,8 +62,8 @@ impl ConsensusHandle {
         }
     }
 
-    /// Sets the source of the observations that other agents use for their clone checks. Only the first call has an
-    /// effect.
+    /// Sets the source of this agent's observations of the other members. A starting agent compares them with its own
+    /// state to detect that its state directory is a copy. Only the first call has an effect.
     pub fn share_sightings(&self, source: SightingSource) {
         self.node.sightings.get_or_init(|| source);
     }
@@ -113,20 +113,22 @@ impl ConsensusHandle {
         self.disk.close().await;
     }
 
+    /// Applies `change` on the Raft leader, retrying until `deadline`. After an attempt with an unknown outcome, only
+    /// an idempotent change is sent again.
     async fn submit_to_leader(&self, change: Change, deadline: Duration) -> Result<Applied, ProposeError> {
         let until = Instant::now() + deadline;
         let mut last_error = "no Raft leader is known".to_owned();
         let mut unknown_outcome: Option<String> = None;
         let mut tried = false;
         // The leader cannot reach a node whose address has changed, so that node must search for the leader.
-        let announces =
+        let is_announcement =
             matches!(&change, Change::Propose(it) if matches!(**it, Command::AnnounceMember { .. }));
-        let members: Vec<NodeId> = match announces {
+        let members: Vec<NodeId> = match is_announcement {
             true => self.node.view.state().members.keys().copied().collect(),
             false => Vec::new(),
         };
         // Do not cut a removal short, because the leader would have to start it over.
-        let attempt = match change {
+        let attempt_timeout = match change {
             Change::RemoveMember { .. } => deadline,
             Change::Propose(_) | Change::AddMember { .. } => ATTEMPT_TIMEOUT,
         };
@@ -146,7 +148,8 @@ impl ConsensusHandle {
             tried = true;
             let outcome = match guess.or(self.node.raft_leader()) {
                 Some(leader) if leader != self.node.id() => {
-                    self.forward(leader, &change, remaining.min(attempt)).await
+                    self.forward(leader, &change, remaining.min(attempt_timeout))
+                        .await
                 }
                 _ => apply_as_leader(&self.node, change.clone(), remaining).await,
             };
@@ -174,6 +177,8 @@ impl ConsensusHandle {
         }
     }
 
+    /// Sends `change` to `leader` once. A failure that certainly changed nothing becomes `NotLeader`, so that it is
+    /// retried.
     async fn forward(
         &self,
         leader: NodeId,

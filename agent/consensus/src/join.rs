@@ -1,9 +1,9 @@
-//! Obtains an identity for a node that has none, by joining the configured cluster or by bootstrapping it with the
-//! other members.
+//! Obtains an identity (a cluster UUID and a node ID) for a node that has none, by joining the configured cluster or by
+//! bootstrapping it with the other members.
 //!
 //! * If any member belongs to a cluster, this node asks to join ([`super::admission`] answers).
-//! * If all members respond, none belongs to a cluster, and all have the same member list, the first by name bootstraps
-//!   one ([`super::bootstrap`]). The others wait to be assigned their identities.
+//! * If all members respond, none belongs to a cluster, and all have the same member list, the first by name (the
+//!   founder) bootstraps one ([`super::bootstrap`]). The others wait to be assigned their identities.
 //! * Otherwise this node waits, and reports the reasons.
 
 use super::bootstrap;
@@ -95,6 +95,8 @@ fn next_step(
     answers: &Answers,
 ) -> NextStep {
     let me = &config.member.name;
+    // Sort the members into reasons to wait, addresses by cluster ID, and members that have no cluster yet. The flag in
+    // `unassigned` marks this node.
     let mut reasons = Vec::new();
     let mut clusters: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut unassigned: Vec<(Member, bool)> = Vec::new();
@@ -110,23 +112,23 @@ fn next_step(
                 continue;
             }
         };
-        let at = format!(
+        let agent = format!(
             "agent at {} (expected to be node \"{}\")",
             member.peer, member.name
         );
         if hello.cluster_name != config.cluster_name {
             reasons.push(format!(
-                "{at} belongs to cluster \"{}\", not \"{}\"; correct cluster.name or cluster.members",
+                "{agent} belongs to cluster \"{}\", not \"{}\"; correct cluster.name or cluster.members",
                 hello.cluster_name, config.cluster_name
             ));
         } else if hello.name != member.name {
             reasons.push(format!(
-                "{at} is named \"{}\"; correct node.name or cluster.members",
+                "{agent} is named \"{}\"; correct node.name or cluster.members",
                 hello.name
             ));
         } else if member.name == *me && hello.start_id != config.start_id {
             reasons.push(format!(
-                "{at} is not this agent; node names must be unique, so correct node.name or peer.listen"
+                "{agent} is not this agent; node names must be unique, so correct node.name or peer.listen"
             ));
         } else if !hello.cluster_id.is_empty() {
             clusters
@@ -148,7 +150,7 @@ fn next_step(
         } else {
             match wire::from_json::<Member>(&hello.member, "member") {
                 Ok(addresses) => unassigned.push((addresses, member.name == *me)),
-                Err(error) => reasons.push(format!("{at} sent an invalid response: {error}")),
+                Err(error) => reasons.push(format!("{agent} sent an invalid response: {error}")),
             }
         }
     }

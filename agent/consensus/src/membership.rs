@@ -178,6 +178,7 @@ async fn propose_bootstrap(node: &Node) -> Result<bool, ProposalFailure> {
         return Ok(false);
     }
     let mut settings = Box::new(node.settings.clone());
+    // An automatic standby count is carried in a flag of its own, and the setting holds a plain number.
     let auto_standbys = settings.sync_standbys == AUTO;
     if auto_standbys {
         settings.sync_standbys = 1;

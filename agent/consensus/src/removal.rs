@@ -1,7 +1,7 @@
 //! Removes a member on the Raft leader, and detects the removal of this node.
 //!
-//! The primary renews its lease with a majority of the voters, so a voter is deleted only after the lease no longer
-//! depends on it. See "Adding and removing members" in `docs/safety.md`.
+//! The PostgreSQL primary may accept writes only while it renews a lease with a majority of the voters, so a voter is
+//! deleted only after the lease no longer depends on it. See "Adding and removing members" in `docs/safety.md`.
 
 use super::membership::{best_successor_among, change, hello};
 use super::node::{Node, ProposalFailure, wall_time};
@@ -43,8 +43,8 @@ pub(super) async fn remove_as_leader(
     leave_group_then(node, leaving, command, deadline).await.map(drop)
 }
 
-/// Revokes the vote of `leaving`, waits until the lease no longer needs it, and proposes `command`, which deletes the member.
-/// If this stops halfway, `leaving` is still a member, and the Raft leader restores its vote.
+/// Revokes the vote of `leaving`, waits until the lease no longer needs it, and proposes `command`, which deletes the
+/// member. If this stops halfway, `leaving` is still a member, and the Raft leader restores its vote.
 pub(super) async fn leave_group_then(
     node: &Node,
     leaving: NodeId,
@@ -64,6 +64,7 @@ pub(super) async fn leave_group_then(
     loop {
         let metrics = node.metrics();
         let state = node.view.state();
+        // Try the command on a copy of the state, so that no vote is revoked for a command that would be rejected.
         (*state)
             .clone()
             .apply(&command)
@@ -179,6 +180,7 @@ pub(super) async fn watch_own_membership(node: Arc<Node>, state_dir: PathBuf) {
             true => ask_members(&node, &state).await,
             false => Vec::new(),
         };
+        // Node IDs are never reused, so an ID that a member knows to be assigned but does not list has been removed.
         let excludes_me = |reply: &HelloReply| me.0 < reply.next_node_id && !reply.member_ids.contains(&me.0);
         if state.was_removed(me) || replies.iter().any(excludes_me) {
             break;

@@ -1,4 +1,8 @@
 //! Handles the requests of other agents, independently of the gRPC service that carries them.
+//!
+//! There are three groups: forming a cluster (`hello`, `adopt` and `join`), Raft's own messages, and changes that a
+//! follower forwards to the Raft leader. The founder is the node that bootstraps a new cluster and assigns the other
+//! initial members their identities.
 
 use super::admission;
 use super::change::Change;
@@ -71,7 +75,8 @@ impl RaftRpc {
 
     // --- joining ---
 
-    /// Reports this node's identity and its view of the cluster.
+    /// Reports this node's identity and its view of the cluster. The `sightings` are the last reports seen from each
+    /// member, from which a starting agent can detect that its state directory is a copy.
     #[must_use]
     pub fn handle_hello(&self, request: &peer::HelloRequest) -> peer::HelloReply {
         let context = &self.context;
@@ -196,6 +201,7 @@ impl RaftRpc {
         if node.leads() {
             return admission::admit(&node, &request).await;
         }
+        // Forward the request only once (`passed_on`), so that it cannot loop.
         let leader = node
             .raft_leader()
             .filter(|leader| *leader != node.id() && !request.passed_on);

@@ -58,7 +58,7 @@ impl ConsensusStartup {
         directory: Box<dyn Directory>,
     ) -> Result<ConsensusStartup, OpenError> {
         let state_dir = config.state_dir.clone();
-        let context = ConsensusStartup::load(config, directory).map_err(|error| match error {
+        let startup = ConsensusStartup::load(config, directory).map_err(|error| match error {
             OpenError::TooOld { path, what } => OpenError::TooOld {
                 path,
                 what: what.understood_by(&version_check::last_version(&state_dir)),
@@ -70,7 +70,7 @@ impl ConsensusStartup {
             path: state_dir.display().to_string(),
             source,
         })?;
-        Ok(context)
+        Ok(startup)
     }
 
     fn load(config: StartConfig, directory: Box<dyn Directory>) -> Result<ConsensusStartup, OpenError> {
@@ -104,7 +104,8 @@ impl ConsensusStartup {
         })
     }
 
-    /// Returns the handler for peer requests. It must be served, or [`ConsensusStartup::join_or_bootstrap`] cannot complete.
+    /// Returns the handler for peer requests. It must be served, or [`ConsensusStartup::join_or_bootstrap`] cannot
+    /// complete.
     #[must_use]
     pub fn rpc(&self) -> RaftRpc {
         RaftRpc::new(Arc::clone(&self.context))
@@ -141,9 +142,11 @@ impl ConsensusStartup {
         let _reporter = AbortOnDrop(reporter.abort_handle());
 
         let identity = join::obtain_identity(&self.context).await?;
+        // Raft's timeouts follow the timing of the primary's lease: from the stored state, or else from the
+        // configuration.
         let stored = raft_timing::stored_state(&self.view, &self.store.content());
-        let lease = stored.map(|state| state.settings.timing);
-        let implied = RaftTiming::for_lease(&lease.unwrap_or(self.context.config.settings.timing));
+        let lease_timing = stored.map(|state| state.settings.timing);
+        let implied = RaftTiming::for_lease(&lease_timing.unwrap_or(self.context.config.settings.timing));
         let timing = self.context.config.timing.unwrap_or(implied);
         // The initial membership is the very first write, so an empty log means that the bootstrap is unfinished.
         let must_bootstrap =
@@ -200,6 +203,7 @@ impl ConsensusStartup {
     }
 }
 
+/// Creates the Raft group from the initial members. Only the node that bootstraps the cluster (the founder) calls it.
 async fn initialize(node: &Node, identity: &Identity) -> Result<(), StartError> {
     let initial_members: BTreeMap<u64, RaftNode> = identity
         .founding_members

@@ -49,8 +49,8 @@ const MOVE_OFF_PRIMARY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs until Raft has stopped, which is its last report.
 pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingUpdater, health: watch::Sender<RaftHealth>) {
-    let mut offered: Option<Instant> = None;
-    let mut answered = Instant::now();
+    let mut last_slow_disk_transfer: Option<Instant> = None;
+    let mut last_response = Instant::now();
     let mut moved_off_primary: Option<Instant> = None;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -64,7 +64,7 @@ pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingUpdater, health
         }
         match tokio::time::timeout(PROBE_TIMEOUT, node.raft().with_raft_state(|_| ())).await {
             Ok(Ok(())) => {
-                answered = Instant::now();
+                last_response = Instant::now();
                 if health.send_replace(RaftHealth::Running) != RaftHealth::Running {
                     tracing::info!("Raft is responding again");
                 }
@@ -78,7 +78,7 @@ pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingUpdater, health
                 return;
             }
             Err(_) => {
-                let since = answered.elapsed();
+                let since = last_response.elapsed();
                 tracing::warn!(
                     since = %HumanDuration(since), disk_busy_for = %HumanDuration(node.disk.pending()),
                     "Raft is not responding"
@@ -86,8 +86,9 @@ pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingUpdater, health
                 health.send_replace(RaftHealth::Silent { since });
             }
         }
-        let slow = node.disk.pending().max(node.disk.take_slowest());
-        let is_responsive = slow < SLOW_WRITE_THRESHOLD && *health.borrow() == RaftHealth::Running;
+        // A restart with new timeouts needs a responsive core and disk.
+        let slowest_write = node.disk.pending().max(node.disk.take_slowest());
+        let is_responsive = slowest_write < SLOW_WRITE_THRESHOLD && *health.borrow() == RaftHealth::Running;
         if is_responsive && let Some(wanted) = timing.due(&node).await {
             timing = match tokio::time::timeout(RESTART_TIMEOUT, timing.restart(&node, wanted)).await {
                 Ok(Ok(timing)) => timing,
@@ -101,9 +102,12 @@ pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingUpdater, health
                 }
             };
         }
-        let offered_lately = offered.is_some_and(|at| at.elapsed() < TRANSFER_INTERVAL);
-        if slow > SLOW_WRITE_THRESHOLD && !offered_lately && transfer_for_slow_disk(&node, slow).await {
-            offered = Some(Instant::now());
+        let offered_lately = last_slow_disk_transfer.is_some_and(|at| at.elapsed() < TRANSFER_INTERVAL);
+        if slowest_write > SLOW_WRITE_THRESHOLD
+            && !offered_lately
+            && transfer_for_slow_disk(&node, slowest_write).await
+        {
+            last_slow_disk_transfer = Some(Instant::now());
         } else if moved_off_primary.is_none_or(|at| at.elapsed() > MOVE_OFF_PRIMARY_INTERVAL)
             && move_leadership_off_primary(&node).await
         {
@@ -116,6 +120,8 @@ pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingUpdater, health
 /// Returns whether a transfer was requested.
 async fn move_leadership_off_primary(node: &Node) -> bool {
     let (state, metrics) = (node.view.state(), node.metrics());
+    // The primary (the lease `holder`) is promoted, and neither a switchover nor a change of the synchronous standbys
+    // is in progress.
     let is_settled =
         state.promotion.is_some() && state.switchover.is_none() && !state.has_multiple_sync_rules();
     let applies = metrics.state == ServerState::Leader

@@ -42,13 +42,15 @@ pub(super) fn from_json<T: serde::de::DeserializeOwned>(
 
 /// Decodes a command of the replicated state.
 pub(super) fn decode_command(json: &[u8]) -> Result<Command, WireError> {
-    /// The only field that is read from an unknown command.
+    /// The only field that is read from an unknown command. `do` is the released JSON tag that names the command.
     #[derive(Deserialize)]
     struct Name {
         #[serde(rename = "do")]
         name: String,
     }
     match serde_json::from_slice(json) {
+        // The feature level is the cluster's protocol version, and `FEATURE_LEVEL` is the newest that this agent
+        // supports.
         Ok(Command::RaiseLevel { level, .. }) if level > FEATURE_LEVEL => Err(level_too_high(level)),
         Ok(command) => Ok(command),
         // The JSON is well-formed, so a newer agent wrote it.

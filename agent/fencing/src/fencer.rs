@@ -1,7 +1,10 @@
-//! The fencer thread, which kills the processes of the PostgreSQL server.
+//! The fencer thread, which kills the processes of the PostgreSQL server so that it cannot acknowledge writes.
 //!
-//! It is the only source of fence receipts. A fence receipt confirms to the other agents that this server has stopped,
-//! so that a failover need not wait for the lease to expire. See "Fence receipt" in `docs/safety.md`.
+//! A primary may accept writes only while it holds a time-limited lease. Each lease belongs to an epoch, a numbered
+//! period with at most one primary.
+//!
+//! The fencer is the only source of fence receipts. A fence receipt confirms to the other agents that this server has
+//! stopped, so that a failover need not wait for the lease to expire. See "Fence receipt" in `docs/safety.md`.
 
 use agent_core::ids::{DataId, Epoch};
 use agent_core::pg::Position;
@@ -153,6 +156,7 @@ impl Shared {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Merges a new request into the pending one, wakes the thread, and returns the request's number.
     fn submit(&self, request: &mut FenceRequest, epoch: Epoch, clean_end: Option<CleanShutdown>) -> u64 {
         // A pending kill request takes precedence over a reported shutdown.
         let idle = self.fenced.borrow().request == request.number;
@@ -185,6 +189,7 @@ impl Shared {
                     if may_finish {
                         tracing::info!(%epoch, took = %took_text, "the server was shut down");
                     } else {
+                        // The log field `powerless` is the time from the request until no process could run anymore.
                         let (processes, powerless) = (outcome.processes, waited + outcome.harmless_after);
                         let powerless = format!("{powerless:.1?}");
                         // Fencing a stopped server is routine.
@@ -194,6 +199,7 @@ impl Shared {
                             tracing::warn!(%epoch, processes, %powerless, took = %took_text, "the server was fenced");
                         }
                     }
+                    // Keep the request time only if another request has arrived meanwhile.
                     let mut newest = self.lock();
                     newest.at = newest.at.filter(|_| newest.number > request.number);
                     drop(newest);

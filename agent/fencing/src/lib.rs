@@ -1,11 +1,13 @@
-//! Fencing: prevents this node's server from acknowledging writes, and proves that it has stopped.
+//! Fencing: prevents this node's PostgreSQL server from acknowledging writes, and proves that it has stopped.
 //!
-//! It has several layers:
+//! A primary may accept writes only while it holds a lease, a time-limited permission that a majority of the agents
+//! (the voters) renews. Several layers enforce its end:
+//!
 //! * The health endpoints fail as soon as the lease expires (`api`).
-//! * The [`Fencer`] kills all server processes and issues a fence receipt, so that the voters release the lease
-//!   immediately.
-//! * The [`guard`] kills the server at the deadline even if the agent is hung.
-//! * The [`kernel_lease`] blocks the server's TCP traffic.
+//! * The [`Fencer`] kills all server processes and confirms that with a fence receipt, so that the voters can allow a
+//!   failover without waiting for the lease to expire.
+//! * The [`guard`], a separate process, kills the server at the deadline even if the agent is hung.
+//! * The [`kernel_lease`], a packet filter, blocks the server's TCP traffic.
 //! * The [`watchdog`] resets the machine if this agent stops.
 //! * Other nodes can power the machine off ([`stonith`]).
 //!

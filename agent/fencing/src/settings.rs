@@ -1,4 +1,5 @@
-//! The validated `[fencing]` settings.
+//! The validated `[fencing]` settings. They configure how a failed primary is kept from accepting writes, including the
+//! devices that can power off its machine.
 
 use anyhow::Context;
 use pg_client::tls::Tls;

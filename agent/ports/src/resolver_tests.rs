@@ -78,7 +78,7 @@ fn hung_lookup_does_not_delay_other_names() {
         scripted.lookup_count("dead:7") + scripted.lookup_count("well:7") == 2
     });
     scripted.answer("well:7", 0, Ok(vec![at("10.0.0.1:7")]));
-    wait_until("the other is known", || {
+    wait_until("the responsive name is cached", || {
         names.cached("well:7", NO_REFRESH) == [at("10.0.0.1:7")]
     });
     assert_eq!(names.cached("dead:7", REFRESH), []);
@@ -92,12 +92,15 @@ fn hung_lookup_does_not_delay_other_names() {
 #[test]
 fn follows_address_changes_and_survives_failures() {
     let (names, scripted) = names();
+    // Forces lookup number `nth`, completes it with `answer`, and returns the addresses that are cached afterward.
     let next = |nth: usize, answer: Answer| {
         let before = *names.watch().borrow();
         let _ = names.cached("n:7", REFRESH);
-        wait_until("it is looked up", || scripted.lookup_count("n:7") == nth + 1);
+        wait_until("the lookup has started", || {
+            scripted.lookup_count("n:7") == nth + 1
+        });
         scripted.answer("n:7", nth, answer);
-        wait_until("it has ended", || *names.watch().borrow() > before);
+        wait_until("the lookup has finished", || *names.watch().borrow() > before);
         names.cached("n:7", NO_REFRESH)
     };
     assert_eq!(next(0, Ok(vec![at("10.0.0.1:7")])), [at("10.0.0.1:7")]);
@@ -110,12 +113,14 @@ fn follows_address_changes_and_survives_failures() {
 fn late_result_does_not_replace_newer_one() {
     let (names, scripted) = names();
     let _ = names.cached("n:7", REFRESH);
-    wait_until("another begins when patience is over", || {
+    wait_until("a second lookup starts after the first has timed out", || {
         let _ = names.cached("n:7", REFRESH);
         scripted.lookup_count("n:7") == 2
     });
     scripted.answer("n:7", 1, Ok(vec![at("10.0.0.2:7")]));
-    wait_until("it is known", || !names.cached("n:7", NO_REFRESH).is_empty());
+    wait_until("the newer result is cached", || {
+        !names.cached("n:7", NO_REFRESH).is_empty()
+    });
     let before = *names.watch().borrow();
     scripted.answer("n:7", 0, Ok(vec![at("10.0.0.1:7")]));
     wait_until("the first has ended", || *names.watch().borrow() > before);
@@ -137,11 +142,14 @@ async fn connects_to_cached_address_while_resolver_hangs() {
         .expect("a port");
     let address = listener.local_addr().expect("bound");
     let _ = names.cached("n:7", REFRESH);
-    wait_until("it is looked up", || scripted.lookup_count("n:7") == 1);
+    wait_until("the lookup has started", || scripted.lookup_count("n:7") == 1);
     // Nothing listens on the first address.
     scripted.answer("n:7", 0, Ok(vec![at("127.0.0.1:1"), address]));
-    wait_until("it is known", || !names.cached("n:7", NO_REFRESH).is_empty());
+    wait_until("the addresses are cached", || {
+        !names.cached("n:7", NO_REFRESH).is_empty()
+    });
     {
+        // Make the cached result stale, so that the connection starts a lookup, which never completes.
         let mut entries = names.0.lock();
         let entry = entries.get_mut("n:7").expect("known");
         let long_ago = Instant::now() - CONNECT_MAX_AGE * 3;

@@ -36,6 +36,7 @@ pub fn is_service_stopping() -> bool {
     let jobs = unit
         .filter(|_| is_systemd_booted())
         .and_then(|unit| systemctl(&["list-jobs", "--no-legend", unit]));
+    // The third column of `list-jobs` is the job's type.
     jobs.is_some_and(|jobs| jobs.split_whitespace().nth(2) == Some("stop"))
 }
 

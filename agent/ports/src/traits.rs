@@ -1,4 +1,12 @@
 //! The interfaces between the agent's crates. They are traits, so that none of these crates depends on another.
+//!
+//! * `Consensus` and `Overview` give access to the replicated state and the nodes' status reports.
+//! * `FenceDevices` and `LocalServerControl` execute an operator's requests. A fence device powers off a machine.
+//! * `BackupSource` and `Restores` connect the local server and the backup repositories.
+//! * `SchemaServer` serves rollouts, which are schema changes executed in resumable steps.
+//!
+//! The lease holder is the node that may be primary in an epoch (a numbered period). The coordinator is the part of the
+//! Raft leader that makes cluster-wide decisions. A site is another cluster that this one can replicate from.
 
 use crate::PortError;
 use agent_core::cluster::{

@@ -1,5 +1,7 @@
-//! Property tests with corrupted logs and snapshots. Reading must return only data that was once written, or an error
-//! that names the file and a way to recover.
+//! Property tests with corrupted Raft logs and snapshots. Reading must return only data that was once written, or an
+//! error that names the file and a way to recover.
+//!
+//! `mangled::bytes` generates corrupted versions of valid input. The tests call such a version `found`.
 
 use super::content::{self, LogContent, MAGIC};
 use super::frame;

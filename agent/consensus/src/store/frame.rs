@@ -1,4 +1,10 @@
-//! The format of the Raft files: a header, followed by frames that each have a length, checksums and contents.
+//! The format of the Raft log and snapshot files: a header, followed by frames. Integers are little-endian, and
+//! checksums are CRC-32C.
+//!
+//! * The file header has an 8-byte magic number, a 1-byte format version, 3 zero bytes, and the checksum of those 12
+//!   bytes.
+//! * A frame has the 4-byte length of its contents, the checksum of the contents, the checksum of those 8 bytes, and
+//!   the contents.
 
 /// The length of the file header, which identifies the file type and format version.
 pub const HEADER_LEN: usize = 16;

@@ -29,7 +29,7 @@ impl LogStore {
         mut directory: Box<dyn Directory>,
         may_create: bool,
     ) -> Result<(LogStore, DiskWorker, Option<Snapshot>), OpenError> {
-        let (log, snapshots) = (
+        let (log_path, snapshot_path) = (
             directory.display_path(LOG_FILE),
             directory.display_path(SNAPSHOT_FILE),
         );
@@ -44,16 +44,19 @@ impl LogStore {
 
         let snapshot = match directory
             .read(SNAPSHOT_FILE)
-            .map_err(failed("could not read", &snapshots))?
+            .map_err(failed("could not read", &snapshot_path))?
         {
-            Some(bytes) => Some(snapshot_file::read(&bytes, &snapshots)?),
+            Some(bytes) => Some(snapshot_file::read(&bytes, &snapshot_path)?),
             None => None,
         };
-        let bytes = match directory.read(LOG_FILE).map_err(failed("could not read", &log))? {
+        let bytes = match directory
+            .read(LOG_FILE)
+            .map_err(failed("could not read", &log_path))?
+        {
             Some(bytes) => bytes,
             None if !may_create || snapshot.is_some() => {
                 return Err(incomplete(
-                    &log,
+                    &log_path,
                     "Raft log is missing, so the votes of this node are lost",
                 ));
             }
@@ -61,28 +64,28 @@ impl LogStore {
                 let header = frame::header(content::MAGIC).to_vec();
                 directory
                     .replace(LOG_FILE, &header)
-                    .map_err(failed("could not create", &log))?;
+                    .map_err(failed("could not create", &log_path))?;
                 header
             }
         };
-        let (content, valid_len) = LogContent::read(&bytes, &log)?;
+        let (content, valid_len) = LogContent::read(&bytes, &log_path)?;
         let covered = snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
         if content.purged > covered {
             return Err(incomplete(
-                &snapshots,
+                &snapshot_path,
                 "snapshot is missing or older than the start of the Raft log",
             ));
         }
         let mut file = directory
             .open_to_append(LOG_FILE)
-            .map_err(failed("could not open", &log))?;
+            .map_err(failed("could not open", &log_path))?;
         if valid_len < bytes.len() {
             file.truncate(valid_len as u64)
-                .map_err(failed("could not truncate an incomplete record in", &log))?;
+                .map_err(failed("could not truncate an incomplete record in", &log_path))?;
         }
         // The previous agent may have been killed between a write and its fsync. This agent acts on the data that it
         // has read, so that data must be durable.
-        file.sync().map_err(failed("could not fsync", &log))?;
+        file.sync().map_err(failed("could not fsync", &log_path))?;
 
         let content = Arc::new(Mutex::new(content));
         let health = Arc::new(DiskHealth::default());

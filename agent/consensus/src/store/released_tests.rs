@@ -49,6 +49,8 @@ fn released_logs_round_trip() {
     RELEASES.into_iter().for_each(check_log);
 }
 
+/// Re-encodes each command of a release's log, then replays the log and compares the result with the status that the
+/// release reported.
 fn check_log(release: &str) {
     let log = fixture(release, &format!("state/{LOG_FILE}"));
     let commands = commands(&log);
@@ -74,6 +76,8 @@ fn check_log(release: &str) {
             }
         }
     }
+    // An `epoch` is the numbered tenure of a primary, the `holder` is the primary, and `history` has one record per
+    // epoch.
     let expected = json(&fixture(release, "status.json"));
     assert_eq!(expected["epoch"], state.epoch.0);
     assert_eq!(expected["timeline"], state.timeline.0);

@@ -211,6 +211,7 @@ struct MemoryFiles {
 }
 
 impl MemoryDirectory {
+    /// Counts a modifying call and performs it, unless it is the call that must fail.
     fn change<T>(&self, change: impl FnOnce(&mut MemoryFiles) -> T) -> io::Result<T> {
         let mut files = self.0.lock().expect("no panic");
         files.calls += 1;
@@ -220,6 +221,7 @@ impl MemoryDirectory {
         }
     }
 
+    /// Returns the files after a machine crash, which loses the unsynced end of the log.
     fn after_a_crash(&self) -> MemoryDirectory {
         let files = self.0.lock().expect("no panic");
         let mut kept = files.files.clone();
@@ -469,6 +471,8 @@ async fn run_until_failure(memory: &MemoryDirectory) -> (LogContent, bool) {
 
 #[tokio::test]
 async fn any_failed_call_stops_store_without_losing_acknowledged_data() {
+    // Count the calls of a run without failures. Then fail each call in turn, and reopen the store after both a machine
+    // crash and a process kill.
     let counting = MemoryDirectory::default();
     run_until_failure(&counting).await;
     let calls = counting.calls();

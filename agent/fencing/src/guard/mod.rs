@@ -1,10 +1,12 @@
-//! The guard: a separate process that kills the server when the lease expires, whatever the state of the agent.
+//! The guard: a separate process that kills the PostgreSQL server when the primary's lease (its time-limited permission
+//! to accept writes) expires, whatever the state of the agent.
 //!
 //! It holds one deadline, which the agent's lease thread extends with each renewal. A node relies on its lease only up
 //! to the deadline that the guard has confirmed. The server is therefore killed in time even if the agent is dead,
 //! stopped, swapped out or hung. The guard outlives the agent, so that the agent can be upgraded while the lease runs.
 //!
-//! Invariant: from being armed until the fence, the guard accesses no disk and waits for no other process.
+//! Invariant: from receiving a deadline until it has killed the server, the guard accesses no disk and waits for no
+//! other process.
 
 mod process;
 mod supervisor;

@@ -1,7 +1,10 @@
-//! The main loop of the guard, a separate process that kills the PostgreSQL server when the primary's lease expires.
+//! The main loop of the guard, a separate process that kills the PostgreSQL server when the primary's lease (its
+//! time-limited permission to accept writes) expires.
 //!
-//! One thread waits for the deadline and for messages from the agent, and another writes the log. The guard is "armed"
-//! while it has a deadline. See "The guard" in `docs/safety.md`.
+//! One thread waits for the deadline and for messages (frames) from the agent, and another writes the log. The guard is
+//! "armed" while it has a deadline, which belongs to an epoch, one primary's numbered tenure. The agent can "defer" the
+//! kill: the guard then only freezes the server at the deadline, and thaws it if the lease is renewed in time. See "The
+//! guard" in `docs/safety.md`.
 
 use super::wire::{FRAME_LEN, Frame};
 use super::{SocketPath, listen};
@@ -133,6 +136,7 @@ fn lock(state_dir: &Path) -> Result<Flock<std::fs::File>, GuardError> {
 
 struct Guard<'a> {
     hooks: &'a GuardHooks,
+    /// The deadlines, and the decisions that follow from them.
     watch: GuardState,
     listener: Socket,
     agents: Vec<Socket>,
@@ -162,6 +166,7 @@ impl Guard<'_> {
         {
             return false;
         }
+        // Sleep until the next deadline, the next retry of a failed kill, or a message.
         let wait = match (self.watch.time_until_action((self.hooks.now)()), self.failed_kill) {
             (Some(_), Some((since, pause))) => pause.saturating_sub(since.elapsed()),
             (Some(remaining), None) => remaining.min(MAX_ARMED_WAIT),
@@ -257,6 +262,7 @@ impl Guard<'_> {
         }
     }
 
+    /// Freezes the server if its lease has expired and the kill is deferred, and notifies the agents.
     fn freeze_if_due(&mut self) {
         if self.watch.must_freeze((self.hooks.now)()) {
             let frozen = self.hooks.freezer.freeze();

@@ -1,5 +1,5 @@
-//! The agent's side of the guard, the separate process that kills the server when the lease expires. A supervisor
-//! thread keeps a responsive guard running.
+//! The agent's side of the guard, the separate process that kills the PostgreSQL server when the primary's lease (its
+//! time-limited permission to accept writes) expires. A supervisor thread keeps a responsive guard running.
 
 use super::wire::{FRAME_LEN, Frame};
 use super::{SocketPath, connect};

@@ -1,5 +1,8 @@
-//! The protocol between the agent and its guard, the separate process that kills the server when the lease expires.
-//! Messages are fixed-length frames on a local `SOCK_SEQPACKET` socket.
+//! The protocol between the agent and its guard, the separate process that kills the PostgreSQL server when the
+//! primary's lease (its time-limited permission to accept writes) expires. An epoch is one primary's numbered tenure.
+//!
+//! Messages are fixed-length frames on a local `SOCK_SEQPACKET` socket. A frame has these little-endian fields: the
+//! version and the kind (4 bytes each), then the epoch and the deadline on each of two clocks (8 bytes each).
 
 use agent_core::ids::Epoch;
 use agent_core::time::ClockReading;
@@ -24,7 +27,8 @@ pub enum Frame {
     Armed { epoch: Epoch, until: ClockReading },
     /// From the guard: it is not armed. It has fenced epoch `fenced` and all earlier ones; 0 means none.
     Idle { fenced: Epoch },
-    /// From the agent: at the deadline, freeze the server, and kill it only at `kill_at`. An older guard reads it as `Ping`.
+    /// From the agent: at the deadline, freeze the server, and kill it only at `kill_at`. It shares its kind number
+    /// with `Ping`, so that an older guard reads it as a `Ping`.
     Defer { epoch: Epoch, kill_at: ClockReading },
     /// From the guard, only after a `Defer`: the kill is deferred.
     Deferred { epoch: Epoch, is_frozen: bool },

@@ -1,8 +1,12 @@
-//! Converts a lease deadline into a timeout for the kernel's timer, and checks a timeout against a deadline.
+//! Converts the deadline of the primary's lease (its permission to accept writes) into a timeout for the nftables timer
+//! that lets PostgreSQL's traffic pass, and checks a timeout against a deadline.
 //!
 //! The kernel accepts only a relative timeout. It counts `CLOCK_MONOTONIC` from the moment it reads the message, which
-//! may be arbitrarily late. So a timeout is first set on the inactive timer. It is activated only if a clock reading
-//! *after* the call shows that it expires before the deadline.
+//! may be arbitrarily late. So there are two timers, and a timeout is first set on the inactive one. It is activated
+//! only if a clock reading *after* the call shows that it expires before the deadline.
+//!
+//! A `ClockReading` has the values of two clocks, and `until_any` is the time until the first of them reaches a
+//! deadline.
 
 use agent_core::time::ClockReading;
 use std::time::Duration;

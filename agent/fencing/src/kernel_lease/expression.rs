@@ -19,7 +19,7 @@ pub(super) enum Port {
     Source,
 }
 
-/// Bits in the flags byte of the TCP header.
+/// Bits in the flags byte of the TCP header. That byte is at offset 13, and the checksum is at offset 16.
 const RST: u8 = 0x04;
 const RST_ACK: u8 = 0x14;
 const SYN: u8 = 0x02;
@@ -36,6 +36,7 @@ impl Expressions<'_> {
         self
     }
 
+    /// Loads `length` bytes at `offset` of the header `base` into the register.
     fn load(&mut self, base: u32, offset: u32, length: u32) -> &mut Self {
         self.add("payload", |m| {
             m.number(nf::NFTA_PAYLOAD_DREG, REGISTER);
@@ -168,14 +169,14 @@ impl Expressions<'_> {
             })
     }
 
-    /// `tcp flags syn`, after a test of the protocol.
+    /// `tcp flags syn`. An earlier expression must have matched the protocol as TCP.
     pub(super) fn opens_connection(&mut self) -> &mut Self {
         self.load(TRANSPORT, 13, 1)
             .mask(&[SYN], &[0])
             .compare(libc::NFT_CMP_NEQ, &[0])
     }
 
-    /// `tcp flags ! syn`, after a test of the protocol.
+    /// `tcp flags ! syn`. An earlier expression must have matched the protocol as TCP.
     pub(super) fn continues_connection(&mut self) -> &mut Self {
         self.load(TRANSPORT, 13, 1)
             .mask(&[SYN], &[0])

@@ -1,6 +1,8 @@
-//! The packet filter that blocks PostgreSQL's traffic before the primary's lease expires (the kernel lease). This
-//! module has the operations on its nf_tables table, in their required order.
+//! The packet filter that blocks PostgreSQL's traffic before the primary's lease (its time-limited permission to accept
+//! writes) expires. It is also called the kernel lease. This module has the operations on its nf_tables table, in their
+//! required order.
 //!
+//! An unarmed filter passes everything. An armed one passes packets only while a timer runs, and is "closed" otherwise.
 //! The table has two timers. A renewal sets the inactive one and then activates it. See "Packet filter" in
 //! `docs/safety.md`.
 
@@ -278,6 +280,7 @@ impl PacketFilter {
         self.active_timer.map_or(TimerSlot::A, TimerSlot::other)
     }
 
+    /// Claims an existing table for this process, and reads whether it is armed and which timer is active.
     fn take_over(&mut self, flags: u32) -> Result<(), KernelLeaseError> {
         self.table_flags = if flags & nf::NFT_TABLE_F_PERSIST != 0 {
             PROTECTED_FLAGS

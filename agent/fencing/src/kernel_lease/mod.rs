@@ -1,12 +1,14 @@
-//! The kernel lease: PostgreSQL's traffic passes only while a kernel timer runs, and the agent sets that timer to
-//! expire before its lease. A server whose agent is frozen, starved or dead therefore stops replying.
+//! The kernel lease: PostgreSQL's traffic passes only while a kernel timer runs. The agent sets that timer to expire
+//! before its lease, the time-limited permission to be primary. A server whose agent is frozen, starved or dead
+//! therefore stops replying.
 //!
 //! It is built on nf_tables. Packets to and from the server's port pass only while a set contains that port, and the
-//! kernel removes the element when its timeout expires. The agent uses netlink directly ([`PacketFilter`]), so a renewal
-//! involves no `nft` program, disk access or memory allocation. [`KernelLease`] provides the same for threads that must
-//! not block. `ruleset.rs` describes the table, and `docs/safety.md` has the proof and its limits.
+//! kernel removes the element when its timeout expires. The agent uses netlink directly ([`PacketFilter`]), so a
+//! renewal involves no `nft` program, disk access or memory allocation. [`KernelLease`] provides the same for threads
+//! that must not block. `ruleset.rs` describes the table, and `docs/safety.md` has the proof and its limits.
 //!
 //! Invariants:
+//!
 //! * A timer becomes active only if the clocks, read after it was set, show that it expires before a lease deadline.
 //! * A timer is set only while it is inactive.
 //! * The message that activates a timer contains no time.

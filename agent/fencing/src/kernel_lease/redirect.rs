@@ -1,5 +1,6 @@
-//! Redirects new TCP connections from one local port to another, for major upgrades. The client's address is preserved, and
-//! the rules outlive the agent. The kernel lease sees the packets after the translation, so it guards them as usual.
+//! Redirects new TCP connections from one local port to another, for major upgrades. The client's address is preserved,
+//! and the rules outlive the agent. The kernel lease, the packet filter that cuts off a primary whose lease is about to
+//! expire, sees the packets after the translation, so it guards them as usual.
 //!
 //! ```text
 //! chain prerouting { type nat hook prerouting priority dstnat; ip daddr 10.0.0.1 tcp dport 5432 tcp flags syn dnat to :5433 }
@@ -59,6 +60,7 @@ impl Redirects {
         };
         let mut messages = Messages::new();
         messages.batch(|m| {
+            // Create the table in any case, so that deleting it cannot fail.
             table(m, message::NEWTABLE, libc::NLM_F_CREATE);
             if redirects.is_empty() {
                 return table(m, message::DELTABLE, 0);

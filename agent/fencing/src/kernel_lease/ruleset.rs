@@ -1,4 +1,8 @@
-//! The table: its sets, chains and rules, and the changes that are made to it.
+//! The nftables table of the kernel lease: its sets, chains and rules, and the messages that change it.
+//!
+//! The table blocks PostgreSQL's traffic before the primary's lease (its permission to accept writes) expires. While it
+//! is armed, packets pass only as long as the active one of two timers runs. Afterward, connections are reset, unless
+//! the server is suspended: its packets are then only dropped, so that its sessions can resume after a renewal.
 //!
 //! As `nft list table inet pgctl_5432_...` shows it, in short:
 //!
@@ -86,6 +90,7 @@ impl TableId {
     /// preserved.
     pub(super) fn install_rules(&self, m: &mut Messages) {
         reset_rules(m, &self.table);
+        // Add the sets, and one chain per timer. The numbers identify the sets within this batch.
         self.add_set(m, 1, ARMED, 0, false);
         self.add_set(m, 2, LEASE, libc::NFT_SET_MAP as u32, true);
         for (id, slot) in [(3, TimerSlot::A), (4, TimerSlot::B)] {
@@ -97,6 +102,7 @@ impl TableId {
                 });
             }
         }
+        // Add the chains that decide on packets to the server (`requests`) and from it (`replies`).
         let (requests, replies) = (Port::Destination, Port::Source);
         for (chain, port) in [("requests", requests), ("replies", replies)] {
             self.add_chain(m, chain, None);
@@ -120,6 +126,7 @@ impl TableId {
             Some("the kernel refused to rewrite the reply"),
             |e| e.discard(),
         );
+        // Send the server's traffic to those chains.
         let hooks = [
             ("input", libc::NF_INET_LOCAL_IN, requests, "requests"),
             ("output", libc::NF_INET_LOCAL_OUT, replies, "replies"),
@@ -242,6 +249,7 @@ impl TableId {
         });
     }
 
+    /// Adds a set of ports. With `verdicts`, it is a map from ports to verdicts.
     fn add_set(&self, m: &mut Messages, id: u32, name: &str, flags: u32, verdicts: bool) {
         m.change(message::NEWSET, CREATE, |m| {
             m.text(nf::NFTA_SET_TABLE, &self.table);
@@ -301,6 +309,7 @@ impl TableId {
         });
     }
 
+    /// Adds or deletes the server's port in `set`, depending on `kind`. `more` appends attributes to the element.
     fn element(&self, m: &mut Messages, kind: u16, flags: i32, set: &str, more: impl FnOnce(&mut Messages)) {
         m.change(kind, flags, |m| self.element_body(m, set, more));
     }

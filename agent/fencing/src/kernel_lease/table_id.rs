@@ -1,4 +1,5 @@
-//! Identifies the nf_tables table that filters one PostgreSQL server's traffic for the kernel lease.
+//! Identifies the nf_tables table that filters one PostgreSQL server's traffic for the kernel lease, the packet filter
+//! that cuts off a primary whose permission to accept writes is about to expire.
 
 use sha2::{Digest, Sha256};
 use std::net::{IpAddr, SocketAddr};

@@ -1,5 +1,8 @@
 //! The worker thread that opens and closes the kernel lease, the packet filter that blocks PostgreSQL's traffic before
-//! the primary's lease expires.
+//! the primary's lease (its time-limited permission to accept writes) expires.
+//!
+//! An unarmed filter passes all traffic, and an armed one only until a deadline. An epoch is a numbered period with at
+//! most one primary.
 
 use super::error::KernelLeaseError;
 use super::filter::{PacketFilter, PacketFilterState};
@@ -66,9 +69,10 @@ struct FilterRequest {
     number: u64,
     epoch: Epoch,
     desired: FilterState,
-    /// See [`PacketFilter::keep_connections`].
+    /// Until this time, an expired lease only drops packets instead of resetting connections, so that a suspended
+    /// server can resume its sessions.
     keep_until: Option<ClockReading>,
-    /// See [`KernelLease::prepare_for_exit`].
+    /// The agent is about to exit, so an unarmed table is removed.
     is_exiting: bool,
 }
 
@@ -132,7 +136,8 @@ impl KernelLease {
         number
     }
 
-    /// See [`PacketFilter::keep_connections`]. Returns the number of the request, without blocking.
+    /// Makes an expired lease drop packets instead of resetting their connections, up to the time `until`. Returns the
+    /// number of the request, without blocking.
     pub fn keep_connections(&self, until: ClockReading) -> u64 {
         let mut request = self.shared.lock();
         request.keep_until = Some(until);
@@ -214,6 +219,8 @@ impl Shared {
             {
                 tracing::warn!(%error, "could not remove the nftables table of the kernel lease");
             }
+            // A deadline that is too close has closed the filter, which completes the request. Other errors are
+            // retried.
             let failed = !matches!(outcome, Ok(()) | Err(KernelLeaseError::TooLate));
             self.status.send_modify(|status| {
                 let last_error = outcome.err();
@@ -245,6 +252,7 @@ impl Shared {
         }
     }
 
+    /// Waits for a request that is newer than number `applied`.
     fn next_order(&self, applied: u64) -> FilterRequest {
         let mut request = self.lock();
         while request.number == applied {
@@ -291,31 +299,43 @@ mod tests {
 
     #[test]
     fn outdated_request_is_ignored() {
+        // Each case has a label, the current and the new request as (epoch, state), and whether the new one is
+        // accepted.
         let situations = [
             ("the next renewal", (5, until(1)), (5, until(2)), true),
             ("the lease is over", (5, until(1)), (5, FilterState::Closed), true),
             (
-                "a receipt",
+                "the server has stopped",
                 (5, FilterState::Closed),
                 (5, FilterState::Unarmed),
                 true,
             ),
-            ("a receipt, late", (6, until(1)), (5, FilterState::Unarmed), false),
-            ("a renewal, late", (5, FilterState::Unarmed), (5, until(1)), false),
             (
-                "an end, late",
+                "a late stop of an earlier epoch's server",
+                (6, until(1)),
+                (5, FilterState::Unarmed),
+                false,
+            ),
+            (
+                "a renewal after the server has stopped",
+                (5, FilterState::Unarmed),
+                (5, until(1)),
+                false,
+            ),
+            (
+                "a lease expiry after the server has stopped",
                 (5, FilterState::Unarmed),
                 (5, FilterState::Closed),
                 false,
             ),
             (
-                "an end of an old epoch, late",
+                "a late lease expiry of an earlier epoch",
                 (6, until(1)),
                 (5, FilterState::Closed),
                 false,
             ),
             (
-                "the next epoch here",
+                "this node gets the next epoch",
                 (5, FilterState::Unarmed),
                 (6, until(1)),
                 true,

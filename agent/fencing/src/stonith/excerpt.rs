@@ -1,4 +1,4 @@
-//! Shortens and redacts a device's output for logs and events.
+//! Shortens and redacts the output of a fence device (which powers off a machine) for logs and events.
 
 const MAX_CHARS: usize = 500;
 

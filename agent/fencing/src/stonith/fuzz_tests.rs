@@ -1,4 +1,5 @@
-//! Fuzzes the responses of an HTTP device. Garbage must never be taken to mean that the machine is off.
+//! Fuzzes the responses of a fence device that powers machines off over HTTP. Garbage must never be taken to mean that
+//! the machine is off.
 
 use super::http;
 use super::{DeviceError, Power};

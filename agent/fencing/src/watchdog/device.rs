@@ -77,6 +77,7 @@ impl Device for KernelWatchdog {
 
     fn close(&mut self) -> io::Result<()> {
         let file = self.file()?;
+        // Writing `V` before closing (the "magic close") tells the driver to disarm the device.
         file.write_all(b"V")?;
         file.flush()?;
         self.open = None;

@@ -1,4 +1,6 @@
-//! The machine's watchdog, which resets the machine if this agent stops sending keepalives.
+//! The machine's watchdog, which resets the machine if this agent stops sending keepalives. It stops a primary whose
+//! lease (its time-limited permission to accept writes) has expired, even if the agent is hung. An epoch is one
+//! primary's numbered tenure.
 //!
 //! A dedicated thread observes the lease and executes the decisions of [`agent_core::watchdog`]. It uses no async
 //! runtime and no disk.

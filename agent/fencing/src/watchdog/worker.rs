@@ -1,5 +1,8 @@
 //! The logic of the watchdog thread. `agent_core::watchdog` decides when to arm the device, send a keepalive or disarm
 //! it. This module executes those decisions and handles device failures.
+//!
+//! The device must reset a hung primary's machine before the other agents (the voters) allow a failover. Keepalives are
+//! therefore sent only within a window after each renewal of the primary's lease.
 
 use super::{Device, WatchdogLeaseView};
 use agent_core::ids::Epoch;
@@ -105,6 +108,8 @@ impl WatchdogWorker {
         }
     }
 
+    /// Returns how long after a renewal keepalives may be sent. After a timing change, the shorter of the old and the
+    /// new window applies until a later renewal is confirmed.
     fn keepalive_window(&mut self, lease: &WatchdogLeaseView) -> Option<Duration> {
         let timeout_s = self.timeout_s;
         let limits = self.limits.get_or_insert_with(|| KeepaliveLimits {
@@ -127,6 +132,8 @@ impl WatchdogWorker {
         limits.effective()
     }
 
+    /// Arms the device, unless it has failed recently. Disarms it again if its actual timeout does not fit the lease
+    /// timing.
     fn arm(&mut self, epoch: Epoch, lease: &WatchdogLeaseView) {
         if self
             .failure
@@ -178,7 +185,7 @@ impl KeepaliveLimits {
             Some((_, previous)) => self
                 .keepalive_window
                 .zip(previous)
-                .map(|(now, previous)| now.min(previous)),
+                .map(|(current, previous)| current.min(previous)),
             None => self.keepalive_window,
         }
     }

@@ -4,7 +4,8 @@ use crate::resolver::AddressCache;
 use std::io;
 use tokio::net::TcpStream;
 
-/// Connects to other agents through the `AddressCache`, using the first address that answers.
+/// Connects to other agents, with authentication. Resolves host names through the `AddressCache`, and uses the first
+/// address that answers.
 pub type Connector = trust::Connector<AddressCache>;
 
 impl trust::Dial for AddressCache {

@@ -54,6 +54,7 @@ impl Backups<'_> {
         self.instance.major() < SINGLE_STREAM_VERSION
     }
 
+    /// Names the relation and database of a data file such as `base/5/16384.1`, for a message about damaged pages.
     async fn relation_of_file(self, file: &str) -> Option<String> {
         let parts: Vec<&str> = file.split('/').collect();
         let number = |text: &str| text.split(['.', '_']).next()?.parse::<u32>().ok();

@@ -1,4 +1,7 @@
-//! Creates the data directory from a base backup of a running server.
+//! Creates this node's data directory from a base backup of another, running server.
+//!
+//! The copy is made in a staging directory. It resumes an interrupted copy or reuses an old data directory where
+//! possible, and otherwise runs `pg_basebackup`.
 
 use super::pg_basebackup::CHECKSUM_FAILURE;
 use crate::configuration::certificates::conninfo_pairs;
@@ -19,6 +22,7 @@ const RESUME_TRIES: u32 = 3;
 /// The outcome of earlier attempts to copy from a source.
 #[derive(Default)]
 pub(crate) struct CopyAttempts {
+    /// A copy has failed on a page checksum, and none has succeeded since.
     found_damage: AtomicBool,
     /// How many attempts in a row have failed with an error that is likely to recur.
     refused_resumes: AtomicU32,
@@ -75,6 +79,7 @@ impl DataCopy<'_> {
         let dir = copied?;
         self.attempts.refused_resumes.store(0, Ordering::Relaxed);
         control_file::check_copy(&dir)?;
+        // The source is a server outside this cluster, so pgctl does not manage its configuration files.
         if from.outside {
             self.complete_configuration(&dir)?;
         }
@@ -154,7 +159,8 @@ impl DataCopy<'_> {
                 None => false,
             })
             .await;
-        if matches!(&copied, Err(PgError::Program { output: said, .. }) if said.contains(CHECKSUM_FAILURE)) {
+        if matches!(&copied, Err(PgError::Program { output: stderr, .. }) if stderr.contains(CHECKSUM_FAILURE))
+        {
             self.attempts.found_damage.store(true, Ordering::Relaxed);
         }
         copied.map(|_| dir)

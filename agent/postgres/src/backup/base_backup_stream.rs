@@ -147,11 +147,13 @@ async fn copy(options: BaseBackupOptions, sender: mpsc::Sender<Vec<u8>>) -> Resu
             kind => kind?,
         };
         match kind {
+            // DataRow: one tablespace, or a WAL position.
             b'D' => {
                 if let Some((oid, location)) = parse_tablespace_row(&server.body)? {
                     merger.add_tablespace(oid, &location)?;
                 }
             }
+            // CopyData. Its first byte announces a new archive (`n`) or the manifest (`m`), or marks content (`d`).
             b'd' => match server.body.split_first() {
                 Some((b'n', names)) => merger.begin(parse_archive_name(names)?)?,
                 Some((b'm', _)) => is_manifest = true,
@@ -164,10 +166,12 @@ async fn copy(options: BaseBackupOptions, sender: mpsc::Sender<Vec<u8>>) -> Resu
                     return Err(StreamError::UnexpectedCopyData { kind });
                 }
             },
+            // CopyDone: all archives and the manifest have been sent.
             b'c' => {
                 merger.finish()?;
                 complete = true;
             }
+            // ReadyForQuery: the command has ended.
             b'Z' if complete => return Ok(Vec::new()),
             b'Z' => return Err(StreamError::NoData),
             // RowDescription, CommandComplete and CopyOutResponse need no action.

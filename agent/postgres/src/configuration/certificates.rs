@@ -1,6 +1,8 @@
 //! The server certificate that is used unless the operator has set one, and the CAs that verify other servers.
 //!
-//! The files are stored next to the data directory, so that no copy, rewind or backup includes the private key.
+//! Both are derived from the cluster secret, the key that all agents share. A server that presents such a certificate
+//! is called "certified". The files are stored next to the data directory, so that no copy, rewind or backup includes
+//! the private key.
 
 use crate::configuration::ManagedSetting;
 use crate::{CertificateFiles, Credentials, InstanceConfig, PgError, data_directory::durable_file};

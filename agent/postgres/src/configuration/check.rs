@@ -45,12 +45,13 @@ impl ConfigFiles<'_> {
             ..self.config.clone()
         };
         let mut rejected = rejected_settings(&config)?;
+        // Also report parameters that the agent manages itself and would set to another value.
         let conf = ServerConf {
             settings: settings.clone(),
             ..ServerConf::standalone()
         };
         let credentials = self.instance.credentials();
-        let owned_setting = managed_settings(
+        let managed = managed_settings(
             &config,
             &settings.parameters,
             &conf,
@@ -60,21 +61,21 @@ impl ConfigFiles<'_> {
         );
         // If the agent does not manage archiving, the operator's `restore_command` applies whenever the server has an
         // upstream.
-        let owned_setting = owned_setting
+        let managed = managed
             .into_iter()
-            .filter(|owned_setting| owned_setting.name != "restore_command" || config.wal_commands.is_some());
-        for owned_setting in owned_setting {
-            let wanted = settings.parameters.get(owned_setting.name);
-            if let Some(wanted) = wanted.filter(|wanted| !same_value(&owned_setting.value, wanted)) {
+            .filter(|managed| managed.name != "restore_command" || config.wal_commands.is_some());
+        for managed in managed {
+            let wanted = settings.parameters.get(managed.name);
+            if let Some(wanted) = wanted.filter(|wanted| !same_value(&managed.value, wanted)) {
                 // `conf` has only a placeholder for `max_slot_wal_keep_size`, so do not show that value.
-                let outcome = match owned_setting.name {
+                let outcome = match managed.name {
                     "max_slot_wal_keep_size" => "pgctl manages this setting".to_owned(),
-                    _ => format!("the value stays {:?}", redact::text(&owned_setting.value)),
+                    _ => format!("the value stays {:?}", redact::text(&managed.value)),
                 };
-                let wanted = redact::setting(owned_setting.name, wanted);
+                let wanted = redact::setting(managed.name, wanted);
                 rejected.push(format!(
                     "postgres.parameters: {} = {wanted}: {outcome}, because {}",
-                    owned_setting.name, owned_setting.why
+                    managed.name, managed.why
                 ));
             }
         }

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 pub(super) const FILE_MODE: u32 = 0o600;
 const DIRECTORY_MODE: u32 = 0o700;
 
+/// The directory of the copy, and an optional old data directory from which chunks can be taken.
 pub(super) struct LocalCopy {
     root: PathBuf,
     old: Option<OldData>,
@@ -36,6 +37,7 @@ pub(super) struct LocalChunk {
 }
 
 impl OldData {
+    /// Returns where the old data directory has `path`. Under `pg_tblspc/OID/`, the version directory has the suffix.
     fn locate(&self, path: &str) -> PathBuf {
         let mut names: Vec<String> = path.split('/').map(str::to_owned).collect();
         if let [links, _, version, ..] = names.as_mut_slice()
@@ -141,7 +143,7 @@ impl LocalCopy {
         .await
     }
 
-    /// Writes `content` at `offset`, and sets the file's length to `end`.
+    /// Writes `content` at `offset` if it is given, and sets the file's length to `end` if that is given.
     pub async fn update(
         &self,
         path: String,

@@ -136,6 +136,7 @@ impl DataCopy<'_> {
         };
         copy.local.mirror(String::new(), copy.list("").await?).await?;
         copy.local.mirror("pg_wal".to_owned(), Vec::new()).await?;
+        // Copy the data files, and concurrently the WAL from the segment that contains the checkpoint's redo position.
         let mut next = Lsn(start.redo.0 - start.redo.0 % start.segment_size);
         let files = async {
             let files = copy.mirror_directories(self.instance, dir).await?;
@@ -224,7 +225,8 @@ impl Transfer {
         Ok(files)
     }
 
-    /// Compares one chunk, and verifies its pages.
+    /// Compares one chunk with the source, and verifies its pages. The result has content only if it must be written to
+    /// the copy. Returns `None` if the source's file no longer exists.
     async fn compare_chunk(&self, path: &str, offset: u64) -> Result<Option<Chunk>, PgError> {
         let local = self.local.read(path, offset).await?;
         let digest = local.as_ref().map(|local| local.digest.clone());
@@ -251,6 +253,7 @@ impl Transfer {
         Err(PgError::DamagedPage { path, block })
     }
 
+    /// Returns the number of the first block in the chunk with an invalid checksum. Only relation files are verified.
     fn damaged_block(&self, path: &str, offset: u64, content: &[u8]) -> Option<u32> {
         let (start, first) = (self.verifies_before?, first_page(path)?);
         let blocks = u32::try_from(offset / PAGE_SIZE as u64).ok()?..;
@@ -273,6 +276,7 @@ impl Transfer {
             Ok::<_, PgError>((index, offset, is_last, chunk))
         };
         let mut answers = stream::iter(chunks).map(compare).buffered(IN_FLIGHT);
+        // `ended` is the index of the file whose end has been found, so that its remaining chunks are skipped.
         let (mut ended, mut all_exist, mut done) = (None, true, 0);
         while let Some(answer) = answers.next().await {
             let (index, offset, is_last, chunk) = answer?;

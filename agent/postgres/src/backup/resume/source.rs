@@ -1,4 +1,4 @@
-//! Reads the files of a running server through SQL.
+//! Reads the files of a running server through SQL, for a copy that transfers only the chunks that differ locally.
 
 use super::CHUNK;
 use crate::data_directory::control_file;
@@ -171,6 +171,7 @@ impl Source {
 
     /// The WAL segments that differ from `name` only in their timeline.
     pub async fn segments_like(&self, name: &str) -> Result<Vec<Entry>, PgError> {
+        // The first 8 characters of a segment's name are its timeline.
         let condition = format!("substr(name, 9) = substr({}, 9)", sql_literal(name));
         self.list_where("pg_wal", &condition).await
     }
