@@ -401,18 +401,16 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
         // A reply describes one table in its own fields and further ones in `more`. Each table is compared in 256
         // parts.
         let more = reply.more.into_iter().map(|it| (it.table, it.rows, it.differing));
-        for (table, rows, differing_parts) in
-            std::iter::once((reply.table, reply.rows, reply.differing)).chain(more)
-        {
-            differing += usize::from(differing_parts > 0);
-            let verdict = match differing_parts {
+        for (table, rows, parts) in std::iter::once((reply.table, reply.rows, reply.differing)).chain(more) {
+            differing += usize::from(parts > 0);
+            let verdict = match parts {
                 0 => "equal".to_owned(),
-                differing_parts => format!("DIFFERS in {differing_parts} of 256 parts"),
+                parts => format!("DIFFERS in {parts} of 256 parts"),
             };
             if globals.output == Format::Table {
                 output::line(format!("{}: {table}, {rows} rows: {verdict}", reply.database))?;
             }
-            results.push(serde_json::json!({ "database": reply.database, "table": table, "rows": rows, "differing": differing_parts }));
+            results.push(serde_json::json!({ "database": reply.database, "table": table, "rows": rows, "differing": parts }));
             request.after_table = table;
         }
         request.after_database = reply.database;

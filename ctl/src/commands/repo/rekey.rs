@@ -84,26 +84,26 @@ async fn select(
     }
     let repository = Repository::open(config).await.map_err(repository_failure)?;
     let all_incarnations = repository.all_lines().await.map_err(repository_failure)?;
-    let named = all_incarnations.iter().filter(|incarnation| {
-        cluster.is_none_or(|name| incarnation.cluster() == name)
+    let named = all_incarnations.iter().filter(|archive| {
+        cluster.is_none_or(|name| archive.cluster() == name)
             && repository_args
                 .incarnation
                 .as_deref()
-                .is_none_or(|id| incarnation.incarnation() == id)
+                .is_none_or(|id| archive.incarnation() == id)
     });
     // `objection` is the error for an incarnation that the local cluster does not own.
     let (mut selected, mut objection) = (BTreeSet::new(), None);
-    for incarnation in named {
+    for archive in named {
         if let Some(local) = local
-            && let Some(failure) = local.objection(&repository, incarnation).await?
+            && let Some(failure) = local.objection(&repository, archive).await?
         {
             objection = Some(failure);
             continue;
         }
-        selected.insert(incarnation.clone());
+        selected.insert(archive.clone());
         if repository_args.incarnation.is_none() {
             selected.extend(
-                predecessors(&repository, incarnation)
+                predecessors(&repository, archive)
                     .await
                     .map_err(repository_failure)?,
             );
@@ -118,12 +118,12 @@ async fn select(
             Failure::refused("nothing-archived", message)
         }));
     }
-    for incarnation in all_incarnations
+    for archive in all_incarnations
         .iter()
-        .filter(|incarnation| !selected.contains(*incarnation))
+        .filter(|archive| !selected.contains(*archive))
     {
         eprintln!(
-            "skipping incarnation \"{incarnation}\" in repository \"{}\": its key stays the same, so keep that key for as \
+            "skipping incarnation \"{archive}\" in repository \"{}\": its key stays the same, so keep that key for as \
              long as you need its backups",
             config.name
         );

@@ -211,24 +211,18 @@ impl Database {
             "REVOKE CREATE ON SCHEMA public FROM PUBLIC".to_owned(),
         )];
         for schema in &self.schemas {
-            let (schema_identifier, schema_literal) = (name(schema), literal(schema));
+            let (schema_name, schema_text) = (name(schema), literal(schema));
             rules.push(rule(
-                format!("SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = {schema_literal})"),
-                format!(
-                    "CREATE SCHEMA {schema_identifier} AUTHORIZATION {}",
-                    name(&migrate)
-                ),
+                format!("SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = {schema_text})"),
+                format!("CREATE SCHEMA {schema_name} AUTHORIZATION {}", name(&migrate)),
             ));
             for (role, privilege) in [(&read, "USAGE"), (&migrate, "CREATE")] {
                 rules.push(rule(
                     format!(
-                        "SELECT has_schema_privilege({}, {schema_literal}, '{privilege}')",
+                        "SELECT has_schema_privilege({}, {schema_text}, '{privilege}')",
                         literal(role)
                     ),
-                    format!(
-                        "GRANT {privilege} ON SCHEMA {schema_identifier} TO {}",
-                        name(role)
-                    ),
+                    format!("GRANT {privilege} ON SCHEMA {schema_name} TO {}", name(role)),
                 ));
             }
             // Grant privileges on existing and future objects. The letters are values of `pg_class.relkind`.
@@ -250,10 +244,10 @@ impl Database {
                 rules.push(rule(
                     format!(
                         "SELECT NOT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-                         WHERE n.nspname = {schema_literal} AND CASE WHEN c.relkind IN ({kinds}) THEN {} ELSE false END)",
+                         WHERE n.nspname = {schema_text} AND CASE WHEN c.relkind IN ({kinds}) THEN {} ELSE false END)",
                         missing.join(" OR ")
                     ),
-                    format!("GRANT {privileges} ON ALL {object_type} IN SCHEMA {schema_identifier} TO {}", name(role)),
+                    format!("GRANT {privileges} ON ALL {object_type} IN SCHEMA {schema_name} TO {}", name(role)),
                 ));
                 rules.push(default_privileges_rule(
                     &migrate,
