@@ -31,6 +31,9 @@ use restore::{data_is_on_restored_timeline, no_restore_in_progress};
 use std::collections::BTreeSet;
 
 /// Evaluates every check for the grant. The grant is accepted if all of them pass.
+///
+/// Each check has a released ID, in which `holder` means the lease holder. `change.released` maps the pledged nodes to
+/// their positions.
 #[must_use]
 pub fn check(state: &ClusterState, change: &EpochChange) -> Vec<Reason> {
     let mut checks = vec![
@@ -331,6 +334,7 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
     if is_first_grant(state) {
         return Reason::passed(ID, "no commit has been acknowledged yet");
     }
+    // Tests can turn a safety rule off ("sabotage"), to show that they detect its absence.
     if Rule::AcknowledgedCommitsAreKept.is_off() {
         return Reason::passed(ID, "sabotaged");
     }
@@ -346,32 +350,34 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
     if let Some(why) = accepted_loss(state, change) {
         return Reason::passed(ID, why);
     }
-    let released = pledged(change);
+    let pledged_nodes = pledged(change);
     let rules = rules_with_possible_commits(state, change);
     let best = most_advanced(change).map(|(position, _)| position);
     // A promoted standby cluster has no rules for the commits that it received.
-    if let Some(granted) = state
+    if let Some(granted_position) = state
         .granted_at
         .filter(|at| state.level > 0 && rules.is_empty() && best < Some(*at))
     {
         return Reason::blocked(
             ID,
-            format!("the cluster had received WAL up to {granted}, but no pledged node has it now"),
+            format!("the cluster had received WAL up to {granted_position}, but no pledged node has it now"),
             "Start a node that has this WAL, or accept the loss with \"pgctl failover --to NODE \
              --accept-data-loss\".",
         );
     }
+    // Leave out the nodes that have lost WAL since they were granted an epoch, because their positions prove nothing.
     let intact_for = |quorum: &Quorum| {
-        let mut intact = released.clone();
+        let mut intact = pledged_nodes.clone();
         intact.retain(|node, _| {
             let position = change.released.get(node).and_then(Release::effective_position);
             state.level == 0 || position.is_some_and(|at| !state.is_behind_its_grant(*node, at, quorum.epoch))
         });
         intact
     };
+    // A quorum is covered if a later grant proves that its commits are present, or if the pledged nodes overlap it.
     let is_covered = |quorum: &Quorum| {
         let proved = match state.level {
-            0 => covered_by_later_holder(rules, quorum, &released),
+            0 => covered_by_later_holder(rules, quorum, &pledged_nodes),
             _ => best.is_some_and(|best| state.has_all_commits_of(quorum.epoch, best)),
         };
         proved || quorum.covered_by(&intact_for(quorum))
@@ -384,7 +390,7 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
             ID,
             format!(
                 "the pledged nodes ({}) overlap every quorum that may have acknowledged a commit",
-                node_names(state, released.into_keys())
+                node_names(state, pledged_nodes.into_keys())
             ),
         ),
         Some(quorum) => uncovered(state, &quorum, &intact_for(&quorum), ID),
@@ -401,12 +407,12 @@ fn accepted_loss(state: &ClusterState, change: &EpochChange) -> Option<String> {
             _ => format!("the operator accepted the loss of up to {} of WAL", Size(bytes)),
         });
     }
-    let bound = state.settings.max_lag_bytes;
-    (state.settings.sync_mode == SyncMode::Async && bytes <= bound).then(|| {
+    let max_lag = state.settings.max_lag_bytes;
+    (state.settings.sync_mode == SyncMode::Async && bytes <= max_lag).then(|| {
         format!(
             "the asynchronous standby is {} behind (limit: {})",
             Size(bytes),
-            Size(bound)
+            Size(max_lag)
         )
     })
 }

@@ -166,6 +166,7 @@ mod tests {
 
     #[test]
     fn replaced_data_directory_covers_nothing() {
+        // Node 1, the primary, has data directory 10, and node 2 has data directory 20.
         let data = |id: u64, data: u32| (NodeId(id), DataId(data));
         let quorum = SyncRule {
             data: BTreeMap::from([data(1, 10), data(2, 20)]),
@@ -187,6 +188,7 @@ mod tests {
 
     #[test]
     fn unsatisfiable_rule_acknowledged_nothing() {
+        // The rule requires two standbys but lists one. `data` maps node IDs to data directory IDs.
         let unsatisfiable = |data: &[(u64, u32)]| SyncRule {
             data: data
                 .iter()

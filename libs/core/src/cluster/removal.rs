@@ -4,9 +4,10 @@
 //! 2. The primary's lease stops depending on the old voter set, which includes that member.
 //! 3. The member is deleted.
 //!
-//! The order matters because agents contact only members. A deleted voter could not answer, so an old voter set that
-//! still needs it could never renew or release the lease again. These functions guide the Raft leader; `apply` does not
-//! depend on them.
+//! The lease is the time-limited permission to be primary, which a majority of the voters must keep renewing. The order
+//! matters because agents contact only members. A deleted voter could not answer, so an old voter set that still needs
+//! it could never renew or release the lease again. These functions guide the Raft leader; `apply` does not depend on
+//! them.
 
 use super::outcome::conflict;
 use super::{ClusterState, Rejected, SyncMode};
@@ -62,11 +63,12 @@ impl ClusterState {
                 ),
             ));
         }
-        let mut others = responding.clone();
-        others.remove(&node);
+        let mut other_responding = responding.clone();
+        other_responding.remove(&node);
+        // The node has no Raft vote, but an old voter set on which the lease depends may still include it.
         if !self.voters.votes(node) {
             // Deleting a silent node costs no vote that the cluster has now, and must work without a primary.
-            let is_dispensable = !responding.contains(&node) && self.voters.is_majority(&others);
+            let is_dispensable = !responding.contains(&node) && self.voters.is_majority(&other_responding);
             return Ok(match self.voters.all().contains(&node) && !is_dispensable {
                 true => RemovalStep::AwaitLease,
                 false => RemovalStep::Delete,
@@ -80,8 +82,8 @@ impl ClusterState {
                 "cannot remove the last voter of the cluster; stop its agent instead",
             ));
         }
-        if remaining.intersection(&others).count() * 2 <= remaining.len() {
-            let silent = remaining.difference(&others);
+        if remaining.intersection(&other_responding).count() * 2 <= remaining.len() {
+            let silent = remaining.difference(&other_responding);
             let silent: Vec<String> = silent.map(|node| self.name_of(*node)).collect();
             return Err(conflict(
                 "majority-needed",

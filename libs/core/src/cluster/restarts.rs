@@ -1,4 +1,7 @@
-//! Rolling restarts: servers are restarted one at a time at an operator's request.
+//! The replicated state of rolling restarts: servers are restarted one at a time at an operator's request.
+//!
+//! The coordinator, which runs on the Raft leader, chooses each node with `Begin` and confirms its return with `Done`.
+//! The stored name `order` and the event `restart-ordered` refer to the operator's request.
 
 use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind, ProcedureKind, Switchover, SwitchoverPhase};

@@ -315,7 +315,7 @@ impl ClusterState {
     }
 
     fn restore_stopped(&mut self, id: &RequestId, released: &BTreeSet<NodeId>, at: WallTime) -> Outcome {
-        let proven = self.voters.is_majority(released);
+        let has_majority = self.voters.is_majority(released);
         let epoch = self.epoch;
         let Some(running) = self.restores.running.as_mut().filter(|running| running.id == *id) else {
             return Err(no_restore_error());
@@ -323,7 +323,7 @@ impl ClusterState {
         if running.phase != RestorePhase::Stopping {
             return Ok(Applied::Unchanged);
         }
-        if !proven || running.epoch != epoch {
+        if !has_majority || running.epoch != epoch {
             return Err(conflict(
                 "not-stopped",
                 "a majority of the voters has not yet released the primary's lease",

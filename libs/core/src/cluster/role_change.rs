@@ -1,4 +1,8 @@
-//! Requests for a switchover or a manual failover.
+//! Records, cancels and aborts requests for a switchover or a manual failover in the replicated state. The coordinator,
+//! which runs on the Raft leader, executes them.
+//!
+//! `holder` is the lease holder: the node that may be primary in the current epoch, a numbered period. `level` is the
+//! protocol version that all agents understand. In the released event IDs, `order` means request.
 
 use super::outcome::{Outcome, conflict};
 use super::{
@@ -47,6 +51,7 @@ impl ClusterState {
             }
             Some(_) => {}
         }
+        // If this is the scheduled switchover, it has now started and is no longer scheduled.
         self.planned_switchover
             .take_if(|planned| planned.switchover_request_id() == *request);
         self.switchover = Some(Switchover {

@@ -409,18 +409,18 @@ impl RolloutStep {
     #[must_use]
     pub fn title(&self) -> String {
         let text = crate::redact::sql(&self.sql.join("; "));
-        let mut words = String::new();
+        let mut title = String::new();
         for word in text.split_whitespace() {
-            if !words.is_empty() {
-                words.push(' ');
+            if !title.is_empty() {
+                title.push(' ');
             }
-            words.push_str(word);
-            if words.chars().count() > 100 {
-                words = words.chars().take(97).collect::<String>() + "...";
+            title.push_str(word);
+            if title.chars().count() > 100 {
+                title = title.chars().take(97).collect::<String>() + "...";
                 break;
             }
         }
-        words
+        title
     }
 }
 

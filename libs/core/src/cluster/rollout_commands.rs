@@ -1,5 +1,8 @@
 //! Applies the commands that change a rollout (a schema change in resumable steps). They come from operators and from
 //! the *executor*, the task of the primary's agent that runs the steps.
+//!
+//! The executor records its `intent` before each step and its result afterward. Its commands carry the *epoch*, the
+//! numbered period in which its node is the primary (`holder`), so that a former primary cannot change the rollout.
 
 use super::outcome::{Outcome, conflict};
 use super::rollout::{MAX_PAST_ROLLOUTS, MESSAGE_MAX};
@@ -247,6 +250,7 @@ impl ClusterState {
         })
     }
 
+    /// Records that the server rejected `step`. `begun` is whether the step may have partly taken effect.
     fn step_failed(
         &mut self,
         id: &RequestId,
@@ -256,7 +260,7 @@ impl ClusterState {
         at: WallTime,
     ) -> Outcome {
         let why = truncate_text(why);
-        let failed = self.update_as_holder(id, epoch, |rollout| {
+        let outcome = self.update_as_holder(id, epoch, |rollout| {
             if rollout.next_index() != step || rollout.phase != RolloutPhase::Running {
                 return Err(concurrent_change_error());
             }
@@ -273,9 +277,11 @@ impl ClusterState {
             "rollout-failed",
             format!("step {}: {why}", step.saturating_add(1)),
         );
-        Ok(failed)
+        Ok(outcome)
     }
 
+    /// Records that only the first `kept` completed steps are present in the database, so that the others run again.
+    /// `reverted` means that they were undone deliberately, and not lost in a failover.
     fn record_verified_steps(
         &mut self,
         id: &RequestId,
@@ -358,28 +364,30 @@ fn record_intent(rollout: &mut Rollout, step: u32, epoch: Epoch, node: NodeId) -
     {
         return Err(concurrent_change_error());
     }
-    let before = rollout.intent.map_or(0, |intent| intent.attempt);
+    let earlier_attempts = rollout.intent.map_or(0, |intent| intent.attempt);
     rollout.intent = Some(StepIntent {
         step,
         epoch,
         node,
-        attempt: before.saturating_add(1),
+        attempt: earlier_attempts.saturating_add(1),
     });
     Ok(Applied::Done)
 }
 
+/// Returns the phase and message for an abort, or `None` if that abort is already in progress. With `undo`, every step
+/// that was started must be reversible.
 fn abort(rollout: &Rollout, undo: bool) -> Result<Option<(RolloutPhase, &'static str)>, Rejected> {
     if rollout.phase.has_ended() {
         let message = format!("the rollout is in phase \"{}\"", rollout.phase.name());
         return Err(conflict("not-running", message));
     }
     if undo {
-        let begun = rollout.done.len() + usize::from(rollout.intent.is_some());
+        let started_steps = rollout.done.len() + usize::from(rollout.intent.is_some());
         let irreversible = rollout
             .plan
             .steps
             .iter()
-            .take(begun)
+            .take(started_steps)
             .position(|step| !step.can_be_undone());
         if let Some(irreversible) = irreversible {
             let message = format!(

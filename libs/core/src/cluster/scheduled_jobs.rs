@@ -3,6 +3,8 @@
 //! A *claim* assigns a run to a node, as a compare-and-set on the replicated state. Before the node publishes its
 //! result, it must *seal* the claim: commit a command that succeeds only if the claim is still its own. A node whose
 //! run was reassigned meanwhile therefore discards its work.
+//!
+//! In stored names and in event and error IDs, which are released, `duty` means job and `order` means request.
 
 use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind, Settings};
@@ -363,6 +365,7 @@ impl ClusterState {
     fn end_job(&mut self, record: &JobRecord) -> Outcome {
         let running = self.jobs.running.get(&record.kind);
         let ends_running = running.is_some_and(|running| running.id == record.id);
+        // Ignore a late result of a scheduled run that is no longer claimed. A manual run has no due time or claim.
         if !ends_running && record.due.is_some() {
             return Ok(Applied::Unchanged);
         }

@@ -1,4 +1,8 @@
-//! The cluster settings, their defaults and their validation.
+//! The cluster settings (`pgctl config`), their defaults and their validation.
+//!
+//! The *lease* is the time-limited permission to be primary, and the lease holder is the node that has it. The
+//! *synchronous set* is the standbys that can confirm a commit. The *feature level* is the protocol version that all
+//! agents understand.
 
 use super::{AUTO, ServerSettings, StonithMode};
 use crate::timing::{Timing, TimingProfile};
@@ -250,6 +254,7 @@ impl Settings {
                 arithmetic: broken.arithmetic,
             });
         }
+        // Checks that `value` is in `low..=high`. `range` describes that range in the error message.
         let within = |key, value: u64, low: u64, high: u64, range| {
             if (low..=high).contains(&value) {
                 Ok(())

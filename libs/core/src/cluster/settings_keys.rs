@@ -1,5 +1,9 @@
 //! The table of cluster settings by name. The `[bootstrap]` section of `node.toml`, `pgctl config` and the reference
 //! page are all derived from it.
+//!
+//! Some descriptions refer to the *lease*, the time-limited permission to be primary. A voter that renews it gives a
+//! *promise* to support no other primary for a fixed time. An *epoch* is the numbered period of one primary, and a
+//! *fence receipt* is an agent's confirmation that its server has stopped.
 
 use super::{
     AUTO, BackupSourceRule, ServerSettings, Settings, SettingsError, StonithMode, SyncMode, SyncSite,
@@ -54,6 +58,7 @@ pub enum BadValueReason {
     NotAllowed { allowed: &'static str },
 }
 
+/// Defines a numeric setting from its name, its valid values, its description and its field in `Settings`.
 macro_rules! number {
     ($name:literal, $allowed:literal, $doc:literal, $($field:ident).+) => {
         SettingKey {

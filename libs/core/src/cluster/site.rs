@@ -122,6 +122,7 @@ impl ClusterState {
     }
 
     fn follow_site(&mut self, site: &SourceSite, at: WallTime) -> Outcome {
+        // Standby clusters require the same feature level (the protocol version of all agents) as major upgrades.
         if self.level < UPGRADE_LEVEL {
             return Err(conflict(
                 "not-understood-by-all",
@@ -158,12 +159,12 @@ impl ClusterState {
     }
 
     fn site_stopped(&mut self, epoch: Epoch, released: &BTreeSet<NodeId>, at: WallTime) -> Outcome {
-        let proven = self.voters.is_majority(released) && epoch == self.epoch;
+        let is_stop_proven = self.voters.is_majority(released) && epoch == self.epoch;
         let following = self.following.as_mut().ok_or_else(not_standby_cluster_error)?;
         if following.phase != SitePhase::Stopping {
             return Ok(Applied::Unchanged);
         }
-        if !proven {
+        if !is_stop_proven {
             return Err(conflict(
                 "not-stopped",
                 "a majority of the voters has not yet released the primary's lease",

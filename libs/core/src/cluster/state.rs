@@ -373,6 +373,7 @@ impl ClusterState {
         if !self.uses_data_ids() {
             return rest.is_empty().then_some(Replica { node, data: None });
         }
+        // The data directory ID is written as eight hexadecimal digits.
         let id = rest.strip_prefix('_').filter(|id| id.len() == 8)?;
         let data = Some(DataId(u32::from_str_radix(id, 16).ok()?));
         Some(Replica { node, data })

@@ -1,4 +1,8 @@
-//! Checks and chooses the target of a switchover.
+//! Checks and chooses the target of a switchover (a planned change of primary).
+//!
+//! The inputs are the replicated state, in which `holder` is the primary, and a `ClusterView`, which holds each node's
+//! latest status report. The `age` callback returns the age of a node's report. The synchronous set is the standbys
+//! that can confirm a commit.
 
 use super::{ClusterState, MemberKind, SyncMode};
 use crate::ids::NodeId;
@@ -186,7 +190,7 @@ pub fn choose_target(
         .data_members()
         .filter(|(node, _)| state.holder != Some(*node))
     {
-        let in_set = rule.is_some_and(|rule| rule.k > 0 && rule.members.contains(&node))
+        let is_synchronous = rule.is_some_and(|rule| rule.k > 0 && rule.members.contains(&node))
             || state.replaces_synchronous_target(node);
         if let Some(why) = state.no_failover_reason(node) {
             rejections.push(format!("node \"{}\" {why}", member.name));
@@ -194,7 +198,7 @@ pub fn choose_target(
             rejections.push(format!("node \"{}\" was fenced manually", member.name));
         } else if state.maintenance.contains(&node) {
             rejections.push(format!("node \"{}\" is in maintenance", member.name));
-        } else if !in_set && state.settings.sync_mode != SyncMode::Async {
+        } else if !is_synchronous && state.settings.sync_mode != SyncMode::Async {
             rejections.push(format!("node \"{}\" is not in the synchronous set", member.name));
         } else {
             match check_switchover_target(state, view, &age, node) {

@@ -1,8 +1,11 @@
-//! Applies the two log entries that change the synchronous rule, which states how many of which standbys must confirm a
-//! commit.
+//! Applies the two log entries that change the synchronous rule, which states how many (`k`) of which standbys must
+//! confirm a commit.
 //!
 //! `SyncBegin` adds the new rule before the server uses it. `SyncDone` removes the old rules once their commits also
 //! satisfy the new one. In between, a failover must satisfy both. See "Changing the rule" in `docs/safety.md`.
+//!
+//! Only the primary (`holder`) of the current epoch, its numbered term, may change the rule. In the released error ID
+//! `sync-walk-overtaken`, `walk` means such a change.
 
 use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, SyncRule, UPGRADE_LEVEL};

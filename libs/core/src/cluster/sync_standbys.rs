@@ -1,4 +1,7 @@
 //! The number and choice of synchronous standbys, and the failures that the cluster survives as a result.
+//!
+//! A synchronous rule makes commits wait for `k` of its `members`, the synchronous set. With the setting `sync_site =
+//! other`, standbys whose `site` tag differs from the primary's are preferred.
 
 use super::{ClusterState, Settings, SyncMode, SyncSite};
 use crate::ids::NodeId;
@@ -13,8 +16,8 @@ pub const AUTO: u32 = 0;
 /// two nodes, the one standby must have every commit.
 #[must_use]
 pub fn auto_standby_count(data_nodes: usize) -> u32 {
-    let survived = data_nodes.saturating_sub(1) / 2;
-    u32::try_from(survived).unwrap_or(u32::MAX).clamp(1, 16)
+    let tolerated_losses = data_nodes.saturating_sub(1) / 2;
+    u32::try_from(tolerated_losses).unwrap_or(u32::MAX).clamp(1, 16)
 }
 
 impl ClusterState {
@@ -234,12 +237,14 @@ mod tests {
 
     #[test]
     fn proposed_settings_use_their_expected_sync_set() {
+        // The cluster is asynchronous now. With the proposed defaults, it would survive the loss of one node.
         let mut state = cluster(3, 0, 0);
         let mut proposed = state.settings.clone();
         state.settings.sync_mode = SyncMode::Async;
         state.sync[0].members.clear();
         assert!(state.describe_fault_tolerance(&proposed).contains("any one node"));
 
+        // With `sync_site = other`, commits would wait only for the node in the west, which cannot be promoted.
         let mut state = cluster(3, 0, 1);
         state.level = crate::cluster::FEATURE_LEVEL;
         for (member, site) in state.members.values_mut().zip(["east", "east", "west"]) {
@@ -257,6 +262,8 @@ mod tests {
     #[test]
     fn describes_tolerated_failures() {
         let describe = |state: &ClusterState| state.describe_fault_tolerance(&state.settings);
+        // The arguments of `cluster` are the numbers of data nodes, of witnesses, and of standbys that a commit waits
+        // for.
         assert!(describe(&cluster(5, 0, 2)).contains("any 2 nodes, n1 included"));
         assert!(describe(&cluster(3, 0, 1)).contains("any one node, n1 included"));
         assert!(describe(&cluster(2, 0, 1)).contains("witness"));

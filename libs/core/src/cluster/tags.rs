@@ -10,7 +10,8 @@ use crate::time::WallTime;
 use crate::units::Unit;
 use std::collections::BTreeMap;
 
-/// The feature level from which tags take effect. Below it, only `noloadbalance` does.
+/// The feature level (the protocol version that all agents understand) from which tags take effect. Below it, only
+/// `noloadbalance` does.
 const TAGS_LEVEL: u64 = 2;
 /// The maximum number of tags per node.
 const TAGS_MAX: usize = 50;
@@ -118,8 +119,9 @@ impl ClusterState {
         if self.level < TAGS_LEVEL {
             return None;
         }
-        let set = self.tags.get(&node).and_then(|tags| tags.get(name));
-        set.or_else(|| self.members.get(&node)?.tags.get(name))
+        let overridden = self.tags.get(&node).and_then(|tags| tags.get(name));
+        overridden
+            .or_else(|| self.members.get(&node)?.tags.get(name))
             .map(String::as_str)
     }
 
@@ -201,17 +203,18 @@ impl ClusterState {
     /// would form a cycle.
     #[must_use]
     pub fn streams_from(&self, node: NodeId) -> Option<NodeId> {
-        let next = |node: NodeId| {
+        let upstream_of = |node: NodeId| {
             let (source, member) = self.member_named(self.tag(node, "replicatefrom")?)?;
             (member.kind == MemberKind::Data).then_some(source)
         };
-        let source = next(node)?;
-        let mut at = Some(source);
+        let source = upstream_of(node)?;
+        // Follow the chain of upstreams. One that is longer than the number of members contains a cycle.
+        let mut current = Some(source);
         for _ in 0..=self.members.len() {
-            match at {
+            match current {
                 None => return Some(source),
-                Some(step) if step == node => return None,
-                Some(step) => at = next(step),
+                Some(upstream) if upstream == node => return None,
+                Some(upstream) => current = upstream_of(upstream),
             }
         }
         None
@@ -246,6 +249,7 @@ impl ClusterState {
         if self.tags.get(&node) == Some(&after) || (after.is_empty() && !self.tags.contains_key(&node)) {
             return Ok(Applied::Unchanged);
         }
+        // Apply the tags tentatively, and restore the old ones if the new upstream turns out to be invalid.
         let before = self.tags.insert(node, after);
         let requested_source = tags.get("replicatefrom").and_then(Option::as_ref);
         if let Some(source) = requested_source.filter(|_| self.streams_from(node).is_none()) {
@@ -338,7 +342,7 @@ mod tests {
         assert!(!state.is_auto_promotable(NodeId(2)));
         set(&mut state, 2, "nofailover", Some("false")).expect("the tag is valid");
         assert!(state.is_auto_promotable(NodeId(2)));
-        set(&mut state, 2, "nofailover", None).expect("fits");
+        set(&mut state, 2, "nofailover", None).expect("the override can be removed");
         assert!(!state.is_auto_promotable(NodeId(2)));
         assert!(state.tags.is_empty(), "no override remains");
     }

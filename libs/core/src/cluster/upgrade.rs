@@ -2,12 +2,15 @@
 //!
 //! A new cluster runs next to this one and follows it by logical replication until the *cutover*, which switches the
 //! clients. Replication is then reversed, so that a rollback is possible. The *executor*, a task of the primary's
-//! agent, performs the steps.
+//! agent, performs the steps. Its commands carry the *epoch*, the numbered term of its primary, so that those of a
+//! former primary are rejected.
 //!
 //! Only this cluster's state decides which of the two accepts clients ([`Upgrade::new_cluster_admission`]). Each change
 //! of that decision has a sequence number, so that the new cluster rejects delayed messages.
 //!
 //! If `pg_upgrade` converts this cluster's files instead, this cluster is stopped: see [`super::upgrade_in_place`].
+//!
+//! In released names, `order` means request, `turn` means sequence number and `given-up` means aborted.
 
 use super::outcome::{Outcome, conflict};
 use super::{
@@ -419,7 +422,7 @@ impl ClusterState {
             return self.request_in_place_upgrade_step(request, at);
         }
         let before_a_cutover = matches!(upgrade.phase, Building | Copying | Following);
-        let (is_allowed, needed) = match request {
+        let (is_allowed, allowed_when) = match request {
             UpgradeRequest::Cutover => (
                 upgrade.phase == Following,
                 "while the new cluster replicates from this one",
@@ -431,7 +434,7 @@ impl ClusterState {
             }
         };
         if !is_allowed {
-            return Err(wrong_phase_error(needed, upgrade.phase));
+            return Err(wrong_phase_error(allowed_when, upgrade.phase));
         }
         match request {
             UpgradeRequest::Pause => upgrade.paused = true,
@@ -475,12 +478,12 @@ impl ClusterState {
         phase: UpgradePhase,
         at: WallTime,
     ) -> Outcome {
-        let refused_now = self.clients.refused.clone();
+        let current_refusal = self.clients.refused.clone();
         let keeps_abort = self.has_pending_abort();
         let upgrade = self.upgrade_mut(id)?;
-        let served = upgrade.new_cluster_admission().refused.is_none();
+        let new_cluster_was_serving = upgrade.new_cluster_admission().refused.is_none();
         let before = std::mem::replace(&mut upgrade.phase, phase);
-        if served != upgrade.new_cluster_admission().refused.is_none() {
+        if new_cluster_was_serving != upgrade.new_cluster_admission().refused.is_none() {
             upgrade.new_cluster_sequence += 1;
             // The recorded health described replication in the other direction.
             upgrade.health = None;
@@ -512,6 +515,7 @@ impl ClusterState {
             .note
             .as_ref()
             .map_or_else(String::new, |why| format!(": {why}"));
+        // Decide whether this cluster rejects clients in the new phase, and with which message.
         let refused = match phase {
             UpgradePhase::CuttingOver => {
                 Some(format!("cutover to the PostgreSQL {to} cluster is in progress"))
@@ -519,7 +523,7 @@ impl ClusterState {
             UpgradePhase::Switched => Some(format!("this cluster was replaced by a PostgreSQL {to} cluster")),
             UpgradePhase::Following => None,
             UpgradePhase::Aborting if in_place => None,
-            _ => refused_now,
+            _ => current_refusal,
         };
         if phase == UpgradePhase::Aborting {
             self.aborted_upgrades.push(id.clone());

@@ -45,6 +45,7 @@ impl TransferMode {
 }
 
 impl Upgrade {
+    /// Returns whether the primary's agent may move an upgrade with `pg_upgrade` to the phase `to`.
     pub(super) fn may_enter_in_place(&self, to: UpgradePhase) -> bool {
         use UpgradePhase::{Building, Converting, Ready, Stopping, Switched};
         match (self.phase, to) {
@@ -82,10 +83,11 @@ impl ClusterState {
         let upgrade = self.upgrade.as_ref();
         self.holder == Some(node)
             && upgrade.is_some_and(|upgrade| {
-                let served = !upgrade.ended.is_empty();
+                // `ended` is filled only in a rollback, so it shows that the new cluster has served clients.
+                let has_served_clients = !upgrade.ended.is_empty();
                 upgrade.transfer.is_some_and(TransferMode::consumes_old_files)
                     && upgrade.phase == UpgradePhase::Aborting
-                    && served
+                    && has_served_clients
             })
     }
 
@@ -143,17 +145,19 @@ impl ClusterState {
         self.enter_upgrade_phase(&id, next, at)
     }
 
+    /// Starts the conversion once the voters in `released`, a majority, have durably withdrawn their support for the
+    /// primary, so that no server can be writable.
     pub(super) fn stopped_for_upgrade(
         &mut self,
         id: &RequestId,
         released: &BTreeSet<NodeId>,
         at: WallTime,
     ) -> Outcome {
-        let proven = self.voters.is_majority(released);
+        let has_majority = self.voters.is_majority(released);
         if self.upgrade_mut(id)?.phase != UpgradePhase::Stopping {
             return Ok(Applied::Unchanged);
         }
-        if !proven {
+        if !has_majority {
             return Err(conflict(
                 "not-stopped",
                 "a majority of the voters has not yet released the primary's lease",

@@ -200,19 +200,20 @@ impl ClusterState {
         })
     }
 
+    /// Applies the old cluster's latest state, `from`, to the new cluster, unless it is outdated or unchanged.
     pub(super) fn inherit(&mut self, from: &Predecessor, at: WallTime) -> Outcome {
         if self.level < UPGRADE_OPTIONS_LEVEL {
             let message = "some agents of the new cluster have not reported their version yet";
             return Err(conflict("not-understood-by-all", message));
         }
-        let known = self.predecessor.clone().unwrap_or_default();
-        if from.sequence < known.sequence || *from == known {
+        let previous = self.predecessor.clone().unwrap_or_default();
+        if from.sequence < previous.sequence || *from == previous {
             return Ok(Applied::Unchanged);
         }
         if self.predecessor.is_none() && from.was_configured_manually {
             self.credentials.merge(&from.inheritance.credentials);
         } else {
-            self.merge(&known.inheritance, &from.inheritance, at)?;
+            self.merge(&previous.inheritance, &from.inheritance, at)?;
         }
         self.predecessor = Some(from.clone());
         Ok(Applied::Done)
@@ -306,8 +307,8 @@ impl CredentialRegistry {
             (&mut self.joined, &other.joined),
         ] {
             for (name, at) in theirs {
-                let known = local.entry(name.clone()).or_insert(*at);
-                *known = (*known).max(*at);
+                let latest = local.entry(name.clone()).or_insert(*at);
+                *latest = (*latest).max(*at);
             }
         }
         for (name, granted) in &other.granted {
@@ -315,11 +316,17 @@ impl CredentialRegistry {
                 self.granted.insert(name.clone(), granted.clone());
             }
         }
-        let ended = |name: &String, granted: WallTime| {
+        // Drop the credentials that were revoked later, and the invitations that the other cluster has seen used.
+        let is_revoked_or_used = |name: &String, granted: WallTime| {
             self.revoked.get(name).is_some_and(|at| *at >= granted)
                 || (other.joined.contains_key(name) && !other.granted.contains_key(name))
         };
-        let kept = self.granted.iter().filter(|(name, it)| !ended(name, it.at));
-        self.granted = kept.map(|(name, it)| (name.clone(), it.clone())).collect();
+        let kept = self
+            .granted
+            .iter()
+            .filter(|(name, credential)| !is_revoked_or_used(name, credential.at));
+        self.granted = kept
+            .map(|(name, credential)| (name.clone(), credential.clone()))
+            .collect();
     }
 }

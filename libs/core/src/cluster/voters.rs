@@ -90,6 +90,7 @@ mod tests {
     fn needs_majority_of_old_set_until_it_is_dropped() {
         let mut voters = LeaseVoters::default();
         voters.install(1, &[set(&[1, 2, 3])], true);
+        // The membership changes from {1, 2, 3} to {3, 4, 5} through a joint configuration.
         voters.install(2, &[set(&[1, 2, 3]), set(&[3, 4, 5])], true);
         voters.install(3, &[set(&[3, 4, 5])], true);
         assert!(

@@ -34,23 +34,27 @@ mod tests {
         // Every combination for three nodes: bits 0 to 2 are `has_moved`, bits 3 to 5 are `is_healthy`, and the higher
         // bits select the primary.
         for bits in 0..3 * 64 {
-            let member = |at: usize| Candidate {
-                name: format!("n{at}"),
-                is_primary: bits / 64 == at,
-                has_moved: bits & (1 << at) != 0,
-                is_healthy: bits & (8 << at) != 0,
+            let member = |index: usize| Candidate {
+                name: format!("n{index}"),
+                is_primary: bits / 64 == index,
+                has_moved: bits & (1 << index) != 0,
+                is_healthy: bits & (8 << index) != 0,
             };
             let members: Vec<Candidate> = (0..3).map(member).collect();
             let waiting = members.iter().filter(|member| !member.has_moved);
-            let active: Vec<_> = waiting
+            let allowed_to_move: Vec<_> = waiting
                 .clone()
                 .filter(|member| waits_for(&members, &member.name).is_none())
                 .collect();
-            assert!(active.len() <= 1, "{members:?}");
+            assert!(allowed_to_move.len() <= 1, "{members:?}");
             if members.iter().all(|member| member.is_healthy) {
-                assert_eq!(active.len(), waiting.clone().count().min(1), "{members:?}");
+                assert_eq!(
+                    allowed_to_move.len(),
+                    waiting.clone().count().min(1),
+                    "{members:?}"
+                );
             }
-            for mover in active {
+            for mover in allowed_to_move {
                 assert!(members.iter().all(|other| other == mover || other.is_healthy));
                 assert!(!mover.is_primary || waiting.clone().count() == 1);
             }

@@ -1,5 +1,8 @@
 //! The JSON bodies of the HTTP health endpoints. Fields use Patroni's names where Patroni has an equivalent; the others
-//! are under the `pgctl` key.
+//! are mostly under the `pgctl` key.
+//!
+//! Some released field names are unusual: `holder` is the primary, `epoch` is the number of its term, `gate_open` is
+//! whether it accepts writes, `trouble` is the last error, and `found` is the detail of a failed check.
 
 use super::checks::RequestContext;
 use super::{HealthSnapshot, RequestTime, patroni_bodies};
@@ -15,7 +18,7 @@ const PRIVATE_EVENTS: [&str; 3] = ["access-", "invitation-", "passwords-"];
 
 /// Describes this node. `failed_check` is the check that caused a 503, if any.
 pub(super) fn node(snapshot: &HealthSnapshot, now: RequestTime, failed_check: Option<&Reason>) -> Value {
-    let facts = RequestContext { snapshot, now };
+    let context = RequestContext { snapshot, now };
     let state = &snapshot.state;
     let mut body = Map::new();
     let pg = snapshot.probe.as_ref().map(|probe| probe.pg.as_ref());
@@ -23,7 +26,7 @@ pub(super) fn node(snapshot: &HealthSnapshot, now: RequestTime, failed_check: Op
         "state".to_owned(),
         json!(pg.map_or("unknown", |pg| patroni_state(&pg.server))),
     );
-    body.insert("role".to_owned(), json!(role(facts.is_witness(), pg)));
+    body.insert("role".to_owned(), json!(role(context.is_witness(), pg)));
     if let Some(pg) = pg {
         describe_server(&mut body, pg);
     }
@@ -43,7 +46,7 @@ pub(super) fn node(snapshot: &HealthSnapshot, now: RequestTime, failed_check: Op
     if state.holder.is_none() {
         body.insert("cluster_unlocked".to_owned(), json!(true));
     }
-    if facts.in_synchronous_set() {
+    if context.in_synchronous_set() {
         body.insert("quorum_standby".to_owned(), json!(true));
     }
     let tags = state.tags_of(snapshot.node);
@@ -57,7 +60,7 @@ pub(super) fn node(snapshot: &HealthSnapshot, now: RequestTime, failed_check: Op
         "patroni".to_owned(),
         json!({ "version": patroni_bodies::VERSION, "scope": state.name, "name": snapshot.name }),
     );
-    body.insert("pgctl".to_owned(), pgctl_section(&facts));
+    body.insert("pgctl".to_owned(), pgctl_section(&context));
     body.insert(
         "reason".to_owned(),
         failed_check.map_or(
@@ -68,19 +71,19 @@ pub(super) fn node(snapshot: &HealthSnapshot, now: RequestTime, failed_check: Op
     Value::Object(body)
 }
 
-fn pgctl_section(facts: &RequestContext<'_>) -> Value {
-    let snapshot = facts.snapshot;
+fn pgctl_section(context: &RequestContext<'_>) -> Value {
+    let snapshot = context.snapshot;
     let state = &snapshot.state;
     json!({
         "version": snapshot.agent_version,
         "node": snapshot.node,
         "epoch": state.epoch,
         "holder": state.holder.map(|node| state.name_of(node)),
-        "lease_left_ms": facts.lease_remaining().map(|left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)),
+        "lease_left_ms": context.lease_remaining().map(|left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)),
         "gate_open": snapshot.client_gate_open,
         "fencing": snapshot.fencing,
-        "probe_age_ms": facts.probe_age().map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
-        "loop_age_ms": u64::try_from(facts.loop_age().as_millis()).unwrap_or(u64::MAX),
+        "probe_age_ms": context.probe_age().map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
+        "loop_age_ms": u64::try_from(context.loop_age().as_millis()).unwrap_or(u64::MAX),
         "sync_mode": state.settings.sync_mode,
         "maintenance": state.maintenance.contains(&snapshot.node),
         "raft_leader": snapshot.raft_leader.map(|node| state.name_of(node)),
@@ -146,12 +149,12 @@ fn replication_state(standby: &StandbyView) -> &'static str {
 
 /// Lists the members in the format of Patroni's `/cluster`.
 pub(super) fn cluster(snapshot: &HealthSnapshot, now: RequestTime) -> Value {
-    let facts = RequestContext { snapshot, now };
+    let context = RequestContext { snapshot, now };
     let members: Vec<Value> = snapshot
         .state
         .members
         .iter()
-        .map(|(node, member)| member_row(&facts, *node, member))
+        .map(|(node, member)| member_row(&context, *node, member))
         .collect();
     let state = &snapshot.state;
     let mut body = json!({
@@ -218,11 +221,11 @@ pub(super) fn safety(snapshot: &HealthSnapshot, now: RequestTime) -> Value {
     })
 }
 
-fn member_row(facts: &RequestContext<'_>, node: NodeId, member: &Member) -> Value {
-    let state = &facts.snapshot.state;
-    let report = facts.snapshot.view.reports.get(&node);
-    let age = report.map(|(at, _)| facts.now.mono.since(*at));
-    let is_fresh = age.is_some_and(|age| age <= facts.max_age());
+fn member_row(context: &RequestContext<'_>, node: NodeId, member: &Member) -> Value {
+    let state = &context.snapshot.state;
+    let report = context.snapshot.view.reports.get(&node);
+    let age = report.map(|(at, _)| context.now.mono.since(*at));
+    let is_fresh = age.is_some_and(|age| age <= context.max_age());
     let pg = report
         .filter(|_| is_fresh)
         .and_then(|(_, report)| report.pg.as_ref());
@@ -265,7 +268,7 @@ fn member_row(facts: &RequestContext<'_>, node: NodeId, member: &Member) -> Valu
             json!(position.map(|position| position.timeline)),
         );
         if state.holder != Some(node) {
-            let lag = facts
+            let lag = context
                 .reported_primary_lsn()
                 .zip(position)
                 .map(|(end, here)| end.bytes_since(here.lsn));
@@ -290,7 +293,8 @@ fn member_row(facts: &RequestContext<'_>, node: NodeId, member: &Member) -> Valu
             row.insert("pending_restart".to_owned(), json!(true));
         }
         row.extend(
-            scheduled_restart(facts.snapshot, node).map(|restart| ("scheduled_restart".to_owned(), restart)),
+            scheduled_restart(context.snapshot, node)
+                .map(|restart| ("scheduled_restart".to_owned(), restart)),
         );
     }
     let tags = state.tags_of(node);

@@ -1,7 +1,10 @@
-//! Reinitialization of a standby, as a replicated request.
+//! Reinitialization of a standby (replacing its data directory with a new copy), as a request in the replicated state.
 //!
 //! The node commits `BeginReinit`, which names its data directory, before it touches that directory. So a canceled
 //! request is never executed, and a crash neither loses the request nor replaces the new copy as well.
+//!
+//! An epoch is a numbered period with at most one primary, which is the `holder`. A `DataId` identifies one data
+//! directory.
 
 use super::{ProcedureKey, ProcedureKind};
 use crate::cluster::outcome::{Outcome, conflict};
@@ -122,7 +125,7 @@ impl ClusterState {
     /// Cancels the reinitializations that a change in the cluster has overtaken, so that they cannot take effect
     /// unexpectedly later.
     pub(super) fn end_obsolete_reinits(&mut self, at: WallTime) {
-        let promotes = self
+        let is_being_promoted = self
             .following
             .as_ref()
             .is_some_and(|site| site.phase == SitePhase::TakingOver);
@@ -135,7 +138,7 @@ impl ClusterState {
                 "the node is fenced"
             } else if self.restores.running.is_some() {
                 "an in-place restore was started"
-            } else if promotes {
+            } else if is_being_promoted {
                 "the standby cluster is being promoted"
             } else if reinit.phase == ReinitPhase::Requested && reinit.epoch != self.epoch {
                 PRIMARY_CHANGED

@@ -1,4 +1,5 @@
-//! Selects the servers of a restart and their order.
+//! Selects the servers of a rolling restart (`pgctl restart`) and their order. The type parameter `N` identifies a
+//! node.
 
 /// The state of one data node that a restart plan depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,6 +51,7 @@ impl<N: Clone + PartialEq> RestartPlan<N> {
             chosen = all.iter().collect();
         }
         let in_place = primary.is_some() && (selection.in_place || lowered || all.len() == 1);
+        // The primary comes first in an in-place restart, and last otherwise.
         chosen.sort_by_key(|server| server.is_primary != in_place);
         RestartPlan {
             nodes: chosen.iter().map(|server| server.node.clone()).collect(),

@@ -1,5 +1,9 @@
 //! Describes the procedures (long operations, such as a switchover or backup) that are in progress, in a form that is
 //! common to all kinds.
+//!
+//! Each kind keeps its own state in `ClusterState`, and one function here converts it into a `ProcedureStatus`.
+//! `holder` is the primary, a rollout is a schema change in resumable steps, and `following` is set in a standby
+//! cluster.
 
 use super::{ErrorClass, ProcedureKey, ProcedureKind, ProcedureRecord, ProcedureState, ReinitPhase};
 use crate::cluster::{ClusterState, RestorePhase, RolloutPhase, SitePhase, SwitchoverPhase, UpgradePhase};
@@ -144,6 +148,7 @@ impl ClusterState {
     fn restart_status(&self) -> Option<ProcedureStatus> {
         let restart = self.restart.as_ref()?;
         let key = ProcedureKey::new(ProcedureKind::Restart, &restart.request);
+        // `left` holds the nodes that remain to be restarted, and `turn` the one that is restarting now.
         let remaining: Vec<String> = restart.left.iter().map(|node| self.name_of(*node)).collect();
         let record = self.procedures.find(&key);
         let subject = record.map_or_else(
@@ -218,14 +223,14 @@ impl ClusterState {
             .upgrade
             .as_ref()
             .filter(|upgrade| upgrade.phase != UpgradePhase::Finished)?;
-        let decision = match (upgrade.phase, upgrade.pending_request) {
+        let operator_hint = match (upgrade.phase, upgrade.pending_request) {
             (UpgradePhase::Following | UpgradePhase::Ready, None) => Some("run \"pgctl upgrade cutover\""),
             (UpgradePhase::Switched, None) => {
                 Some("run \"pgctl upgrade finish\" or \"pgctl upgrade rollback\"")
             }
             _ => None,
         };
-        let state = match decision {
+        let state = match operator_hint {
             _ if upgrade.paused => ProcedureState::Paused,
             Some(_) => ProcedureState::NeedsOperator,
             None => ProcedureState::Running,
@@ -236,7 +241,7 @@ impl ClusterState {
             detail: upgrade
                 .note
                 .as_deref()
-                .or(decision)
+                .or(operator_hint)
                 .unwrap_or_default()
                 .to_owned(),
             executor: self.holder,

@@ -39,7 +39,8 @@ pub enum UpgradeStep {
     BackUpAndFinish,
 }
 
-/// Returns the next upgrade step for node `me`. `writable` is the epoch in which its server accepts writes.
+/// Returns the next upgrade step for node `me`. `writable` is the epoch (the numbered period of one primary) in which
+/// its server accepts writes.
 #[must_use]
 pub fn next_upgrade_step(
     state: &ClusterState,
@@ -50,11 +51,12 @@ pub fn next_upgrade_step(
     use UpgradePhase as Phase;
     let upgrade = state.upgrade.as_ref()?;
     // The server does not run while `pg_upgrade` converts its files.
-    let converts = state.stopped_by_upgrade().is_some() && state.holder == Some(me);
-    if writable != Some(state.epoch) && !converts {
+    let is_converting = state.stopped_by_upgrade().is_some() && state.holder == Some(me);
+    if writable != Some(state.epoch) && !is_converting {
         return None;
     }
     let requested = |request| upgrade.pending_request == Some(request);
+    // A transfer mode means that the upgrade uses `pg_upgrade`. The other kind, below, uses logical replication.
     if upgrade.transfer.is_some() {
         return match upgrade.phase {
             Phase::Building => Some(UpgradeStep::Prepare),

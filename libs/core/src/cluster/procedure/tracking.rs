@@ -1,5 +1,9 @@
 //! Keeps the records of procedures (long operations, such as a switchover or backup) in step with the replicated state,
 //! after every command.
+//!
+//! A procedure that has become active gets a record, and the record of one that is no longer active gets an outcome. A
+//! procedure that chooses a new primary (`holder`) for the next epoch, a numbered period with at most one primary, ends
+//! only when that server has been promoted.
 
 use super::{
     PROCEDURE_LEVEL, ProcedureCommand, ProcedureKind, ProcedureOutcome, ProcedureRecord, ProcedureState,
@@ -44,6 +48,7 @@ fn new_record(id: u64, status: &ProcedureStatus, at: WallTime) -> ProcedureRecor
 }
 
 impl ProcedureRecord {
+    /// Moves the record to `step`, and clears the error of the previous step.
     fn enter(&mut self, step: &str, at: WallTime) {
         if self.step != step {
             step.clone_into(&mut self.step);
@@ -89,6 +94,7 @@ impl ClusterState {
             .unwrap_or_default();
         self.end_obsolete_reinits(at);
         let active = self.active_procedures();
+        // Conclude the records of the procedures that are no longer active.
         for index in 0..self.procedures.records.len() {
             let record = &self.procedures.records[index];
             if record.outcome.is_some() || active.iter().any(|status| status.key == record.key) {
@@ -120,16 +126,17 @@ impl ClusterState {
         self.discard_old_records();
     }
 
+    /// Updates the record of an active procedure, or creates one.
     fn update_record(&mut self, status: &ProcedureStatus, at: WallTime) {
         let procedures = &mut self.procedures;
         // A completed rollout continues if a failover has lost some of its steps.
         let reopens = status.key.kind == ProcedureKind::Rollout;
         let mut records = procedures.records.iter_mut();
-        let same = |record: &&mut ProcedureRecord| {
+        let matches_status = |record: &&mut ProcedureRecord| {
             record.key == status.key
                 && (reopens || (record.outcome.is_none() && record.awaited_epoch.is_none()))
         };
-        if let Some(record) = records.rfind(same) {
+        if let Some(record) = records.rfind(matches_status) {
             record.outcome = None;
             record.subject = truncate_text(&status.subject);
             record.paused &= status.can_pause;
@@ -143,14 +150,17 @@ impl ClusterState {
     }
 
     fn discard_old_records(&mut self) {
-        for jobs in [false, true] {
-            let counts = |record: &ProcedureRecord| {
-                record.outcome.is_some() && matches!(record.key.kind, ProcedureKind::Job(_)) == jobs
+        for is_job in [false, true] {
+            let is_counted = |record: &ProcedureRecord| {
+                record.outcome.is_some() && matches!(record.key.kind, ProcedureKind::Job(_)) == is_job
             };
             let records = &mut self.procedures.records;
             // Discard by end time, so that a long procedure is not discarded as soon as it ends.
-            while records.iter().filter(|record| counts(record)).count() > MAX_ENDED_RECORDS {
-                let ended = records.iter().enumerate().filter(|(_, record)| counts(record));
+            while records.iter().filter(|record| is_counted(record)).count() > MAX_ENDED_RECORDS {
+                let ended = records
+                    .iter()
+                    .enumerate()
+                    .filter(|(_, record)| is_counted(record));
                 let oldest =
                     ended.min_by_key(|(_, record)| record.outcome.as_ref().map(|outcome| outcome.at));
                 let Some((index, _)) = oldest else { break };
@@ -167,11 +177,12 @@ impl ClusterState {
         failover_target: Option<NodeId>,
         event: &str,
     ) -> Option<Ending> {
-        let granted = match command {
+        let epoch_change = match command {
             Command::ChangeEpoch(change) => Some(change),
             _ => None,
         };
         let ended = |state, message: &str| Ending::Outcome(state, message.to_owned());
+        // The procedure succeeds once its chosen node is promoted, and fails if another node has become the primary.
         if let Some(epoch) = record.awaited_epoch {
             let holder_of = |epoch| {
                 self.history
@@ -203,7 +214,7 @@ impl ClusterState {
                 Some(last) => ended(unsuccessful, &last.message),
                 None => ended(unsuccessful, event),
             },
-            ProcedureKind::ManualFailover => match granted {
+            ProcedureKind::ManualFailover => match epoch_change {
                 Some(change) if failover_target == Some(change.to) => Ending::Promotion,
                 _ => ended(unsuccessful, event),
             },
@@ -216,10 +227,10 @@ impl ClusterState {
                 Some(last) => ended(unsuccessful, &last.message),
                 None => ended(unsuccessful, event),
             },
-            ProcedureKind::Restore if granted.is_some_and(|change| change.cause == Cause::Restore) => {
+            ProcedureKind::Restore if epoch_change.is_some_and(|change| change.cause == Cause::Restore) => {
                 Ending::Promotion
             }
-            ProcedureKind::SitePromote if granted.is_some() => Ending::Promotion,
+            ProcedureKind::SitePromote if epoch_change.is_some() => Ending::Promotion,
             ProcedureKind::Restore | ProcedureKind::SitePromote => ended(unsuccessful, event),
             ProcedureKind::SiteFollow if self.is_standby_cluster() => ended(ProcedureState::Succeeded, event),
             ProcedureKind::SiteFollow => ended(unsuccessful, event),

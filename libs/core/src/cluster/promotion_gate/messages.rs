@@ -1,34 +1,40 @@
 //! Builds the message for a promotion that is blocked because it could lose acknowledged commits.
+//!
+//! A node has *pledged* once it has durably stopped accepting WAL from the old primary and reported its final position.
+//! A `Quorum` describes who may have acknowledged a commit in one *epoch* (a numbered period with at most one primary):
+//! the primary and any `k` of `members`.
 
 use super::node_names;
 use crate::cluster::{ClusterState, Pledged, Quorum, Replica};
 use crate::reason::Reason;
 
-/// Explains that the nodes in `released`, which have reported their final WAL positions, may lack a commit that was
-/// acknowledged under `rule`. `id` is the ID of the failed check.
-pub(super) fn uncovered(state: &ClusterState, rule: &Quorum, released: &Pledged, id: &str) -> Reason {
+/// Explains that the `pledged` nodes may lack a commit that was acknowledged by `quorum`. `id` is the ID of the failed
+/// check.
+pub(super) fn uncovered(state: &ClusterState, quorum: &Quorum, pledged: &Pledged, id: &str) -> Reason {
     let replica_names =
         |replicas: Vec<Replica>| node_names(state, replicas.into_iter().map(|replica| replica.node));
-    let primary = rule.primary.map_or_else(
+    let primary = quorum.primary.map_or_else(
         || "the old primary".to_owned(),
         |primary| state.name_of(primary.node),
     );
-    let absent = rule
+    let absent = quorum
         .members
         .iter()
         .copied()
-        .filter(|member| !member.is_in(released));
+        .filter(|member| !member.is_in(pledged));
     let missing = replica_names(absent.collect());
-    let is_replaced = rule
+    // The old primary's node has pledged, but with a different data directory.
+    let is_replaced = quorum
         .primary
-        .is_some_and(|it| released.contains_key(&it.node) && !it.is_in(released));
-    match rule.shortfall(released) {
+        .is_some_and(|it| pledged.contains_key(&it.node) && !it.is_in(pledged));
+    // The shortfall is the number of further standbys that must pledge, or `None` if no number of them is enough.
+    match quorum.shortfall(pledged) {
         None if is_replaced => Reason::blocked(
             id,
             format!(
                 "in epoch {}, only {primary} had every acknowledged commit, and its data directory has since been \
                  copied or replaced",
-                rule.epoch
+                quorum.epoch
             ),
             format!(
                 "Put the original data directory back. If this copy is the latest data, run \"pgctl failover --to \
@@ -39,21 +45,21 @@ pub(super) fn uncovered(state: &ClusterState, rule: &Quorum, released: &Pledged,
             id,
             format!(
                 "in epoch {}, only {primary} had every acknowledged commit: no standby was in sync",
-                rule.epoch
+                quorum.epoch
             ),
             format!(
                 "Bring {primary} back, or accept the loss with \"pgctl failover --to NODE \
                  --accept-data-loss\"."
             ),
         ),
-        Some(short) => Reason::blocked(
+        Some(shortfall) => Reason::blocked(
             id,
             format!(
-                "commits in epoch {} were confirmed by ANY {} ({}); pledged nodes: {}; {short} more needed",
-                rule.epoch,
-                rule.k,
-                replica_names(rule.members.iter().copied().collect()),
-                node_names(state, released.keys().copied()),
+                "commits in epoch {} were confirmed by ANY {} ({}); pledged nodes: {}; {shortfall} more needed",
+                quorum.epoch,
+                quorum.k,
+                replica_names(quorum.members.iter().copied().collect()),
+                node_names(state, pledged.keys().copied()),
             ),
             format!(
                 "Bring back {primary} or {missing}, or accept the loss with \"pgctl failover --to NODE \

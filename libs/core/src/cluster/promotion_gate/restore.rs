@@ -1,4 +1,8 @@
 //! The checks before a promotion that concern an in-place restore: a point-in-time recovery of the running cluster.
+//!
+//! `change` is the proposed *grant*, the log entry that makes node `change.to` the primary. `change.released` holds the
+//! final WAL positions of the nodes that have *pledged*, that is, durably stopped following the old primary. In the
+//! released check ID, `line` means timeline history.
 
 use super::super::{Cause, ClusterState, EpochChange, Release, RestorePhase};
 use super::{accepted_loss, keeps_same_holder};

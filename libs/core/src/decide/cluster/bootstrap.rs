@@ -1,5 +1,9 @@
 //! Bootstrap: chooses the node that supplies the data directory (the `creator`), and makes it the first primary by
 //! granting it the first epoch.
+//!
+//! The coordinator on the Raft leader runs this. An *epoch* is a numbered period with at most one primary, and a
+//! *grant* is the log entry that starts one after the safety checks of the *promotion gate*. Each decision carries a
+//! released rule name, such as `choose-creator`, for display.
 
 use super::{ClusterAction, CoordinatorView, candidate, existing_data};
 use crate::cluster::{Cause, Command, EpochChange, Release, UPGRADE_LEVEL, promotion_gate};
@@ -39,6 +43,7 @@ fn choose_bootstrap_node(view: &CoordinatorView<'_>) -> Decision<ClusterAction> 
             ),
         );
     }
+    // Wait while any data directory is present but unreadable.
     for &node in data_nodes.iter().filter(|_| !awaits_data) {
         let why = match observation(node)
             .filter(|pg| pg.control.is_none())
@@ -58,12 +63,13 @@ fn choose_bootstrap_node(view: &CoordinatorView<'_>) -> Decision<ClusterAction> 
         );
         return Decision::wait("wait-for-data-nodes", reason);
     }
+    // All existing data directories must have the same system identifier.
     let with_data: BTreeMap<NodeId, SystemId> = data_nodes
         .iter()
         .filter_map(|node| Some((*node, observation(*node)?.system_id()?)))
         .collect();
-    let systems: BTreeSet<SystemId> = with_data.values().copied().collect();
-    if systems.len() > 1 {
+    let system_ids: BTreeSet<SystemId> = with_data.values().copied().collect();
+    if system_ids.len() > 1 {
         let list: Vec<String> = with_data
             .iter()
             .map(|(node, system)| format!("node \"{}\" has system identifier {system}", view.name(*node)))
@@ -95,6 +101,7 @@ fn choose_bootstrap_node(view: &CoordinatorView<'_>) -> Decision<ClusterAction> 
         );
         return Decision::wait("wait-for-the-data", reason);
     }
+    // Without existing data, choose a node that may be promoted automatically, and then the lowest ID.
     let preference = |node: &NodeId| (!view.state.is_auto_promotable(*node), *node);
     let node = best.or_else(|| data_nodes.iter().copied().min_by_key(preference));
     match node {
@@ -111,15 +118,16 @@ fn is_adopted_running(view: &CoordinatorView<'_>, pg: &PgObservation) -> bool {
     matches!(pg.server, Server::Primary(_)) && view.state.level >= UPGRADE_LEVEL
 }
 
+/// Proposes the first grant once the server of `creator` is running on the cluster's data, and waits otherwise.
 pub(super) fn grant_first_epoch(view: &CoordinatorView<'_>, creator: NodeId) -> Decision<ClusterAction> {
-    let observed = view.fresh_report(creator).and_then(|report| report.pg.as_ref());
-    let has_data = observed.is_some_and(|pg| pg.control.is_some());
-    let created = view
+    let observation = view.fresh_report(creator).and_then(|report| report.pg.as_ref());
+    let has_data = observation.is_some_and(|pg| pg.control.is_some());
+    let ready_server = view
         .fresh_report(creator)
         .and_then(|report| report.pg.as_ref())
         .filter(|pg| matches!(pg.server, Server::Standby(_)) || is_adopted_running(view, pg))
         .filter(|pg| view.state.system_id.is_some() && pg.system_id() == view.state.system_id);
-    let Some(created) = created else {
+    let Some(ready_server) = ready_server else {
         return Decision::wait(
             "wait-for-creator",
             Reason::blocked(
@@ -139,20 +147,20 @@ pub(super) fn grant_first_epoch(view: &CoordinatorView<'_>, creator: NodeId) -> 
             ),
         );
     };
-    if let Some(reached) = created.position()
+    if let Some(reached) = ready_server.position()
         && let Err(reason) = existing_data::check_recovered(view, creator, reached)
     {
         return Decision::wait("compare-data-directories", reason);
     }
     let release = Release {
-        data: created.data,
-        ..Release::at(created.position())
+        data: ready_server.data,
+        ..Release::at(ready_server.position())
     };
     let released = BTreeMap::from([(creator, release)]);
     let change = EpochChange {
         from: view.state.epoch,
         to: creator,
-        cause: match is_adopted_running(view, created) {
+        cause: match is_adopted_running(view, ready_server) {
             true => Cause::Adoption,
             false => Cause::Creation,
         },

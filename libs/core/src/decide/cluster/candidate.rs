@@ -1,8 +1,9 @@
 //! Chooses the next primary, and the standbys that its commits will wait for (its synchronous rule).
 //!
-//! The choice is among the *pledged* nodes: those that have durably abandoned the old primary and reported their final
-//! WAL position. The result is a *grant*, the log entry that starts the next epoch. It must pass the safety checks in
-//! `promotion_gate`. See `docs/safety.md`, sections 3 and 4.
+//! The choice is among the *pledged* nodes: those that have durably abandoned the old primary (the *lease holder*) and
+//! reported their final WAL position. A `ReleaseRound` collects these positions in `released`. The result is a *grant*,
+//! the log entry that starts the next *epoch*, a numbered period with at most one primary. It must pass the safety
+//! checks in `promotion_gate`. See `docs/safety.md`, sections 3 and 4.
 
 use super::{CoordinatorView, ReleaseRound};
 use crate::cluster::{Cause, EpochChange, Release, SyncMode, SyncRule, UNKNOWN_LOSS, promotion_gate};
@@ -77,6 +78,7 @@ pub(super) fn initial_sync_rule(
 /// exclude undesirable nodes, such as the failed lease holder, from the most to the least selective. Unacknowledged WAL
 /// at the end of a node's log must not bring back a node that cannot serve.
 pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: &str) -> Option<EpochChange> {
+    // Start with a grant among all valid positions. It is also the fallback if no subset passes.
     let mut valid = round.released.clone();
     for (node, release) in &mut valid {
         release.left_out = !position_is_valid(view, *node, release);
@@ -115,15 +117,15 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
             .clone()
             .any(|(node, _)| usable(*node) && !fills_up(view, *node));
     let filling = |node: NodeId| avoid_filling && fills_up(view, node);
-    let some_fill = round.released.keys().any(|node| filling(*node));
+    let some_are_filling = round.released.keys().any(|node| filling(*node));
     let preferred = |node: NodeId| usable(node) && !filling(node);
     let priorities = with_position
         .filter(|(node, _)| preferred(**node))
         .map(|(node, _)| view.state.priority(*node));
     let highest = priorities.clone().max().unwrap_or_default();
     let same_priority = priorities.min().unwrap_or_default() == highest;
-    // In async mode, the node with the highest priority may lack commits that another has, so `best_candidate` uses priority
-    // only to break ties.
+    // In async mode, the node with the highest priority may lack commits that another has, so `best_candidate` uses
+    // priority only to break ties.
     let by_priority = !same_priority && view.state.settings.sync_mode != SyncMode::Async;
     // Logical replication consumers can continue only on a node that has copies of their slots.
     let loses_slots = |node: NodeId| lacks_slots(view, node);
@@ -134,6 +136,7 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
     // In async mode, passing a standby over would trade commits for time.
     let some_slow =
         view.state.settings.sync_mode != SyncMode::Async && round.released.keys().any(|node| slow(*node));
+    // Each entry is whether it applies, and the nodes that it excludes. The first that passes the promotion gate wins.
     let exclusions: [(bool, &dyn Fn(NodeId) -> bool); 9] = [
         (some_slow, &|node| {
             !preferred(node) || loses_slots(node) || slow(node) || view.state.priority(node) < highest
@@ -145,7 +148,7 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
         (by_priority, &|node| {
             !preferred(node) || view.state.priority(node) < highest
         }),
-        (some_fill, &|node| !preferred(node)),
+        (some_are_filling, &|node| !preferred(node)),
         (true, &|node| !usable(node)),
         (true, &|node| failed(node) || ineligible(node)),
         (true, &failed),
@@ -203,8 +206,8 @@ pub(super) fn primary_after_aborted_restore(view: &CoordinatorView<'_>) -> Optio
 /// since. The receipt says nothing about a restarted agent.
 pub(super) fn current_receipt(view: &CoordinatorView<'_>) -> Option<FenceReceipt> {
     view.memory.receipt.filter(|receipt| {
-        let known = view.reports.reports.get(&receipt.node);
-        known.is_none_or(|(_, report)| report.incarnation <= receipt.incarnation)
+        let latest_report = view.reports.reports.get(&receipt.node);
+        latest_report.is_none_or(|(_, report)| report.incarnation <= receipt.incarnation)
     })
 }
 
@@ -249,6 +252,7 @@ pub(super) fn lacks_slots(view: &CoordinatorView<'_>, node: NodeId) -> bool {
         .and_then(|(_, report)| report.pg.as_ref())
         .filter(|pg| view.state.was_granted_with(pg.data))
         .and_then(|pg| pg.slot_names.as_ref());
+    // Counts the slots of a node that are not pgctl's own and that exist on the primary, if its slots are known.
     let copies = |node: NodeId| {
         let names = pg(node)?.slot_names.as_ref()?.iter();
         let names = names.filter(|name| !name.starts_with(SLOT_PREFIX));
@@ -345,12 +349,14 @@ fn grant_among(
         at: view.wall,
         decided: None,
     };
-    let accepted = request.is_some_and(|request| request.accept_data_loss);
-    let bounded = request.is_none() && view.state.settings.sync_mode == SyncMode::Async;
+    let loss_accepted = request.is_some_and(|request| request.accept_data_loss);
+    let is_async_failover = request.is_none() && view.state.settings.sync_mode == SyncMode::Async;
     // Record a data loss only if the promotion gate cannot pass without it, because it exempts later grants from
     // proving that no commit is lost.
-    if (accepted || bounded) && !promotion_gate::all_passed(&promotion_gate::check(&view.state, &change)) {
-        change.may_lose_bytes = bytes_behind(view, round, to).or(accepted.then_some(UNKNOWN_LOSS));
+    if (loss_accepted || is_async_failover)
+        && !promotion_gate::all_passed(&promotion_gate::check(&view.state, &change))
+    {
+        change.may_lose_bytes = bytes_behind(view, round, to).or(loss_accepted.then_some(UNKNOWN_LOSS));
     }
     Some(change)
 }

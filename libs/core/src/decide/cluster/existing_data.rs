@@ -53,19 +53,20 @@ pub(super) fn most_advanced(
         let end = wal_end(&view.name(node), pg)?;
         directories.push(Directory { node, pg, end });
     }
-    let Some(best) = directories.iter().max_by_key(|it| {
+    let Some(best) = directories.iter().max_by_key(|directory| {
         (
-            it.end.position(),
-            it.is_running_primary(),
-            it.was_primary(),
-            !it.pg.external_standby,
-            view.state.is_auto_promotable(it.node),
-            Reverse(it.node),
+            directory.end.position(),
+            directory.is_running_primary(),
+            directory.was_primary(),
+            !directory.pg.external_standby,
+            view.state.is_auto_promotable(directory.node),
+            Reverse(directory.node),
         )
     }) else {
         return Ok(None);
     };
-    for other in directories.iter().filter(|it| it.node != best.node) {
+    for other in directories.iter().filter(|directory| directory.node != best.node) {
+        // `extent` is how far the best directory's history extends along the other directory's timeline.
         let problem = match best.end.extent_on_timeline_of(&other.end) {
             None => "their timeline histories have diverged",
             Some(extent) if extent < other.end.lsn => "their timeline histories have diverged",

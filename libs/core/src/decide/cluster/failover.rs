@@ -1,4 +1,5 @@
-//! Failover: detects that the primary's lease has ended, and promotes another node.
+//! Failover: detects that the primary's lease has ended, and promotes another node. The coordinator on the Raft leader
+//! runs this. An *epoch* is a numbered period with at most one primary.
 //!
 //! 1. Each lease renewal *binds* a voter for a fixed time (its *promise*) to support no other primary. The epoch has
 //!    ended once a majority is no longer bound, or once the primary (the *lease holder*) confirms with a *fence
@@ -78,6 +79,7 @@ impl EndedEpoch<'_> {
     }
 }
 
+/// Determines whether the current epoch, whose lease holder is `holder`, has ended.
 pub(super) fn assess<'a>(view: &'a CoordinatorView<'_>, holder: NodeId) -> Assessment<'a> {
     let next = view.state.epoch.next();
     // A receipt from before the agent's restart is void once the restarted agent holds the lease.
@@ -129,6 +131,8 @@ pub(super) fn replace_primary(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>
     stonith::add_power_off(view, ended.holder, ended.round, decision)
 }
 
+/// Proposes the best grant that the pledges of `round` allow, or waits for more pledges. `request_pledges` repeats the
+/// request under the given rule name, the released label of the decision.
 fn grant_or_wait(
     view: &CoordinatorView<'_>,
     round: &ReleaseRound,
@@ -188,6 +192,7 @@ fn grant_or_wait(
             .get(node)
             .is_some_and(|release| release.position.is_some())
     };
+    // Wait for a better candidate: a standby with the logical slots, or the primary that an aborted restore stopped.
     let awaits_slots = view.now.since(round.started) < WAIT_FOR_TARGET
         && candidate::awaited_slot_owner(view, round, change.to).is_some();
     if awaits_slots || candidate::primary_after_aborted_restore(view).is_some_and(|node| !has_position(&node))
@@ -234,15 +239,15 @@ fn wait_for_target(
         .filter(|running| running.epoch == view.state.epoch && running.phase == SwitchoverPhase::Stopping)?
         .to;
     // The target of an in-place restart is the primary itself. If it did not shut down cleanly, it may be gone.
-    let stopped = change.receipt.is_some_and(|receipt| receipt.clean_end.is_some());
-    if view.state.holder == Some(target) && !stopped {
+    let stopped_cleanly = change.receipt.is_some_and(|receipt| receipt.clean_end.is_some());
+    if view.state.holder == Some(target) && !stopped_cleanly {
         return None;
     }
-    let answered = round
+    let has_pledged = round
         .released
         .get(&target)
         .is_some_and(|release| release.position.is_some());
-    if change.to == target || answered || view.now.since(round.started) >= WAIT_FOR_TARGET {
+    if change.to == target || has_pledged || view.now.since(round.started) >= WAIT_FOR_TARGET {
         return None;
     }
     let reason = Reason::blocked(
@@ -266,11 +271,13 @@ fn epoch_just_started(view: &CoordinatorView<'_>) -> bool {
         .is_none_or(|since| view.now.since(since) < view.state.settings.timing.promise())
 }
 
+/// Returns whether the agent has restarted since it issued `receipt`. An incarnation is the number of an agent's start.
 fn is_from_earlier_incarnation(view: &CoordinatorView<'_>, receipt: &FenceReceipt, holder: NodeId) -> bool {
     view.fresh_report(holder)
         .is_some_and(|report| receipt.incarnation < report.incarnation)
 }
 
+/// Returns whether `holder` has recently reported that it has time left on the current epoch's lease and is not fenced.
 pub(super) fn holder_is_healthy(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
     view.reports
         .fresh(holder, view.now, LEASE_REPORT_MAX_AGE)
@@ -280,7 +287,7 @@ pub(super) fn holder_is_healthy(view: &CoordinatorView<'_>, holder: NodeId) -> b
 
 /// Returns whether a majority of the voters has recently replied that no promise binds it.
 fn majority_is_unbound(view: &CoordinatorView<'_>) -> bool {
-    let free: BTreeSet<NodeId> = view
+    let unbound: BTreeSet<NodeId> = view
         .memory
         .bound
         .iter()
@@ -292,7 +299,7 @@ fn majority_is_unbound(view: &CoordinatorView<'_>) -> bool {
         })
         .map(|(node, _)| *node)
         .collect();
-    view.state.voters.is_majority(&free)
+    view.state.voters.is_majority(&unbound)
 }
 
 /// Polls the voters if the lease may have expired: the coordinator's own voter is no longer bound, or the reports show
@@ -300,7 +307,7 @@ fn majority_is_unbound(view: &CoordinatorView<'_>) -> bool {
 fn poll_voters_if_silent(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
     let next = view.state.epoch.next();
     let local_bound = view.fresh_report(view.me).map(|report| report.voter.bound_for);
-    let free_by_report: BTreeSet<NodeId> = view
+    let unbound_by_report: BTreeSet<NodeId> = view
         .state
         .voters
         .all()
@@ -316,7 +323,7 @@ fn poll_voters_if_silent(view: &CoordinatorView<'_>) -> Option<Decision<ClusterA
         .values()
         .any(|(at, _)| view.now.since(*at) < Duration::from_millis(100));
     if polled_recently
-        || !(local_bound == Some(Duration::ZERO) || view.state.voters.is_majority(&free_by_report))
+        || !(local_bound == Some(Duration::ZERO) || view.state.voters.is_majority(&unbound_by_report))
     {
         return None;
     }

@@ -18,6 +18,7 @@ pub(super) fn raise(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction
         return None;
     }
     let mut level = FEATURE_LEVEL;
+    // The time from which all members have supported a higher level. Each must have reported since then.
     let mut all_since = MonoTime(0);
     for node in view.state.members.keys() {
         level = level.min(view.fresh_report(*node)?.level);
@@ -40,8 +41,9 @@ pub(super) fn raise(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction
     })
 }
 
-/// Replaces a synchronous rule that identifies its standbys by name with one that identifies their data directories.
-/// This needs a new epoch, because a standby's `application_name` is fixed for an epoch.
+/// Replaces a synchronous rule (the standbys that must confirm a commit) that identifies its standbys by name with one
+/// that identifies their data directories. This needs a new epoch, a numbered term of the primary `holder`, because a
+/// standby's `application_name` is fixed for an epoch.
 pub(super) fn add_data_ids_to_rule(
     view: &CoordinatorView<'_>,
     holder: NodeId,

@@ -142,7 +142,10 @@ const NODE_LOST_AFTER: Duration = Duration::from_secs(300);
 /// The `Decision::rule` for a cluster with a healthy primary and nothing to do.
 pub const PRIMARY_HEALTHY_RULE: &str = "holder-is-well";
 
-/// Returns the coordinator's next actions.
+/// Returns the coordinator's next actions. In each branch, the first function that has a decision wins.
+///
+/// A *procedure* is a long operation, such as a switchover, and the controlling one is the one that changes or stops
+/// the primary. Each decision has a released rule name: `not-founded` means that the cluster is not bootstrapped.
 #[must_use]
 pub fn decide(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
     if view.state.cluster_id.is_empty() {
@@ -152,35 +155,35 @@ pub fn decide(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
         return decision;
     }
     let Some(holder) = view.state.holder else {
-        let mut runner = ProcedureEvaluator::new(view, Primary::None);
+        let mut evaluator = ProcedureEvaluator::new(view, Primary::None);
         let decision = feature_level::raise(view)
-            .or_else(|| runner.run_others())
-            .or_else(|| runner.run_controlling())
+            .or_else(|| evaluator.run_others())
+            .or_else(|| evaluator.run_controlling())
             .or_else(|| site::decide(view))
             .unwrap_or_else(|| bootstrap::decide(view));
-        return runner.finish(decision);
+        return evaluator.finish(decision);
     };
     match failover::assess(view, holder) {
         Assessment::Unknown(decision) => decision,
         Assessment::Ended(ended) => {
-            let mut runner = ProcedureEvaluator::new(view, Primary::Ended(&ended));
-            let decision = runner
+            let mut evaluator = ProcedureEvaluator::new(view, Primary::Ended(&ended));
+            let decision = evaluator
                 .run_controlling()
                 .unwrap_or_else(|| failover::replace_primary(view, &ended));
-            runner.finish(decision)
+            evaluator.finish(decision)
         }
         Assessment::Serving => {
-            let mut runner = ProcedureEvaluator::new(view, Primary::Serving(holder));
-            let decision = runner
+            let mut evaluator = ProcedureEvaluator::new(view, Primary::Serving(holder));
+            let decision = evaluator
                 .run_controlling()
                 .or_else(|| failover::repair_orphaned_pledge(view, holder))
                 .or_else(|| feature_level::raise(view))
                 .or_else(|| feature_level::add_data_ids_to_rule(view, holder))
-                .or_else(|| runner.run_others())
+                .or_else(|| evaluator.run_others())
                 .or_else(|| procedures::scheduled_restart(view, holder))
                 .or_else(|| scheduled_jobs::decide(view))
                 .unwrap_or_else(|| Decision::idle(PRIMARY_HEALTHY_RULE));
-            runner.finish(decision)
+            evaluator.finish(decision)
         }
     }
 }
@@ -196,6 +199,7 @@ impl CoordinatorView<'_> {
         self.state.name_of(node)
     }
 
+    /// Returns whether `node` has been silent for `NODE_LOST_AFTER`, counted from no earlier than `epoch_since`.
     fn is_lost(&self, node: NodeId) -> bool {
         let last_report = self.reports.reports.get(&node).map(|(at, _)| *at);
         let silent_since = last_report.max(self.memory.epoch_since);

@@ -33,10 +33,10 @@ impl PrimaryWalEstimate {
     #[must_use]
     pub fn known_end(&self) -> Option<Position> {
         let reported_at = self.reported_at?;
-        let silent = self
+        let unreported_time = self
             .renewed_at
             .map_or(Duration::ZERO, |last_renewal| last_renewal.since(reported_at));
-        self.end.filter(|_| silent <= MAX_UNREPORTED_TIME)
+        self.end.filter(|_| unreported_time <= MAX_UNREPORTED_TIME)
     }
 }
 
@@ -44,6 +44,7 @@ impl CoordinatorMemory {
     /// Tracks the contact with a majority of the voters. Call it before each decision.
     pub fn track_contact(&mut self, me: NodeId, state: &ClusterState, reports: &ClusterView, now: MonoTime) {
         let reported = reports.reports.iter().map(|(node, (at, _))| (*node, *at));
+        // `bound` holds each voter's latest reply to the coordinator's poll about the lease.
         let answered = self.bound.iter().map(|(node, (at, _))| (*node, *at));
         let recent = reported
             .chain(answered)
@@ -90,13 +91,16 @@ impl CoordinatorMemory {
                 let lsn = position.lsn.max(receiver.latest_end);
                 self.primary_wal.end = self.primary_wal.end.max(Some(Position { lsn, ..position }));
             }
+            // `silent_for` is how long ago this voter last received a lease renewal from the current primary.
             if report.voter.epoch == state.epoch
-                && let Some(silent) = report.voter.silent_for
+                && let Some(since_renewal) = report.voter.silent_for
             {
-                let ago = u64::try_from(silent.as_millis()).unwrap_or(u64::MAX);
+                let ago = u64::try_from(since_renewal.as_millis()).unwrap_or(u64::MAX);
                 let renewed = MonoTime(at.0.saturating_sub(ago));
                 self.primary_wal.renewed_at = self.primary_wal.renewed_at.max(Some(renewed));
             }
+            // Track since when each agent has supported a higher feature level (protocol version) than the cluster
+            // uses.
             if report.level > state.level {
                 self.higher_level_since.entry(report.node).or_insert(*at);
             } else {

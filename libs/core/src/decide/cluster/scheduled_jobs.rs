@@ -1,5 +1,8 @@
-//! Decides when a scheduled job is due and assigns it to a node. A job runs on one node at a time, is reassigned if
-//! that node is lost, and completes at most once per due time.
+//! Decides when a scheduled job, such as a backup, is due and assigns it to a node. A job runs on one node at a time,
+//! is reassigned if that node is lost, and completes at most once per due time.
+//!
+//! In the released rule IDs, `duty` means job. `holder` is the primary, and an `incarnation` is the number of an
+//! agent's start.
 
 use super::{ClusterAction, CoordinatorView};
 use crate::cluster::{
@@ -33,7 +36,7 @@ const PRIMARY_AFTER_MS: u64 = 600_000;
 
 /// Returns the next decision about scheduled jobs, if any.
 pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
-    let decided = JobKind::ALL
+    let decisions = JobKind::ALL
         .into_iter()
         .filter(|kind| view.state.may_start(ProcedureKind::Job(*kind)).is_ok())
         .filter_map(|kind| match view.state.jobs.running.get(&kind) {
@@ -42,7 +45,7 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
         });
     // A job that waits for a node must not delay the others.
     let mut first_waiting = None;
-    for decision in decided {
+    for decision in decisions {
         if !decision.actions.is_empty() {
             return Some(decision);
         }
@@ -193,6 +196,7 @@ fn jitter_ms(cluster_id: &str, due: WallTime, settings: &Settings) -> u64 {
     if limit == 0 {
         return 0;
     }
+    // This is the 64-bit FNV-1a hash.
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
     for byte in cluster_id.bytes().chain(due.0.to_le_bytes()) {
         hash = (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
@@ -262,7 +266,7 @@ fn choose_node<'a>(
     }
     let settings = &view.state.settings;
     let holder = view.state.holder;
-    let end = holder
+    let primary_lsn = holder
         .and_then(|holder| view.fresh_report(holder)?.pg.as_ref()?.position())
         .map(|position| position.lsn);
     let tried: BTreeSet<&str> = view
@@ -279,15 +283,18 @@ fn choose_node<'a>(
     let mut rejections = Vec::new();
     let mut eligible = Vec::new();
     for (id, member) in view.state.data_members() {
-        match ineligibility_reason(view, id, end) {
+        match ineligibility_reason(view, id, primary_lsn) {
             Some(why) => rejections.push((member.name.clone(), why)),
             None => eligible.extend(view.fresh_report(id)),
         }
     }
     let lag = |report: &NodeReport| {
         let position = report.pg.as_ref().and_then(|pg| pg.position());
-        end.zip(position)
-            .map_or(u64::MAX, |(end, position)| end.bytes_since(position.lsn))
+        primary_lsn
+            .zip(position)
+            .map_or(u64::MAX, |(primary_lsn, position)| {
+                primary_lsn.bytes_since(position.lsn)
+            })
     };
     let best = eligible.into_iter().min_by_key(|report| {
         let name = view.name(report.node);
@@ -296,6 +303,7 @@ fn choose_node<'a>(
             tried.contains(name.as_str()),
             // Avoid a standby that every commit must wait for.
             is_required_standby(report.node),
+            // Prefer the node of the last successful run.
             last.is_none_or(|last| last.node != name),
             lag(report),
             report.node,
@@ -304,14 +312,15 @@ fn choose_node<'a>(
     if let Some(report) = best {
         return Ok(report);
     }
-    let others = view
+    // No standby is eligible. Use the primary if `backup_from` allows it, but never for a restore drill.
+    let standby_count = view
         .state
         .data_members()
         .filter(|(id, _)| Some(*id) != holder)
         .count();
     let primary_allowed = match settings.backup_from {
         BackupSourceRule::StandbyOnly => false,
-        BackupSourceRule::PreferStandby => others == 0 || late_ms >= PRIMARY_AFTER_MS,
+        BackupSourceRule::PreferStandby => standby_count == 0 || late_ms >= PRIMARY_AFTER_MS,
         BackupSourceRule::Any => true,
     };
     let primary = holder
@@ -357,7 +366,7 @@ fn choose_repository_node<'a>(
     best.map(|(report, _)| report).ok_or(NoJobNode::NoRepository)
 }
 
-/// Returns why a node cannot run a job as a standby, or `None` if it can.
+/// Returns why a node cannot run a job as a standby, or `None` if it can. `end` is the primary's end of WAL.
 fn ineligibility_reason(view: &CoordinatorView<'_>, node: NodeId, end: Option<Lsn>) -> Option<Ineligibility> {
     let state = &view.state;
     if state.holder == Some(node) {

@@ -1,4 +1,7 @@
-//! Chooses the standby leader: the node of a standby cluster that streams from the source cluster.
+//! Chooses the standby leader: the node of a standby cluster that streams from the source cluster. A standby cluster is
+//! a read-only cluster at another site.
+//!
+//! The current standby leader is stored in `ClusterState::creator`, and `following` is set only in a standby cluster.
 
 use super::{ClusterAction, CoordinatorView};
 use crate::cluster::{Command, SiteCommand, StandbyClusterState};
@@ -66,6 +69,7 @@ fn may_find_data(view: &CoordinatorView<'_>, following: &StandbyClusterState, be
             .any(|(node, _)| server(view, node).is_none())
 }
 
+/// Returns what `node` last reported about its PostgreSQL server, unless the report is stale.
 fn server<'a>(view: &'a CoordinatorView<'_>, node: NodeId) -> Option<&'a PgObservation> {
     view.reports
         .fresh(node, view.now, super::REPORT_MAX_AGE)

@@ -20,8 +20,10 @@ pub(super) fn add_power_off(
     mut decision: Decision<ClusterAction>,
 ) -> Decision<ClusterAction> {
     let settings = &view.state.settings;
-    let none = BTreeMap::new();
-    let released = round.map_or(&none, |round| &round.released);
+    // `released` holds the WAL positions that the nodes have reported for this failover. One from the old primary
+    // proves that its server is no longer writable.
+    let no_positions = BTreeMap::new();
+    let released = round.map_or(&no_positions, |round| &round.released);
     if settings.stonith == StonithMode::None
         || view.state.holder_power_off_proof().is_some()
         || self_fencing_proof(&view.state, candidate::current_receipt(view).as_ref(), released).is_some()
@@ -44,9 +46,9 @@ pub(super) fn add_power_off(
         return decision;
     }
     let pause = std::time::Duration::from_millis(settings.stonith_pause_ms);
-    let due =
+    let is_attempt_due =
         progress.is_none_or(|progress| progress.ended.is_some_and(|ended| view.now.since(ended) >= pause));
-    if due {
+    if is_attempt_due {
         let action = ClusterAction::TurnOff {
             node: holder,
             epoch: view.state.epoch,
@@ -57,13 +59,13 @@ pub(super) fn add_power_off(
     {
         decision = decision.recheck_at(ended.plus(pause), "retry powering off the old primary");
     }
-    let found = match progress.and_then(|progress| progress.failure.as_deref()) {
+    let detail = match progress.and_then(|progress| progress.failure.as_deref()) {
         Some(failure) => format!("could not power off node \"{name}\" (attempts: {tries}): {failure}"),
         None => format!("node \"{}\" is powering off node \"{name}\"", view.name(view.me)),
     };
     decision.with_reason(Reason::blocked(
         ID,
-        found,
+        detail,
         format!(
             "Wait for the fence device to confirm the power-off, or test it with \"pgctl fence test \
              {name}\". If you have verified that the machine is off, run \"pgctl fence confirm \

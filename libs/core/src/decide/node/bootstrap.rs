@@ -1,5 +1,9 @@
 //! This node's part in bootstrap: before the cluster has its first primary, one node (the `creator`) runs `initdb` or
 //! supplies its existing data directory.
+//!
+//! The creator normally starts its server as a standby, reports the system identifier, and waits to be made the primary
+//! of the first epoch (a numbered period with at most one primary). Strings such as `tell-the-system-id` and
+//! `data-is-whole` are released IDs of decisions and checks.
 
 use super::{Decision, NodeAction, NodeView};
 use crate::cluster::Command;
@@ -32,6 +36,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
     }
 }
 
+/// Proposes this node's system identifier as the cluster's, unless one is recorded. The agent fills in the time.
 fn report_system_id(view: &NodeView<'_>) -> Decision<NodeAction> {
     match (view.state.system_id, view.pg.system_id()) {
         (None, Some(system_id)) => Decision::execute(

@@ -9,6 +9,8 @@ use crate::reason::Reason;
 /// it.
 #[must_use]
 pub fn decide_while_busy(view: &NodeView<'_>, operation: &str) -> Decision<NodeAction> {
+    // This node is the primary (`holder`) of the current epoch, its numbered term, and has not yet fenced its server in
+    // that epoch. To fence a server is to kill it, so that it acknowledges no more writes.
     let is_holder = view.state.holder == Some(view.me) && view.lease.fenced < view.state.epoch;
     let manual_fence = || {
         let fence = view.state.fenced.get(&view.me)?;

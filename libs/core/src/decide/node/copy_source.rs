@@ -1,5 +1,8 @@
 //! Chooses the source from which a node without data gets its copy. In order of increasing load on the primary: a
 //! backup from a repository with archived WAL, another standby, or the primary.
+//!
+//! `holder` is the lease holder: the node that may be primary in the current epoch, a numbered period. `view.holder` is
+//! its latest status report.
 
 use super::{Decision, NodeAction, NodeView, RestorableBackup};
 use crate::ids::NodeId;
@@ -58,6 +61,7 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
     let Some(primary) = view.upstream(holder).filter(|_| holder_serves(view)) else {
         return wait_for_source(view, holder);
     };
+    // Unless a backup is restored, this yields the reason why none can be.
     let backup = match from_repository(view) {
         Ok(Some(backup)) => {
             let detail = format!(
@@ -89,18 +93,19 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
     }
 }
 
+/// Copies from the primary as the last resort. `no_backup` and `no_standby` explain why the other sources are unusable.
 fn from_primary(
     view: &NodeView<'_>,
     holder: NodeId,
     from: crate::view::Upstream,
-    backup: &NoBackup,
-    standby: NoStandby,
+    no_backup: &NoBackup,
+    no_standby: NoStandby,
 ) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
     Decision::execute("copy-from-primary", NodeAction::Copy { from, epoch }).with_reason(Reason::blocked(
         ID,
         format!(
-            "copying the data directory from primary \"{}\": {backup}, and {standby}",
+            "copying the data directory from primary \"{}\": {no_backup}, and {no_standby}",
             view.state.name_of(holder)
         ),
         "No action is needed. To keep future copies off the primary, create a backup with \"pgctl \

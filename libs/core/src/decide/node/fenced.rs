@@ -12,6 +12,8 @@ pub(super) fn decide(view: &NodeView<'_>, fence: &ManualFence) -> Decision<NodeA
         format!("this node was fenced manually: {}", fence.reason),
         format!("Run \"pgctl unfence {}\".", view.state.name_of(view.me)),
     );
+    // This node is the primary (`holder`) of the current epoch, its numbered term, and has not yet killed its server in
+    // that epoch.
     if view.state.holder == Some(view.me) && view.lease.fenced < epoch {
         // `Fence` also notifies the other nodes that the server has stopped, so they can fail over immediately.
         let why = "an operator fenced this node".to_owned();

@@ -1,4 +1,8 @@
-//! Detects a server that was writable without a grant, that is, without a promotion that the cluster decided.
+//! Detects a server that was writable without a grant, for example after a manual promotion.
+//!
+//! A *grant* is the log entry with which the cluster makes a node the primary (`holder`) of an *epoch*, a numbered
+//! period, and reserves a timeline for it. A node's *pledge* is the epoch below which it has durably committed to
+//! support none. Its `incarnation` is the number of its agent's current start.
 
 use super::NodeView;
 use crate::pg::TimelineId;

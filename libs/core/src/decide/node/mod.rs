@@ -369,6 +369,8 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
     decision
 }
 
+/// Dispatches to the first module that applies: special states such as a manual fence or a restore come first, and then
+/// the node's role as bootstrap participant, primary or standby.
 fn decide_by_role(view: &NodeView<'_>) -> Decision<NodeAction> {
     match &view.pg.server {
         Server::Unusable { why } => {
@@ -423,6 +425,7 @@ fn decide_by_role(view: &NodeView<'_>) -> Decision<NodeAction> {
     paused::restrict(view, decision)
 }
 
+/// Refuses to use a data directory that belongs to another database cluster.
 fn foreign_data(ours: SystemId, found: SystemId) -> Decision<NodeAction> {
     let reason = Reason::blocked(
         "data-is-of-this-cluster",
@@ -449,12 +452,12 @@ impl NodeView<'_> {
     /// Returns the node to stream from: the standby named by `replicatefrom` while that standby is streaming, and
     /// otherwise `holder`.
     fn replication_source(&self, holder: NodeId) -> NodeId {
-        let named = self
+        let source = self
             .state
             .streams_from(self.me)
             .filter(|_| !self.must_confirm_commits());
-        let named = named.and_then(|named| self.peers.iter().find(|report| report.node == named));
-        named
+        let source = source.and_then(|source| self.peers.iter().find(|report| report.node == source));
+        source
             .filter(|report| copy_source::streaming_position(self, report).is_some())
             .map_or(holder, |report| report.node)
     }
@@ -467,12 +470,12 @@ impl NodeView<'_> {
             .sync_rule()
             .filter(|_| is_strict && !state.is_standby_cluster())
             .is_some_and(|rule| {
-                let direct = self.peers.iter().filter(|it| {
-                    rule.members.contains(&it.node)
+                let direct = self.peers.iter().filter(|peer| {
+                    rule.members.contains(&peer.node)
                         && state
-                            .streams_from(it.node)
+                            .streams_from(peer.node)
                             .is_none_or(|source| source == rule.primary)
-                        && copy_source::streaming_position(self, it).is_some()
+                        && copy_source::streaming_position(self, peer).is_some()
                 });
                 direct.count() < state.required_standbys() as usize
             })
@@ -513,9 +516,9 @@ impl NodeView<'_> {
 
     /// Like `may_retry`, with an exponential backoff for copies.
     fn may_copy(&self) -> Result<(), MonoTime> {
-        let doubled = self.memory.jobs_failed.saturating_sub(1).min(8);
+        let doublings = self.memory.jobs_failed.saturating_sub(1).min(8);
         let pause = JOB_RETRY_DELAY
-            .saturating_mul(1 << doubled)
+            .saturating_mul(1 << doublings)
             .min(MAX_COPY_RETRY_DELAY);
         match self.memory.job_failed_at {
             Some(at) if self.now < at.plus(pause) => Err(at.plus(pause)),
@@ -544,8 +547,8 @@ pub fn wanted_slots(
     state: &ClusterState,
     positions: &BTreeMap<NodeId, Lsn>,
 ) -> BTreeMap<String, Option<Lsn>> {
-    let is_foreign = state.data_members().filter(|(id, _)| *id != me);
-    is_foreign
+    let other_data_nodes = state.data_members().filter(|(id, _)| *id != me);
+    other_data_nodes
         .map(|(id, _)| (state.slot_name(id), positions.get(&id).copied()))
         .collect()
 }

@@ -3,6 +3,9 @@
 //! A standby is reinitialized only if the WAL that it needs no longer exists anywhere. A diverged one is rewound, and
 //! one with outdated binaries or settings is restarted. For every other cause the data is intact, so the agent waits
 //! and reports the cause with a hint.
+//!
+//! `holder` is the primary. The check IDs are released names: `wal-is-to-be-had` means that WAL is available,
+//! `replay-goes-on` that replay progresses, and `server-runs-its-programs` that the binaries are current.
 
 use super::NodeView;
 use crate::ids::NodeId;
@@ -30,13 +33,17 @@ impl Remedy {
 
 /// Returns the remedy for the diagnosed cause; `None` while no cause is known.
 pub(super) fn remedy(view: &NodeView<'_>, holder: NodeId) -> Option<Remedy> {
-    let theirs = view.holder.as_ref().and_then(|report| report.pg.as_ref());
-    let theirs = theirs.map(|pg| pg.version_num);
-    remedy_for_upstream(view, &view.state.name_of(holder), theirs)
+    let upstream_version = view.holder.as_ref().and_then(|report| report.pg.as_ref());
+    let upstream_version = upstream_version.map(|pg| pg.version_num);
+    remedy_for_upstream(view, &view.state.name_of(holder), upstream_version)
 }
 
-/// Like `remedy`, for an upstream called `name` with the version `theirs`.
-pub(super) fn remedy_for_upstream(view: &NodeView<'_>, name: &str, theirs: Option<u32>) -> Option<Remedy> {
+/// Like `remedy`, for an upstream called `name` whose `server_version_num` is `upstream_version`.
+pub(super) fn remedy_for_upstream(
+    view: &NodeView<'_>,
+    name: &str,
+    upstream_version: Option<u32>,
+) -> Option<Remedy> {
     let diagnosis = view.pg.not_streaming.as_ref()?;
     if let Some(remedy) = insufficient_settings(diagnosis) {
         return Some(remedy);
@@ -44,7 +51,7 @@ pub(super) fn remedy_for_upstream(view: &NodeView<'_>, name: &str, theirs: Optio
     if let Some(reason) = replay_blocker(diagnosis) {
         return Some(Remedy::Wait(reason));
     }
-    if let Some(remedy) = version_mismatch(view, name, theirs) {
+    if let Some(remedy) = version_mismatch(view, name, upstream_version) {
         return Some(remedy);
     }
     match diagnosis.answer.as_ref()? {
@@ -72,7 +79,7 @@ pub(super) fn insufficient_settings(diagnosis: &StreamingDiagnosis) -> Option<Re
 /// Detects blocked replay. A standby requests more WAL only after it has replayed its local WAL.
 fn replay_blocker(found: &StreamingDiagnosis) -> Option<Reason> {
     let event = found.replay_wait_event.as_deref()?;
-    let (why, next) = match event {
+    let (why, hint) = match event {
         "RecoveryApplyDelay" => (
             "WAL replay is delayed by \"recovery_min_apply_delay\"",
             "Wait for replay to finish. To stream immediately, set the delay to 0 under \
@@ -93,23 +100,27 @@ fn replay_blocker(found: &StreamingDiagnosis) -> Option<Reason> {
         _ => return None,
     };
     let found = format!("{why}; streaming starts only after local WAL is replayed");
-    Some(Reason::blocked("replay-goes-on", found, next))
+    Some(Reason::blocked("replay-goes-on", found, hint))
 }
 
-fn version_mismatch(view: &NodeView<'_>, name: &str, theirs: Option<u32>) -> Option<Remedy> {
-    let theirs = theirs? / 10_000;
-    let ours = view.pg.version_num / 10_000;
+fn version_mismatch(view: &NodeView<'_>, name: &str, upstream: Option<u32>) -> Option<Remedy> {
+    let upstream = upstream? / 10_000;
+    let local = view.pg.version_num / 10_000;
     // A version of 0 is unknown.
-    (theirs != ours && theirs > 0 && ours > 0).then(|| {
+    (upstream != local && upstream > 0 && local > 0).then(|| {
         Remedy::Wait(Reason::blocked(
             "versions-match",
-            format!("this server runs PostgreSQL {ours}, but upstream \"{name}\" runs PostgreSQL {theirs}"),
+            format!(
+                "this server runs PostgreSQL {local}, but upstream \"{name}\" runs PostgreSQL {upstream}"
+            ),
             "Streaming replication requires the same major version. Give this node binaries and data of \
              the primary's version.",
         ))
     })
 }
 
+/// Returns the remedy for the upstream's answer to a test connection. In `WalRemoved`, `elsewhere` is whether another
+/// source has the segment, or `None` if that is unknown.
 fn remedy_for_answer(answer: &UpstreamAnswer, name: &str) -> Option<Remedy> {
     let remedy = match answer {
         UpstreamAnswer::Unreachable { why } => Remedy::Wait(Reason::blocked(

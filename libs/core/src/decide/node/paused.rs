@@ -11,24 +11,24 @@ pub(super) fn restrict(view: &NodeView<'_>, decision: Decision<NodeAction>) -> D
     let Some(pause) = &view.state.pause else {
         return decision;
     };
-    let stops = decision.actions.iter().any(NodeAction::stops_standby);
-    let resumes = view.memory.stopped_by_agent || restarts::is_this_nodes_turn(view);
+    let stops_standby = decision.actions.iter().any(NodeAction::stops_standby);
+    let may_start = view.memory.stopped_by_agent || restarts::is_this_nodes_turn(view);
     // A manual failover also works during a pause, and needs the old primary to release its lease.
-    let fences = matches!(decision.actions.as_slice(), [NodeAction::Fence { .. }]);
-    let yields = fences && view.state.manual_failover.is_some();
+    let kills_primary = matches!(decision.actions.as_slice(), [NodeAction::Fence { .. }]);
+    let yields_to_failover = kills_primary && view.state.manual_failover.is_some();
     let (detail, hint) = match view.pg.server {
-        Server::Down | Server::NoData if !resumes && !yields => (
+        Server::Down | Server::NoData if !may_start && !yields_to_failover => (
             "PostgreSQL is not running",
             "Run \"pgctl resume\", or start PostgreSQL manually.",
         ),
-        Server::Standby(_) if stops && !view.reinit_is_due() => {
+        Server::Standby(_) if stops_standby && !view.reinit_is_due() => {
             ("the standby needs a restart", "Run \"pgctl resume\".")
         }
         _ => return decision,
     };
     let detail = format!("{detail}, and the cluster is paused: {}", pause.reason);
     let mut waiting = Decision::wait("paused", Reason::blocked("automation-is-on", detail, hint));
-    if stops {
+    if stops_standby {
         waiting.reasons.extend(decision.reasons);
     }
     waiting

@@ -1,8 +1,12 @@
-//! Decisions on the node of the lease holder, the only node that may be primary in the current epoch.
+//! Decisions on the node of the lease holder, the only node that may be primary in the current *epoch*, a numbered
+//! period.
 //!
-//! Its server is promoted and kept writable only while a majority of the voters renews the lease. Otherwise it is
-//! *fenced*: all its processes are killed, and this node can be primary again only in a new epoch. A *grant* is the log
-//! entry that starts an epoch. See `docs/safety.md`, section 2.
+//! Its server is promoted and kept writable only while a majority of the voters renews the *lease*, its time-limited
+//! permission to be primary. Otherwise it is *fenced*: all its processes are killed, and this node can be primary again
+//! only in a new epoch. A *grant* is the log entry that starts an epoch. The *client gate* opens when the synchronous
+//! standbys have confirmed the epoch's first write. See `docs/safety.md`, section 2.
+//!
+//! Strings such as `ordered-to-yield` and `data-is-whole` are released IDs of decisions and checks.
 
 use super::{Conf, Decision, Grant, NodeAction, NodeView, sync, unhealthy};
 use crate::cluster::SwitchoverPhase;
@@ -184,6 +188,7 @@ fn missing_guard_reason(view: &NodeView<'_>) -> Option<Reason> {
     ))
 }
 
+/// Promotes the standby, provided that it has the data that was granted, a valid lease and any required watchdog.
 fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
     if standby.position.timeline >= view.state.timeline {
@@ -303,6 +308,8 @@ fn writable_conf(view: &NodeView<'_>) -> Conf {
     }
 }
 
+/// Decides for a running primary. It first checks that the server may keep running, and then handles its configuration,
+/// the epoch's first write, a switchover's checkpoint and the synchronous standbys.
 fn maintain_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
     if !(view.lease.valid && view.lease.epoch == epoch) {

@@ -21,18 +21,18 @@ impl RecoveryStallDetector {
     pub fn track(&mut self, pg: &PgObservation, now: MonoTime) {
         // Consider only archive recovery. Only then is it certain that no data page is ahead of the minimum recovery
         // point.
-        let control = pg.control.filter(|it| {
+        let control = pg.control.filter(|file| {
             pg.server == Server::Starting
-                && it.state == ControlState::InArchiveRecovery
-                && it.min_recovery.0 > 0
+                && file.state == ControlState::InArchiveRecovery
+                && file.min_recovery.0 > 0
         });
         let earlier = self.unchanged.filter(|(before, _)| Some(*before) == control);
-        self.unchanged = earlier.or(control.map(|it| (it, now)));
-        let is_over = matches!(
+        self.unchanged = earlier.or(control.map(|file| (file, now)));
+        let startup_has_ended = matches!(
             pg.server,
             Server::Standby(_) | Server::Primary(_) | Server::NoData
         );
-        self.has_stalled = !is_over && (self.has_stalled || self.is_stalled(now));
+        self.has_stalled = !startup_has_ended && (self.has_stalled || self.is_stalled(now));
     }
 
     pub(super) fn is_stalled(&self, now: MonoTime) -> bool {

@@ -1,4 +1,7 @@
 //! Decides when WAL replay on a standby takes precedence over the queries that run there.
+//!
+//! An epoch is a numbered period with at most one primary, the `holder`. Its `opened_at` and `client_gate_open` show
+//! that this primary has begun to accept writes.
 
 use crate::cluster::{ClusterState, SwitchoverPhase};
 use crate::ids::{Epoch, NodeId};
@@ -26,11 +29,11 @@ pub fn replay_urgency(
     pg: &PgObservation,
     holder: Option<&NodeReport>,
 ) -> Option<ReplayUrgency> {
-    let changes_primary = !state.is_standby_cluster() && state.restores.running.is_none();
+    let can_change_primary = !state.is_standby_cluster() && state.restores.running.is_none();
     let standby = match &pg.server {
         Server::Standby(standby) => standby,
         // A restarted standby can report its position only after it has replayed its own WAL.
-        Server::Starting if changes_primary && (pledge > state.epoch || state.holder == Some(me)) => {
+        Server::Starting if can_change_primary && (pledge > state.epoch || state.holder == Some(me)) => {
             return Some(ReplayUrgency::WritesWait);
         }
         _ => return None,
@@ -43,20 +46,21 @@ pub fn replay_urgency(
         && !holder
             .and_then(|report| report.holder)
             .is_some_and(|held| held.epoch == state.epoch && held.client_gate_open);
+    // A synchronous standby is a member of a rule that makes commits wait for `k` standbys.
     let synchronous = state
         .sync_rule()
         .is_some_and(|rule| rule.k > 0 && rule.members.contains(&me));
-    if first_commit_pending && (state.holder == Some(me) || (changes_primary && synchronous)) {
+    if first_commit_pending && (state.holder == Some(me) || (can_change_primary && synchronous)) {
         return (standby.replay < standby.position.lsn || standby.replay_paused)
             .then_some(ReplayUrgency::WritesWait);
     }
     // After a switchover, the old primary replaces only one synchronous standby. With `k > 1`, the other members are
     // needed too.
-    let needed = synchronous && state.sync_rule().is_some_and(|rule| rule.k > 1);
+    let needed_for_commits = synchronous && state.sync_rule().is_some_and(|rule| rule.k > 1);
     let switchover = state
         .switchover
         .as_ref()
-        .filter(|running| running.to == me || (needed && running.to != running.from))?;
+        .filter(|running| running.to == me || (needed_for_commits && running.to != running.from))?;
     // The first checkpoint can take minutes, so let queries run until it has finished.
     let checkpointed = holder
         .and_then(|report| report.preparation.as_ref())

@@ -1,7 +1,11 @@
 //! Node decisions during an in-place restore (point-in-time recovery of the running cluster).
 //!
 //! Every server except the restored one is down, and this module never promotes that one. After the operator commits
-//! the restore, its node is granted a new epoch, and the `primary` module promotes it like any standby.
+//! the restore, its node becomes the primary (`holder`) of a new epoch, a numbered period with at most one primary. The
+//! `primary` module then promotes it like any standby.
+//!
+//! `view.memory.restored` is set while this node's data directory belongs to a restore. A `round` is the number of the
+//! recovery target, which increases whenever the operator changes the target.
 
 use super::{Decision, NodeAction, NodeView, RestoredData};
 use crate::cluster::{ClusterState, Command, InPlaceRestore, RestoreCommand, RestorePhase, RestoreReached};
@@ -115,6 +119,8 @@ pub(super) fn is_up(server: &Server) -> bool {
     }
 }
 
+/// Decides on the node that performs the restore: restore the backup for this round, start the server, and report when
+/// it has reached the target.
 fn restore(view: &NodeView<'_>, running: &InPlaceRestore) -> Decision<NodeAction> {
     let restored = view.memory.restored.as_ref().filter(|restored| restored.ready);
     let current = restored.filter(|restored| restored.round == running.round);
@@ -176,6 +182,7 @@ fn report_target_reached(
             "the restored server has not reached the recovery target yet",
         );
     }
+    // The zero times are placeholders, because decisions have no clock.
     let reached = RestoreReached {
         position: standby.position,
         backup: restored.backup.clone(),

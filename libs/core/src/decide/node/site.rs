@@ -1,5 +1,9 @@
 //! Node decisions in a standby cluster: a read-only cluster that replicates from a source cluster. One node, the
 //! standby leader, streams from the source, the other nodes stream from it, and no node is promoted.
+//!
+//! `state.creator` is the standby leader, and `state.holder` is this cluster's own primary until it has stopped. In the
+//! released IDs of decisions and checks, `other-site` means the source cluster, `line` means timeline history and
+//! `came-off` means succeeded.
 
 use super::not_streaming::{self, Remedy};
 use super::{Conf, Decision, NodeAction, NodeView, restoring};
@@ -129,10 +133,11 @@ fn choose_source_server(view: &NodeView<'_>, site: &SourceSite) -> Upstream {
     });
     let waited = view.without_stream_for();
     let count = site.servers.len().max(1);
+    // Move on by one server for each elapsed timeout and each failed job.
     let next = waited.as_secs() / SOURCE_SERVER_TIMEOUT.as_secs() + u64::from(view.memory.jobs_failed);
     let next = usize::try_from(next).unwrap_or(0) % count;
-    let at = current.filter(|_| waited < SOURCE_SERVER_TIMEOUT).unwrap_or(next);
-    let (host, port) = site.servers.get(at).cloned().unwrap_or_default();
+    let index = current.filter(|_| waited < SOURCE_SERVER_TIMEOUT).unwrap_or(next);
+    let (host, port) = site.servers.get(index).cloned().unwrap_or_default();
     Upstream {
         host,
         port,
@@ -142,6 +147,7 @@ fn choose_source_server(view: &NodeView<'_>, site: &SourceSite) -> Upstream {
     }
 }
 
+/// Copies a data directory: the standby leader copies from the source cluster, and the other nodes from the leader.
 fn copy(view: &NodeView<'_>, leader: NodeId, source_upstream: &Upstream) -> Decision<NodeAction> {
     if let Err(at) = view.may_copy() {
         return failed(view).recheck_at(at, "try to copy again");
@@ -152,10 +158,10 @@ fn copy(view: &NodeView<'_>, leader: NodeId, source_upstream: &Upstream) -> Deci
         return Decision::execute("copy-from-the-other-site", NodeAction::Copy { from, epoch });
     }
     let leader_report = view.peers.iter().find(|report| report.node == leader);
-    let runs = leader_report
+    let leader_is_running = leader_report
         .and_then(|report| report.pg.as_ref())
         .is_some_and(|pg| matches!(pg.server, Server::Standby(_)));
-    match view.upstream(leader).filter(|_| runs) {
+    match view.upstream(leader).filter(|_| leader_is_running) {
         Some(from) => Decision::execute("copy-from-standby", NodeAction::Copy { from, epoch }),
         None => Decision::wait(
             "wait-for-a-source",
@@ -171,6 +177,7 @@ fn copy(view: &NodeView<'_>, leader: NodeId, source_upstream: &Upstream) -> Deci
     }
 }
 
+/// Returns the decision that waits after a failed job, such as a copy or rewind, with its error.
 fn failed(view: &NodeView<'_>) -> Decision<NodeAction> {
     let decision = Decision::idle("job-failed");
     match &view.pg.last_error {
@@ -211,6 +218,7 @@ fn start_or_repair(view: &NodeView<'_>, source_upstream: &Upstream, conf: Conf) 
     Decision::execute("start-and-follow", NodeAction::Start { conf })
 }
 
+/// Decides for a running standby whose configuration is current. If it does not stream, chooses the remedy.
 fn stream(
     view: &NodeView<'_>,
     leader: NodeId,
@@ -235,11 +243,11 @@ fn stream(
         };
         return Decision::execute("tell-the-system-id", NodeAction::Propose(command));
     }
-    let receives = standby
+    let is_streaming = standby
         .receiver
         .as_ref()
         .is_some_and(|receiver| receiver.streaming);
-    if receives || standby.upstream.is_none() {
+    if is_streaming || standby.upstream.is_none() {
         return Decision::idle("streaming");
     }
     let waited = view.without_stream_for();

@@ -1,5 +1,8 @@
 //! Restarts a standby that lacks logical replication slots of the primary, because it loads the copies of those slots
 //! at startup.
+//!
+//! `missing_slots.at_start` is set once the copies are ready to be loaded by a restart. The synchronous rule makes
+//! commits wait for `k` of its `members`.
 
 use super::{NodeAction, NodeView};
 use crate::decide::Decision;
@@ -9,8 +12,8 @@ use crate::view::{NodeReport, Server};
 /// Reports missing slots that cannot be copied yet, because the standby lacks WAL that the copies need.
 pub(super) fn not_ready(view: &NodeView<'_>) -> Option<Reason> {
     let missing = &view.pg.missing_slots;
-    let waits = !missing.is_none() && !missing.at_start;
-    waits.then(|| {
+    let copies_not_ready = !missing.is_none() && !missing.at_start;
+    copies_not_ready.then(|| {
         Reason::blocked(
             "logical-slots-are-kept",
             format!(
@@ -44,8 +47,8 @@ pub(super) fn restart_to_load_slots(view: &NodeView<'_>) -> Option<Decision<Node
         let needs_restart = other.pg.as_ref().is_some_and(|pg| pg.missing_slots.at_start);
         needs_restart && other.node < view.me
     };
-    let waits = view.peers.iter().any(|other| goes_first(other)) || !view.commits_continue_without_me();
-    Some(match waits {
+    let must_wait = view.peers.iter().any(|other| goes_first(other)) || !view.commits_continue_without_me();
+    Some(match must_wait {
         true => Decision::wait("streaming", reason),
         false => Decision::execute("start-with-logical-slots", NodeAction::Stop).with_reason(reason),
     })

@@ -1,15 +1,17 @@
-//! Decisions on a node that is not the lease holder (the node chosen as primary). It follows the lease holder, or is
-//! repaired until it can.
+//! Decisions on a node that is not the lease holder (the node chosen as primary for the current *epoch*, a numbered
+//! period). It follows the lease holder, or is repaired until it can.
 //!
 //! The options, cheapest first, are: keep following; start and follow; `pg_rewind`; reinitialize, with the old data
 //! directory set aside (`copy_source` chooses the source).
 //!
 //! Divergence is determined from the timeline history and the LSN while the server runs without an upstream, because
 //! only then is its end of WAL known. If a standby has not diverged but does not stream, the cause is diagnosed before
-//! any action (`not_streaming`).
+//! any action (`not_streaming`). `lineage` is the epoch in whose timeline history the data is known to be.
 //!
 //! During a failover the node is `pledged`: it has durably abandoned the old primary and reported its WAL position. It
 //! must then stay disconnected, with its data unchanged, until the next primary is chosen.
+//!
+//! In the released IDs of decisions and checks, `line` means timeline history and `came-off` means succeeded.
 
 mod startup;
 
@@ -92,6 +94,7 @@ pub(super) fn was_writable(view: &NodeView<'_>) -> bool {
         .is_some_and(|control| control.state == ControlState::InProduction)
 }
 
+/// Keeps a pledged standby without an upstream. Only fault injection tests can turn this rule off.
 fn stay_disconnected(view: &NodeView<'_>) -> Decision<NodeAction> {
     let conf = view.without_upstream();
     if !Rule::PledgedStandbyDisconnects.is_off() && view.conf.as_ref() != Some(&conf) {
@@ -114,6 +117,7 @@ fn wait_for_the_next_epoch(view: &NodeView<'_>) -> Decision<NodeAction> {
     )
 }
 
+/// Decides for a stopped server: starts it, or first rewinds or reinitializes its data directory if necessary.
 fn start_or_repair(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
     if let Err(at) = view.may_retry() {
@@ -319,6 +323,8 @@ fn relation_by_history(view: &NodeView<'_>, position: Position) -> TimelineRelat
     }
 }
 
+/// Decides for a running standby: rewinds it if it has diverged, and otherwise connects it to its upstream as soon as
+/// it is known to be compatible.
 fn follow(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
     match timeline_relation(view, standby.position) {
@@ -369,6 +375,7 @@ fn wait_for_history(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction>
     )
 }
 
+/// Decides for a standby whose upstream is configured. If it does not stream, chooses the remedy.
 fn stream(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decision<NodeAction> {
     if let Some(remedy) = view
         .pg

@@ -39,14 +39,16 @@ impl NodeMemory {
         now: MonoTime,
     ) {
         let timing = state.settings.timing;
-        let limit = (timing.lease() / 2).max(MIN_SILENCE);
+        let silence_limit = (timing.lease() / 2).max(MIN_SILENCE);
         let liveness = &mut self.standby_liveness;
         let mut previous = std::mem::take(&mut liveness.confirmed);
         // Silence proves nothing about a standby while this server is unresponsive or cut off from the majority.
         let was_unresponsive = liveness
             .observed_at
             .replace(now)
-            .is_none_or(|at| now.since(at) >= limit);
+            .is_none_or(|at| now.since(at) >= silence_limit);
+        // Renewals are late if more of the lease (the time-limited permission to be primary) has elapsed than one
+        // renewal interval, with a margin of a quarter and a round trip.
         let is_cut_off = lease_left + timing.renew() * 5 / 4 + ROUND_TRIP < timing.lease();
         // A short outage between sites must not end the replication to another site.
         if was_unresponsive || is_cut_off || state.settings.sync_site == SyncSite::Other {
@@ -63,12 +65,13 @@ impl NodeMemory {
             let Some(flush) = connections.map(|standby| standby.flush).max() else {
                 continue;
             };
+            // Keep the earlier time only if the standby has WAL to confirm and has not advanced.
             let at = match previous.get(&node) {
-                Some((known, at)) if *known == flush && flush < primary.position.lsn => *at,
+                Some((previous_flush, at)) if *previous_flush == flush && flush < primary.position.lsn => *at,
                 _ => now,
             };
             liveness.confirmed.insert(node, (flush, at));
-            if now.since(at) >= limit && reports.fresh(node, now, limit).is_none() {
+            if now.since(at) >= silence_limit && reports.fresh(node, now, silence_limit).is_none() {
                 liveness.silent.insert(node);
             }
         }

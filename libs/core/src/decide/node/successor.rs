@@ -1,5 +1,5 @@
-//! Predicts which node could take over as primary. The primary checks this before it voluntarily gives up a valid
-//! lease.
+//! Predicts which node could take over as primary. The primary checks this before it voluntarily gives up a valid lease
+//! (its time-limited permission to be primary), for example because its disk has stalled.
 
 use super::NodeView;
 use crate::cluster::{Pledged, Quorum, SyncMode};
@@ -55,7 +55,7 @@ pub(super) fn successor(view: &NodeView<'_>) -> Result<NodeId, NoSuccessor> {
             .as_ref()
             .is_some_and(|pg| pg.probes.is_fit_for_primary(reserve))
     };
-    let full = view
+    let own_disk_is_full = view
         .pg
         .probes
         .wal_disk()
@@ -63,7 +63,7 @@ pub(super) fn successor(view: &NodeView<'_>) -> Result<NodeId, NoSuccessor> {
     let best = standbys
         .iter()
         .filter(|(report, _)| is_eligible(report.node) && is_healthy(report))
-        .filter(|(report, _)| !(full && is_filling_up(report)))
+        .filter(|(report, _)| !(own_disk_is_full && is_filling_up(report)))
         .max_by_key(|(report, position)| (*position, std::cmp::Reverse(report.node)));
     let Some((report, position)) = best else {
         return Err(NoSuccessor::NoneEligible);
@@ -79,6 +79,8 @@ pub(super) fn successor(view: &NodeView<'_>) -> Result<NodeId, NoSuccessor> {
         }
         return Ok(report.node);
     }
+    // Assume that every running standby would take part in the failover ("pledge"). Together they must overlap every
+    // quorum that may have acknowledged a commit.
     let pledging: Pledged = standbys
         .iter()
         .map(|(report, _)| (report.node, report.pg.as_ref().and_then(|pg| pg.data)))

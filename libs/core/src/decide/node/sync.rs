@@ -34,6 +34,7 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
     let mut responding = connected.clone();
     responding.retain(|replica, _| !view.memory.standby_liveness.silent.contains(&replica.node));
     let (desired, wake_at) = desired_rule(view, primary, &responding, current);
+    // A change in progress is superseded only if too few of its members respond to complete it.
     let cannot_complete = responding
         .keys()
         .filter(|replica| current.lists(**replica))
@@ -53,7 +54,8 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
     if !view.state.has_multiple_sync_rules() {
         return with_wake(Decision::idle("primary-serves"), wake_at);
     }
-    let Some((marked, mark)) = view.memory.sync_mark.as_ref().filter(|(rule, _)| rule == current) else {
+    let Some((marked_rule, marker_lsn)) = view.memory.sync_mark.as_ref().filter(|(rule, _)| rule == current)
+    else {
         // After a rule with `k = 0`, commits wait only once the checkpointer has seen the change too.
         let from_zero = view.state.sync.iter().any(|rule| rule.k == 0);
         return Decision::execute(
@@ -66,15 +68,17 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
     };
     let confirmed: BTreeSet<Replica> = connected
         .iter()
-        .filter(|(_, standby)| standby.flush >= *mark)
+        .filter(|(_, standby)| standby.flush >= *marker_lsn)
         .map(|(replica, _)| *replica)
         .collect();
     let all_confirmed = connected.keys().all(|replica| confirmed.contains(replica));
-    if all_confirmed && marked.quorum().members.intersection(&confirmed).count() >= marked.k as usize {
+    if all_confirmed
+        && marked_rule.quorum().members.intersection(&confirmed).count() >= marked_rule.k as usize
+    {
         return Decision::execute(
             "synchronous-set-changed",
             NodeAction::Propose(Command::SyncDone {
-                rule: marked.clone(),
+                rule: marked_rule.clone(),
                 change_number: view.state.sync_change_number(),
                 at: WallTime(0),
             }),
@@ -85,7 +89,7 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
         Reason::blocked(
             "synchronous-set-settled",
             format!(
-                "{} of {} connected standbys have confirmed WAL position {mark}",
+                "{} of {} connected standbys have confirmed WAL position {marker_lsn}",
                 confirmed.len(),
                 connected.len()
             ),
@@ -120,6 +124,8 @@ fn connections<'a>(
 }
 
 /// Returns the rule that the cluster should have now, and the time at which the next absent standby times out.
+///
+/// The rule lists the connected standbys that have caught up, and the absent members whose timeout has not expired.
 fn desired_rule(
     view: &NodeView<'_>,
     primary: &PrimaryView,
@@ -151,8 +157,10 @@ fn desired_rule(
         .map(|(replica, _)| (replica.node, replica.data))
         .collect();
     let k = view.state.required_standbys();
-    let enough = listed.len() >= k as usize;
-    let timeout = Duration::from_millis(if enough {
+    let has_enough_standbys = listed.len() >= k as usize;
+    // If removing an absent member would leave too few standbys, a different timeout applies. A new primary, which has
+    // not accepted writes in its epoch (its numbered term) yet, waits at least `MIN_FOLLOW_WAIT_MS`.
+    let timeout = Duration::from_millis(if has_enough_standbys {
         settings.sync_remove_after_ms
     } else if view
         .state
@@ -172,10 +180,10 @@ fn desired_rule(
         .filter(|member| !listed.contains_key(&member.node))
         .collect();
     for Replica { node, data } in absent {
-        let leaves = is_excluded(view, node) || !view.state.members.contains_key(&node);
+        let must_leave = is_excluded(view, node) || !view.state.members.contains_key(&node);
         let gone_since = view.memory.absent_since.get(&node).copied().unwrap_or(view.now);
-        let lost = leaves || view.now.since(gone_since) >= timeout;
-        if !lost || (settings.sync_mode == SyncMode::Strict && !enough) {
+        let lost = must_leave || view.now.since(gone_since) >= timeout;
+        if !lost || (settings.sync_mode == SyncMode::Strict && !has_enough_standbys) {
             listed.insert(node, data);
         }
         if !lost {

@@ -98,7 +98,12 @@ pub(super) fn switch_over_if_disk_full(view: &NodeView<'_>) -> Option<NodeAction
         view.me,
         view.state.epoch
     ));
-    if view.state.requests.iter().any(|(known, _)| *known == request) {
+    if view
+        .state
+        .requests
+        .iter()
+        .any(|(request_id, _)| *request_id == request)
+    {
         return None;
     }
     Some(NodeAction::Propose(Command::StartSwitchover {
@@ -144,6 +149,8 @@ fn stalled_disk(view: &NodeView<'_>) -> Option<(String, String)> {
     })
 }
 
+/// Returns whether this node runs the primary under a valid lease (the time-limited permission to be primary) for the
+/// current epoch, its numbered term, and is not stopping for a switchover.
 fn serves_under_lease(view: &NodeView<'_>) -> bool {
     let epoch = view.state.epoch;
     let stopping = view
@@ -287,20 +294,24 @@ fn full_disk_reasons(view: &NodeView<'_>, is_holder: bool) -> Vec<Reason> {
                 ""
             }
         );
-        let free = "Free disk space: drop or move data, and check for replication slots that \
+        let free_space_hint = "Free disk space: drop or move data, and check for replication slots that \
                     retain WAL and for archiving failures.";
         let hint = match (disk.wal && is_holder, no_action_hint(view)) {
             (true, None) => match successor(view) {
-                Ok(to) => format!("Node \"{}\" takes over. {free}", view.state.name_of(to)),
-                Err(why) => format!("The primary role cannot move, because {why}. {free}"),
+                Ok(to) => format!(
+                    "Node \"{}\" takes over. {free_space_hint}",
+                    view.state.name_of(to)
+                ),
+                Err(why) => format!("The primary role cannot move, because {why}. {free_space_hint}"),
             },
-            _ => free.to_owned(),
+            _ => free_space_hint.to_owned(),
         };
         Reason::blocked("disk-has-room", detail, hint)
     })
     .collect()
 }
 
+/// Formats milliseconds as seconds with one decimal place.
 fn seconds(ms: u64) -> String {
     format!("{}.{} s", ms / 1_000, ms % 1_000 / 100)
 }

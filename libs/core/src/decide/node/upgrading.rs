@@ -15,6 +15,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
             Reason::blocked("no-upgrade-in-the-way", detail, hint),
         )
     };
+    // This node is the primary (`holder`) of the current epoch, its numbered term, and has not stopped its server yet.
     if view.state.holder == Some(view.me) && view.lease.fenced < view.state.epoch {
         let why = "the cluster is stopped for a major upgrade";
         return Some(restoring::stop_primary(view, why, wait));

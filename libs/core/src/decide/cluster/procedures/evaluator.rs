@@ -1,5 +1,8 @@
 //! Runs the step functions of procedures (long operations, such as a switchover or restore), and applies the rules that
 //! they share: when work may start, deadlines, failure, and the recording of errors.
+//!
+//! A step function inspects the cluster and returns a `Step`. This module turns that into a `Decision` of the
+//! coordinator, which runs on the Raft leader.
 
 use super::step::{Start, Step, Wait};
 use super::{Primary, Procedure, command};
@@ -86,10 +89,10 @@ impl<'a> ProcedureEvaluator<'a> {
             return Step::Idle;
         }
         let hold_reason = self.hold_reason(procedure);
-        let late = start
+        let is_late = start
             .due
             .is_some_and(|due| now.0 > due.0.saturating_add(START_WINDOW_MS));
-        if late && (hold_reason.is_some() || !start.continues) {
+        if is_late && (hold_reason.is_some() || !start.continues) {
             let obstacle = hold_reason.or_else(|| Some(start.command.err()?.error?.message));
             let obstacle = obstacle.map(|why| format!(": {why}")).unwrap_or_default();
             return Step::Fail(format!("the scheduled time window has passed{obstacle}"));
@@ -157,13 +160,13 @@ impl<'a> ProcedureEvaluator<'a> {
         };
         let at = self.view.wall;
         let since = |time: WallTime| Duration::from_millis(at.0.saturating_sub(time.0));
-        let recorded = record.error.as_ref().and(record.error_times);
+        let error_times = record.error.as_ref().and(record.error_times);
         let error = match error {
             None => None,
             Some(error) => {
-                let failing_for = recorded.map_or(Duration::ZERO, |times| since(times.first));
+                let failing_for = error_times.map_or(Duration::ZERO, |times| since(times.first));
                 let class = Retry::after(error.class, failing_for, deadline).class;
-                let is_due = match recorded {
+                let is_due = match error_times {
                     Some(times) => since(times.latest) >= RECORD_ERROR_EVERY,
                     None => Retry::after(error.class, since(record.step_since), None).record,
                 };

@@ -1,4 +1,7 @@
-//! A failover to the node that an operator has chosen.
+//! The coordinator's steps in a failover to the node that an operator has chosen.
+//!
+//! First the primary (`holder`) steps down, which ends its epoch, the numbered period in which it may be primary. The
+//! ordinary failover logic then promotes the target.
 
 use super::step::{Step, Wait};
 use crate::cluster::{Command, ManualFailoverRequest};
@@ -36,8 +39,10 @@ pub(super) fn step(
 ) -> Step {
     let wait = Wait::blocked(failover::replace_primary(view, ended));
     let mut actions = wait.decision.actions.iter();
-    let grants = actions.any(|action| matches!(action, ClusterAction::Propose(Command::ChangeEpoch(_))));
-    let (Some(round), Some(error), false) = (ended.round, &wait.error, grants) else {
+    let proposes_promotion =
+        actions.any(|action| matches!(action, ClusterAction::Propose(Command::ChangeEpoch(_))));
+    // The deadline applies only once the nodes have been asked for their WAL positions (`round`) and a check blocks.
+    let (Some(round), Some(error), false) = (ended.round, &wait.error, proposes_promotion) else {
         return Step::Execute(wait.decision);
     };
     let limit = Duration::from_millis(view.state.settings.switchover_deadline_ms);

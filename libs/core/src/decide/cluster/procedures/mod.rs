@@ -133,6 +133,7 @@ impl<'a> Procedure<'a> {
         Some(ProcedureKey::new(kind, &request))
     }
 
+    /// Calls the step function for this procedure and this state of the primary. Other combinations have nothing to do.
     fn step(self, view: &CoordinatorView<'_>, primary: Primary<'_>) -> Step {
         match (self, primary) {
             (Procedure::Restore(running), Primary::Ended(ended)) => restore::step(view, ended, running),
@@ -210,6 +211,7 @@ impl<'a> Procedure<'a> {
     }
 }
 
+/// Wraps a `ProcedureCommand` of the coordinator into a command for the Raft log.
 fn command(procedure_command: ProcedureCommand, at: WallTime) -> Command {
     Command::Procedure {
         request: None,

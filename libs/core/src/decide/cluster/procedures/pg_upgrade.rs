@@ -1,4 +1,7 @@
-//! Keeps the cluster stopped while `pg_upgrade` converts it: the primary's lease ends, and no other node is promoted.
+//! The coordinator's part of a major upgrade with `pg_upgrade`: keeps the cluster stopped during the conversion.
+//!
+//! The lease (the time-limited permission to be primary) ends, and no other node is promoted. `holder` is the node that
+//! had the lease, and it runs `pg_upgrade`.
 
 use super::shutdown::{self, Shutdown};
 use super::step::{Step, Wait};
@@ -15,6 +18,7 @@ const ID: &str = "no-upgrade-in-the-way";
 /// If the converting node is silent for this long, clients return to the old version on another node.
 const CONVERTER_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Returns the step while the primary still has its lease: wait for it to shut down.
 pub(super) fn stopping(view: &CoordinatorView<'_>, holder: NodeId) -> Step {
     let shutdown = Shutdown {
         rule: "upgrade-stopping",
@@ -25,6 +29,8 @@ pub(super) fn stopping(view: &CoordinatorView<'_>, holder: NodeId) -> Step {
     shutdown.wait(view, holder)
 }
 
+/// Returns the step after the lease has ended. It confirms the stop, or reverts the conversion if its node is silent.
+/// Otherwise it only explains why the cluster has no primary.
 pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, phase: UpgradePhase) -> Step {
     let Some(upgrade) = &view.state.upgrade else {
         return Step::Execute(Decision::idle("no-upgrade"));

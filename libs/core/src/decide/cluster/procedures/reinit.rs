@@ -11,16 +11,18 @@ use std::time::Duration;
 /// How long a node may take to start a reinitialization.
 const START_WITHIN: Duration = Duration::from_secs(120);
 
+/// Ends the reinitialization once `node` streams from a data directory with a new ID. It fails if the node streams from
+/// its old directory after the primary has changed (a new epoch), or does not begin in time.
 pub(super) fn step(view: &CoordinatorView<'_>, node: NodeId, reinit: &Reinit) -> Step {
     let Some(record) = view.state.procedures.find(&reinit.key()) else {
         return Step::Idle;
     };
-    let data = view.data_id_of(node);
-    let is_back = data.is_some() && view.is_streaming(node);
+    let data_id = view.data_id_of(node);
+    let is_back = data_id.is_some() && view.is_streaming(node);
     let wait =
         || Wait::on_node(view, node, None, Decision::idle("reinit-in-progress")).requiring_nodes([node]);
     match reinit.phase {
-        ReinitPhase::Replacing { old } if is_back && data != old => {
+        ReinitPhase::Replacing { old } if is_back && data_id != old => {
             let (rule, command) = super::end_command(reinit.key(), None, view.wall);
             Step::propose(rule, command)
         }

@@ -1,4 +1,9 @@
-//! A rolling restart: one server at a time, and the next one only when commits can continue without it.
+//! The coordinator's steps in a rolling restart: one server at a time, and the next one only when commits can continue
+//! without it.
+//!
+//! In `RollingRestart`, `left` holds the remaining nodes, `turn` is the node that is restarting, and `in_place` means
+//! that the primary restarts without a switchover. `holder` is the primary. Strings such as `restart-next` are released
+//! IDs of decisions and checks.
 
 use super::evaluator::START_WINDOW_MS;
 use super::step::{Start, Step, Wait};
@@ -95,6 +100,7 @@ fn start_next(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingResta
     })
 }
 
+/// Returns the step while it is the turn of `node`: complete the turn, fail, switch over, or keep waiting.
 fn restarting(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart, node: NodeId) -> Step {
     let report = view.fresh_report(node);
     let restarted = report
@@ -102,7 +108,8 @@ fn restarting(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingResta
         .filter(|restarted| restarted.request == rolling.request);
     let name = view.name(node);
     let last = view.state.last_switchover.as_ref();
-    let stopped = last.is_some_and(|last| last.request == rolling.switchover_request_id() && last.succeeded);
+    let has_switched_over =
+        last.is_some_and(|last| last.request == rolling.switchover_request_id() && last.succeeded);
     let is_back = if node == holder {
         is_serving(view, holder)
     } else if view.state.delay_ms(node) > 0 {
@@ -113,6 +120,7 @@ fn restarting(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingResta
         view.is_streaming(node)
     };
     let done = || Step::propose("restart-done", command(RestartCommand::Done { node }, view.wall));
+    // `held` is the reason why the server kept its previous settings.
     if let Some(held) = restarted.and_then(|restarted| restarted.held.as_ref()) {
         return Step::Fail(format!(
             "node \"{name}\" is running with its previous settings: {held}"
@@ -126,8 +134,8 @@ fn restarting(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingResta
         Some(_) if is_back => done(),
         None if node == holder && !rolling.in_place => switch_over(view, rolling),
         // The node's agent was restarted afterward, and no longer reports the restart.
-        None if node == holder && stopped && is_back => done(),
-        None if node == holder && !stopped && report.is_some() => {
+        None if node == holder && has_switched_over && is_back => done(),
+        None if node == holder && !has_switched_over && report.is_some() => {
             Step::Fail(format!("node \"{name}\" was not restarted"))
         }
         _ => {
@@ -142,6 +150,7 @@ fn restarting(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingResta
     }
 }
 
+/// Returns whether a server has begun to restart since the restart was requested, according to the event log.
 fn has_begun(view: &CoordinatorView<'_>) -> bool {
     let events = view.state.events.iter().rev();
     events
@@ -186,7 +195,12 @@ fn switch_over(view: &CoordinatorView<'_>, rolling: &RollingRestart) -> Step {
         return Step::Fail(format!("could not switch over: {}", last.message));
     }
     // A repeated request gets its first result, so the switchover cannot be requested again.
-    match view.state.requests.iter().find(|(seen, _)| *seen == request) {
+    match view
+        .state
+        .requests
+        .iter()
+        .find(|(request_id, _)| *request_id == request)
+    {
         Some((_, Err(rejected))) => return Step::Fail(format!("could not switch over: {rejected}")),
         Some((_, Ok(_))) => {
             return Step::Fail("the node became the primary again before its restart".to_owned());

@@ -1,5 +1,9 @@
 //! The coordinator's part of an in-place restore (point-in-time recovery of the running cluster). It first ends the
-//! primary's lease. Once the operator commits the restore, it makes the restored node the primary.
+//! primary's lease, the time-limited permission to be primary. Once the operator commits the restore, it makes the
+//! restored node the primary.
+//!
+//! That takes a *grant*: the log entry that starts the next *epoch*, a numbered period with at most one primary. Before
+//! it, the nodes *pledge*: they durably abandon the old epoch and report their WAL positions (`released`).
 
 use super::shutdown::{self, Shutdown};
 use super::step::{Step, Wait};
@@ -15,6 +19,7 @@ use crate::reason::Reason;
 /// The ID of the check that `pgctl explain` shows as blocked during the restore.
 const ID: &str = "no-restore-in-the-way";
 
+/// Returns the step while the primary, `holder`, still has its lease: wait for it to shut down.
 pub(super) fn stopping(view: &CoordinatorView<'_>, holder: NodeId) -> Step {
     let shutdown = Shutdown {
         rule: "restore-stopping",
@@ -25,6 +30,7 @@ pub(super) fn stopping(view: &CoordinatorView<'_>, holder: NodeId) -> Step {
     shutdown.wait(view, holder)
 }
 
+/// Returns the step after the lease has ended.
 pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, running: &InPlaceRestore) -> Step {
     match running.phase {
         RestorePhase::Stopping => shutdown::confirm(view, ended, |released| {
@@ -65,6 +71,7 @@ pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, running: 
     }
 }
 
+/// Proposes the grant for the restored node if its safety checks pass, and otherwise asks for pledges.
 fn commit(
     view: &CoordinatorView<'_>,
     ended: &EndedEpoch<'_>,

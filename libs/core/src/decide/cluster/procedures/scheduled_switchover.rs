@@ -1,4 +1,4 @@
-//! Starts a switchover at its scheduled time.
+//! The coordinator's step that starts a scheduled switchover (a planned change of primary) when it is due.
 
 use super::step::{Start, Step, Wait};
 use crate::cluster::{Command, PlannedSwitchover, StepError};
@@ -6,6 +6,8 @@ use crate::decide::Decision;
 use crate::decide::cluster::CoordinatorView;
 use crate::ids::NodeId;
 
+/// Returns the step for `planned`. `holder` is the current primary. If no target is eligible, the step waits, and
+/// `ProcedureEvaluator` fails it once the time window for starting has passed.
 pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, planned: &PlannedSwitchover) -> Step {
     if view.wall < planned.due {
         return Step::Idle;

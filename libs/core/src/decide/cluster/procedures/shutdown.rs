@@ -23,6 +23,7 @@ pub(super) struct Shutdown {
 }
 
 impl Shutdown {
+    /// Returns the step that waits for the primary, `holder`, to shut down.
     pub fn wait(&self, view: &CoordinatorView<'_>, holder: NodeId) -> Step {
         let reason = Reason::blocked(
             self.reason,
@@ -40,8 +41,9 @@ impl Shutdown {
     }
 }
 
-/// Proposes the command that `stopped` builds, once a majority of the voters has durably withdrawn its support for the
-/// current epoch. From then on, no server of that epoch can be writable, whatever its agent does.
+/// Proposes the command that `stopped` builds, once a majority of the voters has *pledged*: durably withdrawn its
+/// support for the current epoch, the numbered term of this primary. From then on, no server of that epoch can be
+/// writable, whatever its agent does. `round.released` holds the pledges so far.
 pub(super) fn confirm(
     view: &CoordinatorView<'_>,
     ended: &EndedEpoch<'_>,

@@ -13,6 +13,7 @@ use crate::reason::Reason;
 /// The ID of the check that `pgctl explain` shows as blocked meanwhile.
 const ID: &str = "no-other-site-is-followed";
 
+/// Returns the step while the primary, `holder`, is still running: wait for it to shut down.
 pub(super) fn stopping(view: &CoordinatorView<'_>, holder: NodeId) -> Step {
     let shutdown = Shutdown {
         rule: "site-stopping",
@@ -23,6 +24,8 @@ pub(super) fn stopping(view: &CoordinatorView<'_>, holder: NodeId) -> Step {
     shutdown.wait(view, holder)
 }
 
+/// Returns the step after the primary's term (its epoch) has ended: once a majority of the voters confirms that, the
+/// cluster becomes a standby cluster.
 pub(super) fn follow(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Step {
     let epoch = view.state.epoch;
     shutdown::confirm(view, ended, |released| {
@@ -30,13 +33,15 @@ pub(super) fn follow(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Step
     })
 }
 
+/// Makes the node with the most WAL the standby leader (the node that streams from the source cluster), waits until it
+/// has disconnected from the source, and then makes it the primary.
 pub(super) fn promote(view: &CoordinatorView<'_>) -> Step {
     let leader = match site::ensure_leader(view, site::most_advanced(view)) {
         Ok(leader) => leader,
         Err(decision) => return Step::Wait(Wait::blocked(*decision)),
     };
-    let receives = site::standby(view, leader).is_some_and(|standby| standby.upstream.is_some());
-    let decision = if receives {
+    let is_receiving = site::standby(view, leader).is_some_and(|standby| standby.upstream.is_some());
+    let decision = if is_receiving {
         let reason = Reason::blocked(
             ID,
             format!(

@@ -66,6 +66,7 @@ impl Wait {
 
     /// Creates a wait whose error consists of the blocked checks of `decision`, if there are any.
     pub fn blocked(decision: Decision<ClusterAction>) -> Wait {
+        // A check is `open` if it passed, and `found` is its detail.
         let blocked_checks = decision.reasons.iter().filter(|reason| !reason.open);
         let details: Vec<&str> = blocked_checks.map(|reason| reason.found.as_str()).collect();
         Wait {
@@ -98,11 +99,13 @@ impl Wait {
         }
     }
 
+    /// Makes the procedure fail if one of `nodes` is lost.
     pub fn requiring_nodes(mut self, nodes: impl IntoIterator<Item = NodeId>) -> Wait {
         self.needs.extend(nodes);
         self
     }
 
+    /// Makes the procedure fail with the message `failure` if it is still waiting at `at`.
     pub fn until(mut self, at: MonoTime, failure: String) -> Wait {
         self.limit = Some((at, failure));
         self

@@ -1,4 +1,9 @@
-//! A planned change of primary, until the old primary has shut down. The failover rules then promote the target.
+//! The coordinator's steps in a switchover (a planned change of primary), until the old primary has shut down. The
+//! failover rules then promote the target.
+//!
+//! `holder` is the old primary. It holds the *lease*, the time-limited permission to be primary, for the current
+//! *epoch*, a numbered period. A majority of the voters must *release* that lease, that is, stop supporting it, before
+//! the target is promoted. A `Reason` is the result of one check, and is `open` if it passed.
 
 use super::step::{Step, Wait};
 use crate::cluster::{
@@ -18,6 +23,7 @@ use std::time::Duration;
 /// The maximum lag of the target, in bytes, when the old primary is ordered to stop.
 const MAX_TARGET_LAG: u64 = 16 << 20;
 
+/// Orders the primary to stop once it has finished preparing and all checks pass, and waits otherwise.
 pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, running: &Switchover) -> Step {
     if running.epoch != view.state.epoch {
         return Step::Fail("the epoch in which the switchover was requested has ended".to_owned());
@@ -143,8 +149,8 @@ pub fn switchover_checks(
                 standby,
             ))
         });
-    let behind = connection.map(|(_, standby)| primary.position.lsn.bytes_since(standby.flush));
-    let streams = match behind {
+    let lag_bytes = connection.map(|(_, standby)| primary.position.lsn.bytes_since(standby.flush));
+    let streaming_check = match lag_bytes {
         None => Reason::blocked(
             "target-streams",
             format!("node \"{target}\" is not streaming from the primary"),
@@ -173,7 +179,7 @@ pub fn switchover_checks(
                 .is_some_and(|(rule, (replica, _))| {
                     rule.lists(replica) || view.state.replaces_synchronous_target(to)
                 }));
-    let member = if in_sync {
+    let sync_check = if in_sync {
         Reason::passed(
             "target-in-sync",
             format!("node \"{target}\" is in the synchronous set"),
@@ -185,7 +191,7 @@ pub fn switchover_checks(
             "A streaming standby joins the set automatically unless it is in maintenance.",
         )
     };
-    let alive = if view.fresh(to).is_some() {
+    let reporting_check = if view.fresh(to).is_some() {
         Reason::passed("target-reports", format!("node \"{target}\" is reporting"))
     } else {
         Reason::blocked(
@@ -194,7 +200,12 @@ pub fn switchover_checks(
             format!("Start the agent on node \"{target}\"."),
         )
     };
-    vec![alive, streams, member, voters_can_release(view, to)]
+    vec![
+        reporting_check,
+        streaming_check,
+        sync_check,
+        voters_can_release(view, to),
+    ]
 }
 
 /// Checks that the target and a majority of the voters could agree to a new primary immediately. A restarted agent has
@@ -202,12 +213,12 @@ pub fn switchover_checks(
 /// would have no primary for that long.
 fn voters_can_release(view: &CheckInputs<'_>, to: NodeId) -> Reason {
     const ID: &str = "voters-may-release";
-    let free = |node: &NodeId| {
+    let can_release = |node: &NodeId| {
         view.fresh(*node)
             .is_some_and(|report| report.voter.quarantine.is_zero())
     };
-    let voters: BTreeSet<NodeId> = view.state.voters.all().into_iter().filter(free).collect();
-    if free(&to) && view.state.voters.is_majority(&voters) {
+    let voters: BTreeSet<NodeId> = view.state.voters.all().into_iter().filter(can_release).collect();
+    if can_release(&to) && view.state.voters.is_majority(&voters) {
         return Reason::passed(
             ID,
             "the target and a majority of the voters can release the lease immediately",
@@ -221,7 +232,7 @@ fn voters_can_release(view: &CheckInputs<'_>, to: NodeId) -> Reason {
         .chain([to])
         .collect::<BTreeSet<NodeId>>()
         .into_iter()
-        .filter(|node| !free(node))
+        .filter(|node| !can_release(node))
         .map(|node| view.name(node))
         .collect();
     Reason::blocked(

@@ -1,4 +1,7 @@
 //! Decides for a standby that does not accept connections yet.
+//!
+//! `holder` is the primary. `pledged` means that a failover is in progress and this node has durably abandoned the old
+//! primary, so its WAL position must not change.
 
 use super::super::{Conf, Decision, NodeAction, NodeView, recovery_stall};
 use super::{REPLAY_STALL_THRESHOLD, apply_remedy};
@@ -28,28 +31,28 @@ pub(super) fn wait_for_startup(view: &NodeView<'_>, holder: NodeId, pledged: boo
             ),
         ));
     };
-    let unmoved = diagnosis.replays.map_or(Duration::ZERO, |replays| {
-        Duration::from_millis(replays.stalled_ms)
-    });
+    let stalled_for = diagnosis
+        .replays
+        .map_or(Duration::ZERO, |replay| Duration::from_millis(replay.stalled_ms));
     let min_recovery = view
         .pg
         .control
         .map_or(crate::pg::Lsn(0), |control| control.min_recovery);
-    let at = diagnosis.replays.map(|replays| replays.segment);
+    let segment = diagnosis.replays.map(|replay| replay.segment);
     let progress = Reason::blocked(
         "server-has-replayed",
-        match at {
-            Some(at) if at.lsn < min_recovery => {
-                format!("recovery is at {at} and reaches a consistent state at {min_recovery}")
+        match segment {
+            Some(segment) if segment.lsn < min_recovery => {
+                format!("recovery is at {segment} and reaches a consistent state at {min_recovery}")
             }
-            Some(at) => format!("the server is replaying local WAL, currently at {at}"),
+            Some(segment) => format!("the server is replaying local WAL, currently at {segment}"),
             None => "the server is replaying local WAL".to_owned(),
         },
         "Wait for replay to finish. Until then, the server accepts no connections and confirms no commits.",
     );
-    let is_stalled = diagnosis.replays.is_none() || unmoved > REPLAY_STALL_THRESHOLD;
+    let is_stalled = diagnosis.replays.is_none() || stalled_for > REPLAY_STALL_THRESHOLD;
     let remedy_decision = is_stalled
-        .then(|| apply_remedy(view, holder, unmoved, RULE))
+        .then(|| apply_remedy(view, holder, stalled_for, RULE))
         .flatten();
     match remedy_decision {
         // A pledged node takes no action, so that its reported position stays valid.
@@ -64,7 +67,7 @@ pub(super) fn wait_for_startup(view: &NodeView<'_>, holder: NodeId, pledged: boo
 /// replayed its local WAL, so the change cannot wait for that.
 fn with_shorter_delay(view: &NodeView<'_>) -> Option<Conf> {
     let desired = view.without_upstream();
-    let waits_for = view
+    let wait_event = view
         .pg
         .not_streaming
         .as_ref()
@@ -74,6 +77,6 @@ fn with_shorter_delay(view: &NodeView<'_>) -> Option<Conf> {
             apply_delay_ms: desired.apply_delay_ms,
             ..conf.clone()
         }),
-        None => (desired.apply_delay_ms == 0 && waits_for == Some("RecoveryApplyDelay")).then_some(desired),
+        None => (desired.apply_delay_ms == 0 && wait_event == Some("RecoveryApplyDelay")).then_some(desired),
     }
 }
