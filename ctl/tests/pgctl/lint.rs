@@ -429,3 +429,17 @@ fn fix_uses_new_syntax_only_for_a_known_target_version() {
         assert_eq!(fixed.contains("NOT NULL c"), new_syntax, "{config} {flags:?}");
     }
 }
+
+#[test]
+fn since_ignores_only_the_unreadable_files_that_are_deployed() {
+    for (unreadable, expected_code) in [("1.sql", 0), ("3.sql", 2)] {
+        let directory = tempfile::tempdir().expect("could not create a directory");
+        let write = |name: &str, content: &[u8]| {
+            std::fs::write(directory.path().join(name), content).expect("could not write the file");
+        };
+        write("2.sql", b"SELECT 1;");
+        write(unreadable, b"SELECT 'Latin-1: \xfc';");
+        let output = lint(directory.path(), &["--since", "2.sql", "."]);
+        assert_eq!(code(&output), expected_code, "{unreadable}: {}", out(&output));
+    }
+}

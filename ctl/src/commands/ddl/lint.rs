@@ -102,11 +102,15 @@ pub fn run(format: output::Format, args: &Args) -> Result<ExitCode, Failure> {
     };
     let found = files::read(&args.paths);
     let mut texts = Vec::new();
+    // Each unreadable file, with the number of readable files before it.
     let mut unreadable_files = Vec::new();
     for Source { path, text } in found.sources {
         match text {
             Ok(text) => texts.push((path, text)),
-            Err(why) => unreadable_files.push(AnalyzedFile::unreadable(&path, why.line, &why.reason)),
+            Err(why) => unreadable_files.push((
+                texts.len(),
+                AnalyzedFile::unreadable(&path, why.line, &why.reason),
+            )),
         }
     }
     // Treat the files as separately deployed migrations. `alone` lists those that run without a transaction.
@@ -114,13 +118,14 @@ pub fn run(format: output::Format, args: &Args) -> Result<ExitCode, Failure> {
     options.alone = found.non_transactional;
     if let Some(since) = &args.since {
         options.deployed = count_deployed(since, &texts)?;
-        unreadable_files.clear();
+        // Deployed files are not reported, but a new file that cannot be read must fail the check.
+        unreadable_files.retain(|(files_before, _)| *files_before > options.deployed);
     }
     let mut analyzed = analyze(texts.clone(), catalog, options)?;
     if args.fix {
         fix(&texts, &analyzed)?;
     }
-    analyzed.extend(unreadable_files);
+    analyzed.extend(unreadable_files.into_iter().map(|(_, file)| file));
     analyzed.extend(found.skipped.iter().map(|path| AnalyzedFile::skipped(path)));
     let has_parse_failure = analyzed
         .iter()
