@@ -48,7 +48,7 @@ enum Verb {
     },
 }
 
-/// What is asked of the string.
+/// The options that determine the contents of the connection string.
 #[derive(Debug, clap::Args)]
 pub struct DsnOptions {
     /// Type of server to connect to
@@ -71,7 +71,7 @@ impl DsnOptions {
     }
 }
 
-/// Who is to read it.
+/// The options that select the syntax of the connection string.
 #[derive(Debug, clap::Args)]
 struct DsnFormat {
     /// Print the connection string as a URI
