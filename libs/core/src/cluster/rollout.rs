@@ -365,6 +365,7 @@ impl RolloutPlan {
                 "the rollout has {count} steps (limit: {ROLLOUT_STEPS_MAX}); split the script"
             ));
         }
+        // `class` and `texts` count the bytes of text in a step class and in a list of strings.
         let class = |class: &StepClass| match class {
             StepClass::CreateIndex {
                 table,
