@@ -99,6 +99,7 @@ pub struct Archive {
     repository_set: Arc<RepositorySet>,
     /// Returns the current view of the replicated state.
     view: Arc<dyn Fn() -> ArchiveView + Send + Sync>,
+    /// The running or most recent base backup of this node.
     backups: backup::backups::BackupTracker,
     /// Allows one parallel dump at a time.
     parallel_dump_lock: tokio::sync::Mutex<()>,

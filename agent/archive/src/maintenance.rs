@@ -80,8 +80,8 @@ pub(super) async fn expire_all(archive: Arc<Archive>) -> Result<String, Maintena
     combine_messages(messages, last_error)
 }
 
-/// Summarizes an expiry run. The report keeps its released field names: `going` lists the expired backups (`marked_ms` is
-/// set if an earlier run marked them), `put_off` the postponed deletions, and `beside` counts other deleted items.
+/// Summarizes an expiry run. The report keeps its released field names: `going` lists the expired backups (`marked_ms`
+/// is set if an earlier run marked them), `put_off` the postponed deletions, and `beside` counts other deleted items.
 fn summarize(report: &ExpiryReport) -> String {
     let marked = report.going.iter().filter(|it| it.marked_ms.is_none()).count();
     let deleted = &report.deleted;

@@ -417,7 +417,7 @@ impl ControlFixture {
         let request = wire::FailoverRequest {
             request: "f1".to_owned(),
             to: to.to_owned(),
-            accept_data_loss: accept_data_loss,
+            accept_data_loss,
         };
         self.service
             .failover(Request::new(request))

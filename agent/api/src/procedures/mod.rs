@@ -117,10 +117,10 @@ impl ProcedureService {
             ));
         }
         if previous_result(&state, &request)?.is_none() {
-            let action = Box::new(ProcedureCommand::Control { id, control });
+            let procedure_command = Box::new(ProcedureCommand::Control { id, control });
             let command = Command::Procedure {
                 request: Some(request.clone()),
-                action: action,
+                action: procedure_command,
                 at: stamp(),
             };
             self.consensus
