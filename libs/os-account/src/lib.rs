@@ -169,6 +169,7 @@ fn open_ordinary(path: &Path, options: &OpenOptions, flags: i32) -> io::Result<F
     let flags = flags | libc::O_NONBLOCK | libc::O_NOCTTY;
     let file = options.clone().custom_flags(flags).open(path)?;
     let metadata = file.metadata()?;
+    // On Linux, `/dev/null` is the character device with major number 1 and minor number 3.
     let is_null = metadata.file_type().is_char_device() && metadata.rdev() == nix::sys::stat::makedev(1, 3);
     if metadata.is_file() || metadata.is_dir() || is_null {
         Ok(file)

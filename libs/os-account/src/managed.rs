@@ -57,6 +57,8 @@ impl Handle {
         Handle::open(Path::new("/"))?.walk(&std::path::absolute(path)?, &mut links_left)
     }
 
+    /// Opens `path` relative to this directory, one component at a time. Each link that is followed uses up one of
+    /// `links_left`.
     fn walk(mut self, path: &Path, links_left: &mut u8) -> io::Result<Handle> {
         for component in path.components() {
             let next = Handle::open(&self.path().join(component))?;
@@ -76,6 +78,7 @@ impl Handle {
         Ok(self)
     }
 
+    /// Returns a path that leads to this inode through its file descriptor, whatever its name is by now.
     fn path(&self) -> PathBuf {
         PathBuf::from(format!("/proc/self/fd/{}", self.0.as_raw_fd()))
     }
@@ -91,6 +94,7 @@ impl Handle {
         })
     }
 
+    /// Makes the account the owner of this directory, unless it contains anything but `lost+found`.
     fn transfer_if_empty(&self) -> io::Result<()> {
         for entry in fs::read_dir(self.path())? {
             if entry?.file_name() != LOST_AND_FOUND {
@@ -100,6 +104,7 @@ impl Handle {
         self.transfer()
     }
 
+    /// Makes the account the owner of root's directories and singly linked files, from this inode downward.
     fn transfer_tree(&self) -> io::Result<()> {
         let metadata = self.0.metadata()?;
         if metadata.is_dir() {
@@ -219,9 +224,9 @@ pub fn at_untrusted_location<T>(location: &Path, work: impl FnOnce() -> io::Resu
             && !location.components().any(is_hidden)
             && !SYSTEM_DIRECTORIES.iter().any(|system| target.starts_with(system))
     });
-    let is_foreign = location
-        .metadata()
-        .is_ok_and(|found| found.mode() & libc::S_ISVTX != 0 || ![0, crate::uid()].contains(&found.uid()));
+    let is_foreign = location.metadata().is_ok_and(|metadata| {
+        metadata.mode() & libc::S_ISVTX != 0 || ![0, crate::uid()].contains(&metadata.uid())
+    });
     if is_ordinary && !is_foreign {
         work()
     } else {

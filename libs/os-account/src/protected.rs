@@ -22,19 +22,26 @@ pub fn only_root_can_modify(path: &Path) -> bool {
     is_protected(path, (0, 0)).unwrap_or(false)
 }
 
+/// Checks `path`, its ancestors and the targets of any links among them. `is_ancestor` means that `path` itself is only
+/// a directory on the way to the file in question.
 fn walk(path: &Path, account: (u32, u32), is_ancestor: bool, links_left: u8) -> io::Result<bool> {
     // A trailing slash would hide a link.
     let path: PathBuf = path.components().collect();
     for (depth, part) in path.ancestors().enumerate() {
         let is_ancestor = is_ancestor || depth > 0;
-        let found = part.symlink_metadata()?;
-        let protected = if found.is_symlink() {
+        let metadata = part.symlink_metadata()?;
+        let protected = if metadata.is_symlink() {
             let target = part.with_file_name(part.read_link()?);
-            [0, account.0].contains(&found.uid())
+            [0, account.0].contains(&metadata.uid())
                 && links_left > 0
                 && walk(&target, account, is_ancestor, links_left - 1)?
         } else {
-            mode_protects((found.uid(), found.gid()), found.mode(), is_ancestor, account)
+            mode_protects(
+                (metadata.uid(), metadata.gid()),
+                metadata.mode(),
+                is_ancestor,
+                account,
+            )
         };
         if !protected {
             return Ok(false);
@@ -46,6 +53,8 @@ fn walk(path: &Path, account: (u32, u32), is_ancestor: bool, links_left: u8) -> 
 /// Returns whether only root or `account` can write to a file with this `owner` and `mode`. Both pairs are a user ID
 /// and a group ID. For an ancestor directory, the sticky bit is enough to protect its entries.
 fn mode_protects(owner: (u32, u32), mode: u32, is_ancestor: bool, account: (u32, u32)) -> bool {
+    // The write bits that must be clear. Group write permission is allowed only for the group of root or of the
+    // account.
     let others_write = if [0, account.1].contains(&owner.1) {
         0o002
     } else {
@@ -61,6 +70,7 @@ mod tests {
 
     #[test]
     fn files_that_other_users_can_modify_are_not_trusted() {
+        // Each pair is a user ID and a group ID. The Boolean is whether the file is an ancestor directory.
         let account = (26, 26);
         assert!(mode_protects((0, 0), 0o755, false, account));
         assert!(mode_protects(account, 0o775, false, account));

@@ -29,10 +29,12 @@ fn links_do_not_lead_to_files_of_root() -> io::Result<()> {
         let (private, link) = (root.join("private"), data.join("link"));
         os_account::symlink(&private, &link)?;
         os_account::symlink(root, data.join("up"))?;
+        // A hard link to root's file is neither read nor transferred to the account.
         fs::hard_link(&private, data.join("hard"))?;
         assert!(managed::read(data.join("hard")).is_err());
         managed::transfer_tree(data)?;
         fs::remove_file(data.join("hard"))?;
+        // Symbolic links of the account give no access to root's file or directory.
         for path in [&link, &data.join("up/private")] {
             assert!(os_account::read(path).is_err());
             assert!(os_account::write(path, "").is_err());
@@ -42,6 +44,7 @@ fn links_do_not_lead_to_files_of_root() -> io::Result<()> {
         assert!(managed::rename(data.join("up/private"), data.join("moved")).is_err());
         assert!(managed::provide_dir(&data.join("up/new")).is_err());
         assert!(managed::transfer_socket(&link, (os_account::uid(), 0)).is_err());
+        // These calls succeed, but must leave root's file and directory unchanged.
         managed::transfer_tree(&data.join("up"))?;
         managed::provide_dir(root)?;
         managed::remove_dir_all(data)?;
@@ -54,15 +57,18 @@ fn links_do_not_lead_to_files_of_root() -> io::Result<()> {
 #[test]
 fn parents_and_leftovers_owned_by_root_keep_working() -> io::Result<()> {
     with_directories(|root, data| {
+        // Files that root has left in the account's directory can still be opened.
         fs::create_dir(data.join("old"))?;
         fs::write(data.join("old/probe"), "")?;
         managed::open(&data.join("old/probe"), File::options().write(true), 0)?;
         fs::write(data.join("probe"), "")?;
         os_account::symlink(data, data.join("link"))?;
         managed::open(&data.join("link/probe"), File::options().write(true), 0)?;
+        // The data directory can be moved and removed in root's directory, even through a link that root owns.
         std::os::unix::fs::symlink(root, root.join("alias"))?;
         managed::rename(data, root.join("alias/aside"))?;
         managed::remove_dir_all(root.join("aside"))?;
+        // Root creates a directory that the server chose, unless its path is hidden.
         for (name, allowed) in [("volume/space", true), (".hidden/space", false)] {
             let path = root.join(name);
             let created = managed::at_untrusted_location(&path, || managed::provide_dir(&path));

@@ -1,4 +1,5 @@
-//! Tries hosts, addresses and encryption methods in libpq's order.
+//! Opens a connection to a `Target` (a parsed connection string). Tries its hosts, their addresses and the encryption
+//! methods in libpq's order.
 
 use crate::connection::explain_eof;
 use crate::conninfo::{Host, HostLocation};
@@ -52,27 +53,34 @@ impl Target {
             required => vec![required],
         };
         let hosts = self.balanced(self.hosts.clone());
-        let (mut last, mut log) = (no_address(), Vec::new());
+        let (mut last_error, mut log) = (no_address(), Vec::new());
         'rounds: for required in rounds {
             log.clear();
             for host in &hosts {
-                last = match self.try_host(host, Goal::Session(required)).await {
+                last_error = match self.try_host(host, Goal::Session(required)).await {
                     Ok(connection) => return Ok(connection),
                     Err(error) => error,
                 };
                 log.push(match &host.location {
-                    HostLocation::Address(address) => format!("{address}:{}: {last}", host.port),
-                    HostLocation::Socket(_) if host.name.starts_with('@') => format!("{}: {last}", host.name),
+                    HostLocation::Address(address) => format!("{address}:{}: {last_error}", host.port),
+                    HostLocation::Socket(_) if host.name.starts_with('@') => {
+                        format!("{}: {last_error}", host.name)
+                    }
                     HostLocation::Socket(directory) => {
-                        format!("{}: {last}", socket_path(directory, host.port).display())
+                        format!("{}: {last_error}", socket_path(directory, host.port).display())
                     }
                 });
-                if !last.is_not_ready() && !matches!(last, Error::Unreachable(_) | Error::WrongRole(_)) {
+                if !last_error.is_not_ready()
+                    && !matches!(last_error, Error::Unreachable(_) | Error::WrongRole(_))
+                {
                     break 'rounds;
                 }
             }
         }
-        Err(ConnectError { last, log })
+        Err(ConnectError {
+            last: last_error,
+            log,
+        })
     }
 
     /// Returns `Accepting` if any host accepts connections, and otherwise the result of the last host. Sends no
@@ -92,6 +100,7 @@ impl Target {
     /// Shuffles `all` if `load_balance_hosts` is `random`.
     fn balanced<T>(&self, mut all: Vec<T>) -> Vec<T> {
         if self.get("load_balance_hosts") == Some("random") {
+            // Each new `RandomState` hashes differently, which gives every element a random sort key.
             all.sort_by_cached_key(|_| RandomState::new().hash_one(0_u8));
         }
         all
@@ -103,18 +112,18 @@ impl Target {
     }
 
     async fn try_host(&self, host: &Host, goal: Goal<'_>) -> Result<Connection, Error> {
-        let mut last = no_address();
+        let mut last_error = no_address();
         let addresses = self.within_timeout(addresses(host)).await?;
         for address in self.balanced(addresses) {
             match self
                 .within_timeout(Box::pin(self.try_address(host, &address, goal)))
                 .await
             {
-                Err(error @ Error::Unreachable(_)) => last = error,
+                Err(error @ Error::Unreachable(_)) => last_error = error,
                 result => return result,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     async fn within_timeout<T>(&self, step: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
@@ -137,6 +146,7 @@ impl Target {
             return Ok(connection);
         };
         loop {
+            // Skip `BackendKeyData` (K), and wait for `ReadyForQuery` (Z).
             match connection.receive().await? {
                 b'K' => {}
                 b'Z' => break,
@@ -162,11 +172,11 @@ impl Target {
             ));
         }
         let may_retry = mode == "allow" || (mode == "prefer" && encrypted);
-        let first = match self.start_tcp(stream, encrypted, host, goal).await {
+        let first_error = match self.start_tcp(stream, encrypted, host, goal).await {
             Err(error @ (Error::Tls(_) | Error::Server(_))) if may_retry && !error.is_not_ready() => error,
             result => return result,
         };
-        if let Error::Tls(why) = &first {
+        if let Error::Tls(why) = &first_error {
             (self.warn)(&format!(
                 "could not use TLS with host \"{}\", trying without encryption: {why}",
                 host.name
@@ -174,12 +184,14 @@ impl Target {
         }
         let mut stream = self.open_tcp(address).await?;
         if !encrypted && !self.request_tls(&mut stream).await? {
-            return Err(first);
+            return Err(first_error);
         }
         match self.start_tcp(stream, !encrypted, host, goal).await {
             // A missing pg_hba.conf entry for the second method must not hide a wrong password.
-            Err(second) if first.sqlstate().is_some() && second.sqlstate() == Some(NOT_AUTHORIZED) => {
-                Err(first)
+            Err(second_error)
+                if first_error.sqlstate().is_some() && second_error.sqlstate() == Some(NOT_AUTHORIZED) =>
+            {
+                Err(first_error)
             }
             result => result,
         }
@@ -272,8 +284,8 @@ impl Target {
         let stream = UnixStream::connect(path).await.map_err(Error::Unreachable)?;
         if let Some(required) = self.get("requirepeer") {
             let peer = Uid::from_raw(stream.peer_cred()?.uid());
-            let known = User::from_uid(peer).ok().flatten();
-            let name = known.map_or_else(|| peer.to_string(), |user| user.name);
+            let peer_user = User::from_uid(peer).ok().flatten();
+            let name = peer_user.map_or_else(|| peer.to_string(), |user| user.name);
             if name != required {
                 return Err(Error::Authentication(format!(
                     "requirepeer specifies \"{required}\", but actual peer user name is \"{name}\""
@@ -312,6 +324,7 @@ fn socket_path(directory: &Path, port: u16) -> PathBuf {
 async fn role_mismatch(connection: &mut Connection, required: &str) -> Result<Option<&'static str>, Error> {
     let standby = connection.reported("in_hot_standby");
     let read_only = connection.reported("default_transaction_read_only");
+    // Whether the server is a standby or, for `read-write` and `read-only`, whether the session is read-only.
     let restricted = match (required, standby, read_only) {
         ("any", ..) => return Ok(None),
         ("primary" | "standby", Some(standby), _) => standby,

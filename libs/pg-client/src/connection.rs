@@ -68,7 +68,8 @@ impl Connection {
         self.send(&message).await
     }
 
-    /// Returns the type of the next message, skipping notices and parameter reports.
+    /// Returns the type byte of the next message, skipping notices (N) and parameter reports (S). An error message (E)
+    /// is returned as an error.
     pub async fn receive(&mut self) -> Result<u8, Error> {
         loop {
             match self.read().await.map_err(explain_eof)? {
@@ -117,6 +118,8 @@ impl Connection {
         Ok(rows.into_iter().map(record).collect())
     }
 
+    /// Runs `command`, and returns its column names and rows. The message types are `DataRow` (D), `RowDescription`
+    /// (T), `CommandComplete` (C) and `ReadyForQuery` (Z).
     async fn table(&mut self, command: &str) -> Result<(Vec<String>, Rows), Error> {
         self.send_query(command).await?;
         let (mut names, mut rows) = (Vec::new(), Vec::new());
@@ -152,6 +155,7 @@ impl Connection {
     }
 }
 
+/// Replaces an unexpected end of file with libpq's message for it.
 pub(crate) fn explain_eof(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::UnexpectedEof => io::Error::other("server closed the connection unexpectedly"),
@@ -202,6 +206,7 @@ mod tests {
 
     #[test]
     fn a_row_is_read_with_its_nulls() {
+        // A `DataRow` with two columns: `a`, and NULL (a length of -1).
         let row = b"\0\x02\0\0\0\x01a\xff\xff\xff\xff";
         assert_eq!(columns(row), Some(vec![Some("a".to_owned()), None]));
         assert_eq!(columns(&row[..6]), None);

@@ -51,10 +51,11 @@ pub(crate) async fn authenticate(
             "sslcertmode is \"require\", but the server requested no client certificate or none is available",
         ));
     }
-    let wanted = target.get("channel_binding");
-    let (mechanism, binding) = match handshake.end_point.filter(|_| wanted != Some("disable")) {
+    // Bind the login to the TLS certificate if both sides can. Otherwise SCRAM reports whether the client could have.
+    let binding_mode = target.get("channel_binding");
+    let (mechanism, binding) = match handshake.end_point.filter(|_| binding_mode != Some("disable")) {
         Some(hash) if offers_binding => (SCRAM_SHA_256_PLUS, ChannelBinding::tls_server_end_point(hash)),
-        _ if wanted == Some("require") => {
+        _ if binding_mode == Some("require") => {
             return Err(refuse(
                 "channel binding is required, but the server did not use it",
             ));
@@ -89,7 +90,8 @@ pub(crate) async fn authenticate(
     expect(connection, OK).await.map(drop)
 }
 
-/// Whether a valid `require_auth` list allows `method`.
+/// Whether a valid `require_auth` list allows `method`. A list whose entries start with `!` names the forbidden
+/// methods.
 fn allows(list: &str, method: &str) -> bool {
     let listed = list
         .split(',')
@@ -97,6 +99,7 @@ fn allows(list: &str, method: &str) -> bool {
     listed != list.starts_with('!')
 }
 
+/// Whether the server's NUL-separated list of SASL mechanisms contains `name`.
 fn offers(mechanisms: &[u8], name: &str) -> bool {
     mechanisms
         .split(|byte| *byte == 0)

@@ -30,10 +30,10 @@ pub struct Target {
 impl Target {
     /// One server over TCP, with `sslmode=prefer` and `search_path` set to `pg_catalog`.
     pub fn tcp(host: &str, port: u16, user: &str) -> Target {
-        let (name, place) = (host.to_owned(), HostLocation::Address(host.to_owned()));
+        let (name, host_location) = (host.to_owned(), HostLocation::Address(host.to_owned()));
         Target::new(vec![Host {
             name,
-            location: place,
+            location: host_location,
             port,
         }])
         .with("user", user)
@@ -42,13 +42,13 @@ impl Target {
     /// One server over its Unix-domain socket, with `search_path` set to `pg_catalog`.
     pub fn socket(directory: impl AsRef<Path>, port: u16, user: &str) -> Target {
         let directory = directory.as_ref();
-        let (name, place) = (
+        let (name, host_location) = (
             directory.display().to_string(),
             HostLocation::Socket(directory.to_owned()),
         );
         Target::new(vec![Host {
             name,
-            location: place,
+            location: host_location,
             port,
         }])
         .with("user", user)
@@ -77,6 +77,7 @@ impl Target {
         for option in options {
             target.options.insert(option.keyword.name, option.value);
         }
+        // Each option is listed with the values that are supported. An empty list means that it must not be set.
         let unsupported = target.outside_of(&[
             ("gssencmode", &["disable", "prefer"]),
             ("min_protocol_version", &["3.0"]),

@@ -48,6 +48,7 @@ async fn closed_port() -> u16 {
 
 #[tokio::test]
 async fn tries_next_host_unless_login_is_rejected() {
+    // 57P03 means that the server is starting, and 28P01 that the password is wrong.
     let contacted = ContactLog::default();
     let starting = rejecting_server("starting", "57P03", &contacted).await;
     let strict = rejecting_server("strict", "28P01", &contacted).await;
@@ -121,6 +122,7 @@ async fn scripted(response: &'static [u8]) -> (Target, tokio::task::JoinHandle<V
         .port();
     let task = tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.expect("a client should connect");
+        // Skip the startup packet. Its length includes the four bytes of the length itself.
         for _ in 4..stream
             .read_u32()
             .await
@@ -151,6 +153,7 @@ async fn a_forbidden_method_gets_no_password() {
         ("require_auth", "!password"),
         ("channel_binding", "require"),
     ] {
+        // The server requests a cleartext password.
         let (target, received) = scripted(b"R\0\0\0\x08\0\0\0\x03").await;
         let error = target
             .with(name, value)
@@ -170,6 +173,7 @@ async fn a_forbidden_method_gets_no_password() {
 
 #[tokio::test]
 async fn an_incomplete_scram_exchange_is_rejected() {
+    // The server offers SCRAM, and then sends `AuthenticationOk` without proving that it knows the password.
     let (target, _task) =
         scripted(b"R\0\0\0\x17\0\0\0\x0aSCRAM-SHA-256\0\0R\0\0\0\x08\0\0\0\0Z\0\0\0\x05I").await;
     let error = target
@@ -182,6 +186,7 @@ async fn an_incomplete_scram_exchange_is_rejected() {
 
 #[tokio::test]
 async fn a_login_sends_only_the_startup_packet() {
+    // The server sends `AuthenticationOk` and `ReadyForQuery`.
     let (target, received) = scripted(b"R\0\0\0\x08\0\0\0\0Z\0\0\0\x05I").await;
     let connection = target.connect().await.expect("the login should succeed");
     assert!(connection.into_driver().await.is_ok());
@@ -195,6 +200,8 @@ async fn a_login_sends_only_the_startup_packet() {
 
 #[tokio::test]
 async fn ping_classifies_responses_as_libpq_does() {
+    // The responses are a password request, a `pg_hba.conf` rejection, a server that is not ready, another protocol,
+    // and nothing.
     let cases: [(&[u8], Ping); 5] = [
         (b"R\0\0\0\x08\0\0\0\x03", Ping::Accepting),
         (b"E\0\0\0\x0cC28000\0\0", Ping::Accepting),

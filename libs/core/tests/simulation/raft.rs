@@ -1,5 +1,9 @@
-//! A model of Raft as the agent experiences it: a single order of entries, a possibly stale leader, lost proposals and
-//! replies, and nodes that apply late.
+//! The simulator's model of Raft as the agent experiences it: a single order of entries, a possibly stale leader, lost
+//! proposals and replies, and nodes that apply late.
+//!
+//! A `ticket` matches a proposal with its reply. An epoch is one term of a PostgreSQL primary, and is unrelated to
+//! Raft's term. A `Mutant` is a deliberate bug that the simulator must detect. `rng.chance(n)` is true `n` times in
+//! 1,000.
 
 use crate::clock::{MS, Time};
 use crate::event::{Event, Msg};
@@ -208,8 +212,8 @@ impl World {
     }
 
     /// Accepts a proposal on node `at`, if that node is the leader.
-    pub fn accept_proposal(&mut self, at: usize, from: usize, ticket: u64, command: Box<Command>) {
-        if self.raft.leader != Some(at) || !self.reaches_majority(at) {
+    pub fn accept_proposal(&mut self, receiver: usize, from: usize, ticket: u64, command: Box<Command>) {
+        if self.raft.leader != Some(receiver) || !self.reaches_majority(receiver) {
             return;
         }
         let slow = self.rng.chance(30);
@@ -270,6 +274,7 @@ impl World {
         if state.epoch != before.epoch {
             self.schedule_holder_crash(&command);
         }
+        // A change of primary is a critical moment, so it sometimes triggers an extra fault.
         if state.epoch != before.epoch && self.rng.chance(self.plan.grant_fault_permille) {
             let delay = self.rng.mostly_short(0, 500 * MS);
             self.after(delay, Event::Fault(FaultEvent::Extra));
@@ -290,6 +295,7 @@ impl World {
         self.push(state);
     }
 
+    /// Adds a state to the log, and schedules its application on each node that the leader reaches.
     fn push(&mut self, state: ClusterState) {
         self.raft.states.push(Arc::new(state));
         let last = self.raft.last_index();

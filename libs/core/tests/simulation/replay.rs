@@ -1,5 +1,5 @@
-//! WAL replay on a standby. It trails the received position by the node's replay lag or by `recovery_min_apply_delay`,
-//! whichever is longer.
+//! Simulates WAL replay on a standby. It trails the received position by the node's replay lag or by
+//! `recovery_min_apply_delay`, whichever is longer.
 
 use crate::clock::Time;
 use crate::world::World;
@@ -40,6 +40,7 @@ impl World {
         backlog.data = data;
     }
 
+    /// Returns how many pieces at the front of the backlog have been replayed by now.
     fn replayed_pieces(&self, node: usize) -> usize {
         let backlog = &self.nodes[node].server.backlog;
         if backlog.data != self.data_of(node) {

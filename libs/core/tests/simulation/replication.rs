@@ -45,6 +45,7 @@ impl World {
         self.send_wal(node);
     }
 
+    /// Checks a standby's replication connection and sends feedback on it, or connects if there is none.
     fn tick_standby(&mut self, node: usize) {
         if self.nodes[node].server.options.source.is_some() {
             return self.stream_from_source_cluster(node);
@@ -53,9 +54,16 @@ impl World {
         if let Some(receiver) = &self.nodes[node].server.receiver {
             let upstream = receiver.upstream;
             let open = self.net.is_connected(node, upstream);
-            let up = &self.nodes[upstream].server;
-            let gone = open && !up.senders.iter().any(|sender| sender.conn == receiver.conn);
-            let (conn, same_generation) = (receiver.conn, up.generation == receiver.upstream_generation);
+            let upstream_server = &self.nodes[upstream].server;
+            let sender_is_gone = open
+                && !upstream_server
+                    .senders
+                    .iter()
+                    .any(|sender| sender.conn == receiver.conn);
+            let (conn, same_generation) = (
+                receiver.conn,
+                upstream_server.generation == receiver.upstream_generation,
+            );
             let receiver = self.nodes[node]
                 .server
                 .receiver
@@ -66,7 +74,7 @@ impl World {
             } else {
                 receiver.broken_since.get_or_insert(now);
             }
-            if gone
+            if sender_is_gone
                 || receiver
                     .broken_since
                     .is_some_and(|since| now - since > CONNECTION_TIMEOUT)
@@ -81,6 +89,7 @@ impl World {
         self.connect(node);
     }
 
+    /// Opens a replication connection to the standby's upstream, if PostgreSQL could do so now.
     fn connect(&mut self, node: usize) {
         let now = self.now;
         let server = &self.nodes[node].server;
@@ -97,28 +106,32 @@ impl World {
         } else {
             upstream
         };
-        let up = &self.nodes[upstream].server;
+        let upstream_server = &self.nodes[upstream].server;
         // A standby can cascade the WAL that it receives.
-        let cascades =
-            up.run == RunState::Standby && (up.receiver.is_some() || self.source_cluster_data().is_some());
-        if !(up.run == RunState::Primary || cascades)
-            || up.hung_until > now
+        let cascades = upstream_server.run == RunState::Standby
+            && (upstream_server.receiver.is_some() || self.source_cluster_data().is_some());
+        if !(upstream_server.run == RunState::Primary || cascades)
+            || upstream_server.hung_until > now
             || !self.accepts_password(upstream, &self.nodes[node].server.options.password)
             // The previous connection still holds the replication slot.
-            || up.senders.iter().any(|sender| sender.node == node)
+            || upstream_server.senders.iter().any(|sender| sender.node == node)
             || self.nodes[upstream].host_frozen
             || self.nodes[upstream].halted.is_some()
             || !self.net.reaches(node, upstream, now)
         {
             return;
         }
-        let generation = up.generation;
-        let Some(remote) = up.position() else { return };
+        let generation = upstream_server.generation;
+        let Some(remote) = upstream_server.position() else {
+            return;
+        };
         if !self.wal.would_stream(remote, local) {
             return;
         }
         // Two manually promoted servers may share a timeline number. A standby of one finds no valid record on the
         // other.
+        // Ungranted WAL was written after a manual promotion. Two such servers may share a timeline number. A standby
+        // of one finds no valid record on the other.
         if self.wal.has_ungranted_wal(local)
             && self.wal.has_ungranted_wal(remote)
             && !self.wal.contains(remote, local)
@@ -239,13 +252,13 @@ impl World {
         if !self.net.is_open(node, upstream) {
             return;
         }
-        let disk = if self.nodes[node].slow_until > self.now {
+        let flush_delay = if self.nodes[node].slow_until > self.now {
             self.rng.between(5, 400) * MS
         } else {
             self.draw_duration(50, 3 * MS)
         };
-        let delay = disk + self.net.delay(&mut self.rng);
-        let sent = self.now + disk;
+        let delay = flush_delay + self.net.delay(&mut self.rng);
+        let sent = self.now + flush_delay;
         self.after(
             delay,
             Event::Flushed {
@@ -288,6 +301,7 @@ impl World {
         if k == 0 || flushed.len() < k {
             return;
         }
+        // With `ANY k`, commits are confirmed up to the k-th highest flush position.
         flushed.sort_unstable_by(|a, b| b.cmp(a));
         server.released = server.released.max(flushed[k - 1]);
         while let Some(commit) = self.nodes[to].server.waiting.front().copied() {

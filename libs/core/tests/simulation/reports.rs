@@ -1,4 +1,8 @@
 //! Simulates the status reports that nodes exchange.
+//!
+//! The `holder` is the node that holds the lease, the time-limited permission to be primary in an epoch (one term of a
+//! primary). A `pledge` is a node's durable commitment never to support an earlier epoch. A `Mutant` is a deliberate
+//! bug that the simulator must detect.
 
 use crate::event::Msg;
 use crate::mutants::Mutant;
@@ -17,8 +21,8 @@ impl World {
     }
 
     fn build_report(&self, node: usize) -> NodeReport {
-        let it = &self.nodes[node];
-        let agent = it.agent.as_ref().expect("only a running agent reports");
+        let sim_node = &self.nodes[node];
+        let agent = sim_node.agent.as_ref().expect("only a running agent reports");
         let state = self.state(node);
         let reading = self.reading(node);
         let is_holder = state.holder == Some(id(node));
@@ -33,17 +37,17 @@ impl World {
             client_gate_open: agent.memory.client_gate_epoch == Some(state.epoch),
             fenced: agent.receipt.filter(|receipt| receipt.epoch == state.epoch),
         });
-        let data = it.kind == agent_core::cluster::MemberKind::Data;
+        let is_data_node = sim_node.kind == agent_core::cluster::MemberKind::Data;
         NodeReport {
             node: id(node),
-            incarnation: it.incarnation,
-            pg: data.then(|| self.observe(node)),
+            incarnation: sim_node.incarnation,
+            pg: is_data_node.then(|| self.observe(node)),
             voter: agent.voter.report(state.epoch.next(), reading),
             holder,
             pledge: if self.mutant == Some(Mutant::ReleaseNotDurable) {
                 agent.voter.pledge()
             } else {
-                it.disk.pledge
+                sim_node.disk.pledge
             },
             applied: agent.applied as u64,
             prepared_for: agent.memory.checkpoint_for.clone(),
@@ -57,8 +61,12 @@ impl World {
             agent_version: String::new(),
             watchdog: None,
             fencing: None,
-            archive: self.archive_report(node).filter(|_| data),
-            level: if it.runs_old_version { 0 } else { FEATURE_LEVEL },
+            archive: self.archive_report(node).filter(|_| is_data_node),
+            level: if sim_node.runs_old_version {
+                0
+            } else {
+                FEATURE_LEVEL
+            },
             open_port: None,
             silences_ms: Vec::new(),
             progress: self.rotation_progress(node),
@@ -74,8 +82,8 @@ impl World {
         }
         let now = self.nodes[node].clock.mono(self.now);
         if let Some(receipt) = report.holder.and_then(|holder| holder.fenced) {
-            let known = self.agent(node).coordinator.receipt == Some(receipt);
-            if !known {
+            let is_recorded = self.agent(node).coordinator.receipt == Some(receipt);
+            if !is_recorded {
                 self.on_receipt(node, receipt);
             }
         }

@@ -1,4 +1,4 @@
-//! The only source of randomness. Every random choice in a run derives from its seed.
+//! The simulator's only source of randomness. Every random choice in a run derives from its seed.
 
 /// The tests' shared generator, with the simulator's seeding and distributions.
 #[derive(Debug, Clone)]
@@ -7,6 +7,7 @@ pub struct Rng(test_support::Rng);
 impl Rng {
     pub fn new(seed: u64) -> Rng {
         Rng(test_support::Rng::new(
+            // Scramble the seed, because runs use consecutive numbers.
             seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ 0xD1B5_4A32_D192_ED03,
         ))
     }
@@ -28,6 +29,7 @@ impl Rng {
 
     /// Returns a number from `low` to `high`, usually near `low`. Models heavy-tailed delays.
     pub fn mostly_short(&mut self, low: u64, high: u64) -> u64 {
+        // Cube a uniform 16-bit fraction, which skews it toward zero, and scale it to the range.
         let u = self.below(1 << 16);
         let cubed = (u * u * u) >> 32;
         low + (((high - low) * cubed) >> 16)

@@ -1,5 +1,6 @@
-//! Simulates STONITH: in some runs, the coordinator powers off a failed primary's machine before a failover. The fence
-//! device that does so is slow and sometimes broken.
+//! Simulates STONITH: in some runs, the coordinator (the part of the Raft leader that decides on failovers) powers off
+//! a failed primary's machine before a failover. The fence device that does so is slow and sometimes broken. `epoch`
+//! identifies the term of the failed primary.
 
 use crate::clock::MS;
 use crate::event::Event;
@@ -42,6 +43,8 @@ impl World {
         );
     }
 
+    /// The device is fast and always works once the random faults have ended, and during the run's final failover
+    /// check.
     fn device_is_reliable(&self) -> bool {
         self.healed || matches!(self.final_check, FinalCheck::Running { .. })
     }

@@ -1,5 +1,8 @@
-//! Simulates suspension. When the lease expires, the guard process freezes the server instead of killing it, and a
-//! later renewal resumes the server. See "Suspension" in `docs/safety.md`.
+//! Simulates suspension. The lease is a node's time-limited permission to be primary in an epoch (one term of a
+//! primary). Normally, the guard, a separate process, kills the server when the lease expires. With suspension, it
+//! freezes the server instead, and a later renewal resumes the server. See "Suspension" in `docs/safety.md`.
+//!
+//! A `Mutant` is a deliberate bug that the simulator must detect.
 
 use crate::clock::MS;
 use crate::event::Event;
@@ -23,17 +26,21 @@ impl World {
         if state.settings.stonith != StonithMode::None {
             return;
         }
-        let it = &mut self.nodes[node];
-        let holder = it.agent.as_mut().and_then(|agent| agent.holder.as_mut());
+        let sim_node = &mut self.nodes[node];
+        let holder = sim_node.agent.as_mut().and_then(|agent| agent.holder.as_mut());
         let (Some(holder), Some(guard)) = (
             holder,
-            it.guard
+            sim_node
+                .guard
                 .as_mut()
-                .filter(|_| self.plan.suspends && !it.runs_old_version),
+                .filter(|_| self.plan.suspends && !sim_node.runs_old_version),
         ) else {
             return;
         };
-        let Some(deadline) = holder.deadline().filter(|_| it.server.run == RunState::Primary) else {
+        let Some(deadline) = holder
+            .deadline()
+            .filter(|_| sim_node.server.run == RunState::Primary)
+        else {
             return;
         };
         let is_at_risk = reading.until_any(deadline) <= lease / 2;
@@ -60,18 +67,18 @@ impl World {
     pub fn guard_freezes(&mut self, node: usize) {
         let reading = self.reading(node);
         let succeeds = !self.rng.chance(100) && self.nodes[node].server.run == RunState::Primary;
-        let it = &mut self.nodes[node];
-        let Some(guard) = it
+        let sim_node = &mut self.nodes[node];
+        let Some(guard) = sim_node
             .guard
             .as_mut()
-            .filter(|guard| !it.host_frozen && guard.must_freeze(reading))
+            .filter(|guard| !sim_node.host_frozen && guard.must_freeze(reading))
         else {
             return;
         };
         let epoch = guard.armed().map_or(Epoch(0), |(epoch, _)| epoch);
         guard.record_freeze(succeeds || self.mutant == Some(Mutant::FailedFreezeIgnored));
         if succeeds {
-            it.halted = Some(Vec::new());
+            sim_node.halted = Some(Vec::new());
             self.coverage.count("a server was suspended");
             self.trace(|| format!("n{} guard freezes the server", node + 1));
         } else if !guard.is_frozen() {
@@ -82,14 +89,14 @@ impl World {
 
     /// Delivers the events that were held back while the server was frozen. Called after a thaw or a kill.
     pub fn continue_server(&mut self, node: usize) {
-        let Some(held) = self.nodes[node].halted.take() else {
+        let Some(deferred_events) = self.nodes[node].halted.take() else {
             return;
         };
         if self.nodes[node].server.run == RunState::Primary {
             self.coverage.count("a suspended server resumed");
             self.trace(|| format!("n{} server resumes", node + 1));
         }
-        for event in held {
+        for event in deferred_events {
             self.after(1, event);
         }
     }

@@ -23,14 +23,14 @@ fn exclusion(rng: &mut Rng) -> (&'static str, &'static str) {
 
 impl Plan {
     pub fn draw_tags(&mut self, rng: &mut Rng) {
-        let data = self.data_nodes();
-        if data < 3 || !rng.chance(400) {
+        let data_nodes = self.data_nodes();
+        if data_nodes < 3 || !rng.chance(400) {
             return;
         }
         let mut set = |node: usize, name: &str, value: &str| {
             self.tags[node].insert(name.to_owned(), value.to_owned());
         };
-        for node in 0..data {
+        for node in 0..data_nodes {
             if rng.chance(500) {
                 let priority = *rng.pick(&["1", "2", "3"]);
                 set(node, "failover_priority", priority);
@@ -40,7 +40,7 @@ impl Plan {
             }
             set(node, "site", if node % 2 == 0 { "east" } else { "west" });
         }
-        let (one, other) = (rng.index(data), rng.index(data));
+        let (one, other) = (rng.index(data_nodes), rng.index(data_nodes));
         if rng.chance(400) {
             set(one, "nosync", "true");
         } else if one != other && rng.chance(600) {
@@ -48,7 +48,7 @@ impl Plan {
         }
         for _ in 0..rng.below(3) {
             let (name, value) = exclusion(rng);
-            set(rng.index(data), name, value);
+            set(rng.index(data_nodes), name, value);
         }
         if rng.chance(400) {
             self.settings.sync_site = SyncSite::Other;
@@ -122,8 +122,8 @@ impl World {
                 self.can_recover_without(&excluded) && candidates().all(has_standbys)
             }
             SyncMode::Async => candidates().any(|node| {
-                let places = self.usable_data(node).zip(self.nodes[failed].server.position());
-                places.is_some_and(|(data, end)| {
+                let data_and_primary_end = self.usable_data(node).zip(self.nodes[failed].server.position());
+                data_and_primary_end.is_some_and(|(data, end)| {
                     self.wal.missing(data.position, end) <= state.settings.max_lag_bytes
                 })
             }),
@@ -133,18 +133,18 @@ impl World {
 
 #[test]
 fn the_seeds_use_every_tag_with_replay_lag_in_every_mode() {
-    let mut seen = BTreeSet::new();
+    let mut combinations = BTreeSet::new();
     for seed in 0..1_000 {
         let plan = World::new(seed, None, false).plan;
         if plan.replay_lag.iter().any(|lag| *lag > 0) {
             let names = plan.tags.iter().flat_map(|tags| tags.keys());
-            seen.extend(names.map(|name| (format!("{:?}", plan.settings.sync_mode), name.clone())));
+            combinations.extend(names.map(|name| (format!("{:?}", plan.settings.sync_mode), name.clone())));
         }
     }
     for mode in [SyncMode::Async, SyncMode::Quorum, SyncMode::Strict] {
         for tag in &KNOWN_TAGS {
             let wanted = (format!("{mode:?}"), tag.name.to_owned());
-            assert!(seen.contains(&wanted), "no seed has {wanted:?}");
+            assert!(combinations.contains(&wanted), "no seed has {wanted:?}");
         }
     }
 }

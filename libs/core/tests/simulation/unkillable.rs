@@ -1,8 +1,9 @@
 //! Simulates servers that survive a kill, because the signal does not reach all of their processes or these are in
 //! uninterruptible sleep.
 //!
-//! Such a server stops responding no later than the lease's expiration, as the lease timing assumes. While any process
-//! remains, the agent does not confirm the stop with a fence receipt, and no other server starts on the same data.
+//! Such a server stops responding no later than the expiration of its lease (its time-limited permission to be
+//! primary), as the lease timing assumes. While any process remains, the agent does not confirm the stop to the other
+//! nodes, and no other server starts on the same data.
 
 use crate::clock::MS;
 use crate::postgres::{RunState, Step};
@@ -30,14 +31,14 @@ impl World {
         false
     }
 
-    /// Returns the latest lease deadline known to this node's agent or guard.
+    /// Returns the latest lease deadline known to this node's agent, or to its guard (the process that enforces it).
     fn lease_deadline(&self, node: usize) -> agent_core::time::ClockReading {
         let reading = self.reading(node);
-        let it = &self.nodes[node];
-        let agent = it.agent.as_ref();
-        let held = agent.and_then(|agent| agent.holder.as_ref()?.deadline().or(agent.old_deadline));
-        let guarded = it.guard.and_then(|guard| Some(guard.armed()?.1));
-        held.or(guarded).unwrap_or(reading)
+        let sim_node = &self.nodes[node];
+        let agent = sim_node.agent.as_ref();
+        let agent_deadline = agent.and_then(|agent| agent.holder.as_ref()?.deadline().or(agent.old_deadline));
+        let guard_deadline = sim_node.guard.and_then(|guard| Some(guard.armed()?.1));
+        agent_deadline.or(guard_deadline).unwrap_or(reading)
     }
 
     pub fn stop_responding_at_deadline(&mut self, node: usize) {

@@ -1,6 +1,8 @@
 //! The state of one simulation run: the nodes with their agents and servers, and the event queue.
 //!
 //! The other modules add methods to `World`. They identify a node by its index in `World::nodes`, so index 0 is `n1`.
+//! The messages and timers that this module dispatches are described in `event.rs`, and the fields of a node in
+//! `node.rs`.
 
 use crate::checks::Checks;
 use crate::clock::{Clock, MS, Time};
@@ -51,10 +53,12 @@ pub struct World {
     pub copies: Vec<Data>,
     /// Data directories that were lost, each with its node.
     pub lost_data: Vec<(usize, Data)>,
-    /// If set, the next lease holder crashes. The value is whether the other nodes also lose their disks.
+    /// If set, the next node that is chosen as primary crashes. The value is whether the other nodes also lose their
+    /// disks.
     pub pending_holder_crash: Option<bool>,
     /// Since when the cluster has needed an operator to accept data loss.
     pub operator_needed_since: Option<Time>,
+    /// The state that the agents' tasks change outside the agents, such as the connection pooler.
     pub effects: Effects,
     /// The procedure test in progress, if this run is one.
     pub scenario: Option<Scenario>,
@@ -63,6 +67,7 @@ pub struct World {
     pub healed: bool,
     /// A node that the test keeps powered off, so that the cluster must recover without its data.
     pub kept_off: Option<usize>,
+    /// The progress of the last primary failure, which tests that the recovered cluster still fails over.
     pub final_check: FinalCheck,
     /// The deadline by which the cluster must converge.
     pub convergence_deadline: Time,
@@ -219,13 +224,13 @@ impl World {
     pub fn bootstrap_command(&self) -> Command {
         let members = (0..self.nodes.len())
             .map(|node| {
-                let data = self.nodes[node].kind == MemberKind::Data;
+                let is_data_node = self.nodes[node].kind == MemberKind::Data;
                 let member = Member {
                     name: format!("n{}", node + 1),
                     kind: self.nodes[node].kind,
                     peer: format!("n{}:7000", node + 1),
                     http: format!("n{}:8000", node + 1),
-                    postgres: if data {
+                    postgres: if is_data_node {
                         format!("n{}:5432", node + 1)
                     } else {
                         String::new()
@@ -249,6 +254,7 @@ impl World {
         }
     }
 
+    /// Schedules `event` to occur `delay` from now.
     pub fn after(&mut self, delay: Time, event: Event) {
         self.queue.push(self.now + delay, event);
     }
@@ -311,6 +317,7 @@ impl World {
     }
 
     fn dispatch(&mut self, event: Event) {
+        // A frozen agent, machine or server gets its events only when it resumes.
         match &event {
             Event::Deliver { to, .. } if self.nodes[*to].frozen => {
                 return self.nodes[*to].deferred_events.push(event);
@@ -497,7 +504,8 @@ impl World {
         self.rng.mostly_short(low, high)
     }
 
-    /// Schedules an iteration of the node loop and of the coordinator.
+    /// Schedules an iteration of the node loop, which manages the node's server. On the Raft leader, also schedules one
+    /// of the coordinator, which makes the cluster-wide decisions.
     pub fn wake_node_loop(&mut self, node: usize) {
         let delay = self.rng.between(100, 3_000);
         if let Some(agent) = &mut self.nodes[node].agent
@@ -522,6 +530,7 @@ impl World {
         }
     }
 
+    /// Mixes `value` into the hash of the run. The constants, here and at its initialization, are those of FNV-1a.
     pub fn mix_hash(&mut self, value: u64) {
         self.hash = (self.hash ^ value)
             .wrapping_mul(0x0000_0100_0000_01b3)

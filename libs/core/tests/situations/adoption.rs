@@ -1,8 +1,9 @@
-//! Tests bootstrapping from a server that is already running. The creator is the node chosen to supply the cluster's
-//! first data.
+//! Tests adoption: bootstrapping a cluster from a server that is already running. The creator is the node chosen to
+//! supply the cluster's first data. A grant is the command that names a primary (the `holder`) and starts its term (an
+//! epoch).
 //!
 //! In the fixtures, `at(timeline, lsn)` is a WAL position, and `primary` takes a position, the LSN at which its
-//! timeline forked, an epoch and its standbys.
+//! timeline forked, an epoch and its standbys. `standby` takes a position and whether it is streaming.
 
 use crate::fixtures::*;
 use agent_core::cluster::{Cause, ClusterState, Command, SyncMode};
@@ -45,14 +46,15 @@ fn adoption_grants_epoch_on_current_timeline() {
     state
         .apply(&adopt)
         .expect("the creator adopts its data directory");
-    let runs = || vec![report(N1, primary(at(5, 300), 100, 0, &[]))];
-    let early = decide_for_all(&coordinator_view(N1, &state, runs()));
+    let reports = || vec![report(N1, primary(at(5, 300), 100, 0, &[]))];
+    let early = decide_for_all(&coordinator_view(N1, &state, reports()));
     assert!(
         early.actions.is_empty(),
         "adoption must wait until all agents support it: {early:?}"
     );
+    // All agents now support protocol version (feature level) 2, which adoption requires.
     state.level = 2;
-    let decision = decide_for_all(&coordinator_view(N1, &state, runs()));
+    let decision = decide_for_all(&coordinator_view(N1, &state, reports()));
     let Some(ClusterAction::Propose(grant)) = decision.actions.first() else {
         panic!("{decision:?}")
     };

@@ -1,8 +1,12 @@
 //! Tests the effect of commands on the replicated state.
 //!
-//! A grant is the command that starts an epoch and names its primary. In the fixtures, `rule(epoch, primary, k,
-//! members)` makes commits wait for `k` of `members`, and `pledged_at(timeline, lsn)` is a node's WAL position before a
-//! grant.
+//! A grant is the command that starts an epoch (one term of a primary) and names its primary, the `holder`. In the
+//! fixtures, `serving` is a cluster in epoch 1 whose primary is n1, on timeline 2. `rule(epoch, primary, k, members)`
+//! makes commits wait for `k` of `members`, and `pledged_at(timeline, lsn)` is a node's WAL position before a grant.
+//!
+//! Conflict IDs are released names. `sync-walk-overtaken` means that a change of the synchronous set was superseded,
+//! `holder-stays` that the primary cannot be removed, and `numbers-used-up` that an ID would overflow. `Rejected::Gate`
+//! means that a check for the promotion failed.
 
 use crate::fixtures::{N1, N2, N3, bootstrapped, member, nodes, pledged_at, request, rule, serving};
 use agent_core::cluster::{
@@ -78,6 +82,7 @@ fn only_one_concurrent_grant_wins() {
     assert_eq!(state, before);
 }
 
+/// `OpenClientGate` records that the primary of an epoch has started to accept writes.
 #[test]
 fn rejects_open_client_gate_for_old_epoch() {
     let mut state = serving(SyncMode::Quorum);
@@ -265,29 +270,31 @@ fn any_change() -> impl Strategy<Value = Command> {
         loss,
         any::<bool>(),
     )
-        .prop_map(|(from, to, cause, released, sync, may_lose_bytes, fits)| {
-            let sync = if fits {
-                SyncRule {
-                    epoch: Epoch(from.wrapping_add(1)),
-                    primary: to,
-                    ..sync
-                }
-            } else {
-                sync
-            };
-            Command::ChangeEpoch(Box::new(EpochChange {
-                from: Epoch(from),
-                to,
-                cause,
-                why: String::new(),
-                released,
-                receipt: None,
-                sync,
-                may_lose_bytes,
-                at: WallTime(0),
-                decided: None,
-            }))
-        })
+        .prop_map(
+            |(from, to, cause, released, sync, may_lose_bytes, rule_matches_grant)| {
+                let sync = if rule_matches_grant {
+                    SyncRule {
+                        epoch: Epoch(from.wrapping_add(1)),
+                        primary: to,
+                        ..sync
+                    }
+                } else {
+                    sync
+                };
+                Command::ChangeEpoch(Box::new(EpochChange {
+                    from: Epoch(from),
+                    to,
+                    cause,
+                    why: String::new(),
+                    released,
+                    receipt: None,
+                    sync,
+                    may_lose_bytes,
+                    at: WallTime(0),
+                    decided: None,
+                }))
+            },
+        )
 }
 
 fn any_proof() -> impl Strategy<Value = StonithProof> {
@@ -439,11 +446,11 @@ fn any_command() -> impl Strategy<Value = Command> {
 
 /// Returns whether the replicated state's invariants hold across a transition.
 fn invariants_hold(before: &ClusterState, after: &ClusterState) -> bool {
-    let step = after.epoch == before.epoch || after.epoch == before.epoch.next();
+    let epoch_rises_by_at_most_one = after.epoch == before.epoch || after.epoch == before.epoch.next();
     let timeline = after.timeline >= before.timeline;
-    let rules = after.holder.is_none() || !after.sync.is_empty();
-    let numbers = after.next_node >= before.next_node;
-    step && timeline && rules && numbers
+    let holder_has_rule = after.holder.is_none() || !after.sync.is_empty();
+    let node_ids_never_decrease = after.next_node >= before.next_node;
+    epoch_rises_by_at_most_one && timeline && holder_has_rule && node_ids_never_decrease
 }
 
 proptest! {

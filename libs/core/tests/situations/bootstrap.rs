@@ -1,4 +1,7 @@
-//! Tests which of several existing data directories is chosen at bootstrap. Positions are `(timeline, lsn)` pairs.
+//! Tests which of several existing data directories is chosen at bootstrap. Its node becomes the cluster's `creator`.
+//!
+//! Positions are `(timeline, lsn)` pairs. `primary` is a running primary, and takes a position, the LSN at which its
+//! timeline forked, an epoch (0 before the cluster has chosen a primary) and its standbys.
 
 use crate::fixtures::*;
 use agent_core::cluster::{Command, SyncMode};
@@ -61,6 +64,7 @@ fn the_directory_that_contains_all_others_is_chosen() {
         (follower(&[(1, 200)]), follower(&[(1, 300), (5, 400), (9, 500)])),
         (follower(&[(1, 300), (2, 350)]), primary(at(2, 400), 300, 0, &[])),
     ];
+    // The choice must not depend on which node has which directory.
     for (behind, ahead) in cases {
         assert_eq!(choice([behind.clone(), ahead.clone(), empty()]), Ok(N2));
         assert_eq!(choice([ahead, behind.clone(), behind]), Ok(N1));

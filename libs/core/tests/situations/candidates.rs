@@ -1,5 +1,10 @@
 //! Tests the choice among failover candidates. A candidate's backlog of WAL to archive or replay matters only if
 //! choosing another loses no commit.
+//!
+//! Before a failover, each node *pledges*: it stops following the old primary and reports its WAL position. A *round*
+//! collects these replies, which are called releases. A *grant* then names the new primary. In the fixtures, `at` and
+//! `pledged_at` take a timeline and an LSN, and `rule(epoch, primary, k, members)` makes commits wait for `k` of
+//! `members`.
 
 use crate::fixtures::{N1, N2, N3, at, coordinator_view, pledged_at, report, round, rule, serving, standby};
 use agent_core::cluster::{Command, Release, SyncMode};
@@ -69,6 +74,7 @@ fn promoted(mode: SyncMode, k: u32, n2: Standby, n3: Standby) -> NodeId {
     state.settings.sync_mode = mode;
     state.sync = vec![rule(1, N1, k, &[N2, N3])];
     let mut view = coordinator_view(N2, &state, vec![report_of(N2, n2), report_of(N3, n3)]);
+    // n1 has confirmed that its server has stopped, and both standbys have pledged to epoch 2.
     view.memory.receipt = Some(FenceReceipt {
         epoch: Epoch(1),
         node: N1,
@@ -125,6 +131,7 @@ fn a_standby_that_has_just_started_is_not_assumed_to_have_the_slots() {
         pg.missing_slots.unchecked = true;
         report
     };
+    // Only n3 has the logical slot `cdc`. Returns the node chosen after `waited_ms`, given the nodes that have pledged.
     let granted = |pledged: &[NodeId], waited_ms: u64| {
         let reports = vec![with_slots(N2, &["pgctl_n3_3"]), with_slots(N3, &["cdc"])];
         let mut view = coordinator_view(N2, &state, reports);
@@ -139,6 +146,7 @@ fn a_standby_that_has_just_started_is_not_assumed_to_have_the_slots() {
         }
     };
     assert_eq!(granted(&[N2, N3], 1_000), Some(N3));
+    // The failover waits for n3 at first, and eventually proceeds without it.
     assert_eq!(granted(&[N2], 1_000), None);
     assert_eq!(granted(&[N2], 5_000), Some(N2));
 }

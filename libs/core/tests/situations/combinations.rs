@@ -1,8 +1,11 @@
 //! Tests combinations of procedures (such as switchovers and restarts), node tags and pauses.
 //!
-//! In the fixtures, `at(timeline, lsn)` is a WAL position, and `rule(epoch, primary, k, members)` makes commits wait
-//! for `k` of `members`. `primary` takes a position, the LSN at which its timeline forked, an epoch and each standby's
-//! flush LSN.
+//! The coordinator is the part of the Raft leader that makes cluster-wide decisions. A grant is its command that names
+//! a new primary and starts its term, an epoch. Before a grant, each node *pledges*: it reports its WAL position.
+//!
+//! In the fixtures, n1 is the primary, `at(timeline, lsn)` is a WAL position, and `rule(epoch, primary, k, members)`
+//! makes commits wait for `k` of `members`. `primary` takes a position, the LSN at which its timeline forked, an epoch
+//! and each standby's flush LSN. `standby` takes a position and whether it is streaming.
 
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, down, healthy_holder, node_view, pledged_at, primary, report, request,
@@ -125,14 +128,14 @@ fn a_switchover_in_preparation_does_not_block_a_failover() {
     let mut state = cluster(SyncMode::Quorum, &[(N3, "nofailover", "true")]);
     state.sync = vec![rule(1, N1, 1, &[N2])];
     state.apply(&switchover(N2)).expect("accepted");
-    let mut released = failover(&state, &[(N2, 300), (N3, 301)]);
-    assert_eq!(released.to, N2, "n3 is ahead by an unacknowledged commit");
+    let mut grant = failover(&state, &[(N2, 300), (N3, 301)]);
+    assert_eq!(grant.to, N2, "n3 is ahead by an unacknowledged commit");
 
     let mut state = cluster(SyncMode::Quorum, &[]);
     state.sync = vec![rule(1, N1, 1, &[N2])];
     state.apply(&switchover(N3)).expect("accepted");
-    released = failover(&state, &[(N1, 299), (N2, 300)]);
-    assert_eq!(released.to, N2, "a silent target is not awaited");
+    grant = failover(&state, &[(N1, 299), (N2, 300)]);
+    assert_eq!(grant.to, N2, "a silent target is not awaited");
 }
 
 #[test]
@@ -146,7 +149,7 @@ fn the_first_commit_does_not_wait_for_a_delayed_standby() {
 
 #[test]
 fn config_check_promises_only_what_the_tags_allow() {
-    let promises = |mode, tag: Option<(&str, &str)>, members: &[NodeId]| {
+    let claims_fault_tolerance = |mode, tag: Option<(&str, &str)>, members: &[NodeId]| {
         let tags: Vec<_> = tag.into_iter().map(|(name, value)| (N3, name, value)).collect();
         let mut state = cluster(mode, &tags);
         state.sync = vec![rule(1, N1, 1, members)];
@@ -154,12 +157,28 @@ fn config_check_promises_only_what_the_tags_allow() {
             .describe_fault_tolerance(&state.settings)
             .contains("survives the loss")
     };
-    assert!(promises(SyncMode::Strict, None, &[N2, N3]));
-    assert!(promises(SyncMode::Strict, Some(("nofailover", "true")), &[N2]));
-    assert!(promises(SyncMode::Quorum, Some(("delay", "1h")), &[N2]));
-    assert!(!promises(SyncMode::Strict, Some(("delay", "1h")), &[N2]));
-    assert!(!promises(SyncMode::Strict, Some(("nosync", "true")), &[N2]));
-    assert!(!promises(
+    assert!(claims_fault_tolerance(SyncMode::Strict, None, &[N2, N3]));
+    assert!(claims_fault_tolerance(
+        SyncMode::Strict,
+        Some(("nofailover", "true")),
+        &[N2]
+    ));
+    assert!(claims_fault_tolerance(
+        SyncMode::Quorum,
+        Some(("delay", "1h")),
+        &[N2]
+    ));
+    assert!(!claims_fault_tolerance(
+        SyncMode::Strict,
+        Some(("delay", "1h")),
+        &[N2]
+    ));
+    assert!(!claims_fault_tolerance(
+        SyncMode::Strict,
+        Some(("nosync", "true")),
+        &[N2]
+    ));
+    assert!(!claims_fault_tolerance(
         SyncMode::Quorum,
         Some(("nofailover", "true")),
         &[N2, N3]
@@ -250,6 +269,7 @@ fn scheduled_switchover_waits_for_streaming_and_slots() {
         due: WallTime(DUE),
     });
     let starts = |target| {
+        // Of the primary's slots, the target needs only `reader`. The first belongs to pgctl, and `barman` is physical.
         let mut source = primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)]);
         source.slot_names = Some(["pgctl_n2_2", "barman", "reader"].map(str::to_owned).into());
         source.external_slots = Some([("barman".to_owned(), at(2, 300).lsn)].into());
@@ -349,7 +369,9 @@ fn new_conflict_rules_require_feature_level() {
         }),
         at: AT,
     };
-    for (first, second, id, released) in [
+    // Each case has two commands, the ID with which the second is rejected, and whether that also happens at feature
+    // level (protocol version) 2. `order-under-way` means that a requested change of primary is in progress.
+    for (first, second, id, rejected_at_level_2) in [
         (&upgrade, &restore, "upgrade-under-way", false),
         (&restore, &restart_n2(None), "restore-under-way", false),
         (&restore, &upgrade, "restore-under-way", true),
@@ -360,7 +382,7 @@ fn new_conflict_rules_require_feature_level() {
             let mut state = serving(SyncMode::Quorum);
             state.level = level;
             state.apply(first).expect("accepted");
-            let expected = (released || level == 3).then_some(id);
+            let expected = (rejected_at_level_2 || level == 3).then_some(id);
             assert_eq!(
                 refusal_id(state.apply(second)).as_deref(),
                 expected,
@@ -396,6 +418,7 @@ fn other_agents_end_a_pooler_pause_only_after_its_epoch() {
     state
         .apply(&Command::RecordPoolerPause { node: N1, pause })
         .expect("accepted");
+    // The number of pauses that n1 and n2 are each responsible for ending.
     let owed = |state: &ClusterState| [N1, N2].map(|node| state.pooler_pauses_for(node).count());
     assert_eq!(owed(&state), [1, 0]);
     assert!(is_pending_after_resume(&mut state, 1));

@@ -1,11 +1,17 @@
-//! Tests the coordinator's decisions about bootstrap, failover and switchover.
+//! Tests the decisions of the coordinator, the part of the Raft leader that handles bootstrap, failover and switchover.
 //!
-//! Before a failover, each voter's promise to the old primary must expire, or a fence receipt must confirm that its
-//! server has stopped. The nodes then release the old epoch and pledge their WAL positions, and a grant names the new
-//! primary if the promotion gate's checks pass. See `docs/safety.md`, sections 2 to 4.
+//! Each voter *promises* to support the current primary (the *holder*) for a fixed time, and is *bound* meanwhile.
+//! Before a failover, those promises must expire, or a *fence receipt* must confirm that the old server has stopped.
+//! The nodes then *release* the old epoch (term of a primary) and *pledge* to the next one, reporting their WAL
+//! positions. A *grant* names the new primary if the safety checks, the *promotion gate*, pass. See `docs/safety.md`,
+//! sections 2 to 4.
 //!
-//! In the fixtures, `at` and `pledged_at` take a timeline and an LSN. `primary` takes a position, the LSN at which its
-//! timeline forked, an epoch and each standby's flush LSN.
+//! Rule IDs are released names: `holder-is-well` means that the primary is healthy, `failover-order-dropped` that a
+//! failover request was abandoned, and `mend-stray-pledge` that a pledge to an epoch that never started is repaired.
+//!
+//! In the fixtures, n1 is the primary of epoch 1. `at` and `pledged_at` take a timeline and an LSN. `primary` takes a
+//! position, the LSN at which its timeline forked, an epoch and each standby's flush LSN. `standby` takes a position
+//! and whether it is streaming.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, SYSTEM, at, bootstrapped, coordinator_view, down, healthy_holder, observed, pledged_at,
@@ -133,6 +139,7 @@ fn release_waits_for_majority_of_expired_promises() {
 #[test]
 fn release_is_delayed_unless_previous_leader_was_primary() {
     let state = serving(SyncMode::Quorum);
+    // Each case has the previous Raft leader, the time since the election, and whether the release begins.
     for (previous, waited_ms, releases) in [(N1, 0, true), (N2, 0, false), (N3, 0, false), (N3, 500, true)] {
         let mut view = coordinator_view(N2, &state, healthy_reports());
         view.memory
@@ -150,6 +157,7 @@ fn receipt_starts_release_immediately() {
     assert_rule(&view, "begin-release");
 }
 
+/// An incarnation is one run of an agent. A receipt does not cover what the agent does after a restart.
 #[test]
 fn ignores_receipt_of_previous_incarnation() {
     let state = serving(SyncMode::Quorum);
@@ -240,6 +248,7 @@ fn a_paused_cluster_stays_without_a_primary() {
 #[test]
 fn consecutive_failovers_back_off() {
     let mut state = serving(SyncMode::Quorum);
+    // The current epoch began 5 seconds ago, and its primary has already failed.
     state.epoch = Epoch(2);
     let mut view = coordinator_view(N2, &state, vec![report(N2, standby(at(2, 300), false))]);
     view.memory.epoch_since = Some(MonoTime(NOW.0 - 5_000));
@@ -266,6 +275,7 @@ fn repeats_release_request_if_pledges_are_insufficient() {
     assert_rule(&view, "ask-release-again");
 }
 
+/// Returns a cluster in which the switchover request `r` to n3 has started.
 fn switching(mode: SyncMode) -> ClusterState {
     let mut state = serving(mode);
     let start = Command::StartSwitchover {
@@ -306,6 +316,7 @@ fn a_switchover_outlasts_its_deadline_only_while_the_primary_prepares_it() {
     }
 }
 
+/// A restarted voter is in quarantine: it supports no new primary until its forgotten promises have expired.
 #[test]
 fn switchover_waits_for_voter_quarantine() {
     let state = switching(SyncMode::Quorum);
@@ -319,6 +330,7 @@ fn switchover_waits_for_voter_quarantine() {
         )
         .is_empty()
     );
+    // The target's own quarantine blocked the switchover. That of another voter does not, while a majority remains.
     reports[2].voter.quarantine = Duration::ZERO;
     reports[1].voter.quarantine = Duration::from_millis(1);
     assert_rule(&coordinator_view(N2, &state, reports.clone()), "switchover-stop");

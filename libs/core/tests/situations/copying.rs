@@ -1,7 +1,8 @@
 //! Tests the choice of a copy source for a node without data: a backup, else a standby, else the primary.
 //!
-//! `failed_copy_sources` holds the kinds of source that have failed. In the fixtures, `at(timeline, lsn)` is a WAL
-//! position, and the primary's timeline forked at LSN 100.
+//! `failed_copy_sources` holds the kinds of source that have failed. `view.backup` is `None` until the repository has
+//! been searched, and `Some(None)` if it has no backup. In the fixtures, `at(timeline, lsn)` is a WAL position. The
+//! primary (the `holder`) is in epoch 1, its first term, and its timeline forked at LSN 100.
 
 use crate::fixtures::{N1, N2, N3, NOW, at, node_view, observed, primary, report, serving, standby};
 use agent_core::cluster::{ClusterState, SyncMode};

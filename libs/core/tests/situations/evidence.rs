@@ -1,9 +1,13 @@
 //! Tests what the promotion gate (the checks before a failover) accepts as evidence that no acknowledged commit is
 //! lost: data directory IDs, reserved timelines and earlier grants.
 //!
-//! A grant is the command that names a new primary, based on the WAL positions that the nodes have pledged. See
-//! `docs/safety.md`, section 3. In the fixtures, `at` and `pledged_at` take a timeline and an LSN, and `rule(epoch,
-//! primary, k, members)` makes commits wait for `k` of `members`.
+//! A *grant* is the command that names a new primary (the *holder*), starts its term (an *epoch*) and reserves its
+//! timeline. Before a grant, each node *pledges*: it stops following the old primary, and reports its WAL position in a
+//! `Release`. A data ID identifies the contents of a data directory, and changes when they are replaced. See
+//! `docs/safety.md`, section 3.
+//!
+//! In the fixtures, `at` and `pledged_at` take a timeline and an LSN, and `rule(epoch, primary, k, members)` makes
+//! commits wait for `k` of `members`. `[""; 0]` means that no check blocks the grant.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, coordinator_view, down, healthy_holder, node_view, nodes, pledged_at, report, round,
@@ -18,7 +22,7 @@ use agent_core::ids::{DataId, Epoch, NodeId};
 use agent_core::pg::{ControlState, TimelineId};
 use agent_core::time::{MonoTime, WallTime};
 
-/// Raises the feature level to 1, from which rules may list data IDs.
+/// Raises the feature level (the protocol version of all agents) to 1, from which rules may list data IDs.
 const LEVEL: Command = Command::RaiseLevel {
     level: 1,
     at: WallTime(0),
@@ -46,6 +50,7 @@ fn cluster_with_data_ids(mode: SyncMode) -> ClusterState {
     state
 }
 
+/// Returns a failover to `to`, based on the replies in `released`.
 fn grant(state: &ClusterState, to: NodeId, released: &[(NodeId, Release)]) -> EpochChange {
     let followers: Vec<NodeId> = released
         .iter()
@@ -130,6 +135,7 @@ fn grant_skips_manually_created_timeline() {
     ];
     let change = grant(&state, N2, &released);
     commit(&mut state, change);
+    // A grant leaves three numbers unused above the highest known timeline, which is 3 here.
     assert_eq!(state.timeline, TimelineId(7));
 }
 
@@ -149,7 +155,7 @@ fn grant_position_proves_earlier_commits() {
     ];
     assert_eq!(blocked_checks(&state, &grant(&state, N2, &only_n2)), [""; 0]);
     // Any node that has reached the grant's position has those commits. A node behind it may not.
-    let never = (
+    let n2_left_out = (
         N2,
         with_data(
             original_data_id(N2),
@@ -159,10 +165,18 @@ fn grant_position_proves_earlier_commits() {
             },
         ),
     );
-    let other = |lsn| [never, (N3, with_data(original_data_id(N3), pledged_at(2, lsn)))];
-    assert_eq!(blocked_checks(&state, &grant(&state, N3, &other(300))), [""; 0]);
+    let with_n3_at = |lsn| {
+        [
+            n2_left_out,
+            (N3, with_data(original_data_id(N3), pledged_at(2, lsn))),
+        ]
+    };
     assert_eq!(
-        blocked_checks(&state, &grant(&state, N3, &other(299))),
+        blocked_checks(&state, &grant(&state, N3, &with_n3_at(300))),
+        [""; 0]
+    );
+    assert_eq!(
+        blocked_checks(&state, &grant(&state, N3, &with_n3_at(299))),
         ["acknowledged-commits-are-kept"]
     );
 }
@@ -176,18 +190,18 @@ fn replaced_data_does_not_prove_holder_was_unpromoted() {
     ];
     let change = grant(&state, N2, &both);
     commit(&mut state, change);
-    let holder = |data| {
+    let with_n2_data = |data| {
         [
             (N2, with_data(data, pledged_at(2, 200))),
             (N1, with_data(original_data_id(N1), pledged_at(2, 300))),
         ]
     };
     assert_eq!(
-        blocked_checks(&state, &grant(&state, N1, &holder(original_data_id(N2)))),
+        blocked_checks(&state, &grant(&state, N1, &with_n2_data(original_data_id(N2)))),
         [""; 0]
     );
     assert_eq!(
-        blocked_checks(&state, &grant(&state, N1, &holder(Some(DataId(99))))),
+        blocked_checks(&state, &grant(&state, N1, &with_n2_data(Some(DataId(99))))),
         ["acknowledged-commits-are-kept"]
     );
 }
@@ -265,13 +279,16 @@ fn holder_with_replaced_data_is_not_promoted() {
             matches!(decision.actions[..], [NodeAction::Fence { .. }]),
         )
     };
-    let other = ("not-the-data-that-were-granted".to_owned(), true);
+    let fences_replaced_data = ("not-the-data-that-were-granted".to_owned(), true);
     assert_eq!(
         decided(original_data_id(N2), None),
         ("prepare-promotion".to_owned(), false)
     );
-    assert_eq!(decided(Some(DataId(99)), None), other);
-    assert_eq!(decided(original_data_id(N2), Some("pg_promote")), other);
+    assert_eq!(decided(Some(DataId(99)), None), fences_replaced_data);
+    assert_eq!(
+        decided(original_data_id(N2), Some("pg_promote")),
+        fences_replaced_data
+    );
 }
 
 #[test]
@@ -309,6 +326,7 @@ fn async_failover_needs_recent_end_of_wal() {
         view.memory.primary_wal = known_end;
         cluster::decide(&view).rule
     };
+    // The primary last reported five seconds ago. The standbys are at LSN 300, so `end` may be at most 400.
     let known_end = |end, renewed_ms_ago| PrimaryWalEstimate {
         end: Some(at(2, end)),
         reported_at: Some(MonoTime(NOW.0 - 5_000)),
@@ -379,17 +397,20 @@ fn an_accepted_loss_is_not_extended_by_the_next_failover() {
     };
     commit(&mut state, manual);
     // n2 fails before n3 has followed it. The loss of what n3 lacks was never accepted.
-    let left = |lsn| {
+    let with_n3_at = |lsn| {
         [
             (N1, Release::at(None)),
             (N3, with_data(original_data_id(N3), pledged_at(2, lsn))),
         ]
     };
     assert_eq!(
-        blocked_checks(&state, &grant(&state, N3, &left(100))),
+        blocked_checks(&state, &grant(&state, N3, &with_n3_at(100))),
         ["acknowledged-commits-are-kept"]
     );
-    assert_eq!(blocked_checks(&state, &grant(&state, N3, &left(300))), [""; 0]);
+    assert_eq!(
+        blocked_checks(&state, &grant(&state, N3, &with_n3_at(300))),
+        [""; 0]
+    );
 }
 
 #[test]
@@ -412,12 +433,12 @@ fn unused_lossy_grant_proves_nothing() {
     ];
     let back = grant(&state, N1, &back);
     commit(&mut state, back);
-    let without_it = [
+    let without_n1 = [
         (N2, Release::at(None)),
         (N3, with_data(original_data_id(N3), pledged_at(2, 100))),
     ];
     assert_eq!(
-        blocked_checks(&state, &grant(&state, N3, &without_it)),
+        blocked_checks(&state, &grant(&state, N3, &without_n1)),
         ["acknowledged-commits-are-kept"]
     );
 }
@@ -435,9 +456,9 @@ fn wal_beyond_fork_does_not_reduce_lag() {
         "WAL beyond the fork must not reduce the lag"
     );
     assert_eq!(state.missing_bytes(at(3, 10), end), Some(0));
-    let mut forgetful = state;
-    forgetful.history.clear();
-    assert_eq!(forgetful.missing_bytes(at(1, 9_000), end), None);
+    let mut without_history = state;
+    without_history.history.clear();
+    assert_eq!(without_history.missing_bytes(at(1, 9_000), end), None);
 }
 
 #[test]

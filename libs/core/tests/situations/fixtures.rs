@@ -1,4 +1,8 @@
-//! Fixtures: a cluster of three data nodes, and observations of it. `docs/glossary.md` defines the protocol terms.
+//! Fixtures for the tests of the core's decisions: a cluster of three data nodes, and observations of it.
+//!
+//! An *epoch* is one term of a primary. A *grant* is the command that starts it and names the *lease holder*, which may
+//! be primary while a majority of the voters keeps renewing its lease. The *coordinator* is the part of the Raft leader
+//! that proposes grants. `docs/glossary.md` defines the other protocol terms.
 
 use agent_core::cluster::{
     Cause, ClusterState, Command, EpochChange, Member, MemberKind, Rejected, Release, Secrets, Settings,
@@ -122,6 +126,7 @@ pub fn serving(mode: SyncMode) -> ClusterState {
         at: WallTime(0),
         decided: None,
     }));
+    // Records that the primary has started to accept writes.
     let open = Command::OpenClientGate {
         epoch: Epoch(1),
         timeline: TimelineId(2),
@@ -157,6 +162,7 @@ pub fn observed(server: Server, control: ControlState, timeline: u32) -> PgObser
     }
 }
 
+/// Returns a standby that has received and replayed the WAL up to `position`.
 pub fn standby(position: Position, streaming: bool) -> PgObservation {
     let view = StandbyView {
         position,
@@ -226,6 +232,7 @@ pub fn configured(view: &mut NodeView<'_>, conf: Conf) {
 
 /// Returns the view of node `me`. It has a valid lease if and only if it holds the latest epoch.
 pub fn node_view(me: NodeId, state: &ClusterState, mut pg: PgObservation) -> NodeView<'_> {
+    // A stopped server that was never primary must have the control file of a standby.
     let was_primary = state.history.iter().any(|record| record.holder == me);
     if let Some(control) = pg
         .control
@@ -262,6 +269,7 @@ pub fn node_view(me: NodeId, state: &ClusterState, mut pg: PgObservation) -> Nod
     }
 }
 
+/// Returns the status report of a node that holds no lease, and whose voter supports epoch 1 for another second.
 pub fn report(node: NodeId, pg: PgObservation) -> NodeReport {
     NodeReport {
         node,

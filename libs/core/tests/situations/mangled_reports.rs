@@ -1,4 +1,8 @@
-//! Tests decisions against corrupted reports, which could come from another version, a broken agent or another program.
+//! Tests decisions against corrupted status reports, which could come from another version, a broken agent or another
+//! program.
+//!
+//! A grant (`ChangeEpoch`) is the command that names a new primary. It must pass the safety checks of the promotion
+//! gate. In the fixtures, n1 is the primary (the `holder`), and `at` and `pledged_at` take a timeline and an LSN.
 
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, healthy_holder, node_view, pledged_at, primary, report, round, serving,
@@ -51,6 +55,7 @@ proptest! {
     ) {
         let mut state = serving(SyncMode::Quorum);
         let mut view = coordinator_view(N2, &state, reports);
+        // Both standbys have agreed to a failover and reported their WAL positions.
         view.memory.round = Some(round(2, &[(N2, pledged_at(2, lsns.0)), (N3, pledged_at(2, lsns.1))]));
         let decision = decide::cluster::decide(&view);
         let granted = decision.actions.into_iter().find_map(|action| match action {

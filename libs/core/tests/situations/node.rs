@@ -1,10 +1,17 @@
 //! Tests a node's decisions about its server. Each assertion names the decision rule that must fire, and its actions.
 //!
-//! A grant makes a node the lease holder of a new epoch. A pledge is a node's commitment to the next epoch, after which
-//! it must not stream from the old primary. To fence is to kill the server. See `docs/safety.md`, sections 2 and 3.
+//! A *grant* makes a node the *lease holder* of a new *epoch*: it may be primary while a majority keeps renewing its
+//! lease. A *pledge* is a node's commitment to the next epoch, after which it must not stream from the old primary. To
+//! *fence* is to kill the server, which the agent then confirms with a *receipt*. `lineage` is the epoch whose timeline
+//! history is known to include the node's data. See `docs/safety.md`, sections 2 and 3.
 //!
-//! In the fixtures, `at(timeline, lsn)` is a WAL position. `primary` takes a position, the LSN at which its timeline
-//! forked, an epoch and each standby's flush LSN.
+//! Rule IDs are released names. `adopting` means waiting for a lease for a primary that is already running,
+//! `open-the-gate` starting to accept writes, `ordered-to-yield` stopping for a manual failover, and
+//! `start-to-complete` starting in order to fetch the WAL that the data needs to become consistent.
+//!
+//! In the fixtures, n1 is the primary of epoch 1, and `at(timeline, lsn)` is a WAL position. `primary` takes a
+//! position, the LSN at which its timeline forked, an epoch and each standby's flush LSN. `standby` takes a position
+//! and whether it is streaming. `rule(epoch, primary, k, members)` makes commits wait for `k` of `members`.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, bootstrapped, configured, down, node_view, observed, primary, report, request, rule,
@@ -35,6 +42,7 @@ fn assert_decides(view: &NodeView<'_>, rule: &str, actions: &[&str]) {
     assert_eq!(actual, actions);
 }
 
+/// Returns the configuration of a primary whose `synchronous_standby_names` is `names`.
 fn writable_conf(names: &str) -> Conf {
     Conf {
         upstream: None,
@@ -160,6 +168,7 @@ fn fences_primary_whose_lease_is_not_confirmed() {
     view.memory.adopting_since = Some(MonoTime(NOW.0 - 2_000));
     assert_decides(&view, "adoption-failed", &["Fence"]);
     // The guard kills the server at the previous agent's deadline.
+    // The guard (a separate process) kills the server at the previous agent's deadline, so this agent can wait longer.
     view.lease.inherited = true;
     assert_decides(&view, "adopting", &[]);
     view.memory.adopting_since = Some(MonoTime(NOW.0 - 10_000));
@@ -342,6 +351,7 @@ fn steady<'a>(
     view
 }
 
+/// The `synchronous_standby_names` under which commits wait for n2 or n3 in epoch 1.
 const BOTH: &str = "ANY 1 (\"n2_e1\", \"n3_e1\")";
 
 #[test]
@@ -413,6 +423,7 @@ fn new_rule_is_recorded_before_it_is_configured() {
     );
 }
 
+/// The primary writes a WAL marker. Once the new set has confirmed it, that set has all earlier commits.
 #[test]
 fn old_rule_is_dropped_after_marker_is_confirmed() {
     let mut state = serving(SyncMode::Quorum);
@@ -481,9 +492,9 @@ fn manual_failover_fences_primary_once_target_is_ready() {
 
 #[test]
 fn partially_rewound_data_is_never_started() {
-    let mut ahead = bootstrapped(SyncMode::Quorum);
-    ahead.creator = Some(N1);
-    let mut view = node_view(N1, &ahead, down());
+    let mut bootstrapping = bootstrapped(SyncMode::Quorum);
+    bootstrapping.creator = Some(N1);
+    let mut view = node_view(N1, &bootstrapping, down());
     view.memory.rewind_incomplete = true;
     assert_decides(&view, "data-broken", &[]);
     let state = serving(SyncMode::Quorum);

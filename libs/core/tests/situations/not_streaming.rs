@@ -1,11 +1,13 @@
 //! Tests standbys that do not stream. Each cause has its own remedy, and only one requires a new copy.
 //!
-//! Some reason IDs need a gloss: `wal-is-to-be-had` means that the WAL is available, `standby-is-on-the-line` that the
-//! timelines are compatible, `server-runs-its-programs` that the binaries are current, and `last-attempt-came-off` that
-//! the last attempt succeeded.
+//! Reason IDs are released names, which state the condition that should hold. `wal-is-to-be-had` means that the WAL is
+//! available, `standby-is-on-the-line` that the timelines are compatible, `server-runs-its-programs` that the binaries
+//! are current, `primary-has-room` that a connection is free, `replay-goes-on` that replay progresses, and
+//! `last-attempt-came-off` that the last attempt succeeded. In a reason, `open` means passed, `found` is the detail and
+//! `next` the hint.
 //!
-//! In the fixtures, `at(timeline, lsn)` is a WAL position. The primary is at LSN 300 on timeline 2, which forked at LSN
-//! 100.
+//! In the fixtures, `at(timeline, lsn)` is a WAL position. The primary (the `holder`) is at LSN 300 on timeline 2,
+//! which forked at LSN 100. `lineage` records that the standby's data was found to be in that timeline history.
 
 use crate::fixtures::{N1, N2, NOW, at, down, node_view, observed, primary, report, serving, standby};
 use agent_core::cluster::{ClusterState, SyncMode};
@@ -102,6 +104,7 @@ fn only_unavailable_wal_causes_a_copy() {
         }),
         ..answer(UpstreamAnswer::Streams)
     };
+    // Each row has a label, the diagnosis, the expected reason ID, and the action after a grace period of a minute.
     let table = [
         (
             "a changed password",
@@ -127,10 +130,15 @@ fn only_unavailable_wal_causes_a_copy() {
             "primary-has-room",
             "wait",
         ),
-        ("it starts", refused("57P03"), "primary-is-reached", "wait"),
+        (
+            "the primary is starting",
+            refused("57P03"),
+            "primary-is-reached",
+            "wait",
+        ),
         ("no network", answer(unreachable), "primary-is-reached", "wait"),
         (
-            "another server at its address",
+            "another cluster at the primary's address",
             answer(UpstreamAnswer::OtherCluster {
                 system_id: SystemId(7),
             }),
@@ -138,14 +146,14 @@ fn only_unavailable_wal_causes_a_copy() {
             "wait",
         ),
         (
-            "its own delay",
+            "a configured apply delay",
             waits("RecoveryApplyDelay"),
             "replay-goes-on",
             "wait",
         ),
         ("paused", waits("RecoveryPause"), "replay-goes-on", "wait"),
         (
-            "a query in the way",
+            "a recovery conflict with a query",
             waits("RecoveryConflictSnapshot"),
             "replay-goes-on",
             "wait",
@@ -169,13 +177,13 @@ fn only_unavailable_wal_causes_a_copy() {
             "wait",
         ),
         (
-            "nothing that is known",
+            "no known cause",
             slot(UpstreamSlotState::Free),
             "standby-streams",
             "wait",
         ),
         (
-            "no word of it yet",
+            "no diagnosis yet",
             StreamingDiagnosis::default(),
             "standby-streams",
             "wait",
@@ -187,13 +195,13 @@ fn only_unavailable_wal_causes_a_copy() {
             "wait",
         ),
         (
-            "an answer that no row is for",
+            "a refusal for another reason",
             answer(rejected),
             "standby-streams",
             "wait",
         ),
         (
-            "programs were replaced",
+            "the binaries were replaced",
             outdated,
             "server-runs-its-programs",
             "restart",
@@ -210,7 +218,12 @@ fn only_unavailable_wal_causes_a_copy() {
             "wal-is-to-be-had",
             "wait",
         ),
-        ("WAL is nowhere", removed(Some(false)), "wal-is-to-be-had", "copy"),
+        (
+            "the WAL is unavailable",
+            removed(Some(false)),
+            "wal-is-to-be-had",
+            "copy",
+        ),
     ];
     let state = serving(SyncMode::Quorum);
     for (cause, diagnosis, id, action) in table {

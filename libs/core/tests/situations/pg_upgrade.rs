@@ -1,7 +1,9 @@
 //! Tests upgrades with `pg_upgrade`, which builds the new cluster from the old one's files. The two versions never
 //! accept writes at the same time, and a rollback is possible.
 //!
-//! In the fixtures, `at` and `pledged_at` take a timeline and an LSN.
+//! A primary may write only while a majority of the voters supports its lease. A grant is the command that names a new
+//! primary, if the safety checks of the promotion gate pass. In the fixtures, n1 is the primary, and `at` and
+//! `pledged_at` take a timeline and an LSN. `pledged_at` is the WAL position that a node reports before a grant.
 
 use crate::fixtures::*;
 use agent_core::cluster::{
@@ -59,6 +61,7 @@ fn phase(state: &ClusterState) -> UpgradePhase {
     state.upgrade.as_ref().expect("an upgrade").phase
 }
 
+/// Returns a cluster whose upgrade, with the request ID `u`, is ready for the cutover.
 fn ready() -> ClusterState {
     let mut state = serving(SyncMode::Quorum);
     state.level = UPGRADE_LEVEL;
@@ -76,6 +79,7 @@ fn ready() -> ClusterState {
     state
 }
 
+/// Returns a cluster whose old primary has stopped, and on which `pg_upgrade` is running.
 fn converting() -> ClusterState {
     let mut state = ready();
     request_action(&mut state, UpgradeRequest::Cutover).expect("request the cutover");
@@ -120,6 +124,8 @@ fn at_most_one_cluster_accepts_writes() {
         request_action(&mut state, UpgradeRequest::Abort).is_err(),
         "after the cutover, only a rollback may discard writes"
     );
+    // Roll back. The old cluster may resume only when a majority of the new agents has stopped. A repeated report
+    // counts once.
     request_action(&mut state, UpgradeRequest::Rollback).expect("request the rollback");
     report_ended(&mut state, N1);
     report_ended(&mut state, N1);
@@ -181,18 +187,18 @@ fn primary_shuts_down_before_standbys_stop() {
     request_action(&mut state, UpgradeRequest::Cutover).expect("request the cutover");
     reach(&mut state, UpgradePhase::Stopping).expect("enter the Stopping phase");
     let serving = || primary(at(2, 300), 100, 1, &[(N2, 300)]);
-    let first =
+    let first_action =
         |state: &ClusterState, node, pg| decide(&node_view(node, state, pg)).actions.into_iter().next();
-    let shuts_down = first(&state, N1, serving());
+    let shuts_down = first_action(&state, N1, serving());
     assert!(
         matches!(shuts_down, Some(NodeAction::Shutdown { .. })),
         "{shuts_down:?}"
     );
-    let follows = first(&state, N2, standby(at(2, 300), true));
+    let follows = first_action(&state, N2, standby(at(2, 300), true));
     assert!(!matches!(follows, Some(NodeAction::Stop)), "{follows:?}");
 
     let state = converting();
-    let stops = first(&state, N2, standby(at(2, 300), false));
+    let stops = first_action(&state, N2, standby(at(2, 300), false));
     assert_eq!(stops, Some(NodeAction::Stop));
     let mut down = node_view(N1, &state, observed(Server::Down, ControlState::ShutDown, 2));
     down.lease.fenced = state.epoch;

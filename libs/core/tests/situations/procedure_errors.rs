@@ -1,4 +1,8 @@
-//! Tests how the coordinator records the errors of the procedures (long operations, such as restarts) that it executes.
+//! Tests how the coordinator (the part of the Raft leader that makes cluster-wide decisions) records the errors of the
+//! procedures that it executes. A procedure is a long operation, such as a restart.
+//!
+//! `started(kind)` returns a cluster in which such a procedure began at the time `AT`. Its primary (the `holder`) is
+//! n1.
 
 use crate::fixtures::{N1, N2, N3, at, down, healthy_holder, node_view, observed, primary, report};
 use crate::procedures::{AT, control, first_state, healthy, proposal, started};
@@ -54,15 +58,18 @@ fn persistent_error_needs_operator_until_resumed() {
     let mut state = started("restart");
     let broken = failing("could not start the server");
     settle(&mut state, 0, &broken);
+    // An error is recorded only once it has lasted three seconds.
     assert_eq!((settle(&mut state, 2, &broken), error(&state)), (0, None));
     assert_eq!(settle(&mut state, 3, &broken), 1);
     let expected = StepError::retry("node \"n2\": could not start the server");
     assert_eq!((error(&state), first_state(&state)), (Some(&expected), Running));
+    // A new message is not recorded immediately. Two minutes after the error was recorded, an operator is needed.
     assert_eq!(settle(&mut state, 5, &failing("another message")), 0);
     assert_eq!(settle(&mut state, 122, &broken), 0);
     assert_eq!(settle(&mut state, 123, &broken), 1);
     assert_eq!(first_state(&state), NeedsOperator);
 
+    // Resuming restarts the retries, and the error is cleared once the node no longer reports it.
     control(&mut state, ProcedureControl::Resume).unwrap();
     settle(&mut state, 124, &broken);
     assert_eq!((error(&state), first_state(&state)), (Some(&expected), Running));
@@ -82,6 +89,7 @@ fn waiting_procedures_report_node_errors() {
         let mut state = started(kind);
         let view = |state| {
             let mut view = view_with(state, 5, &failing("no space left"));
+            // For both kinds of switchover, the target n2 is silent instead.
             if kind.starts_with('s') {
                 view.reports.reports.remove(&N2);
             }
@@ -118,6 +126,8 @@ fn a_conflict_does_not_make_a_scheduled_restart_run_late() {
     state.restart.as_mut().unwrap().due = Some(AT);
     let begin = proposal(&healthy(&state)).unwrap();
     state.apply(&begin).unwrap();
+    // Between two nodes of the restart, the cutover of an upgrade begins. It blocks the restart beyond its ten-minute
+    // window.
     state.restart.as_mut().unwrap().turn = None;
     state
         .apply(&crate::procedures::start("upgrade", "second"))

@@ -1,5 +1,9 @@
 //! Tests the records of procedures (long operations, such as switchovers), and the pause, resume and cancel controls
 //! that apply to every kind.
+//!
+//! Records are stored only from the feature level (protocol version) `PROCEDURE_LEVEL` on. Below it, they are derived
+//! from each procedure's own state, and controls are rejected with the ID `not-understood-by-all`. An epoch is one term
+//! of a primary. In the fixtures, n1 is the primary, and `at` and `pledged_at` take a timeline and an LSN.
 
 mod reinit;
 
@@ -226,6 +230,7 @@ fn open_client_gate(state: &mut ClusterState) {
         .unwrap();
 }
 
+/// Returns what the Raft leader's coordinator sees of a healthy cluster at the time `AT`.
 pub fn healthy(state: &ClusterState) -> CoordinatorView<'_> {
     let reports = vec![
         healthy_holder(N1, 1, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)])),
@@ -238,6 +243,7 @@ pub fn healthy(state: &ClusterState) -> CoordinatorView<'_> {
     }
 }
 
+/// Returns the first command that the coordinator proposes.
 pub fn proposal(view: &CoordinatorView<'_>) -> Option<Command> {
     decide(view).actions.into_iter().find_map(|action| match action {
         ClusterAction::Propose(command) => Some(command),
@@ -270,6 +276,7 @@ fn assert_records_match(state: &ClusterState, context: &str) {
 fn manual_failover_succeeds_only_if_its_target_is_promoted() {
     for level in [agent_core::cluster::PROCEDURE_LEVEL, FEATURE_LEVEL] {
         for (promoted, expected) in [(N2, Succeeded), (N3, Failed)] {
+            // The outcome must not depend on the record's description.
             for subject in ["to n2", "to n3", "reworded"] {
                 let mut state = started("manual-failover");
                 state.level = level;
@@ -330,8 +337,12 @@ fn records_match_for_all_pairs_of_kinds() {
             let (mut state, context) = (started(one), format!("{one}, then {other}"));
             let accepted = state.apply(&start(other, "second")).is_ok();
             // A second `site follow` only changes the source.
-            let new = accepted && (one, other) != ("site-follow", "site-follow");
-            assert_eq!(state.procedures.records.len(), 1 + usize::from(new), "{context}");
+            let adds_record = accepted && (one, other) != ("site-follow", "site-follow");
+            assert_eq!(
+                state.procedures.records.len(),
+                1 + usize::from(adds_record),
+                "{context}"
+            );
             assert_records_match(&state, &context);
             grant(&mut state, Cause::Failover, N3);
             open_client_gate(&mut state);
@@ -401,6 +412,7 @@ fn role_change_succeeds_once_target_accepts_writes() {
     }
 }
 
+/// Sets the ID of the observed data directory.
 fn with_data(data: Option<u32>, pg: PgObservation) -> PgObservation {
     PgObservation {
         data: data.map(DataId),
@@ -510,5 +522,6 @@ fn old_records_are_discarded_and_jobs_displace_only_jobs() {
             .filter(|record| record.key.kind.name() == kind)
             .count()
     };
+    // The unfinished restart is kept, as are the last 30 finished jobs and the last 30 other procedures.
     assert_eq!(["restart", "switchover", "backup"].map(count), [1, 30, 30]);
 }

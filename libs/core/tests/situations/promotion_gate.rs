@@ -1,9 +1,13 @@
-//! Tests the promotion gate: the checks that must pass before a grant, the command that names a new primary
-//! (`docs/safety.md`, section 4).
+//! Tests the promotion gate: the checks that must pass before a grant, the command that names a new primary (the
+//! *holder*) and starts its term (an *epoch*). See `docs/safety.md`, section 4.
 //!
-//! Each voter first releases the old epoch, and `pledged_at(timeline, lsn)` is a release with that node's WAL position.
-//! `rule(epoch, primary, k, members)` makes commits wait for `k` of `members`. The check `old-holder-is-fenced`
-//! requires releases from a majority, and `target-can-hold` a node that may be promoted.
+//! Each voter first *releases* the old epoch: it stops supporting the old primary. `pledged_at(timeline, lsn)` is a
+//! release with that node's WAL position, and `left_out` marks a position that is not considered for the choice.
+//! `rule(epoch, primary, k, members)` makes commits wait for `k` of `members`. In `serving`, n1 is the primary of epoch
+//! 1, and commits wait for n2 or n3.
+//!
+//! Check IDs are released names. `old-holder-is-fenced` requires releases from a majority, `target-can-hold` a node
+//! that may be promoted, and `automation-is-on` a cluster that is not paused.
 
 use crate::fixtures::{N1, N2, N3, at, nodes, pledged_at, rule, serving};
 use agent_core::cluster::{

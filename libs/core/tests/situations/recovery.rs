@@ -1,5 +1,7 @@
 //! Tests a standby that stays in startup because it lacks the WAL to become consistent. It is restarted to stream under
 //! a name that cannot confirm synchronous commits.
+//!
+//! n2 is that standby, on timeline 2. The primary (the `holder`) is n1, on timeline 3.
 
 use crate::fixtures::*;
 use agent_core::cluster::SyncMode;
@@ -19,7 +21,7 @@ struct Situation {
     needs: u64,
     /// The LSN at which the primary's timeline forked from the standby's.
     fork: u64,
-    /// The epoch to which the node has committed. Above 1, a failover is in progress.
+    /// The epoch (term of a primary) to which the node has committed. Above 1, a failover is in progress.
     pledge: u64,
 }
 
@@ -32,13 +34,13 @@ const STALLED: Situation = Situation {
 };
 
 /// Returns whether the server is stopped, and the application name with which it connects afterward.
-fn outcome(it: Situation) -> (bool, Option<String>) {
+fn outcome(situation: Situation) -> (bool, Option<String>) {
     let mut state = serving(SyncMode::Quorum);
     state.timeline = TimelineId(3);
-    let mut view = node_view(N2, &state, observed(Server::Starting, it.control, 2));
-    view.holder = Some(report(N1, primary(at(3, 300), it.fork, 1, &[])).into());
-    (view.memory.lineage, view.conf, view.pledge) = (None, None, Epoch(it.pledge));
-    for (needs, elapsed) in [(200, 0), (it.needs, it.waited_ms)] {
+    let mut view = node_view(N2, &state, observed(Server::Starting, situation.control, 2));
+    view.holder = Some(report(N1, primary(at(3, 300), situation.fork, 1, &[])).into());
+    (view.memory.lineage, view.conf, view.pledge) = (None, None, Epoch(situation.pledge));
+    for (needs, elapsed) in [(200, 0), (situation.needs, situation.waited_ms)] {
         view.pg.control.as_mut().expect("has data").min_recovery = Lsn(needs);
         view.now = MonoTime(NOW.0 + elapsed);
         view.memory.recovery_stall.track(&view.pg, view.now);
@@ -47,7 +49,7 @@ fn outcome(it: Situation) -> (bool, Option<String>) {
     view.pg.server = Server::Down;
     view.memory.recovery_stall.track(&view.pg, view.now);
     match decide(&view).actions.pop() {
-        Some(NodeAction::Start { conf }) => (stops, conf.upstream.map(|it| it.application_name)),
+        Some(NodeAction::Start { conf }) => (stops, conf.upstream.map(|upstream| upstream.application_name)),
         other => panic!("{other:?}"),
     }
 }

@@ -1,4 +1,7 @@
 //! Tests the steps and refusals of a member's removal. The simulator covers the sequences that succeed.
+//!
+//! The primary may write only while a majority of the voters renews its lease. After a vote is revoked, the lease still
+//! depends on the old set of voters for a while.
 
 use crate::fixtures::*;
 use agent_core::cluster::{ClusterState, Rejected, RemovalStep, SyncMode};
@@ -15,6 +18,7 @@ fn a_running_node_is_deleted_only_after_the_lease_has_dropped_its_vote() {
     let mut state = serving(SyncMode::Quorum);
     assert_eq!(conflict_id(step(&state, N3, &[N1, N3])), "majority-needed");
     assert_eq!(step(&state, N3, &[N1, N2]), Ok(RemovalStep::RevokeVote));
+    // Revoke the vote of n3. The number is the version of the new voter set.
     state.apply_voters(9, &[nodes(&[N1, N2])]);
     assert_eq!(step(&state, N3, &[N1, N2, N3]), Ok(RemovalStep::AwaitLease));
     assert_eq!(step(&state, N3, &[N1]), Ok(RemovalStep::AwaitLease));
@@ -48,13 +52,14 @@ fn a_removed_node_stops_its_server_and_keeps_its_data() {
     let outdated = serving(SyncMode::Quorum);
     let mut current = outdated.clone();
     current.members.remove(&N3);
-    for (state, told) in [(&current, false), (&outdated, true)] {
+    // The node either has applied its own removal, or has an outdated state and has learned of the removal separately.
+    for (state, was_notified) in [(&current, false), (&outdated, true)] {
         for (pg, actions) in [
             (standby(at(2, 300), true), vec![NodeAction::Stop]),
             (down(), vec![]),
         ] {
             let mut view = node_view(N3, state, pg);
-            view.memory.removed = told;
+            view.memory.removed = was_notified;
             assert_eq!(decide(&view).actions, actions);
         }
     }

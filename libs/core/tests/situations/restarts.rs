@@ -1,6 +1,9 @@
-//! Tests rolling restarts, which restart one server at a time while commits continue.
+//! Tests rolling restarts, which restart one server at a time while commits continue. The coordinator, a part of the
+//! Raft leader, gives each node its turn.
 //!
-//! `held` is the error that kept a server from restarting. `at(timeline, lsn)` is a WAL position.
+//! `held` is the error that kept a server from starting with its new settings. `"order"` is the ID of the restart
+//! request. In the fixtures, n1 is the primary, `at(timeline, lsn)` is a WAL position, and `standby` takes a position
+//! and whether it is streaming.
 
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, healthy_holder, node_view, primary, report, request, serving, standby,
@@ -61,6 +64,7 @@ fn next_restart_command(view: &CoordinatorView<'_>) -> Option<RestartCommand> {
     }
 }
 
+/// Both standbys, each with its flush LSN.
 const BOTH: [(NodeId, u64); 2] = [(N2, 300), (N3, 300)];
 
 #[test]
@@ -197,6 +201,7 @@ fn restart_schedule_applies_pending_restarts_once() {
     let mut state = serving(SyncMode::Quorum);
     state.settings.restart_schedule = "0 2 * * *".to_owned();
     let mut node_reports = reports(&BOTH);
+    // `minute` is counted from midnight, so the restart is due at minute 120.
     let proposal_at = |state: &ClusterState, node_reports: &[NodeReport], minute: u64| {
         let mut view = coordinator_view(N1, state, node_reports.to_vec());
         view.wall = WallTime(20_000 * DAY + minute * 60_000);

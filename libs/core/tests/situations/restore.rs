@@ -1,8 +1,12 @@
-//! Tests in-place restores in the replicated state: which node may be promoted, and which data counts afterward.
+//! Tests in-place restores (point-in-time recovery of the running cluster) in the replicated state: which node may be
+//! promoted, and which data counts afterward.
 //!
-//! A grant is the command that names a new primary. It needs releases, in which a majority of the voters give up the
-//! old epoch. `pledged_at(timeline, lsn)` is a release with that node's WAL position, and `at(timeline, lsn)` a
+//! A *grant* is the command that names a new primary and starts its term, an *epoch*. It must pass the checks of the
+//! *promotion gate*, and needs *releases* (also called pledges), in which a majority of the voters stop supporting the
+//! old primary. `pledged_at(timeline, lsn)` is a release with that node's WAL position, and `at(timeline, lsn)` a
 //! position. `restores.restored` identifies the restored timeline history.
+//!
+//! Strings such as `"back"`, `"yes"` and `"no"` are request IDs. A restore's `round` numbers its recovery targets.
 
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, nodes, pledged_at, report, request, round, rule, serving, standby,
@@ -81,11 +85,11 @@ pub fn restoring(phase: RestorePhase) -> ClusterState {
         ),
         (Some("yes"), RestoreCommand::Commit { round: 1 }),
     ];
-    for (by, step) in steps {
+    for (request_id, step) in steps {
         if running(&state).is_some_and(|running| running.phase == phase) {
             break;
         }
-        apply_restore(&mut state, by, step).expect("advance the restore to the requested phase");
+        apply_restore(&mut state, request_id, step).expect("advance the restore to the requested phase");
     }
     assert_eq!(running(&state).map(|running| running.phase), Some(phase));
     state
@@ -189,11 +193,11 @@ fn restore_blocks_all_other_grants() {
                 N2 => (node, release),
                 _ => (node, left_out(release)),
             });
-        let open = promotion_gate::all_passed(&promotion_gate::check(
+        let passes = promotion_gate::all_passed(&promotion_gate::check(
             &state,
             &grant(Cause::Restore, N2, &committed),
         ));
-        assert_eq!(open, phase == RestorePhase::Committing, "{phase:?}");
+        assert_eq!(passes, phase == RestorePhase::Committing, "{phase:?}");
     }
 }
 
@@ -203,12 +207,12 @@ fn restore_grant_needs_inspected_position_and_release() {
     type Releases<'a> = &'a [(NodeId, Release)];
     let cases: [(&str, NodeId, Releases<'_>); 5] = [
         (
-            "it is further than what was inspected",
+            "the node is beyond the inspected position",
             N2,
             &[(N1, left_out(pledged_at(2, 300))), (N2, pledged_at(2, 151))],
         ),
         (
-            "it is short of it",
+            "the node is before the inspected position",
             N2,
             &[(N1, left_out(pledged_at(2, 300))), (N2, pledged_at(2, 149))],
         ),
@@ -219,7 +223,7 @@ fn restore_grant_needs_inspected_position_and_release() {
         ),
         ("no majority has released", N2, &[(N2, pledged_at(2, 150))]),
         (
-            "its position is left out",
+            "the restoring node's position is not counted",
             N2,
             &[(N1, pledged_at(2, 300)), (N2, left_out(pledged_at(2, 150)))],
         ),
@@ -358,22 +362,22 @@ fn the_coordinator_ends_the_epoch_waits_and_grants() {
         clean_end: Some(at(2, 310)),
         data: None,
     };
-    let with = |state: &ClusterState, released: Option<&[(NodeId, Release)]>| {
+    let decide_with = |state: &ClusterState, released: Option<&[(NodeId, Release)]>| {
         let mut view = coordinator_view(N3, state, vec![report(N2, standby(at(2, 150), false))]);
         view.memory.receipt = Some(receipt);
         view.memory.round = released.map(|released| round(2, released));
         agent_core::decide::cluster::decide(&view)
     };
     let stopping = restoring(RestorePhase::Stopping);
-    assert_eq!(with(&stopping, None).rule, "release-to-stop");
+    assert_eq!(decide_with(&stopping, None).rule, "release-to-stop");
     assert_eq!(
-        with(&stopping, Some(&[(N3, pledged_at(2, 300))])).rule,
+        decide_with(&stopping, Some(&[(N3, pledged_at(2, 300))])).rule,
         "wait-for-pledges"
     );
     let two = [(N1, pledged_at(2, 310)), (N3, pledged_at(2, 300))];
-    assert_eq!(with(&stopping, Some(&two)).rule, "epoch-has-ended");
+    assert_eq!(decide_with(&stopping, Some(&two)).rule, "epoch-has-ended");
     for phase in [RestorePhase::Restoring, RestorePhase::Inspecting] {
-        let decision = with(&restoring(phase), Some(&two));
+        let decision = decide_with(&restoring(phase), Some(&two));
         assert_eq!(
             (decision.rule.as_str(), decision.actions.len()),
             ("restore-under-way", 0),
@@ -382,11 +386,11 @@ fn the_coordinator_ends_the_epoch_waits_and_grants() {
     }
     let committing = restoring(RestorePhase::Committing);
     assert_eq!(
-        with(&committing, Some(&two)).rule,
+        decide_with(&committing, Some(&two)).rule,
         "wait-for-pledges",
         "n2 has not reported its position"
     );
-    let decision = with(
+    let decision = decide_with(
         &committing,
         Some(&[
             (N1, pledged_at(2, 310)),
@@ -466,6 +470,7 @@ fn restore_continues_to_later_target_from_same_backup() {
         backup: backup.map(str::to_owned),
         ..target_lsn(lsn)
     };
+    // Each case has the backups that the old and the new target name, the new LSN, and whether replay can continue.
     for (from, backup, lsn, continues) in [
         (None, None, 151, true),
         (None, None, 150, false),
@@ -488,13 +493,19 @@ fn abort_prefers_former_primary_briefly() {
         RestoreCommand::Abort { why: String::new() },
     )
     .unwrap();
-    let granted = |own: Release, wall: u64| {
+    // Returns the node chosen at the time `wall`, given the release of the former primary n1. The abort was at 1,000
+    // ms.
+    let granted = |n1_release: Release, wall: u64| {
         let reports = [N1, N2, N3].map(|node| report(node, standby(at(2, 300), false)));
         let mut view = coordinator_view(N1, &state, reports.into());
         view.wall = WallTime(wall);
         view.memory.round = Some(round(
             2,
-            &[(N1, own), (N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))],
+            &[
+                (N1, n1_release),
+                (N2, pledged_at(2, 300)),
+                (N3, pledged_at(2, 300)),
+            ],
         ));
         let mut actions = agent_core::decide::cluster::decide(&view).actions.into_iter();
         actions.find_map(|action| match action {

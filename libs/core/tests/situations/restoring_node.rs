@@ -1,7 +1,8 @@
 //! Tests a node's decisions during an in-place restore, which is a point-in-time recovery of the running cluster.
 //!
-//! n1 is the old primary, and n2 restores. `at(timeline, lsn)` is a WAL position. To "put back" is to return to the
-//! data directory from before the restore.
+//! n1 is the old primary, and n2 restores. `at(timeline, lsn)` is a WAL position. An epoch is one term of a primary,
+//! and the `holder` is the node chosen for it. To fence a server is to kill it and confirm that to the other nodes. In
+//! rule IDs and actions, to "put back" is to return to the data directory from before the restore.
 
 use crate::fixtures::{N1, N2, N3, NOW, at, down, node_view, observed, primary, serving, standby};
 use crate::restore::{apply_restore, committed, id, reached, restoring, running, target_lsn};
@@ -62,13 +63,23 @@ fn primary_shuts_down_before_standbys_stop() {
         "Shutdown",
     );
     let mut crashed = node_view(N1, &state, down());
-    assert_decides("its agent has restarted", &crashed, "end-the-epoch", "Fence");
+    assert_decides(
+        "the primary is down, but not fenced yet",
+        &crashed,
+        "end-the-epoch",
+        "Fence",
+    );
     crashed.lease.fenced = Epoch(1);
-    assert_decides("it has said so", &crashed, "restore-under-way", "");
+    assert_decides(
+        "the primary has confirmed its stop",
+        &crashed,
+        "restore-under-way",
+        "",
+    );
     let mut behind = node_view(N1, &state, paused(at(2, 150)));
     behind.memory.restored = Some(data(1, true));
     assert_decides(
-        "its agent has restarted later, and is behind",
+        "a restarted agent has a restore marker but an outdated state",
         &behind,
         "restore-under-way",
         "",
@@ -88,18 +99,18 @@ fn only_restored_server_runs() {
             "Stop",
         ),
         (
-            "a server that is writable all the same",
+            "a server that is still writable",
             primary(at(2, 300), 100, 1, &[]),
             "down-for-restore",
             "Stop",
         ),
         (
-            "one that starts",
+            "a starting server",
             observed(Server::Starting, ControlState::InProduction, 2),
             "down-for-restore",
             "Stop",
         ),
-        ("it is down", down(), "restore-under-way", ""),
+        ("a stopped server", down(), "restore-under-way", ""),
     ] {
         assert_decides(case, &node_view(N3, &state, pg), rule, action);
     }
@@ -116,7 +127,7 @@ fn only_restored_server_runs() {
 #[test]
 fn node_restores_recovers_and_reports() {
     let state = restoring(RestorePhase::Restoring);
-    let with = |pg, restored: Option<RestoredData>| {
+    let view_of = |pg, restored: Option<RestoredData>| {
         let mut view = node_view(N2, &state, pg);
         view.memory.restored = restored;
         view
@@ -126,21 +137,21 @@ fn node_restores_recovers_and_reports() {
     let manually_promoted = || primary(at(3, 300), 150, 1, &[]);
     let cases: [(&str, PgObservation, Option<RestoredData>, &str, &str); 10] = [
         (
-            "its old standby runs",
+            "the old standby is running",
             standby(at(2, 300), true),
             None,
             "stop-to-restore",
             "Stop",
         ),
         (
-            "its old server is down",
+            "the old server is down",
             down(),
             None,
             "restore-in-place",
             "RestoreInPlace",
         ),
         (
-            "the old data are gone from there",
+            "the old data directory has been set aside",
             none(),
             Some(data(1, false)),
             "restore-in-place",
@@ -155,7 +166,7 @@ fn node_restores_recovers_and_reports() {
         ),
         ("restored", down(), Some(data(1, true)), "start-restored", "Start"),
         (
-            "it recovers",
+            "recovery is in progress",
             starting(),
             Some(data(1, true)),
             "restore-under-way",
@@ -169,21 +180,21 @@ fn node_restores_recovers_and_reports() {
             "",
         ),
         (
-            "it stands at its target",
+            "replay is paused at the target",
             paused(at(2, 150)),
             Some(data(1, true)),
             "restore-reached",
             "Propose",
         ),
         (
-            "promoted by hand",
+            "the server was promoted manually",
             manually_promoted(),
             Some(data(1, true)),
             "restore-in-place",
             "RestoreInPlace",
         ),
         (
-            "it stands at the last target",
+            "replay is paused at the previous round's target",
             paused(at(2, 150)),
             Some(data(0, true)),
             "stop-to-restore",
@@ -191,7 +202,7 @@ fn node_restores_recovers_and_reports() {
         ),
     ];
     for (case, pg, restored, rule, action) in cases {
-        assert_decides(case, &with(pg, restored), rule, action);
+        assert_decides(case, &view_of(pg, restored), rule, action);
     }
     let mut holder = state.clone();
     holder.holder = Some(N2);
@@ -199,21 +210,31 @@ fn node_restores_recovers_and_reports() {
     view.lease.valid = false;
     view.memory.restored = Some(data(1, true));
     assert_decides(
-        "its agent has restarted, and held the epoch",
+        "the restoring node was the primary, and its agent has restarted",
         &view,
         "restore-reached",
         "Propose",
     );
-    let mut failed = with(down(), None);
+    let mut failed = view_of(down(), None);
     failed.memory.job_failed_at = Some(MonoTime(NOW.0 - 100));
     assert_decides("an attempt has just failed", &failed, "restore-failed", "");
     let inspecting = restoring(RestorePhase::Inspecting);
     let mut view = node_view(N2, &inspecting, paused(at(2, 150)));
     view.memory.restored = Some(data(1, true));
-    assert_decides("it has told", &view, "restore-under-way", "");
+    assert_decides(
+        "reaching the target has been reported",
+        &view,
+        "restore-under-way",
+        "",
+    );
     // The agent committed to the next epoch when the old one ended, which does not affect the decision.
     view.pledge = Epoch(2);
-    assert_decides("it has pledged", &view, "restore-under-way", "");
+    assert_decides(
+        "the node has committed to the next epoch",
+        &view,
+        "restore-under-way",
+        "",
+    );
 }
 
 #[test]
@@ -281,22 +302,27 @@ fn abort_reverts_data_before_anything_else() {
         RestoreCommand::Abort { why: String::new() },
     )
     .expect("aborted");
-    let with = |me, pg| {
+    let view_of = |me, pg| {
         let mut view = node_view(me, &state, pg);
         view.memory.restored = Some(data(1, true));
         view
     };
     assert_decides(
-        "it runs",
-        &with(N2, paused(at(2, 150))),
+        "the restored server is running",
+        &view_of(N2, paused(at(2, 150))),
         "stop-to-put-back",
         "Stop",
     );
-    assert_decides("it is down", &with(N2, down()), "put-old-data-back", "PutBack");
+    assert_decides(
+        "the restored server is down",
+        &view_of(N2, down()),
+        "put-old-data-back",
+        "PutBack",
+    );
     let none = observed(Server::NoData, ControlState::ShutDown, 2);
     assert_decides(
-        "nothing is there",
-        &with(N2, none),
+        "there is no data directory",
+        &view_of(N2, none),
         "put-old-data-back",
         "PutBack",
     );
@@ -318,42 +344,47 @@ fn marker_of_unknown_restore_blocks_all_actions() {
     for me in [N1, N2] {
         let mut view = node_view(me, &state, down());
         view.memory.restored = Some(data(1, true));
-        assert_decides("it knows the mark alone", &view, "restore-under-way", "");
+        assert_decides(
+            "the state has no restore that matches the marker",
+            &view,
+            "restore-under-way",
+            "",
+        );
     }
 }
 
 #[test]
 fn granted_node_keeps_recovery_target_until_promoted() {
     let state = committed();
-    let with = |me, pg| {
+    let view_of = |me, pg| {
         let mut view = node_view(me, &state, pg);
         view.memory.restored = Some(data(1, true));
         view
     };
     let recovering = || observed(Server::Down, ControlState::InArchiveRecovery, 2);
     assert_decides(
-        "its server died",
-        &with(N2, recovering()),
+        "the server died before its promotion",
+        &view_of(N2, recovering()),
         "start-to-be-promoted",
         "Start",
     );
     assert_decides(
-        "it is promoted like any standby",
-        &with(N2, paused(at(2, 150))),
+        "the server is promoted like any standby",
+        &view_of(N2, paused(at(2, 150))),
         "prepare-promotion",
         "Configure",
     );
     let died = observed(Server::Down, ControlState::InProduction, 3);
     assert_decides(
-        "it was promoted, and died",
-        &with(N2, died),
+        "the server died after its promotion",
+        &view_of(N2, died),
         "keep-restored",
         "KeepRestored",
     );
     let serves = primary(at(3, 200), 150, 2, &[]);
     assert_decides(
-        "the mark is left over",
-        &with(N2, serves),
+        "the marker remains after the promotion",
+        &view_of(N2, serves),
         "keep-restored",
         "KeepRestored",
     );
@@ -362,13 +393,18 @@ fn granted_node_keeps_recovery_target_until_promoted() {
     let mut view = node_view(N2, &lost, paused(at(2, 150)));
     view.memory.restored = Some(data(1, true));
     assert_decides(
-        "another one holds the next epoch",
+        "another node was chosen as primary",
         &view,
         "restart-without-target",
         "Stop",
     );
     view.pg = recovering();
-    assert_decides("and it is down", &view, "keep-restored", "KeepRestored");
+    assert_decides(
+        "another node was chosen, and this server is down",
+        &view,
+        "keep-restored",
+        "KeepRestored",
+    );
 }
 
 #[test]

@@ -1,9 +1,12 @@
 //! Tests the replicated state of a rollout (a schema change in resumable steps): which commands are accepted from which
-//! node, and the executor's next action.
+//! node, and the next action of the executor, the primary's task that runs the steps.
 //!
-//! Before each step, the primary records its intent in the Raft log. After a failover, the new primary verifies the
-//! steps: `kept` is how many of them its database has, and `reverted` means that the others were reverted rather than
-//! lost.
+//! Before each step, the primary records its intent in the Raft log. An epoch is one term of a primary (the `holder`).
+//! After a failover, the new primary verifies the steps: `kept` is how many of them its database has, and `reverted`
+//! means that the others were reverted rather than lost.
+//!
+//! `begun` means that a failed step was partly applied, and `left` describes what its cleanup left behind. The conflict
+//! ID `rollout-overtaken` means that a command does not match the rollout's current step or phase.
 
 use crate::fixtures::{N1, N2, request, serving};
 use agent_core::cluster::{
@@ -221,6 +224,7 @@ fn reverted_steps_no_longer_count_as_done() {
 #[test]
 fn step_format_is_compatible_with_level_1() {
     let text = serde_json::to_string(&step("SELECT 1", "")).expect("JSON");
+    // Agents at feature level (protocol version) 1 do not know this field, so it must be omitted by default.
     assert!(!text.contains("parts_before"), "{text}");
 }
 
@@ -316,6 +320,7 @@ fn abort_cleans_up_and_optionally_undoes() {
     )
     .expect("can be undone");
     assert_eq!(next_on_primary(&state), RolloutAction::CleanUp(1));
+    // A step without undo statements allows only an abort without undo.
     let mut refused = started(1);
     refused.rollouts.current.as_mut().expect("a rollout").plan.steps[0]
         .undo

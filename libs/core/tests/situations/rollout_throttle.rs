@@ -22,13 +22,13 @@ fn classifies_errors_and_bounds_lock_waits() {
         SqlErrorClass::Permanent,
         "a canceled statement is not retried"
     );
-    for number in 0..40 {
+    for attempt in 0..40 {
         assert!(
-            (100..1000).contains(&lock_timeout_ms(number)),
+            (100..1000).contains(&lock_timeout_ms(attempt)),
             "below deadlock_timeout"
         );
-        assert!(retry_delay_ms(number, 999) <= 10_000);
-        assert!(retry_delay_ms(number, 0) >= 10);
+        assert!(retry_delay_ms(attempt, 999) <= 10_000);
+        assert!(retry_delay_ms(attempt, 0) >= 10);
     }
     assert_eq!(conflicting_modes("AccessShareLock"), ["AccessExclusiveLock"]);
     assert_eq!(conflicting_modes("AccessExclusiveLock").len(), 8);
@@ -60,7 +60,7 @@ fn backfill_throttles_on_load_and_adapts_batch_size() {
     let limits = RolloutLimits::default();
     assert_eq!(throttle_reason(&ServerLoad::default(), &limits), None);
     let behind = limits.lag_bytes + 1;
-    for (pressure, word) in [
+    for (load, word) in [
         (
             ServerLoad {
                 lag_bytes: behind,
@@ -128,7 +128,7 @@ fn backfill_throttles_on_load_and_adapts_batch_size() {
             "disk space",
         ),
     ] {
-        let why = throttle_reason(&pressure, &limits).expect(word);
+        let why = throttle_reason(&load, &limits).expect(word);
         assert!(why.contains(word), "{why}");
     }
     let idle = ServerLoad {
@@ -152,6 +152,7 @@ fn backfill_throttles_on_load_and_adapts_batch_size() {
         None,
         "a small table, or a small volume that is 20% free, must not throttle"
     );
+    // The default target duration of a batch is 500 ms.
     assert_eq!(next_batch_size(1000, 500, 0, &limits), 1000);
     assert_eq!(
         next_batch_size(1000, 1, 0, &limits),
@@ -175,11 +176,11 @@ fn backfill_throttles_on_load_and_adapts_batch_size() {
         2000,
         "a one-row statement that is slower than the batch must not limit the batch size"
     );
-    for (update_ms, trip_ms, expected) in [(600, 550, 1000), (450, 400, 1111), (450, 0, 1111)] {
+    for (update_ms, overhead_ms, expected) in [(600, 550, 1000), (450, 400, 1111), (450, 0, 1111)] {
         assert_eq!(
-            next_batch_size(1000, update_ms, trip_ms, &limits),
+            next_batch_size(1000, update_ms, overhead_ms, &limits),
             expected,
-            "a disk that delays both statements must not double the batch size: {update_ms} {trip_ms}"
+            "a disk that delays both statements must not double the batch size: {update_ms} {overhead_ms}"
         );
     }
 }

@@ -1,7 +1,8 @@
-//! Tests scheduled jobs: when they are due, which node runs them, and that none runs twice.
+//! Tests scheduled jobs, such as backups: when they are due, which node runs them, and that none runs twice.
 //!
-//! The coordinator assigns a job to a node with a claim. The node seals the claim before it publishes its result.
-//! `at(timeline, lsn)` is a WAL position.
+//! The coordinator, a part of the Raft leader, assigns a job to a node with a *claim*. Before the node publishes its
+//! result, it *seals* the claim: it confirms in the Raft log that the job is still its own. `duty` is the released name
+//! for a job in IDs. In the fixtures, n1 is the primary, and `at(timeline, lsn)` is a WAL position.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, coordinator_view, healthy_holder, primary, report, request, serving, standby,
@@ -159,7 +160,7 @@ fn job_is_claimed_and_run_only_once() {
     );
     assert!(
         apply(&mut state, JobCommand::Claim { job: other }).is_err(),
-        "it is done"
+        "a second claim for a completed job must be rejected"
     );
     assert_eq!(
         claim(&view_at(&state, reports(), after(24 * HOUR))).due,
@@ -172,14 +173,14 @@ fn reassigns_job_of_lost_node() {
     let mut state = scheduled(|_| ());
     let job = claim(&view_at(&state, reports(), after(MINUTE)));
     apply(&mut state, JobCommand::Claim { job: job.clone() }).expect("claimed");
-    let without = || {
+    let without_n2 = || {
         reports()
             .into_iter()
             .filter(|report| report.node != N2)
             .collect::<Vec<_>>()
     };
     let silent = |since: u64| {
-        let mut view = view_at(&state, without(), after(2 * MINUTE));
+        let mut view = view_at(&state, without_n2(), after(2 * MINUTE));
         view.memory
             .job_unreported_since
             .insert(JobKind::Backup, MonoTime(NOW.0 - since));
@@ -195,10 +196,10 @@ fn reassigns_job_of_lost_node() {
         apply(&mut state, change).expect("end the lost job");
     }
     assert!(
-        changes(&view_at(&state, without(), after(2 * MINUTE + 1))).is_empty(),
+        changes(&view_at(&state, without_n2(), after(2 * MINUTE + 1))).is_empty(),
         "the retry must be delayed"
     );
-    let second = claim(&view_at(&state, without(), after(4 * MINUTE)));
+    let second = claim(&view_at(&state, without_n2(), after(4 * MINUTE)));
     assert_eq!((second.node, second.attempt, second.due), (N3, 2, DUE));
     assert_ne!(second.id, job.id);
     // The first node returns, and its result is discarded.
@@ -257,6 +258,7 @@ fn failed_job_retries_elsewhere_up_to_limit() {
 
 #[test]
 fn backup_uses_primary_only_if_allowed() {
+    // Returns reports in which the standby `node` is unsuitable for the reason `why`. `N1` stands for both standbys.
     let bad = |node: NodeId, why: &str| -> Vec<NodeReport> {
         let mut all = reports();
         for report in all.iter_mut().filter(|report| {
@@ -298,11 +300,11 @@ fn backup_uses_primary_only_if_allowed() {
         claim(&view_at(&state, bad(N1, "behind"), after(11 * MINUTE))).node,
         N1
     );
-    let never = scheduled(|settings| {
+    let standby_only = scheduled(|settings| {
         settings.backup_lag_bytes = 100;
         assert!(settings.assign("backup_from", "standby-only").is_ok());
     });
-    assert!(changes(&view_at(&never, bad(N1, "behind"), after(11 * MINUTE))).is_empty());
+    assert!(changes(&view_at(&standby_only, bad(N1, "behind"), after(11 * MINUTE))).is_empty());
     let any_node = scheduled(|settings| {
         settings.backup_lag_bytes = 100;
         assert!(settings.assign("backup_from", "any").is_ok());
@@ -369,6 +371,7 @@ fn restarted_agent_no_longer_counts_as_running_job() {
         ..ArchiveReport::default()
     });
     assert!(is_reported(&job, Some(&running_report)));
+    // The agent has restarted.
     running_report.incarnation += 1;
     assert!(!is_reported(&job, Some(&running_report)));
 }
@@ -376,6 +379,7 @@ fn restarted_agent_no_longer_counts_as_running_job() {
 #[test]
 fn clock_jump_does_not_block_future_backups() {
     let mut state = scheduled(|_| ());
+    // A run was recorded while the clock was far ahead.
     state.jobs.handled.insert(JobKind::Backup, after(1_000 * HOUR));
     let job = claim(&view_at(&state, reports(), after(MINUTE)));
     apply(&mut state, JobCommand::Claim { job: job.clone() }).expect("claimed");
@@ -388,6 +392,7 @@ fn failover_takes_precedence_over_jobs() {
     let state = scheduled(|_| ());
     let mut view = view_at(&state, reports(), after(MINUTE));
     view.reports.reports.remove(&N1);
+    // The primary is silent, and the other nodes no longer support its lease.
     for report in view.reports.reports.values_mut() {
         report.1.voter.bound_for = std::time::Duration::ZERO;
     }
@@ -412,11 +417,11 @@ fn verify_job_runs_on_any_node_with_repository() {
         N1,
         "the primary runs the job if no standby can"
     );
-    let mut without = reports();
-    for report in &mut without {
+    let mut without_repository = reports();
+    for report in &mut without_repository {
         report.archive = None;
     }
-    let waits = decide(&view_at(&state, without, after(MINUTE)));
+    let waits = decide(&view_at(&state, without_repository, after(MINUTE)));
     assert_eq!(waits.rule, "duty-waits");
 }
 

@@ -1,7 +1,8 @@
 //! Tests standby clusters, which follow a source cluster at another site.
 //!
-//! One node, called the lead or `creator`, streams from the source. `TakeOver` promotes the standby cluster.
-//! `at(timeline, lsn)` is a WAL position.
+//! One node, the standby leader, streams from the source. The state stores it as `creator`, and IDs and test names call
+//! it the lead. `TakeOver` promotes the standby cluster. A grant is the command that names a primary (the `holder`) and
+//! starts its term, an epoch. `level` is the protocol version of all agents, and `at(timeline, lsn)` is a WAL position.
 
 use crate::fixtures::*;
 use agent_core::cluster::{ClusterState, Command, Rejected, SiteCommand, SourceSite, SyncMode};
@@ -109,21 +110,22 @@ fn one_node_streams_from_source_and_cascades() {
 #[test]
 fn promotes_most_advanced_node_after_streaming_stops() {
     let mut state = following();
-    let ahead = |reports: &mut Vec<_>, n2: u64| {
+    // n1 is at LSN 300 and n3 at 100. If n2 is ahead, it first becomes the standby leader. Otherwise n1 is promoted.
+    let add_reports = |reports: &mut Vec<_>, n2_lsn: u64| {
         reports.push(report(N1, standby(at(7, 300), false)));
-        reports.push(report(N2, standby(at(7, n2), false)));
+        reports.push(report(N2, standby(at(7, n2_lsn), false)));
         reports.push(report(N3, standby(at(7, 100), false)));
     };
-    let rule = |state: &ClusterState, n2: u64| {
+    let rule = |state: &ClusterState, n2_lsn: u64| {
         let mut reports = Vec::new();
-        ahead(&mut reports, n2);
+        add_reports(&mut reports, n2_lsn);
         let decision = decide_for_all(&coordinator_view(N1, state, reports));
         (decision.rule.to_string(), decision.actions.first().cloned())
     };
     assert_eq!(rule(&state, 400).0, "follows-the-other-site");
     apply_site(&mut state, SiteCommand::TakeOver).expect("request the promotion");
-    let (found, action) = rule(&state, 400);
-    assert_eq!(found, "lead-the-site");
+    let (rule_id, action) = rule(&state, 400);
+    assert_eq!(rule_id, "lead-the-site");
     assert!(matches!(
         action,
         Some(ClusterAction::Propose(Command::Site {
@@ -131,8 +133,8 @@ fn promotes_most_advanced_node_after_streaming_stops() {
             ..
         }))
     ));
-    let (found, action) = rule(&state, 300);
-    assert_eq!(found, "first-epoch", "{action:?}");
+    let (rule_id, action) = rule(&state, 300);
+    assert_eq!(rule_id, "first-epoch", "{action:?}");
     let Some(ClusterAction::Propose(grant)) = action else {
         panic!("{action:?}")
     };

@@ -1,7 +1,8 @@
 //! Tests the copies of logical replication slots on standbys. A standby restarts to load its copies, so that consumers
 //! can continue after its promotion.
 //!
-//! Pairs such as `(N2, 300)` are a streaming standby and its flush LSN.
+//! n1 is the primary (the `holder`), and commits wait for n2 or n3. Pairs such as `(N2, 300)` are a streaming standby
+//! and its flush LSN. `at(timeline, lsn)` is a WAL position.
 
 use crate::fixtures::{N1, N2, N3, at, node_view, primary, report, serving, standby};
 use agent_core::cluster::{ClusterState, SyncMode};
@@ -31,6 +32,7 @@ fn following<'a>(
 ) -> NodeView<'a> {
     let mut view = node_view(me, state, pg);
     view.holder = Some(report(N1, primary(at(2, 300), 100, 1, streaming)).into());
+    // The node's data is known to be in the current primary's timeline history.
     view.memory.lineage = Some(Epoch(1));
     let follow = decide(&view).actions;
     let [NodeAction::Configure { conf, .. }] = follow.as_slice() else {
@@ -40,6 +42,7 @@ fn following<'a>(
     view
 }
 
+/// Returns whether the server is stopped. The agent then starts it again.
 fn restarts(decision: &Decision<NodeAction>) -> bool {
     matches!(decision.actions.as_slice(), [NodeAction::Stop])
 }

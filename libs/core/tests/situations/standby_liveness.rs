@@ -17,7 +17,8 @@ struct Situation {
     flush: fn(u64) -> Option<u64>,
     /// The standbys whose agents send reports.
     reporting: &'static [NodeId],
-    /// The primary's remaining lease at a given time. It shrinks while the primary is cut off from the majority.
+    /// The primary's remaining lease (permission to write) at a given time. It shrinks while the primary is cut off
+    /// from the majority.
     lease_left: fn(u64) -> u64,
     site: SyncSite,
 }
@@ -33,14 +34,14 @@ const SILENT: Situation = Situation {
 
 /// Returns the primary's memory after the situation `SILENT`, as altered by `change`.
 fn observe(change: fn(&mut Situation)) -> NodeMemory {
-    let mut it = SILENT;
-    change(&mut it);
+    let mut situation = SILENT;
+    change(&mut situation);
     let mut state = serving(SyncMode::Quorum);
-    state.settings.sync_site = it.site;
+    state.settings.sync_site = situation.site;
     let mut memory = NodeMemory::default();
-    for time in it.observations {
+    for time in situation.observations {
         let now = MonoTime(NOW.0 + time);
-        let standbys: Vec<_> = (it.flush)(*time)
+        let standbys: Vec<_> = (situation.flush)(*time)
             .map(|lsn| (N2, lsn))
             .into_iter()
             .chain([(N3, 300)])
@@ -48,14 +49,14 @@ fn observe(change: fn(&mut Situation)) -> NodeMemory {
         let Server::Primary(view) = primary(at(2, 300), 100, 1, &standbys).server else {
             unreachable!("the fixture is a primary");
         };
-        let reports = it
+        let reports = situation
             .reporting
             .iter()
             .map(|node| (*node, (now, report(*node, standby(at(2, 200), true)).into())));
         let reports = ClusterView {
             reports: reports.collect(),
         };
-        let lease_left = Duration::from_millis((it.lease_left)(*time));
+        let lease_left = Duration::from_millis((situation.lease_left)(*time));
         memory.track_standbys(&state, &view, &reports, lease_left, now);
     }
     memory
@@ -64,7 +65,7 @@ fn observe(change: fn(&mut Situation)) -> NodeMemory {
 #[test]
 fn a_silent_node_is_absent_since_its_last_confirmation() {
     // Without a Raft leader, no reports arrive.
-    for memory in [observe(|_| ()), observe(|it| it.reporting = &[])] {
+    for memory in [observe(|_| ()), observe(|situation| situation.reporting = &[])] {
         assert_eq!(memory.standby_liveness.silent, [N2].into());
         assert_eq!(memory.absent_since, [(N2, NOW)].into());
     }
@@ -73,28 +74,37 @@ fn a_silent_node_is_absent_since_its_last_confirmation() {
 #[test]
 fn connected_standby_is_kept_unless_certainly_silent() {
     for (why, memory) in [
-        ("too early", observe(|it| it.observations = &[0, 250, 500, 750])),
-        ("its agent reports", observe(|it| it.reporting = &[N2, N3])),
         (
-            "it makes progress",
-            observe(|it| it.flush = |time| Some(200 + time / 250)),
+            "too early",
+            observe(|situation| situation.observations = &[0, 250, 500, 750]),
         ),
-        ("nothing to confirm", observe(|it| it.flush = |_| Some(300))),
+        (
+            "the standby's agent reports",
+            observe(|situation| situation.reporting = &[N2, N3]),
+        ),
+        (
+            "the standby makes progress",
+            observe(|situation| situation.flush = |time| Some(200 + time / 250)),
+        ),
+        (
+            "nothing to confirm",
+            observe(|situation| situation.flush = |_| Some(300)),
+        ),
         (
             "the primary is cut off",
-            observe(|it| it.lease_left = |time| 1_500 - time),
+            observe(|situation| situation.lease_left = |time| 1_500 - time),
         ),
         (
-            "it was cut off",
-            observe(|it| it.lease_left = |time| if time == 750 { 900 } else { 1_500 }),
+            "the primary was briefly cut off",
+            observe(|situation| situation.lease_left = |time| if time == 750 { 900 } else { 1_500 }),
         ),
         (
-            "it was suspended",
-            observe(|it| it.observations = &[0, 8_000, 8_250]),
+            "the primary did not run for a while",
+            observe(|situation| situation.observations = &[0, 8_000, 8_250]),
         ),
         (
             "commits must reach another site",
-            observe(|it| it.site = SyncSite::Other),
+            observe(|situation| situation.site = SyncSite::Other),
         ),
     ] {
         assert!(
@@ -106,11 +116,11 @@ fn connected_standby_is_kept_unless_certainly_silent() {
 
 #[test]
 fn connection_timeout_counts_unless_primary_was_isolated() {
-    let closed = observe(|it| it.flush = |time| (time < 1_000).then_some(200));
+    let closed = observe(|situation| situation.flush = |time| (time < 1_000).then_some(200));
     assert_eq!(closed.absent_since, [(N2, NOW)].into());
-    let cut_off = observe(|it| {
-        it.flush = |time| (time < 1_000).then_some(200);
-        it.lease_left = |_| 0;
+    let cut_off = observe(|situation| {
+        situation.flush = |time| (time < 1_000).then_some(200);
+        situation.lease_left = |_| 0;
     });
     assert_eq!(cut_off.absent_since, [(N2, MonoTime(NOW.0 + 1_000))].into());
 }

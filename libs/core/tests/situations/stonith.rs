@@ -1,8 +1,13 @@
-//! Tests STONITH (powering off a failed primary's machine), manual fencing and watchdog requirements.
+//! Tests STONITH (powering off a failed primary's machine), manual fencing (an operator keeps a node's server stopped)
+//! and watchdog requirements.
 //!
-//! The holder is the old primary. A proof records that its machine was powered off, and a receipt is its own agent's
-//! confirmation that the server has stopped. A grant names the new primary. `pledged_at(timeline, lsn)` is the reply of
-//! a node that has given up the old epoch, with its WAL position. See "STONITH" in `docs/safety.md`.
+//! The *holder* is the old primary, n1, and an *epoch* is its term. A *proof* records that its machine was powered off,
+//! and a *receipt* is its own agent's confirmation that the server has stopped. A *grant* names the new primary.
+//! `pledged_at(timeline, lsn)` is the reply (a *release*, or *pledge*) of a node that no longer supports the old epoch,
+//! with its WAL position. See "STONITH" in `docs/safety.md`.
+//!
+//! Check IDs are released names. `old-holder-is-off` requires a proof or its equivalent, `old-holder-is-fenced`
+//! releases from a majority, and `target-can-hold` a node that may be promoted.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, coordinator_view, down, node_view, nodes, pledged_at, primary, report, request, round,
@@ -44,6 +49,7 @@ fn record(state: &mut ClusterState, proof: StonithProof) {
         .expect("the proof matches the epoch and its lease holder");
 }
 
+/// Returns a failover from epoch 1 to the node `to`, based on the replies in `released`.
 fn change(to: NodeId, released: &[(NodeId, Release)]) -> EpochChange {
     let followers: Vec<NodeId> = released
         .iter()
@@ -458,7 +464,7 @@ fn node_missing_required_watchdog_is_not_granted() {
     let state = serving(SyncMode::Quorum);
     let mut view = lost_holder(&state);
     view.memory.receipt = Some(receipt(1, N1));
-    let without = |view: &mut CoordinatorView<'_>, node: NodeId| {
+    let remove_watchdog = |view: &mut CoordinatorView<'_>, node: NodeId| {
         let (_, report) = view
             .reports
             .reports
@@ -466,13 +472,13 @@ fn node_missing_required_watchdog_is_not_granted() {
             .expect("the node has a report");
         report.watchdog = watchdog(WatchdogState::Absent, true);
     };
-    without(&mut view, N2);
+    remove_watchdog(&mut view, N2);
     let to = decide(&view).actions.iter().find_map(|action| match action {
         ClusterAction::Propose(Command::ChangeEpoch(change)) => Some(change.to),
         _ => None,
     });
     assert_eq!(to, Some(N3));
-    without(&mut view, N3);
+    remove_watchdog(&mut view, N3);
     let decision = decide(&view);
     assert!(!grants(&view), "{decision:?}");
     assert!(

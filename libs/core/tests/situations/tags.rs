@@ -1,7 +1,8 @@
 //! Tests node tags (failover priority, synchronous membership, cascading replication) and timed pauses.
 //!
-//! In the fixtures, `at(timeline, lsn)` is a WAL position. `primary` takes a position, the LSN at which its timeline
-//! forked, an epoch and each standby's flush LSN.
+//! In the fixtures, n1 is the primary (the `holder`) of epoch 1, its first term, and `at(timeline, lsn)` is a WAL
+//! position. `primary` takes a position, the LSN at which its timeline forked, an epoch and each standby's flush LSN.
+//! `standby` takes a position and whether it is streaming. A feature level is the protocol version of all agents.
 
 use crate::fixtures::{
     N1, N2, N3, SYSTEM, at, bootstrapped, coordinator_view, down, healthy_holder, node_view, pledged_at,
@@ -43,7 +44,7 @@ fn pledge(node: NodeId, lsn: u64) -> (NodeId, Release) {
     (node, release)
 }
 
-/// Returns the node that is promoted after n1 was fenced and the nodes in `released` have pledged.
+/// Returns the node that is promoted after n1's server was stopped and the nodes in `released` have replied.
 fn successor(state: &ClusterState, released: &[(NodeId, Release)]) -> NodeId {
     successor_among(
         state,
@@ -146,11 +147,11 @@ fn sync_set_respects_nosync_and_site_tags() {
     );
 }
 
-/// Returns n3's upstream host and apply delay, given n2's report `second`.
-fn source_of_n3(state: &ClusterState, second: NodeReport) -> (String, u64) {
+/// Returns n3's upstream host and apply delay, given n2's report.
+fn source_of_n3(state: &ClusterState, n2_report: NodeReport) -> (String, u64) {
     let mut view = node_view(N3, state, standby(at(2, 300), true));
     view.holder = Some(healthy_holder(N1, 1, primary(at(2, 300), 100, 1, &[(N2, 300)])).into());
-    view.peers = vec![second.into()];
+    view.peers = vec![n2_report.into()];
     let decision = agent_core::decide::node::decide(&view);
     match decision.actions.first() {
         Some(NodeAction::Configure { conf, .. }) => {
@@ -164,8 +165,8 @@ fn source_of_n3(state: &ClusterState, second: NodeReport) -> (String, u64) {
 #[test]
 fn cascades_only_while_upstream_standby_streams() {
     let state = tagged(&[(N3, "replicatefrom", "n2"), (N3, "delay", "2h")]);
-    let mut second = standby(at(2, 300), true);
-    if let Server::Standby(standby) = &mut second.server {
+    let mut n2_server = standby(at(2, 300), true);
+    if let Server::Standby(standby) = &mut n2_server.server {
         standby.upstream = Some(Upstream {
             host: "n1".to_owned(),
             port: 5432,
@@ -176,7 +177,7 @@ fn cascades_only_while_upstream_standby_streams() {
     }
     let delay = 2 * 3_600_000;
     assert_eq!(
-        source_of_n3(&state, report(N2, second.clone())),
+        source_of_n3(&state, report(N2, n2_server.clone())),
         ("n2".to_owned(), delay)
     );
     // In strict mode, also only while enough other standbys confirm commits.
@@ -184,7 +185,7 @@ fn cascades_only_while_upstream_standby_streams() {
     strict.settings.sync_mode = SyncMode::Strict;
     for (standbys, source) in [(1, "n2"), (2, "n1")] {
         strict.settings.sync_standbys = standbys;
-        assert_eq!(source_of_n3(&strict, report(N2, second.clone())).0, source);
+        assert_eq!(source_of_n3(&strict, report(N2, n2_server.clone())).0, source);
     }
     let cut_off = report(N2, standby(at(2, 300), false));
     assert_eq!(source_of_n3(&state, cut_off), ("n1".to_owned(), delay));
@@ -270,6 +271,7 @@ fn a_time_zone_in_a_schedule_requires_level_3() {
     }
 }
 
+/// Returns a cluster that has no primary yet, in which n1 has `nofailover` set.
 fn before_bootstrap() -> ClusterState {
     let mut state = bootstrapped(SyncMode::Quorum);
     state.level = FEATURE_LEVEL;

@@ -1,8 +1,10 @@
 //! Tests decisions about servers that are running but unhealthy. To fence a primary is to kill its server, so that
-//! another node can take over.
+//! another node can take over. The primary (the `holder`) has a lease, its permission to write, for one term or epoch.
 //!
 //! `probes` holds the probe results: `fresh` is a probe on a new connection, `kept` one on a persistent connection, and
-//! `write_probe` a disk probe. `at(timeline, lsn)` is a WAL position.
+//! `write_probe` a disk probe. By default, a server counts as hung after five seconds, and a disk as stalled after
+//! three. In a reason, `open` means passed, `found` is the detail and `next` the hint. `at(timeline, lsn)` is a WAL
+//! position.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, configured, coordinator_view, down, node_view, observed, pledged_at, primary,
@@ -387,6 +389,7 @@ fn disk_full_switchover_is_rate_limited_and_pausable() {
             other => panic!("no switchover: {other:?}"),
         }
     };
+    // The request ID changes only once a minute, and a request that was already executed is not proposed again.
     assert_eq!(request(120_000), request(179_999));
     assert_ne!(request(179_999), request(180_000));
     let mut requested = serving(SyncMode::Quorum);
@@ -444,6 +447,7 @@ fn fences_crash_looping_lease_holder() {
 fn crash_looping_standby_restarts_with_backoff() {
     let state = serving(SyncMode::Quorum);
     let mut view = node_view(N2, &state, down());
+    // Returns whether the server is started `ago` milliseconds after its last crash, and otherwise when to check again.
     let mut starts = |crashes, ago| {
         view.pg.probes.crashes = crashes;
         view.pg.probes.crashed_ms_ago = Some(ago);

@@ -1,5 +1,9 @@
-//! Tests the cutover between the two clusters of a major upgrade. Despite delayed or duplicated messages and executor
-//! crashes, clients never write to a cluster that lacks an acknowledged commit.
+//! Tests the cutover between the two clusters of a major upgrade. Despite delayed or duplicated messages and crashes of
+//! the executor (the primary's task that drives the upgrade), clients never write to a cluster that lacks an
+//! acknowledged commit.
+//!
+//! `clients.sequence` numbers each change of whether a cluster accepts clients, and an epoch is one term of a primary.
+//! Commands carry both, so that outdated ones are rejected.
 
 use crate::fixtures::{request, serving};
 use agent_core::cluster::{
@@ -43,6 +47,7 @@ fn upgrade_of(state: &ClusterState) -> &Upgrade {
     state.upgrade.as_ref().expect("an upgrade is in progress")
 }
 
+/// Returns the command that moves the upgrade to `phase`.
 fn reach(state: &ClusterState, phase: UpgradePhase) -> Command {
     upgrade(UpgradeCommand::Reach {
         id: request("u"),
@@ -84,6 +89,7 @@ fn any_event() -> impl Strategy<Value = ModelEvent> {
     ]
 }
 
+/// A model of both clusters, their data and the messages between them.
 struct World {
     old: ClusterState,
     new: ClusterState,
@@ -124,6 +130,8 @@ impl World {
         });
     }
 
+    /// Performs the executor's step for the current phase. It reverts a cutover or rollback that it did not start
+    /// itself.
     fn step(&mut self) {
         let sequence = self.old.clients.sequence;
         let next = match (upgrade_of(&self.old).phase, upgrade_of(&self.old).pending_request) {

@@ -124,7 +124,9 @@ fn inherits_changes_in_order_and_keeps_local_ones() {
     revoke(&mut old, "ann");
     old.tags.clear();
     inherit(&mut new, message(&old));
+    // A delayed older message changes nothing.
     inherit(&mut new, earlier);
+    // The new cluster keeps its own `work_mem`, and has not inherited `archive_command`.
     let parameters: Vec<_> = new.settings.postgres.parameters.values().collect();
     assert_eq!((parameters, new.settings.dump_keep), (vec![&"9MB".to_owned()], 3));
     assert!(new.tags.is_empty() && new.credentials.revoked.contains_key("ann"));
@@ -156,6 +158,7 @@ fn a_rollback_keeps_what_was_changed_on_the_new_cluster() {
     inherit(&mut new, message(&old));
     revoke(&mut new, "bob");
     set(&mut new, "dump_keep", "3");
+    // The old cluster adopts the differences between what it passed on and what the new cluster has now.
     let inherited = Box::new(message(&old).inheritance);
     update(
         &mut old,
@@ -172,6 +175,7 @@ fn old_standbys_bypass_forwarded_ports_until_replaced() {
     update(&mut old, UpgradeUpdate::ForwardPorts(true));
     assert_eq!(port(&old), base_port);
     cut_over(&mut old);
+    // The old port now forwards to the new cluster, so the old servers replicate on another one.
     assert_eq!((port(&old), old.stopped_by_upgrade()), (base_port + 2, None));
     reach(
         &mut old,

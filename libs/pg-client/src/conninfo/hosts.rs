@@ -88,8 +88,8 @@ fn location(address: String, name: String) -> HostLocation {
         return HostLocation::Address(address);
     }
     if name.is_empty() {
-        let known = SOCKET_DIRS.iter().find(|dir| Path::new(dir).is_dir());
-        return HostLocation::Socket(known.unwrap_or(&SOCKET_DIRS[1]).into());
+        let existing = SOCKET_DIRS.iter().find(|dir| Path::new(dir).is_dir());
+        return HostLocation::Socket(existing.unwrap_or(&SOCKET_DIRS[1]).into());
     }
     // The name of an abstract socket starts with `@`.
     match name.starts_with(['/', '@']) {

@@ -72,10 +72,12 @@ mod tests {
 
     #[test]
     fn malformed_certificate_has_no_hash() {
+        // A sequence with an empty signed part and an empty algorithm identifier. Each prefix of it is tested too.
         let certificate = [0x30, 0x06, 0x30, 0x00, 0x30, 0x02, 0x06, 0x00];
         for length in 0..=certificate.len() {
             assert_eq!(server_end_point_hash(&certificate[..length]), None);
         }
+        // A length of nine bytes, which overflows.
         assert_eq!(
             server_end_point_hash(&[0x30, 0x89, 1, 2, 3, 4, 5, 6, 7, 8, 9]),
             None

@@ -1,4 +1,4 @@
-//! The TLS handshake.
+//! The TLS connector of the PostgreSQL client: builds the `rustls` configuration, and performs the handshake.
 
 use crate::tls::verifier::Verifier;
 use crate::tls::{TlsError, Verification, channel_binding, x509};
@@ -72,8 +72,8 @@ impl Tls {
         let mut store = RootCertStore::empty();
         // A CA bundle may contain certificates of unsupported kinds. They are skipped, so certificates that they signed
         // are not trusted.
-        let (known, _) = store.add_parsable_certificates(roots.iter().cloned());
-        if known == 0 && params.verification != Verification::Disabled {
+        let (usable_roots, _) = store.add_parsable_certificates(roots.iter().cloned());
+        if usable_roots == 0 && params.verification != Verification::Disabled {
             return Err(TlsError::Unusable(
                 "root certificate file contains no CA certificate".to_owned(),
             ));

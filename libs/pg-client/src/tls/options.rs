@@ -65,7 +65,7 @@ impl TlsOptions {
     /// # Errors
     /// A required file is missing or invalid.
     pub fn tls(&self, sslmode: &str) -> Result<Tls, TlsError> {
-        let (file, named) = self.root_file();
+        let (file, name_for_errors) = self.root_file();
         let file_exists = file.as_ref().is_some_and(|file| file.exists());
         let verification = match sslmode {
             "verify-full" => Verification::Full,
@@ -77,7 +77,11 @@ impl TlsOptions {
         let root_pem = match (&file, verification) {
             (_, Verification::Disabled) => Vec::new(),
             (Some(file), _) if file_exists => read(file)?,
-            _ => return Err(TlsError::NoRootCertificate(file.unwrap_or_else(|| named.into()))),
+            _ => {
+                return Err(TlsError::NoRootCertificate(
+                    file.unwrap_or_else(|| name_for_errors.into()),
+                ));
+            }
         };
         let params = TlsParams {
             revoked: match verification {
@@ -127,6 +131,7 @@ impl TlsOptions {
         };
         let oldest = rank(&self.ssl_min_protocol_version).unwrap_or(0);
         let newest = rank(&self.ssl_max_protocol_version).unwrap_or(KNOWN.len());
+        // The numbers are indexes into `KNOWN`.
         let supported = [(2, &TLS12), (3, &TLS13)];
         let wanted = supported
             .iter()
@@ -242,9 +247,9 @@ fn check_key_permissions(key: &Path) -> Result<(), TlsError> {
         file: key.to_owned(),
         why,
     };
-    let found = fs::metadata(key).map_err(|error| file_error(error.to_string()))?;
-    let others = if found.uid() == 0 { 0o027 } else { 0o077 };
-    match found.permissions().mode() & others {
+    let metadata = fs::metadata(key).map_err(|error| file_error(error.to_string()))?;
+    let forbidden_bits = if metadata.uid() == 0 { 0o027 } else { 0o077 };
+    match metadata.permissions().mode() & forbidden_bits {
         0 => Ok(()),
         _ => Err(file_error(
             "private key file has group or world access; run chmod 600 on it".to_owned(),

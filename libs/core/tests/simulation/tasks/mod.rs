@@ -1,5 +1,6 @@
-//! Models of the agent's tasks that run next to its node loop, and of the I/O that procedures need. Each module names the
-//! code in `agent/src` that it mirrors.
+//! Models of the agent's background tasks, and of the I/O that procedures (long operations, such as a switchover or a
+//! rollout of a schema change) need. The tasks run next to the node loop, in which the agent observes its server and
+//! acts on it. Each module names the code in `agent/src` that it mirrors.
 
 mod passwords;
 mod pooler;
@@ -100,7 +101,7 @@ impl World {
         }
     }
 
-    /// The epoch in which this node's server accepts writes, as far as its agent knows.
+    /// The epoch (term of a primary) in which this node's server accepts writes, as far as its agent knows.
     fn writable_epoch(&self, node: usize) -> Option<Epoch> {
         let agent = self.nodes[node].agent.as_ref()?;
         let lease = agent.holder.as_ref()?;

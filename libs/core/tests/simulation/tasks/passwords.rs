@@ -1,5 +1,8 @@
 //! Models the replication password (`driver/passwords.rs`, `driver/promote.rs`). A server accepts the password of the
 //! last `ALTER ROLE` that it has replayed. A standby logs in with the password in its configuration.
+//!
+//! A new primary starts its term (an epoch) with a first commit, and accepts clients once its standbys have confirmed
+//! it. They cannot do so while the primary rejects their password.
 
 use super::Defect;
 use crate::clock::{MS, Time};
@@ -82,6 +85,7 @@ impl World {
             return;
         }
         let agent = self.agent(node);
+        // `opening` is set while the first commit is pending, and `client_gate_epoch` once the primary accepts clients.
         let (client_gate_epoch, opening) = (agent.memory.client_gate_epoch, agent.opening.is_some());
         let task = &mut agent.tasks.passwords;
         let changed = task
@@ -89,16 +93,22 @@ impl World {
             .replace(wanted.clone())
             .is_some_and(|known| known != *wanted);
         task.first_commit_since = task.first_commit_since.or(Some(now)).filter(|_| opening);
-        let slow = task
+        let first_commit_is_slow = task
             .first_commit_since
             .is_some_and(|since| now - since >= ROLES_AFTER);
-        let opened = std::mem::replace(&mut task.ensured, client_gate_epoch) != client_gate_epoch;
-        let slow = slow && self.plan.defect != Some(Defect::PasswordAfterFirstCommit);
+        let began_to_accept_clients =
+            std::mem::replace(&mut task.ensured, client_gate_epoch) != client_gate_epoch;
+        // This defect is a deliberate bug that the tests must detect.
+        let first_commit_is_slow =
+            first_commit_is_slow && self.plan.defect != Some(Defect::PasswordAfterFirstCommit);
         if changed {
             self.nodes[node].server.set_password(wanted);
         }
         let primary = self.nodes[node].server.run == RunState::Primary;
-        if (changed || slow || opened) && primary && !self.accepts_password(node, wanted) {
+        if (changed || first_commit_is_slow || began_to_accept_clients)
+            && primary
+            && !self.accepts_password(node, wanted)
+        {
             self.coverage.count("a primary changed the replication password");
             let point = self.commit_locally(node);
             self.effects.roles.0.push((point, wanted.clone()));

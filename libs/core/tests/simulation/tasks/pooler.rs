@@ -1,7 +1,8 @@
 //! Models one PgBouncer with one database, which every data node's agent controls (`integrations/pgbouncer`).
 //!
 //! An agent records a pause in the Raft log before it pauses the pooler, so that another agent can resume the pooler
-//! after a crash.
+//! after a crash. It may pause the pooler only while it holds the lease, its time-limited permission to be primary in
+//! an epoch (one term of a primary).
 
 use super::Defect;
 use crate::raft::id;
@@ -64,20 +65,21 @@ impl World {
     /// Starts the pause, or returns its progress. The owner must call `release_pooler` afterward.
     pub(super) fn pause_pooler(&mut self, node: usize, owner: Owner, state: &ClusterState) -> Pause {
         // Below this feature level, agents pause the whole pooler, which is not modeled.
+        // Below this feature level (protocol version), agents pause the whole pooler, which is not modeled.
         if state.level < POOLER_PAUSE_LEVEL {
             return Pause::Held;
         }
         let hold = self.tasks(node).pooler.hold;
         match hold {
-            Some((holder, pause)) if holder == owner => return pause,
+            Some((current_owner, pause)) if current_owner == owner => return pause,
             Some(_) => return Pause::Pending,
             None if self.is_recording(node) => return Pause::Pending,
             None => {}
         }
         // The agent attributes a pause without a record to an operator, and does not resume it.
-        let ours = !self.effects.pooler_paused || state.pooler_pauses.values().any(names_the_database);
+        let may_resume = !self.effects.pooler_paused || state.pooler_pauses.values().any(names_the_database);
         let client = &mut self.tasks(node).pooler;
-        client.paused |= ours;
+        client.paused |= may_resume;
         client.hold = Some((owner, Pause::Pending));
         let names: BTreeSet<String> = client.paused.then(|| "app".to_owned()).into_iter().collect();
         let pause = Some(PoolerPause::new(
@@ -94,6 +96,7 @@ impl World {
         Pause::Pending
     }
 
+    /// Handles the result of the proposal to record a pause, and pauses the pooler if it was accepted.
     pub(super) fn pause_recorded(&mut self, node: usize, epoch: Epoch, accepted: bool) {
         let reading = self.reading(node);
         let lease = self.agent(node).holder.as_ref();
@@ -116,26 +119,26 @@ impl World {
         self.tasks(node)
             .pooler
             .hold
-            .take_if(|(holder, _)| *holder == owner);
+            .take_if(|(current_owner, _)| *current_owner == owner);
     }
 
     /// Resumes the pooler and clears the pause records, once a cluster accepts clients and this agent holds no pause.
     pub(super) fn resume_pooler(&mut self, node: usize, state: &ClusterState) {
         let recording = self.is_recording(node);
         let client = &mut self.tasks(node).pooler;
-        let moved = state.upgrade.as_ref().is_some_and(|upgrade| {
+        let clients_use_new_cluster = state.upgrade.as_ref().is_some_and(|upgrade| {
             upgrade.new_cluster_admission().refused.is_none()
                 && client.new_cluster_serves == Some(upgrade.new_cluster_sequence)
         });
-        if recording || client.hold.is_some() || !(state.accepts_clients() || moved) {
+        if recording || client.hold.is_some() || !(state.accepts_clients() || clients_use_new_cluster) {
             return;
         }
         let pauses = || state.pooler_pauses_for(id(node));
-        let recorded = pauses()
+        let has_unresumed_record = pauses()
             .any(|(owner, pause)| names_the_database(pause) && client.resumed.get(&owner) != Some(pause));
         client.resumed = pauses().map(|(owner, pause)| (owner, pause.clone())).collect();
         if std::mem::take(&mut client.paused)
-            || (recorded && self.plan.defect != Some(Defect::PauseRecordsIgnored))
+            || (has_unresumed_record && self.plan.defect != Some(Defect::PauseRecordsIgnored))
         {
             self.effects.pooler_paused = false;
             self.trace(|| format!("n{} resumes the pooler", node + 1));
@@ -153,6 +156,7 @@ impl World {
                 },
             );
         }
+        // Clear this agent's own record. The loop above marks those of other agents as resumed.
         if state.pooler_pauses.contains_key(&id(node)) {
             self.propose(
                 node,

@@ -1,5 +1,8 @@
-//! Models the data directory during an in-place restore (`driver/restore.rs`). The recovery target is the end of a
-//! backup.
+//! Models the data directory during an in-place restore, a point-in-time recovery of the running cluster
+//! (`driver/restore.rs`). The recovery target is the end of a backup.
+//!
+//! The agent sets the old data directory aside, so that the operator can either keep the restored data or revert. A
+//! restore can be repeated with another target, and `round` numbers these attempts.
 
 use crate::postgres::Data;
 use crate::wal::WalPoint;
@@ -8,7 +11,7 @@ use agent_core::cluster::RestoreTarget;
 use agent_core::decide::node::RestoredData;
 use agent_core::ids::RequestId;
 
-/// The agent's file `restored-in-place.json`.
+/// The agent's file `restored-in-place.json`, which records the restore in progress on its node.
 #[derive(Debug, Clone)]
 pub struct RestoreMark {
     pub data: RestoredData,
@@ -26,6 +29,7 @@ impl World {
         self.kill_server(node);
         let current = self.nodes[node].server.data.take();
         let before = self.nodes[node].disk.restore.take();
+        // In a later round of the same restore, the data directory from before the first round stays set aside.
         let aside = before
             .filter(|mark| mark.data.id == *id)
             .map_or(current, |mark| mark.aside);
@@ -76,6 +80,7 @@ impl World {
             .is_some_and(|mark| mark.data.ready)
     }
 
+    /// Returns whether a restore on this node allows it to report its WAL position for a failover.
     pub fn may_report_position(&self, node: usize) -> bool {
         let mark = self.nodes[node].disk.restore.as_ref();
         mark.is_none_or(|mark| mark.data.may_report_position(&self.state(node)))

@@ -72,6 +72,7 @@ impl World {
             .expect("a rollout has few steps")
     }
 
+    /// Performs the executor's next action, and proposes its result. `epoch` is the term of the current primary.
     pub(super) fn run_rollout(&mut self, node: usize, state: &ClusterState) {
         let Some(rollout) = &state.rollouts.current else {
             return;
@@ -187,16 +188,16 @@ impl World {
 
     /// An operator may restore the cluster to undo a schema change. A rollout that had completed must not run again.
     pub(super) fn check_rollout_entry(&mut self, before: &ClusterState, after: &ClusterState) {
-        let (Some(was), Some(is)) = (&before.rollouts.current, &after.rollouts.current) else {
+        let (Some(old), Some(new)) = (&before.rollouts.current, &after.rollouts.current) else {
             return;
         };
         let reopened =
-            was.id == is.id && was.phase == RolloutPhase::Done && is.phase == RolloutPhase::Running;
+            old.id == new.id && old.phase == RolloutPhase::Done && new.phase == RolloutPhase::Running;
         if reopened
             && after
                 .restores
                 .restored
-                .is_some_and(|line| was.verified < line.epoch)
+                .is_some_and(|restored| old.verified < restored.epoch)
         {
             self.violation("a completed rollout runs again after a restore has discarded its steps");
         }

@@ -1,6 +1,6 @@
-//! Models a scheduled job that the coordinator has assigned to a node (`archive/`). The node does the work and seals
-//! its claim, which confirms in the Raft log that the job is still its own. It then publishes the result and reports
-//! completion.
+//! Models a scheduled job, such as a backup, that the Raft leader's coordinator has assigned to a node (`archive/`).
+//! The node does the work, and then *seals* the job: it confirms in the Raft log that the job is still its own. It then
+//! publishes the result and reports completion.
 
 use crate::clock::{MS, Time};
 use crate::postgres::RunState;
@@ -63,10 +63,12 @@ impl World {
         }
     }
 
+    /// Starts a job that was assigned to this run (`incarnation`) of the agent, or advances the running one. The job
+    /// fails if the server stops or restarts during the work.
     pub(super) fn run_scheduled_jobs(&mut self, node: usize, state: &ClusterState) {
-        let (now, at, it) = (self.now, self.wall(), &self.nodes[node]);
-        let (incarnation, server_generation) = (it.incarnation, it.server.generation);
-        let runs = matches!(it.server.run, RunState::Primary | RunState::Standby);
+        let (now, at, sim_node) = (self.now, self.wall(), &self.nodes[node]);
+        let (incarnation, server_generation) = (sim_node.incarnation, sim_node.server.generation);
+        let runs = matches!(sim_node.server.run, RunState::Primary | RunState::Standby);
         let runner = &mut self.tasks(node).jobs;
         let Some(job) = &mut runner.running else {
             let mut job_runs = state.jobs.running.values();
@@ -115,6 +117,7 @@ impl World {
         self.propose(node, Command::Job(Box::new(change)));
     }
 
+    /// Handles the result of a proposal to seal or end the running job.
     pub(super) fn job_change_ended(&mut self, node: usize, change: &JobCommand, accepted: bool) {
         let running = &mut self.tasks(node).jobs.running;
         match (change, running.as_mut()) {

@@ -25,6 +25,8 @@ pub struct SourceCluster {
 }
 
 impl World {
+    /// Promotes the source cluster when this cluster becomes its standby cluster. When this cluster is promoted again,
+    /// all of the source's writes must survive.
     pub(super) fn track_source_cluster(&mut self, before: &ClusterState, after: &ClusterState) {
         match (before.is_standby_cluster(), after.is_standby_cluster()) {
             (false, true) => self.promote_source_cluster(after),
@@ -45,12 +47,12 @@ impl World {
             .map(|data| data.newest_timeline)
             .fold(state.timeline.0, u32::max)
             + 1;
-        let place = WalPoint {
+        let point = WalPoint {
             branch: self.wal.begin(timeline, Some(furthest.position)),
             lsn: furthest.position.lsn + 100,
         };
         let data = Data {
-            position: place,
+            position: point,
             control_timeline: timeline,
             newest_timeline: timeline,
             state: ControlState::InProduction,
@@ -77,6 +79,7 @@ impl World {
         self.effects.source.as_ref().map(|source| source.data)
     }
 
+    /// Lets the standby on `node` receive all WAL of the source cluster, unless it has diverged from it.
     pub fn stream_from_source_cluster(&mut self, node: usize) {
         let server = &self.nodes[node].server;
         let connects = server.streams_from_source || self.has_replayed_all(node);

@@ -1,7 +1,8 @@
 //! Models how the primary prepares a switchover (`driver/switchover.rs`).
 //!
 //! The primary rehearses: it runs a checkpoint and waits for the target to replay it, which estimates the write
-//! downtime. It repeats this until the estimate is acceptable, then pauses the connection pooler.
+//! downtime. It repeats this until the estimate is acceptable, then pauses the connection pooler. The coordinator, a
+//! part of the Raft leader, then proceeds with the switchover.
 
 use super::pooler::{Owner, Pause};
 use crate::clock::{MS, Time};
@@ -105,7 +106,7 @@ impl World {
     fn next_stage(&mut self, node: usize, state: &ClusterState, preparer: &mut Preparer) -> Stage {
         let (now, server) = (self.now, &self.nodes[node].server);
         let deadline = state.settings.switchover_deadline_ms * MS;
-        let late = preparer
+        let deadline_passed = preparer
             .rehearsing_since
             .is_some_and(|since| now - since >= deadline);
         let request = preparer.switchover.request.clone();
@@ -123,17 +124,19 @@ impl World {
             {
                 let took = now - began;
                 let previous = preparer.previous.replace(took);
-                let steady =
-                    took <= deadline / DEADLINE_PER_PAUSE && previous.is_some_and(|it| took * 2 > it);
+                // The rehearsal is short enough, and took over half as long as the previous one, so another would gain
+                // little.
+                let steady = took <= deadline / DEADLINE_PER_PAUSE
+                    && previous.is_some_and(|previous_took| took * 2 > previous_took);
                 if took <= QUICK || steady || preparer.switchover.from == preparer.switchover.to {
                     Stage::Pause
-                } else if late {
+                } else if deadline_passed {
                     Stage::Abort("writes would stop for too long")
                 } else {
                     self.begin_checkpoint()
                 }
             }
-            Stage::Replay { .. } if late => Stage::Abort("the target is not ready"),
+            Stage::Replay { .. } if deadline_passed => Stage::Abort("the target is not ready"),
             Stage::Pause => match self.pause_pooler(node, Owner::Switchover, state) {
                 Pause::Pending => Stage::Pause,
                 Pause::Failed => Stage::Abort("could not pause client connections"),
@@ -172,6 +175,7 @@ impl World {
         let Switchover { from, to, .. } = *switchover;
         let now = self.nodes[node].clock.mono(self.now);
         let checks = switchover_checks(state, &self.agent(node).reports, now, from, to);
+        // `open` means that the check passed.
         let passed = checks.iter().all(|check| check.open);
         if !passed || from == to {
             return passed;
@@ -181,16 +185,20 @@ impl World {
         };
         let has_replayed = |member: &NodeId| {
             let mut senders = primary.standbys.iter();
-            senders.any(|it| {
-                it.replay.0 >= mark
+            senders.any(|standby| {
+                standby.replay.0 >= mark
                     && state
-                        .parse_application_name(*member, &it.application_name)
+                        .parse_application_name(*member, &standby.application_name)
                         .is_some()
             })
         };
-        let enough = state
-            .sync_rule()
-            .is_none_or(|rule| rule.members.iter().filter(|it| has_replayed(it)).count() >= rule.k as usize);
+        let enough = state.sync_rule().is_none_or(|rule| {
+            rule.members
+                .iter()
+                .filter(|standby| has_replayed(standby))
+                .count()
+                >= rule.k as usize
+        });
         has_replayed(&to) && enough
     }
 }

@@ -1,7 +1,9 @@
-//! Models the executor of a major upgrade (`upgrade/executor.rs`, `cutover.rs`, `pg_upgrade.rs` and `new_agent.rs`).
+//! Models the executor of a major upgrade, the task on the primary that drives it (`upgrade/executor.rs`, `cutover.rs`,
+//! `pg_upgrade.rs` and `new_agent.rs`).
 //!
 //! The only modeled property of the new cluster is whether it accepts clients. Logical replication is not modeled, and
-//! `pg_upgrade` copies the files.
+//! `pg_upgrade` copies the files. An upgrade with `transfer` set uses `pg_upgrade`, and any other uses logical
+//! replication. An epoch is one term of a primary.
 
 use super::pooler::{Owner, Pause};
 use crate::clock::{MS, Time};
@@ -117,6 +119,7 @@ impl World {
         }
     }
 
+    /// Advances the executor's current stage. An arm that does not return ends the step, and releases the pooler.
     fn next_upgrade_stage(
         &mut self,
         node: usize,
@@ -167,6 +170,7 @@ impl World {
         Stage::Idle
     }
 
+    /// Chooses the next step from the upgrade's phase and the operator's pending request. Only the primary's node acts.
     fn begin_upgrade_step(&mut self, node: usize, state: &ClusterState, upgrade: &Upgrade) -> Stage {
         use UpgradePhase::{
             Aborting, Building, Converting, Copying, CuttingOver, Following, Ready, RollingBack, Stopping,
@@ -177,20 +181,21 @@ impl World {
             return Stage::Idle;
         }
         let basis = (state.epoch, state.clients.sequence);
-        let (in_place, conversion) = (upgrade.transfer.is_some(), self.nodes[node].disk.conversion);
+        let (uses_pg_upgrade, conversion) = (upgrade.transfer.is_some(), self.nodes[node].disk.conversion);
         let rollout = state.rollouts.current.as_ref();
         let next = match (upgrade.phase, upgrade.pending_request) {
             (Building | Copying | Following, Some(UpgradeRequest::Abort)) => Aborting,
-            (Building, _) if in_place => {
+            (Building, _) if uses_pg_upgrade => {
                 self.nodes[node].disk.conversion = Conversion::Empty;
                 Ready
             }
             (Building, _) => Copying,
+            // An idle executor that finds `CuttingOver` has lost that cutover, so it returns to `Following`.
             (Copying | CuttingOver, _) => Following,
             (Ready, _) if conversion != Conversion::Empty => Building,
             (Ready | Following, Some(UpgradeRequest::Cutover)) => {
                 if rollout.is_none_or(|rollout| rollout.phase.has_ended()) {
-                    return Stage::Pausing(if in_place { Stopping } else { CuttingOver }, basis);
+                    return Stage::Pausing(if uses_pg_upgrade { Stopping } else { CuttingOver }, basis);
                 }
                 self.drop_upgrade_request(node, upgrade, "a rollout has not finished");
                 return Stage::Idle;
@@ -211,7 +216,7 @@ impl World {
                     _ => Stage::Idle,
                 };
             }
-            (RollingBack, _) if !in_place => Switched,
+            (RollingBack, _) if !uses_pg_upgrade => Switched,
             (Aborting, _) => {
                 let (id, epoch) = (upgrade.id.clone(), state.epoch);
                 self.propose_upgrade(node, UpgradeCommand::CleanedUp { id, epoch });

@@ -1,4 +1,7 @@
-//! Tests the procedure that reinitializes a standby.
+//! Tests the procedure (a long operation that the agents execute) that reinitializes a standby, here n2.
+//!
+//! The numbers 7 and 8 are the IDs of its old and its new data directory. `BeginReinit` records the old ID, so that an
+//! agent that has crashed can tell whether the directory was already replaced. `grant` makes a node the primary.
 
 use super::{AT, apply_procedure, control, first_state, grant, healthy, proposal, start, started, with_data};
 use crate::fixtures::{N1, N2, N3, at, down, nodes, request, standby};
@@ -41,6 +44,7 @@ fn a_reinit_replaces_the_data_directory_exactly_once() {
     }
 
     apply_procedure(&mut state, begin(Some(DataId(7)))).unwrap();
+    // The procedure ends once n2 streams with the new data directory.
     let end = |data| {
         let mut view = healthy(&state);
         view.reports.reports.get_mut(&N2).unwrap().1.pg =
@@ -94,6 +98,8 @@ fn a_reinit_yields_to_a_failover_and_to_a_site_promotion() {
         epoch: state.epoch,
         released: nodes(&[N1, N2]),
     };
+    // The reinitialization stays due while this cluster becomes a standby cluster, but not once it is being promoted
+    // again.
     for command in [stopped, SiteCommand::TakeOver] {
         assert!(state.reinit_due(N2, &old).is_some());
         state
