@@ -15,7 +15,7 @@ use clap::Args;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-/// What a guard must know of its node: no configuration file, which may have been changed since the agent read it.
+/// The guard's settings. It reads no configuration file, because that may have changed since the agent read it.
 #[derive(Debug, Clone, Args)]
 pub struct GuardArguments {
     /// The agent's state directory, for the guard's socket and lock

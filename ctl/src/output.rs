@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 /// The minimum interval between redraws of a [`Meter`].
 const METER_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The form of what a command prints.
+/// The output format of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Format {
     /// Human-readable text

@@ -11,7 +11,7 @@ use repository::{BackupMetadata, IncarnationKey, Repository, RepositoryConfig, r
 use serde::Deserialize;
 use std::path::PathBuf;
 
-/// Which repository, and whose backups.
+/// Selects a repository, and the cluster whose backups are used.
 #[derive(Debug, Clone, clap::Args)]
 pub struct RepositoryArgs {
     /// Node configuration file, or any file with [[archive.repositories]] entries

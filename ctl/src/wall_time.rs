@@ -38,7 +38,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, ArgError> {
     Ok(Duration::from_secs(seconds))
 }
 
-/// When something ends by itself.
+/// The time at which a pause or maintenance ends automatically.
 #[derive(Debug, clap::Args)]
 pub struct ExpiryArgs {
     /// End automatically after this duration, such as 30min, 2h or 1d

@@ -1,4 +1,4 @@
-//! The validated configuration that the rest of the agent uses.
+//! The validated contents of `node.toml`, as the rest of the agent uses them. The structs follow the file's sections.
 
 use crate::integrations::Addresses;
 use agent_core::cluster::{Settings, SourceSite};
@@ -27,9 +27,9 @@ pub struct NodeConfig {
     pub patroni_compatible: bool,
     /// `[security]`
     pub security: Security,
-    /// `[postgres]`; `None` on a witness.
+    /// `[postgres]`. `None` on a witness, a member that only votes.
     pub postgres: Option<Postgres>,
-    /// `[bootstrap]`: the initial settings of a new cluster (version 0).
+    /// `[bootstrap]`: the cluster-wide settings with which a new cluster starts.
     pub bootstrap: Settings,
     /// `[fencing]`
     pub fencing: Fencing,
@@ -147,8 +147,8 @@ pub struct Postgres {
     pub tablespace_map: BTreeMap<PathBuf, PathBuf>,
 }
 
-/// The `[fencing]` section: the layers that fence this node if its agent fails, and the devices that power off other
-/// nodes.
+/// The `[fencing]` section: the mechanisms that stop this node's server from accepting writes when its lease (its
+/// time-limited permission to be primary) expires, and the devices that power off other nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fencing {
     /// Whether a packet filter blocks clients when the lease expires.
@@ -173,7 +173,7 @@ pub struct Log {
     pub format: LogFormat,
 }
 
-/// The form of the log's lines.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
     Text,

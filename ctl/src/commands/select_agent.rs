@@ -7,7 +7,7 @@ use proto::archive::archive_client::ArchiveClient;
 use proto::control::{Cluster, Member};
 use tonic::transport::Channel;
 
-/// The node whose agent does it.
+/// Selects the node whose agent executes the command.
 #[derive(Debug, clap::Args)]
 pub struct NodeSelection {
     /// Node to run the operation on (default: the standby with the least lag, or the primary if there is none)
