@@ -292,14 +292,16 @@ async fn sequences(subscription: &str, connection_string: &str, ahead: u32) -> R
     output::line(format!("{updated_count} sequences were set"))
 }
 
-/// Advances a sequence, but never lowers it, so that values used on the subscriber are not reused. Returns false if the
-/// subscriber has no such sequence.
+/// Advances a sequence in its direction, but never moves it back, so that values used on the subscriber are not reused.
+/// Returns false if the subscriber has no such sequence.
 async fn advance(client: &Client, sequence: &str, value: &str, ahead: u32) -> Result<bool, Failure> {
     let sequence_literal = literal(sequence);
     let sql = format!(
-        "SELECT setval({sequence_literal}, greatest({value} + {ahead} * abs(s.seqincrement) * sign(s.seqincrement), \
-                                       coalesce(pg_sequence_last_value(s.seqrelid), {value}))::bigint) \
-         FROM pg_sequence s WHERE s.seqrelid = to_regclass({sequence_literal})"
+        "SELECT setval(seqrelid::regclass, \
+                CASE WHEN seqincrement > 0 THEN greatest(wanted, used) ELSE least(wanted, used) END) \
+         FROM (SELECT seqrelid, seqincrement, {value} + {ahead} * seqincrement AS wanted, \
+                      pg_sequence_last_value(seqrelid) AS used \
+               FROM pg_sequence WHERE seqrelid = to_regclass({sequence_literal})) s"
     );
     Ok(!rows(client, &sql).await?.is_empty())
 }

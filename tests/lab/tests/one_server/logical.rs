@@ -86,10 +86,18 @@ async fn replicates_database_after_preflight_checks_pass() -> Result<()> {
     .await?;
     let (_, output) = pgctl(&["publication", "show", &publisher])?;
     ensure!(output.contains("copy") && output.contains(" active"), "{output}");
+    // A descending sequence, and one whose values exceed the precision of a floating-point number.
+    for address in [from.address, to.address] {
+        sql::query(address, "CREATE SEQUENCE down INCREMENT -1").await?;
+        sql::query(address, "CREATE SEQUENCE huge START 9007199254740993").await?;
+    }
+    sql::query(from.address, "SELECT setval('down', -41), nextval('huge')").await?;
     // Without synchronization, the subscriber's sequence would restart and collide with replicated rows.
     let (succeeded, output) = pgctl(&["subscription", "sequences", "copy", &subscriber, "--ahead", "10"])?;
     ensure!(succeeded, "{output}");
     let next = sql::value(to.address, "SELECT nextval('goods_id_seq')").await?;
     ensure!(next == "52", "{next}");
+    let next = sql::value(to.address, "SELECT nextval('down') || ' ' || nextval('huge')").await?;
+    ensure!(next == "-52 9007199254741004", "{next}");
     Ok(())
 }
