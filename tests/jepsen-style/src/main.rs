@@ -1,4 +1,6 @@
 //! The command-line entry point of the fault injection suite. See `jepsen --help`.
+//!
+//! The exit code is 0 if the run passed, 1 if it did not, and 2 if it could not be completed.
 
 use anyhow::{Context, Result};
 use clap::Parser;
@@ -19,8 +21,8 @@ fn main() -> ExitCode {
     match result {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
-        Err(why) => {
-            eprintln!("jepsen: {why:?}");
+        Err(error) => {
+            eprintln!("jepsen: {error:?}");
             ExitCode::from(2)
         }
     }
@@ -43,11 +45,12 @@ fn enter_private_mount_namespace() -> Result<()> {
     Ok(())
 }
 
+/// Runs the suite, prints the summary and returns whether the run passed.
 #[tokio::main]
 async fn run_and_report(options: &Options) -> Result<bool> {
     let summary = tokio::select! {
         summary = Box::pin(run::run(options)) => summary?,
-        why = lab::interrupted() => return Err(why),
+        error = lab::interrupted() => return Err(error),
     };
     run::print(&summary);
     Ok(summary.held)

@@ -1,4 +1,9 @@
-//! Runs the suite briefly in CI, with three nodes in quorum mode and every fault that this machine supports.
+//! Runs the fault injection suite briefly in CI, with three nodes in quorum mode and every fault that this machine
+//! supports.
+//!
+//! The tests read the run's `summary.json`. There, `held` means that no checker found a violation, `acked_of` counts
+//! the acknowledged calls of each workload, and `looked_at` counts the items that a checker examined. A fault has a
+//! `note` only if it could not be injected.
 
 use anyhow::{Context, Result, ensure};
 use lab::children::{self, Lifetime};

@@ -1,4 +1,7 @@
-//! A test cluster: its nodes, waits for cluster states, `pgctl` calls and network faults.
+//! A test cluster of real agents and servers on simulated hosts.
+//!
+//! Tests use it to reach the nodes, wait for cluster states, run `pgctl` and inject network faults. Create one with
+//! `Cluster::builder`.
 
 pub(crate) mod builder;
 
@@ -196,6 +199,7 @@ impl Cluster {
         self.wait_in_sync(powered_on.saturating_sub(1), deadline).await
     }
 
+    /// Checks once that exactly `standbys` standbys are in sync, and returns the primary's name.
     async fn primary_with_standbys(&self, standbys: usize) -> Result<String> {
         let primary = self.primary().await?;
         let node = self.node(&primary);
@@ -219,6 +223,7 @@ impl Cluster {
         Ok(primary)
     }
 
+    /// Adds the last lines of every agent's log to an error.
     fn with_log_tails<T>(&self, result: Result<T>) -> Result<T> {
         result.with_context(|| {
             let tails = self

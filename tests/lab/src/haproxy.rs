@@ -140,20 +140,21 @@ fn ensure_all_checked(csv: &str) -> Result<()> {
         column("status")?,
         column("check_status")?,
     );
-    let mut seen = 0;
+    let mut servers_found = 0;
     for line in lines {
         let fields: Vec<&str> = line.split(',').collect();
         let field = |i: usize| fields.get(i).copied().unwrap_or_default();
+        // Skip the backend's summary row, and the placeholder server that holds connections while there is no primary.
         if field(proxy) != "primary" || matches!(field(server), "BACKEND" | "pgctl:hold") {
             continue;
         }
-        seen += 1;
+        servers_found += 1;
         // "UP 1/2" means that the server is about to be marked down.
         if !matches!(field(status), "DOWN" | "NOLB") && (field(status), field(check)) != ("UP", "L7OK") {
             bail!("{} is {} ({})", field(server), field(status), field(check));
         }
     }
-    if seen == 0 {
+    if servers_found == 0 {
         bail!("HAProxy lists no servers yet")
     } else {
         Ok(())
@@ -187,6 +188,7 @@ fn adapt_config(
         if !line.starts_with([' ', '#']) {
             servers_of_section_written = false;
         }
+        // Copy all lines except the example servers. Replace those, once per section, with the lab's servers.
         let Some((_, options)) = line.split_once(" check port 8008") else {
             text.push_str(&line);
             text.push('\n');

@@ -32,7 +32,9 @@ pub struct Host {
     name: String,
     dir: PathBuf,
     lifetime: Lifetime,
+    /// The virtual network and this host's port on its switch, if the host has its own network namespace.
     link: Option<(Arc<Network>, SwitchPort)>,
+    /// The host's processes while it is powered on.
     running: Option<Running>,
 }
 
@@ -104,6 +106,7 @@ impl Host {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         let mut unshare = children::spawn(command)?;
+        // `INIT` prints "up" as soon as the namespaces are ready.
         let stdout = unshare.stdout.take().context("stdout is piped")?;
         let mut line = String::new();
         BufReader::new(stdout)

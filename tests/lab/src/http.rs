@@ -68,6 +68,7 @@ fn parse(raw_response: &str) -> Result<Response> {
     })
 }
 
+/// Decodes a body in HTTP's chunked transfer encoding.
 fn unchunk(mut rest: &str) -> Result<String> {
     let mut body = String::new();
     loop {

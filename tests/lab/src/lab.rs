@@ -1,4 +1,5 @@
-//! The lab: a temporary directory, an optional virtual network, and their cleanup.
+//! The lab: the environment in which tests run real clusters on one machine. It owns a temporary directory and an
+//! optional virtual network, creates simulated hosts, and cleans up when it is dropped.
 
 use std::fs;
 use std::net::Ipv4Addr;

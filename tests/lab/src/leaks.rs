@@ -32,6 +32,7 @@ pub(crate) fn find_leaks(dir: &Path) -> Vec<PathBuf> {
         let last = text.lines().filter_map(|line| line.rsplit(':').next());
         last.map(str::to_owned).collect::<Vec<_>>()
     });
+    // Lines that start with dashes are the delimiters of PEM files, which are not secret.
     let secrets: BTreeSet<String> = keys
         .chain(passwords)
         .filter(|secret| secret.len() >= MIN_SECRET_LEN && !secret.starts_with("-----"))

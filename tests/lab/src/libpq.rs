@@ -41,18 +41,21 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
+/// What libpq's notice callback has received on one connection.
 #[derive(Debug, Default)]
 struct Notices {
     warned: bool,
     before_warning: Vec<(Mono, String)>,
 }
 
+/// A statement for the connection's thread, and the channel for its result.
 type Request = (CString, oneshot::Sender<Result<Rows, Error>>);
 
 /// An open connection.
 #[derive(Debug)]
 pub struct Connection {
     requests: mpsc::Sender<Request>,
+    /// A duplicate of libpq's socket. Shutting it down interrupts a thread that is blocked in libpq.
     socket: TcpStream,
     notices: Arc<Mutex<Notices>>,
 }
@@ -106,15 +109,18 @@ impl Connection {
     /// # Errors
     /// The server reported an error, or the connection was lost.
     pub async fn query(&self, statement: &str) -> Result<Rows, Error> {
-        let local = |message: &str| Error {
+        let client_error = |message: &str| Error {
             code: None,
             message: message.to_owned(),
         };
-        let statement = CString::new(statement).map_err(|_| local("statement contains a zero byte"))?;
+        let statement =
+            CString::new(statement).map_err(|_| client_error("statement contains a zero byte"))?;
         let (reply, result) = oneshot::channel();
         // A failed send drops `reply`, which the next line reports.
         let _ = self.requests.send((statement, reply));
-        result.await.map_err(|_| local("connection thread exited"))?
+        result
+            .await
+            .map_err(|_| client_error("connection thread exited"))?
     }
 
     /// Whether the server has sent a warning. A canceled wait for synchronous standbys succeeds with only a warning.
@@ -266,6 +272,7 @@ const COMMAND_OK: c_int = 1;
 const TUPLES_OK: c_int = 2;
 /// `PGRES_COPY_OUT`, `PGRES_COPY_IN` and `PGRES_COPY_BOTH`.
 const COPYING: [c_int; 3] = [3, 4, 8];
+/// The field codes for `PQresultErrorField`: the SQLSTATE, the primary message and the untranslated severity.
 const SQLSTATE: c_int = b'C' as c_int;
 const MESSAGE: c_int = b'M' as c_int;
 const SEVERITY: c_int = b'V' as c_int;
@@ -279,6 +286,7 @@ static API: LazyLock<Option<Api>> = LazyLock::new(|| {
     Some(api)
 });
 
+/// Defines `Api`, a table of the listed C functions, and `Api::load`, which looks them up in libpq at run time.
 macro_rules! api {
     ($($name:ident($($argument:ty),*) $(-> $result:ty)?;)*) => {
         #[allow(non_snake_case, reason = "the fields are named after the C functions")]

@@ -18,6 +18,7 @@ use crate::children::{self, Lifetime};
 /// The name of the switch port for this process and its clients.
 const CLIENTS: &str = "clients";
 
+/// Creates the bridge, prints "up" when it is ready, and then sleeps to keep the network namespace alive.
 const SWITCH_SCRIPT: &str = "ip link set lo up && ip link add br0 type bridge && ip link set br0 up && echo up && \
                       exec >/dev/null && exec sleep infinity";
 
@@ -41,6 +42,8 @@ pub enum NetworkEndpoint {
 }
 
 impl NetworkEndpoint {
+    /// Returns the nftables match for this endpoint. `direction` is `iifname` for a source and `oifname` for a
+    /// destination.
     fn rule(&self, direction: &str) -> String {
         match self {
             NetworkEndpoint::Host(port) => format!("{direction} \"{}\" ", port.interface),
@@ -71,7 +74,9 @@ pub struct Network {
     switch_pid: i32,
     /// The first three octets of the subnet. Hosts start at `.1`, and this process is `.254`.
     subnet: [u8; 3],
+    /// The name of this process's interface to the switch.
     uplink: String,
+    /// Whether the switch keeps running after this value is dropped.
     persistent: bool,
     /// The drop percentage for each source and destination.
     cuts: Mutex<BTreeMap<(NetworkEndpoint, NetworkEndpoint), u8>>,
@@ -191,6 +196,7 @@ impl Network {
         let commands = match shape {
             Shape::Rate { kbit } => format!("{root} tbf rate {kbit}kbit burst 5kb latency 400ms"),
             Shape::Delay { ms } => format!("{root} netem delay {ms}ms"),
+            // UDP (IP protocol 17) goes to the slow class 1:10, and all other traffic to the fast default class 1:20.
             Shape::Datagrams { bytes } => format!(
                 "{root} handle 1: htb default 20 && \
                  tc class add dev {interface} parent 1: classid 1:10 htb rate {bytes}bps burst 100 cburst 100 quantum 1500 && \
@@ -279,6 +285,7 @@ impl Drop for Network {
 fn connect_uplink(switch: i32) -> Result<([u8; 3], String)> {
     let mut last_error = String::new();
     for attempt in 0..64_u32 {
+        // The range has 512 subnets of size /24. Starting from the PID makes concurrent runs try different ones.
         let number = std::process::id().wrapping_add(attempt * 37) % 512;
         let subnet = [198, 18 + (number / 256) as u8, (number % 256) as u8];
         let [a, b, c] = subnet;

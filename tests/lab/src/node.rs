@@ -199,7 +199,8 @@ impl Node {
         Ok(at)
     }
 
-    /// Makes the agent die by `SIGKILL` when it next reaches the failpoint `name`. Only debug builds have failpoints.
+    /// Makes the agent die by `SIGKILL` when it next reaches the failpoint `name`, a named crash point in its code.
+    /// Only debug builds have failpoints. A file of that name arms the failpoint, and disappears when it fires.
     pub fn arm_failpoint(&self, name: &str) -> Result<()> {
         Ok(fs::write(self.host.dir().join(name), "")?)
     }

@@ -12,6 +12,7 @@ const FIRST_PORT: u16 = 12_000;
 const PORTS_PER_BLOCK: u16 = 50;
 const BLOCK_COUNT: u16 = 400;
 
+/// The blocks of ports that this process has reserved. `next..end` are the unused ports of the latest block.
 struct Reserved {
     /// The file lock of each reserved block, held until the process exits.
     locks: Vec<File>,
@@ -47,6 +48,7 @@ pub fn free_port() -> Result<u16> {
     }
 }
 
+/// Locks a block of ports that no other lab process holds, and makes it the current block.
 fn reserve_block(reserved: &mut Reserved) -> Result<()> {
     // The locks are per user. Only the bind test separates the runs of different users.
     let dir = std::env::temp_dir().join(format!("pgctl-lab-ports-{}", nix::unistd::geteuid()));

@@ -91,7 +91,8 @@ impl Footprint {
         let read = |name: &str| {
             fs::read_to_string(proc.join(name)).with_context(|| format!("cannot read /proc/{pid}/{name}"))
         };
-        let kib = |text: &str, key: &str| -> u64 {
+        // Returns the value of the line `key` in bytes. The file states it in KiB.
+        let bytes_of = |text: &str, key: &str| -> u64 {
             let line = text.lines().find_map(|line| line.strip_prefix(key));
             line.and_then(|rest| {
                 rest.trim_matches([':', ' ', '\t'])
@@ -106,6 +107,7 @@ impl Footprint {
         let stat = read("stat")?;
         // The second field, the name in parentheses, may contain spaces, so count from the last parenthesis.
         let after_name: Vec<&str> = stat.rsplit(')').next().unwrap_or("").split_whitespace().collect();
+        // After the name, the user time is at index 11 and the system time at index 12.
         let ticks = |index: usize| {
             after_name
                 .get(index)
@@ -113,8 +115,8 @@ impl Footprint {
                 .unwrap_or(0)
         };
         Ok(Footprint {
-            rss_bytes: kib(&read("status")?, "VmRSS"),
-            pss_bytes: kib(&read("smaps_rollup")?, "Pss"),
+            rss_bytes: bytes_of(&read("status")?, "VmRSS"),
+            pss_bytes: bytes_of(&read("smaps_rollup")?, "Pss"),
             // Linux reports these in USER_HZ, which is 100 on every architecture that we run on.
             cpu_ms: (ticks(11) + ticks(12)) * 10,
         })

@@ -1,4 +1,7 @@
-//! A handle to a program that runs on a host.
+//! A handle to a program that runs on one of the lab's simulated hosts.
+//!
+//! A host is a set of Linux namespaces, which the program enters through `nsenter`. The program is therefore a child of
+//! `nsenter`, not of this process. Its outer PID is the one that is visible from outside the host.
 
 use std::process::{Child, ExitStatus};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -39,10 +39,10 @@ impl ProxyChain {
         let mut backends = Vec::new();
         for node in cluster.data_nodes() {
             // The new version's server and agent listen on the next ports.
-            for (name, port_offset) in [("", 0), ("-new", 1)] {
+            for (suffix, port_offset) in [("", 0), ("-new", 1)] {
                 let offset_address = |old: SocketAddr| SocketAddr::new(old.ip(), old.port() + port_offset);
                 backends.push(Backend {
-                    name: format!("{}{name}", node.name()),
+                    name: format!("{}{suffix}", node.name()),
                     postgres: offset_address(node.pg_address()?),
                     http: offset_address(node.http_address()),
                 });

@@ -24,6 +24,7 @@ mod tests {
     use super::*;
     use crate::checker::Outcome;
 
+    /// With 64 bytes per write and a bound of 640 bytes, each failover may lose 10 writes.
     #[test]
     fn a_loss_within_the_bound_is_allowed() {
         assert_eq!(check(1000, 10, 64, 1, 640).outcome, Outcome::Holds);

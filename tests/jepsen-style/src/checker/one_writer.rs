@@ -86,8 +86,10 @@ pub fn check(acks: &[Ack]) -> Finding {
             earliest = Some(period);
         }
     }
+    // Compare each write with the first acknowledgment on a later timeline. A write that was sent after it is a
+    // violation, one that spans it is inconclusive, and one that was acknowledged before it shows the safety margin.
     let mut in_flight = 0;
-    let mut closest = u64::MAX;
+    let mut shortest_gap = u64::MAX;
     for ack in acks {
         let Some(newer) = successors.get(&ack.timeline) else {
             continue;
@@ -117,14 +119,16 @@ pub fn check(acks: &[Ack]) -> Finding {
                 (newer.first - ack.sent) / 1_000
             ));
         } else {
-            closest = closest.min(newer.first - ack.acked);
+            shortest_gap = shortest_gap.min(newer.first - ack.acked);
         }
     }
+    // In the report, `reigns` counts the primary periods and `answers_under_way` the inconclusive writes.
+    // `shortest_silence_between_us` is the smallest margin, in microseconds.
     finding.figures = BTreeMap::from([("reigns", periods.len() as u64), ("answers_under_way", in_flight)]);
-    if closest != u64::MAX {
+    if shortest_gap != u64::MAX {
         finding
             .figures
-            .insert("shortest_silence_between_us", closest / 1_000);
+            .insert("shortest_silence_between_us", shortest_gap / 1_000);
     }
     finding
 }

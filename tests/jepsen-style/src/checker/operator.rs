@@ -56,9 +56,11 @@ pub enum Purpose {
 /// One command. Times are seconds since the clients started.
 #[derive(Clone, Debug)]
 pub struct Call {
+    /// The name of the action that the command belongs to, such as `restart`. An action can run several commands.
     pub kind: &'static str,
     pub purpose: Purpose,
     pub command: String,
+    /// The time at which the command started.
     pub at_s: f64,
     pub ended_s: f64,
     pub end: CommandOutcome,
@@ -125,20 +127,20 @@ pub fn check(log: &Log) -> Finding {
         finding.violated(call.to_string().trim_start());
     }
     let counts = log.counts();
-    let (succeeded, others): (Vec<_>, Vec<_>) = counts
+    let (succeeded, never_succeeded): (Vec<_>, Vec<_>) = counts
         .iter()
-        .partition(|(_, ends)| ends.contains_key(&CommandOutcome::Succeeded));
+        .partition(|(_, outcomes)| outcomes.contains_key(&CommandOutcome::Succeeded));
     if succeeded.iter().all(|(kind, _)| OFFLINE.contains(kind)) {
         finding.violated("no command that changes the cluster succeeded");
     }
-    for (kind, ends) in &others {
-        let attempts: u64 = ends.values().sum();
+    for (kind, outcomes) in &never_succeeded {
+        let attempts: u64 = outcomes.values().sum();
         if attempts >= MAX_ATTEMPTS_WITHOUT_SUCCESS {
             finding.undecided(format!("{kind} never succeeded in {attempts} attempts"));
         }
     }
-    if !others.is_empty() {
-        let names: Vec<&str> = others.iter().map(|(kind, _)| **kind).collect();
+    if !never_succeeded.is_empty() {
+        let names: Vec<&str> = never_succeeded.iter().map(|(kind, _)| **kind).collect();
         finding.note(format!("actions that never succeeded: {}", names.join(", ")));
     }
     finding.figures = BTreeMap::from([

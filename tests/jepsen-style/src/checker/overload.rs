@@ -1,4 +1,8 @@
-//! Checks that overload alone never replaces or fences the primary.
+//! Checks that overload alone never replaces the primary or fences it (stops it from acknowledging writes).
+//!
+//! The overload scenario runs heavy jobs, called loads, without injecting faults. Each change of primary, and each new
+//! lease for the same primary, starts an epoch in `pgctl history`. The history must therefore show only the epoch that
+//! created the cluster.
 
 use super::Finding;
 use serde_json::Value;

@@ -20,15 +20,15 @@ pub fn check(acks: &[(Nanos, Nanos)], quiet_periods: &[QuietPeriod], budget: Nan
     let mut finding = Finding::new("recovery", 0);
     let mut longest = 0;
     for QuietPeriod { after, from, to } in quiet_periods {
-        let first = first_after(&sorted, *from);
-        let took = first.unwrap_or(*to).max(*from) - from;
-        if first.is_none_or(|first| first > *to) && to - from <= budget {
+        let first_ack = first_after(&sorted, *from);
+        let took = first_ack.unwrap_or(*to).max(*from) - from;
+        if first_ack.is_none_or(|first_ack| first_ack > *to) && to - from <= budget {
             // The next fault came before the budget ran out, so this period is inconclusive.
             continue;
         }
         finding.looked_at += 1;
         longest = longest.max(took);
-        if took > budget || first.is_none() {
+        if took > budget || first_ack.is_none() {
             finding.violated(format!(
                 "no write was acknowledged for {:.1} s after {after} ended; the budget is {:.1} s",
                 took as f64 / 1e9,
@@ -74,6 +74,7 @@ mod tests {
         }
     }
 
+    /// The arguments of `check` are the (sent, acknowledged) times of the writes, the quiet periods and the budget.
     #[test]
     fn accepts_write_within_budget() {
         let finding = check(&[(5, 6), (14, 15)], &[quiet_period(10, 100)], 20);

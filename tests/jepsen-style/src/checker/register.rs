@@ -102,6 +102,7 @@ fn step(op: &Op, value: u64) -> Option<u64> {
     }
 }
 
+/// A depth-first search for a valid order of the calls on one key.
 struct Search<'a> {
     /// Sorted by invocation time.
     ops: Vec<&'a Op>,
@@ -119,9 +120,11 @@ struct SearchState {
     done: Vec<u64>,
     /// How many of those calls have a known outcome.
     known_done: usize,
+    /// The number of calls that have taken effect.
     depth: usize,
     /// The register's value after those calls.
     value: u64,
+    /// The indexes of the calls that may come next and have not been tried yet.
     next: Vec<usize>,
 }
 
@@ -141,7 +144,7 @@ impl<'a> Search<'a> {
 
     /// Returns whether a valid order exists, or `None` if the budget is used up.
     fn run(&mut self) -> Option<bool> {
-        let mut seen: HashSet<(Vec<u64>, u64)> = HashSet::new();
+        let mut visited: HashSet<(Vec<u64>, u64)> = HashSet::new();
         let mut stack = vec![self.new_state(vec![0; self.ops.len().div_ceil(64)], 0, 0, 0)];
         while let Some(state) = stack.last_mut() {
             if state.known_done == self.known_count {
@@ -163,7 +166,7 @@ impl<'a> Search<'a> {
             done[index / 64] |= 1 << (index % 64);
             let known_done = state.known_done + usize::from(op.reply != Reply::Unknown);
             let depth = state.depth + 1;
-            if seen.insert((done.clone(), value)) {
+            if visited.insert((done.clone(), value)) {
                 let state = self.new_state(done, known_done, depth, value);
                 stack.push(state);
             }
@@ -174,6 +177,7 @@ impl<'a> Search<'a> {
     /// Builds a search node. A call may come next if it was invoked before any other pending call returned.
     fn new_state(&mut self, done: Vec<u64>, known_done: usize, depth: usize, value: u64) -> SearchState {
         let is_pending = |index: &usize| done[index / 64] & (1 << (index % 64)) == 0;
+        // The earliest time at which a pending call with a known outcome returned.
         let mut horizon = Nanos::MAX;
         let mut next = Vec::new();
         for index in (0..self.ops.len()).filter(is_pending) {
@@ -214,18 +218,18 @@ impl<'a> Search<'a> {
 /// Drops the calls with an unknown outcome that cannot affect the result: reads, and writes of a value that was never
 /// observed. Such a write is kept if it could explain a failed compare-and-set.
 fn relevant_ops<'a>(ops: &[&'a Op]) -> Vec<&'a Op> {
-    let mut seen = BTreeSet::new();
+    let mut observed_values = BTreeSet::new();
     let mut last_failed_cas = None;
     for op in ops {
         match (op.call, op.reply) {
             (_, Reply::Value(value)) => {
-                seen.insert(value);
+                observed_values.insert(value);
             }
             (Call::Cas { .. }, Reply::Swapped(false)) => {
                 last_failed_cas = last_failed_cas.max(Some(op.returned))
             }
             (Call::Cas { from, .. }, _) => {
-                seen.insert(from);
+                observed_values.insert(from);
             }
             _ => {}
         }
@@ -233,7 +237,7 @@ fn relevant_ops<'a>(ops: &[&'a Op]) -> Vec<&'a Op> {
     let is_relevant = |op: &&&Op| match (op.call, op.reply) {
         (Call::Read, Reply::Unknown) => false,
         (Call::Write(to) | Call::Cas { to, .. }, Reply::Unknown) => {
-            seen.contains(&to) || last_failed_cas > Some(op.invoked)
+            observed_values.contains(&to) || last_failed_cas > Some(op.invoked)
         }
         _ => true,
     };
@@ -377,6 +381,7 @@ mod tests {
     /// return.
     fn random_history(seed: u64, clients: u64, calls: usize) -> Vec<Op> {
         let mut rng = Rng::new(seed);
+        // First plan the calls and their times. Each client makes one call at a time.
         let mut free_at: Vec<Nanos> = (0..clients).map(|i| 10 * i).collect();
         let mut planned: Vec<(Nanos, Op)> = Vec::new();
         for written in 1..=calls as u64 {
@@ -392,6 +397,7 @@ mod tests {
             };
             planned.push((effect, op(call, Reply::Unknown, invoked, returned)));
         }
+        // Then execute the calls in the order in which they take effect, and fill in the replies.
         planned.sort_by_key(|(effect, _)| *effect);
         let mut value = 0;
         let mut ops = Vec::new();
@@ -401,15 +407,15 @@ mod tests {
             {
                 *from = value;
             }
-            let happens = !rng.chance(3);
+            let has_reply = !rng.chance(3);
             op.reply = match op.call {
-                _ if !happens => Reply::Unknown,
+                _ if !has_reply => Reply::Unknown,
                 Call::Read => Reply::Value(value),
                 Call::Write(_) => Reply::Written,
                 Call::Cas { from, .. } => Reply::Swapped(from == value),
             };
             // Half of the calls with an unknown outcome take effect.
-            if happens || rng.chance(50) {
+            if has_reply || rng.chance(50) {
                 match op.call {
                     Call::Write(to) => value = to,
                     Call::Cas { from, to } if from == value => value = to,
@@ -431,7 +437,7 @@ mod tests {
 
     #[test]
     fn never_accepts_a_wrong_read() {
-        let mut found = 0;
+        let mut violations = 0;
         for seed in 0..40 {
             let mut ops = random_history(seed, 6, 150);
             let mut rng = Rng::new(seed);
@@ -442,8 +448,8 @@ mod tests {
             ops[wrong].reply = Reply::Value(1_000_000);
             let outcome = check(&ops, 1_000_000).outcome;
             assert_ne!(outcome, Outcome::Holds, "seed {seed}");
-            found += u64::from(outcome == Outcome::Violated);
+            violations += u64::from(outcome == Outcome::Violated);
         }
-        assert!(found >= 38, "only {found} of 40 were decided");
+        assert!(violations >= 38, "only {violations} of 40 were decided");
     }
 }

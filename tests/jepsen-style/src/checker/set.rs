@@ -29,6 +29,8 @@ pub fn check(history: &History, found: &BTreeMap<Element, u64>) -> Finding {
         .unknown
         .iter()
         .filter(|element| found.contains_key(element));
+    // In the report, `doubled` counts duplicated rows, `made_up` rows that were never sent, and `unknown_and_there`
+    // inserts with an unknown outcome that took effect.
     finding.figures = BTreeMap::from([
         ("acked", history.acked.len() as u64),
         ("lost", lost.len() as u64),
@@ -65,6 +67,7 @@ mod tests {
     use super::*;
     use crate::checker::Outcome;
 
+    /// Returns the history of client 1, given the sequence numbers of its inserts.
     fn history(acked: &[u64], unknown: &[u64]) -> History {
         let elements = |seqs: &[u64]| seqs.iter().map(|seq| (1, *seq)).collect();
         History {
@@ -73,6 +76,7 @@ mod tests {
         }
     }
 
+    /// Returns final data with these rows of client 1.
     fn found(seqs: &[u64]) -> BTreeMap<Element, u64> {
         let mut found = BTreeMap::new();
         for seq in seqs {

@@ -49,6 +49,8 @@ pub fn check(reads: &[StandbyRead]) -> Finding {
         .iter()
         .filter(|read| must_show(read) && !read.seen)
         .collect();
+    // In the report, `looks` counts all reads, and `too_early` those on a standby that was not known to have replayed
+    // the commit.
     finding.figures = BTreeMap::from([
         ("looks", reads.len() as u64),
         ("too_early", reads.len() as u64 - finding.looked_at),

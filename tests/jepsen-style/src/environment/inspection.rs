@@ -1,4 +1,7 @@
-//! Reads the final state of the systems around the cluster.
+//! Reads the final state of the systems around the cluster, after a fault injection run.
+//!
+//! The logical subscriber, the standby cluster and a restored backup must each have every acknowledged row, and HAProxy
+//! and PgBouncer must pass writes again. This module collects the evidence, and the checkers evaluate it.
 
 use super::{Environment, SLOT};
 use crate::checker::copies::Copy;
@@ -15,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 /// The input of the final checks.
 #[derive(Debug)]
 pub struct Inspection {
+    /// The rows of the subscriber, the standby cluster and the restored backup.
     pub copies: Vec<Copy>,
     /// The errors of proxies that do not work after the run.
     pub proxy_errors: Vec<String>,
@@ -30,7 +34,7 @@ impl Environment {
         limit: Duration,
     ) -> Inspection {
         let standby = self.standby_cluster.node("n1");
-        let (haproxy, pgbouncer, paused, subscribed, replicated, restored) = tokio::join!(
+        let (haproxy, pgbouncer, paused, subscriber_rows, standby_rows, restored) = tokio::join!(
             write_through("HAProxy", self.proxy, limit),
             write_through("PgBouncer", self.pooler.address, limit),
             wait_until("no PgBouncer database is paused", limit, || async {
@@ -59,12 +63,12 @@ impl Environment {
             copies: vec![
                 copy(
                     "subscriber",
-                    subscribed,
+                    subscriber_rows,
                     format!("slot on {primary}: {slot:?}; log: {}", self.subscriber.log_tail()),
                 ),
                 copy(
                     "standby cluster",
-                    replicated,
+                    standby_rows,
                     format!("log: {}", standby.log_tail(6)),
                 ),
                 copy("restore", restored, format!("log: {}", self.restored.log_tail())),
@@ -83,6 +87,7 @@ impl Environment {
         let switch = "SELECT pg_walfile_name(pg_switch_wal() - 1)";
         let segment = sql::value(cluster.node(primary).pg_address()?, switch).await?;
         wait_until(&format!("segment {segment} is archived"), limit, || async {
+            // `pgctl wal holes` reports gaps in the WAL archive, and also the last segment of each timeline.
             let output = cluster
                 .pgctl(&["wal", "holes", "-o", "json", "--config", &self.config])
                 .await?;
@@ -90,7 +95,7 @@ impl Environment {
                 serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
             let mut timelines = archive["timelines"].as_array().into_iter().flatten();
             ensure!(
-                timelines.any(|it| it["last"].as_str() >= Some(&segment)),
+                timelines.any(|timeline| timeline["last"].as_str() >= Some(&segment)),
                 "{archive}"
             );
             Ok(())
@@ -126,6 +131,7 @@ impl Environment {
     }
 }
 
+/// Retries an insert through `proxy` until one is acknowledged, for at most `limit`.
 async fn write_through(name: &str, proxy: SocketAddr, limit: Duration) -> Result<()> {
     let attempt_timeout = Duration::from_secs(5);
     wait_until(

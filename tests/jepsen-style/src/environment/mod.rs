@@ -1,5 +1,8 @@
 //! The systems around the cluster in a run with `--operator`: a backup repository, PgBouncer, a logical subscriber and
 //! a standby cluster. Faults affect them only through the cluster.
+//!
+//! In such a run, a simulated operator issues `pgctl` commands during the faults, and many of those commands need these
+//! systems. `configure` and `configure_pooler` run before the cluster starts, and `Environment::start` afterward.
 
 mod inspection;
 mod server;
@@ -62,6 +65,7 @@ pub fn configure_pooler(cluster: &mut Cluster) -> Result<PoolerEndpoint> {
 pub struct Environment {
     pub standby_cluster: Cluster,
     pub pooler: Pgbouncer,
+    /// The address of HAProxy, through which PgBouncer reaches the primary.
     proxy: SocketAddr,
     subscriber: Server,
     /// The host for the final restore.
@@ -137,9 +141,9 @@ impl Environment {
         let newest = binaries::newest_postgres()?;
         // An upgrade needs a newer version and separate networks. On a shared loopback interface, the ports of the new
         // cluster are already in use.
-        let possible = binaries::major_version(&newest) > binaries::major_version(&self.bin_dir)
+        let can_upgrade = binaries::major_version(&newest) > binaries::major_version(&self.bin_dir)
             && cluster.lab().has_network();
-        if !possible && actions.contains(&Action::Upgrade) {
+        if !can_upgrade && actions.contains(&Action::Upgrade) {
             actions.retain(|action| *action != Action::Upgrade);
             let reason = "needs root, and --postgres with a version below the newest";
             skipped.push((Action::Upgrade.name().to_owned(), reason.to_owned()));
@@ -158,7 +162,7 @@ impl Environment {
             clock: self.subscriber.address,
             config: self.config.clone(),
             scripts: cluster.lab().dir().to_owned(),
-            newer_postgres: possible.then_some(newest),
+            newer_postgres: can_upgrade.then_some(newest),
             budget,
             run_from,
         })
@@ -174,6 +178,8 @@ impl Environment {
     }
 }
 
+/// Returns the SQL that creates the roles, tables and publication for these systems. The standby cluster connects as
+/// `site`, and schema changes run as `app`.
 fn schema() -> String {
     format!(
         "CREATE ROLE site REPLICATION LOGIN PASSWORD 'secret';
@@ -199,8 +205,8 @@ fn hosts(cluster: &Cluster) -> String {
     let list = |part: fn(&SocketAddr) -> String| servers.iter().map(part).collect::<Vec<_>>().join(",");
     format!(
         "host={} port={}",
-        list(|it| it.ip().to_string()),
-        list(|it| it.port().to_string())
+        list(|address| address.ip().to_string()),
+        list(|address| address.port().to_string())
     )
 }
 

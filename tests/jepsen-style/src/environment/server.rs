@@ -1,4 +1,6 @@
-//! A PostgreSQL server without an agent, on its own host.
+//! A plain PostgreSQL server that no pgctl agent manages, on its own simulated host in the test lab.
+//!
+//! A fault injection run uses one as the logical subscriber, and one as the target of the final restore.
 
 use anyhow::{Context, Result};
 use lab::{DEADLINE, Host, Lab, sql, wait_until};
@@ -35,6 +37,7 @@ impl Server {
         self.lab.dir().join(format!("{}.log", self.host.name()))
     }
 
+    /// Creates a data directory whose server trusts every connection.
     pub fn initdb(&self) -> Result<()> {
         let data = self.data_dir();
         let options = [
@@ -77,6 +80,7 @@ impl Server {
         started.map(drop).with_context(|| self.log_tail())
     }
 
+    /// Returns the last six lines of the server log, joined into one line.
     pub fn log_tail(&self) -> String {
         let log = fs::read_to_string(self.log_path()).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();

@@ -45,6 +45,7 @@ pub enum Stall {
 pub struct Disks {
     mounted: Vec<PathBuf>,
     stallable: bool,
+    /// The running processes of `STALL_SCRIPT`.
     stalls: Vec<Child>,
 }
 
@@ -69,8 +70,8 @@ impl Disks {
             let node = cluster.node_mut(&name);
             let disk = disk_path(node);
             fs::create_dir_all(&disk).with_context(|| format!("could not create {}", disk.display()))?;
-            if let Err(why) = mount_image(&images.join(format!("{name}.img")), &disk) {
-                eprintln!("jepsen: the disk of {name} cannot be stalled: {why:#}");
+            if let Err(error) = mount_image(&images.join(format!("{name}.img")), &disk) {
+                eprintln!("jepsen: the disk of {name} cannot be stalled: {error:#}");
                 disks.stallable = false;
                 run(
                     "mount",
@@ -107,6 +108,7 @@ impl Disks {
     pub fn fill(&self, node: &Node) -> Result<()> {
         let disk = self.mount_point(node)?;
         let filler = fs::File::create(disk.join(FILLER)).context("could not create the filler file")?;
+        // If the allocation fails, try again and leave 1 MiB free, then 8 MiB.
         for slack in [0, 1 << 20, 8 << 20] {
             let stat = nix::sys::statvfs::statvfs(&disk).context("could not determine the free space")?;
             let free_bytes = (stat.blocks_free() * stat.fragment_size()).saturating_sub(slack);
@@ -155,8 +157,8 @@ impl Disks {
         }
         for disk in &self.mounted {
             match fs::remove_file(disk.join(FILLER)) {
-                Err(why) if why.kind() != std::io::ErrorKind::NotFound => {
-                    return Err(why).context(format!("could not free disk space on {}", disk.display()));
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                    return Err(error).context(format!("could not free disk space on {}", disk.display()));
                 }
                 _ => {}
             }
@@ -198,6 +200,7 @@ fn disk_path(node: &Node) -> PathBuf {
     node.host().dir().join("disk")
 }
 
+/// Creates an ext4 image, mounts it at `path`, and verifies that it can be frozen.
 fn mount_image(image: &Path, path: &Path) -> Result<()> {
     run("truncate", &["--size", SIZE], image)?;
     // Reserve no blocks for root, so that a full disk is full for root as well.
@@ -208,6 +211,7 @@ fn mount_image(image: &Path, path: &Path) -> Result<()> {
     run("fsfreeze", &["-u"], path)
 }
 
+/// Runs `program` with `args`, followed by `path` as the last argument.
 fn run(program: &str, args: &[&str], path: &Path) -> Result<()> {
     let output = Command::new(program).args(args).arg(path).output();
     let output = output.with_context(|| format!("could not run {program}"))?;

@@ -1,4 +1,7 @@
-//! The list of faults and their requirements.
+//! The faults that the nemesis (the fault injector) can inject, and what each requires of the machine and the cluster.
+//!
+//! The lease is the primary's time-limited permission to accept writes. A guard is a process next to the agent that
+//! kills the server when the lease expires.
 
 use super::capabilities::Capabilities;
 use anyhow::{Result, bail};
@@ -52,6 +55,7 @@ macro_rules! faults {
     };
 }
 
+/// Each row has the variant, its name on the command line, its family and its description.
 faults! {
     KillAgent "kill-agent" Kill "kill the agent and restart it later; its server keeps running"
     KillServer "kill-server" Kill "kill the postmaster"

@@ -1,4 +1,7 @@
-//! Injects the faults of a schedule and heals them.
+//! The nemesis (Jepsen's term for the fault injector): injects the faults of one schedule step, holds them for the
+//! step's duration, and heals them.
+//!
+//! It also restarts agents that exit, as a service manager would, and records the exits that no fault explains.
 
 use super::capabilities::Capabilities;
 use super::clock::Clocks;
@@ -42,6 +45,7 @@ pub struct Nemesis {
     pub profile: String,
     disks: Disks,
     clocks: Clocks,
+    /// The pending actions that revert operator and settings faults.
     undos: Vec<Undo>,
     /// Agents that exited although the nemesis did not stop them.
     pub unexpected_exits: Vec<String>,
@@ -106,7 +110,7 @@ impl Nemesis {
             let result = self.inject(planned, &target, step.hold).await;
             let (target, note) = match result {
                 Ok(target) => (target, None),
-                Err(why) => (target, Some(format!("{why:#}"))),
+                Err(error) => (target, Some(format!("{error:#}"))),
             };
             injected.push(InjectedFault {
                 step: number,
@@ -129,12 +133,14 @@ impl Nemesis {
         Ok(injected)
     }
 
+    /// Injects one fault on the node `target`, and returns a description of what it affected.
     async fn inject(&mut self, planned: &PlannedFault, target: &str, hold: Duration) -> Result<String> {
         let PlannedFault { fault, pick, .. } = *planned;
         let cluster = &mut self.cluster;
         let all_nodes = || Ok("all nodes".to_owned());
         let names: Vec<String> = cluster.names();
         let node = cluster.node(target);
+        // Most arms yield the time of injection, which is not used. Arms with their own description return early.
         match fault {
             Fault::KillAgent => node.signal_agent(Signal::SIGKILL)?,
             Fault::PauseAgent => node.signal_agent(Signal::SIGSTOP)?,
@@ -213,11 +219,12 @@ impl Nemesis {
         };
         if let Some(flapping) = find_injected(Fault::Flapping) {
             let pick = step.faults.first().map_or(0, |planned| planned.pick);
-            let (off, on) = (200 + pick % 900, 100 + pick / 1_000 % 700);
+            // The milliseconds for which the node stays disconnected and connected. Both derive from the random `pick`.
+            let (disconnected_ms, connected_ms) = (200 + pick % 900, 100 + pick / 1_000 % 700);
             while Instant::now() < end {
-                sleep(Duration::from_millis(off)).await;
+                sleep(Duration::from_millis(disconnected_ms)).await;
                 self.cluster.heal()?;
-                sleep(Duration::from_millis(on)).await;
+                sleep(Duration::from_millis(connected_ms)).await;
                 self.cluster.isolate(&flapping.target)?;
             }
         } else if let Some(late) = find_injected(Fault::LateReplies) {
@@ -245,10 +252,10 @@ impl Nemesis {
         }
         self.start_agents().await?;
         for undo in std::mem::take(&mut self.undos) {
-            if let Err(why) = operator::undo(&mut self.cluster, &undo).await {
+            if let Err(error) = operator::undo(&mut self.cluster, &undo).await {
                 // A healed cluster should accept commands, so record the error. Retry after the next step.
                 self.errors
-                    .push(format!("{undo} failed after all faults were reverted: {why:#}"));
+                    .push(format!("{undo} failed after all faults were reverted: {error:#}"));
                 self.undos.push(undo);
             }
         }
@@ -287,11 +294,11 @@ impl Nemesis {
     /// # Errors
     ///
     /// Fails if an agent cannot be started.
-    pub async fn wait_for_write(&mut self, live: &ClientProgress, budget: Duration) -> Result<bool> {
+    pub async fn wait_for_write(&mut self, progress: &ClientProgress, budget: Duration) -> Result<bool> {
         let from = Mono::now().nanos();
         let end = Instant::now() + budget;
         while Instant::now() < end {
-            if live.last_sent() >= from {
+            if progress.last_sent() >= from {
                 return Ok(true);
             }
             sleep(Duration::from_millis(100)).await;
@@ -317,8 +324,8 @@ impl Nemesis {
                     }
                     return Ok(primary);
                 }
-                Err(why) if Instant::now() >= end => {
-                    return Err(why).context(format!("not all nodes are in sync after {budget:?}"));
+                Err(error) if Instant::now() >= end => {
+                    return Err(error).context(format!("not all nodes are in sync after {budget:?}"));
                 }
                 Err(_) => {}
             }
@@ -337,6 +344,7 @@ impl Nemesis {
         Ok(())
     }
 
+    /// Records each agent that is not running as an unexpected exit, and starts it again.
     async fn restart_exited_agents(&mut self) -> Result<()> {
         let ended: Vec<String> = self
             .cluster

@@ -1,4 +1,7 @@
-//! Injects network faults.
+//! Injects network faults into a test cluster: partitions, packet loss, delays and bandwidth limits.
+//!
+//! The nemesis (the fault injector) calls this for the faults of the `Partition` family, and later heals the whole
+//! network at once.
 
 use super::fault::Fault;
 use anyhow::{Result, bail};
@@ -12,6 +15,7 @@ pub fn inject(cluster: &Cluster, fault: Fault, node: &str, pick: u64) -> Result<
     let other = others[(pick % others.len() as u64) as usize];
     let endpoint = || cluster.node(node).host().endpoint();
     match fault {
+        // Flapping starts as an isolation. The caller then reconnects and isolates the node repeatedly.
         Fault::Isolate | Fault::Flapping => cluster.isolate(node)?,
         Fault::IsolatePeers => cluster.isolate_from_peers(node)?,
         Fault::Outage => {
@@ -20,6 +24,7 @@ pub fn inject(cluster: &Cluster, fault: Fault, node: &str, pick: u64) -> Result<
                 .try_for_each(|name| cluster.isolate_from_peers(name))?;
             return Ok("all nodes".to_owned());
         }
+        // Muting drops the node's outgoing packets, and deafening drops its incoming packets.
         Fault::Mute => cluster.mute(node)?,
         Fault::Deafen => cluster.deafen(node)?,
         Fault::OneWay => {
@@ -65,6 +70,7 @@ pub fn inject(cluster: &Cluster, fault: Fault, node: &str, pick: u64) -> Result<
             .lab()
             .network()?
             .shape(&endpoint()?, Shape::Rate { kbit: 1_000 })?,
+        // Throttle the datagrams to the node, so that the replies to its lease renewals queue up and arrive late.
         Fault::LateReplies => cluster
             .lab()
             .network()?

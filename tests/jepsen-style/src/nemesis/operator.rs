@@ -52,6 +52,8 @@ fn other_profile(profile: &str, pick: u64) -> &'static str {
 }
 
 /// Injects an operator or settings fault. Returns a description of the target and the action that undoes the fault.
+///
+/// `pick` is a random number for any further choices, and `profile` is the run's lease timing profile.
 pub async fn inject(
     cluster: &mut Cluster,
     fault: Fault,
@@ -59,6 +61,7 @@ pub async fn inject(
     pick: u64,
     profile: &str,
 ) -> Result<(String, Option<Undo>)> {
+    // Applies the setting `change`. The setting `revert` undoes it later.
     let set = async |cluster: &Cluster, change: &str, revert: &str| {
         run_pgctl(cluster, &["config", "set", change]).await?;
         let undo = ["config", "set", revert].map(str::to_owned).to_vec();
@@ -140,10 +143,14 @@ async fn restart_agents(cluster: &mut Cluster) -> Result<()> {
 /// acknowledge any write.
 async fn promote_manually(cluster: &Cluster, node: &str, pick: u64) -> Result<String> {
     let primary = cluster.primary().await?;
-    let standbys: Vec<&lab::Node> = cluster.data_nodes().filter(|it| it.name() != primary).collect();
-    let named = standbys.iter().find(|it| it.name() == node);
+    let standbys: Vec<&lab::Node> = cluster
+        .data_nodes()
+        .filter(|candidate| candidate.name() != primary)
+        .collect();
+    let named = standbys.iter().find(|candidate| candidate.name() == node);
     let standby = named.unwrap_or(&standbys[(pick % standbys.len() as u64) as usize]);
     let server = standby.pg_address()?;
+    // This holds in half of the cases. The division decouples it from the choice of the standby, which uses `pick` too.
     let without_agent = (pick / 7).is_multiple_of(2);
     if without_agent {
         standby.signal_agent(Signal::SIGKILL)?;

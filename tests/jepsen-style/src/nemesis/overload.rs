@@ -86,6 +86,7 @@ pub async fn run(cluster: &Cluster, duration: Duration) -> Result<Observations> 
     Ok(observations)
 }
 
+/// Returns the loads, each of which is a command that the scenario repeats. Several loads may share a name.
 fn loads(cluster: &Cluster, primary: &Node) -> Result<Vec<Load>> {
     let dir = cluster.lab().dir();
     // Run `dd` in its own session, so that it does not share a CPU scheduling weight with the clients.
@@ -133,6 +134,7 @@ fn loads(cluster: &Cluster, primary: &Node) -> Result<Vec<Load>> {
     Ok(loads)
 }
 
+/// Returns a command that runs the PostgreSQL client `program` against the node's server.
 fn client(node: &Node, program: &str) -> Result<Command> {
     let postgres = node.config.postgres.as_ref().context("a witness has no server")?;
     let server = node.pg_address()?;

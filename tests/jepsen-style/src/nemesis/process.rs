@@ -23,7 +23,7 @@ pub fn guards(node: &Node) -> Vec<i32> {
         .collect()
 }
 
-/// Sends a signal to each guard of a node.
+/// Sends a signal to each guard of a node. Returns the number of guards and the node's name, for the report.
 pub fn signal_guards(node: &Node, signal: Signal) -> Result<String> {
     let guards = guards(node);
     if guards.is_empty() {
@@ -35,7 +35,8 @@ pub fn signal_guards(node: &Node, signal: Signal) -> Result<String> {
     Ok(format!("{} of {}", guards.len(), node.name()))
 }
 
-/// Sends a signal to one of the postmaster's child processes, selected by the random number `pick`.
+/// Sends a signal to one of the postmaster's child processes, selected by the random number `pick`. Returns the process
+/// title and the node's name, for the report.
 pub fn signal_backend(node: &Node, pick: u64, signal: Signal) -> Result<String> {
     let postmaster = node
         .postmaster_pid()

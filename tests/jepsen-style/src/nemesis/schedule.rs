@@ -65,6 +65,8 @@ pub fn schedule(mut rng: Rng, faults: Vec<Fault>) -> impl Iterator<Item = Step> 
                 step.push(plan_fault(deck.remove(at), &mut rng));
             }
         }
+        // The faults are short in 20% of the steps, of medium length in 50%, and long in 30%. Times are in
+        // milliseconds.
         let hold = match rng.below(10) {
             0..2 => rng.between(100, 1_000),
             2..7 => rng.between(1_000, 4_000),
@@ -83,9 +85,13 @@ pub fn schedule(mut rng: Rng, faults: Vec<Fault>) -> impl Iterator<Item = Step> 
     })
 }
 
-/// Makes a step end near one of the failover deadlines (`docs/safety.md`, sections 2 and 8): when the packet filter
-/// (kernel lease) blocks the primary, when its lease expires, when the voters may support a new primary (promise), or
-/// when a frozen primary's suspension ends.
+/// Changes a step's duration so that its faults end near one of the deadlines of a failover (`docs/safety.md`, sections
+/// 2 and 8). The lease is the primary's time-limited permission to accept writes. The deadlines are:
+///
+/// * At 5/6 of the lease, a packet filter blocks the primary's traffic.
+/// * The lease expires.
+/// * The voters' promise not to support a new primary expires.
+/// * The suspension ends, during which a primary without a lease is kept frozen.
 pub fn around_deadlines(step: Step, timing: &Timing) -> Step {
     let mut rng = Rng::new(step.faults.first().map_or(0, |planned| planned.pick));
     let lease = timing.lease_ms;

@@ -1,5 +1,9 @@
-//! The `pgctl` commands of each action of the simulated operator. An action always undoes its command, because a
-//! command that appears to fail may still have taken effect.
+//! The `pgctl` commands of each action of the simulated operator, which administers the cluster during a fault
+//! injection run. An action always undoes its command, because a command that appears to fail may still have taken
+//! effect.
+//!
+//! `Session::run` issues an action's main command, `Session::support` an auxiliary one, and `Session::undo` repeats a
+//! command until it succeeds. All three log the outcome for the checker, so most results are ignored here.
 
 use super::Action;
 use super::progress::{absent_from_status, procedures, restore_phase, rollout_phase, upgrade_phase};
@@ -108,6 +112,7 @@ pub async fn perform(session: &Session, action: Action, mut rng: Rng) {
     }
 }
 
+/// Runs `command`, waits for `hold`, and then runs `undo` until it succeeds.
 async fn temporarily(session: &Session, command: &[&str], hold: Duration, undo: &[&str]) {
     session.run(command).await;
     sleep(hold).await;
@@ -120,6 +125,7 @@ async fn on_standby_cluster(session: &Session, args: &[&str]) {
         .await;
 }
 
+/// Returns `option` in half of the cases, and no argument otherwise.
 fn optional(option: &'static str, rng: &mut Rng) -> Vec<&'static str> {
     if rng.chance(50) { vec![option] } else { Vec::new() }
 }
@@ -136,6 +142,7 @@ async fn standbys(session: &Session) -> Vec<&str> {
     standbys
 }
 
+/// Picks a random standby, or the first node if there is none.
 async fn standby(session: &Session, rng: &mut Rng) -> String {
     let standbys = standbys(session).await;
     let chosen = standbys.get(rng.below(standbys.len() as u64) as usize);
@@ -158,6 +165,7 @@ async fn await_or_cancel(session: &Session, field: &str, cancel: &[&str]) {
     }
 }
 
+/// Repeats the command `cancel` until `field` is null in the cluster's status.
 async fn cancel_scheduled(session: &Session, field: &str, cancel: &[&str]) {
     let canceled = || async {
         if absent_from_status(session, &[field]).await.is_err() {
@@ -180,6 +188,7 @@ async fn switchover_at(session: &Session, target: &str, rng: &mut Rng) {
     await_or_cancel(session, "planned_switchover", &["switchover", "--cancel"]).await;
 }
 
+/// Cancels either a switchover that is just starting or one that is scheduled an hour ahead.
 async fn switchover_cancel(session: &Session, target: &str, rng: &mut Rng) {
     let cancel = ["switchover", "--cancel"];
     let start = ["switchover", "--yes", "--to", target];
@@ -197,6 +206,7 @@ async fn switchover_cancel(session: &Session, target: &str, rng: &mut Rng) {
     }
 }
 
+/// Waits up to 12 seconds for a fault to take the primary down, and then requests a manual failover in any case.
 async fn failover(session: &Session, rng: &mut Rng) {
     // Usually pause automatic failover, because it would otherwise happen before the manual one.
     let paused = rng.chance(70);
@@ -233,6 +243,7 @@ async fn restart(session: &Session, node: &str, rng: &mut Rng) {
     }
 }
 
+/// Runs a rollout (an online schema change) that adds, fills, indexes and drops a column, and waits for it to end.
 async fn rollout(session: &Session, rng: &mut Rng) {
     let column = format!("c{}", rng.below(1 << 40));
     let script = format!(
@@ -260,6 +271,7 @@ async fn rollout(session: &Session, rng: &mut Rng) {
     session.retry_until_ok("the rollout has ended", ended).await;
 }
 
+/// Starts an in-place restore of the running cluster, and aborts it.
 async fn restore(session: &Session, node: &str, rng: &mut Rng) {
     let time = time_in(session, -(rng.between(2, 10) as i64)).await;
     let mut args = vec!["restore", "--in-place", "--yes"];
@@ -302,6 +314,7 @@ async fn restore(session: &Session, node: &str, rng: &mut Rng) {
     session.retry_until_ok("the restore is aborted", aborted).await;
 }
 
+/// Starts a major upgrade with a random method, lets it run for a random time, and aborts it.
 async fn upgrade(session: &Session, rng: &mut Rng) {
     let Some(newer) = &session.setup().newer_postgres else {
         return;
@@ -337,23 +350,24 @@ async fn upgrade(session: &Session, rng: &mut Rng) {
 /// get one.
 async fn procedure(session: &Session, hold: Duration, rng: &mut Rng) {
     let (pick, cancel) = (rng.next_u64(), rng.chance(35));
-    let any = || async {
+    let pick_procedure = || async {
         let list = procedures(session).await.ok()?;
         let index = (pick % list.len().max(1) as u64) as usize;
         list.into_iter().nth(index).map(|procedure| procedure.id)
     };
     // This records an error in the log if `pgctl` lacks the command.
     session.support(&["procedure", "list"]).await;
-    if let Some(id) = session.poll_for(Duration::from_secs(3), any).await {
+    if let Some(id) = session.poll_for(Duration::from_secs(3), pick_procedure).await {
         return control(session, &id, cancel, hold).await;
     }
     tokio::join!(session.support(&["restart", "--yes"]), async {
-        if let Some(id) = session.poll_for(Duration::from_secs(10), any).await {
+        if let Some(id) = session.poll_for(Duration::from_secs(10), pick_procedure).await {
             control(session, &id, cancel, hold).await;
         }
     });
 }
 
+/// Cancels the procedure `id` if `cancel` is set. Otherwise pauses it for `hold` and resumes it.
 async fn control(session: &Session, id: &str, cancel: bool, hold: Duration) {
     if cancel {
         session.run(&["procedure", "cancel", "--yes", id]).await;
@@ -364,7 +378,10 @@ async fn control(session: &Session, id: &str, cancel: bool, hold: Duration) {
     let resumed = || async {
         session.support(&["procedure", "resume", id]).await;
         let list = procedures(session).await?;
-        match list.iter().find(|it| it.id == id && it.state == "paused") {
+        match list
+            .iter()
+            .find(|listed| listed.id == id && listed.state == "paused")
+        {
             Some(paused) => bail!("{}", paused.entry),
             None => Ok(()),
         }

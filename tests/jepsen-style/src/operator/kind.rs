@@ -29,6 +29,7 @@ macro_rules! actions {
     };
 }
 
+/// Each row has the variant, its name on the command line and its description.
 actions! {
     Switchover "switchover" "switch over to a standby"
     SwitchoverAt "switchover-at" "schedule a switchover a few seconds ahead"
@@ -66,9 +67,9 @@ pub fn choose(names: &[String]) -> Result<Vec<Action>> {
         let excluded = name.strip_prefix("no-");
         let found = Action::ALL
             .iter()
-            .find(|it| it.name() == excluded.unwrap_or(name));
+            .find(|candidate| candidate.name() == excluded.unwrap_or(name));
         match found {
-            Some(action) if excluded.is_some() => chosen.retain(|it| it != action),
+            Some(action) if excluded.is_some() => chosen.retain(|candidate| candidate != action),
             Some(action) => chosen.push(*action),
             None if name == "all" => chosen.extend(Action::ALL),
             None => bail!("unknown action \"{name}\"; see --list"),

@@ -66,10 +66,13 @@ impl Operator {
     }
 }
 
+/// Starts the scheduled actions until the operator is stopped. Then waits for them, and checks that no long operation
+/// is left in progress.
 async fn dispatch(shared: Arc<Shared>, rng: Rng) -> Result<()> {
     let mut tasks = JoinSet::new();
     let mut running: Vec<Action> = Vec::new();
     'schedule: for planned in kind::schedule(rng, shared.setup.actions.clone()) {
+        // Wait until this action may start: alone, or next to one action of another kind if it may overlap.
         loop {
             while let Some(finished) = tasks.try_join_next() {
                 let finished = finished.context("an action panicked")?;
@@ -78,8 +81,12 @@ async fn dispatch(shared: Arc<Shared>, rng: Rng) -> Result<()> {
             if shared.stopping.load(Ordering::Relaxed) {
                 break 'schedule;
             }
-            let held = shared.suspended.load(Ordering::Relaxed) || shared.overdue.load(Ordering::Relaxed) > 0;
-            if !held && running.len() <= usize::from(planned.overlaps) && !running.contains(&planned.action) {
+            let on_hold =
+                shared.suspended.load(Ordering::Relaxed) || shared.overdue.load(Ordering::Relaxed) > 0;
+            if !on_hold
+                && running.len() <= usize::from(planned.overlaps)
+                && !running.contains(&planned.action)
+            {
                 break;
             }
             sleep(Duration::from_millis(100)).await;

@@ -53,7 +53,7 @@ pub async fn upgrade_phase(session: &Session) -> Result<String> {
     Ok(phase(&session.query(&["upgrade", "status"]).await?["upgrade"]))
 }
 
-/// Returns the phase of the unfinished rollout, or an empty string.
+/// Returns the phase of the unfinished rollout (an online schema change), or an empty string.
 pub async fn rollout_phase(session: &Session) -> Result<String> {
     let phase = phase(&session.query(&["ddl", "status"]).await?["rollout"]);
     Ok(if ["done", "aborted"].contains(&phase.as_str()) {
@@ -70,6 +70,7 @@ fn phase(status: &Value) -> String {
 /// Checks that every procedure ends without further commands, since each action has already undone its own.
 pub async fn check_all_finished(session: &Session) {
     let finished = || async {
+        // `failover_order` is the released name for a pending request for a manual failover.
         let fields = [
             "pause",
             "switchover",

@@ -1,4 +1,7 @@
-//! Runs `pgctl` commands with a time limit and logs their outcomes.
+//! Runs the `pgctl` commands of the simulated operator with a time limit, and logs their outcomes for the checker.
+//!
+//! The operator administers the cluster while the nemesis (the fault injector) injects faults. A command may fail then,
+//! but it must not hang. Each action of the operator, such as a restart, has its own `Session`.
 
 use super::Action;
 use crate::checker::Nanos;
@@ -209,16 +212,16 @@ impl Session {
 
     /// Repeats `attempt` until it succeeds. Not succeeding in time is a violation.
     pub async fn retry_until_ok<F: Future<Output = Result<()>>>(&self, what: &str, attempt: impl Fn() -> F) {
-        let mut last = "the first attempt hung".to_owned();
+        let mut last_error = "the first attempt hung".to_owned();
         let attempts = Box::pin(async {
             while let Err(error) = attempt().await {
-                last = format!("{error:#}");
+                last_error = format!("{error:#}");
                 sleep(POLL).await;
             }
         });
         if self.with_budget(attempts).await.is_none() {
             let (kind, explanation) = (self.kind, self.explain().await);
-            let message = format!("{kind}: timed out waiting until {what}: {last}; {explanation}");
+            let message = format!("{kind}: timed out waiting until {what}: {last_error}; {explanation}");
             eprintln!("jepsen: {message}");
             self.shared.log().stuck.push(message);
         }
@@ -270,7 +273,8 @@ impl Session {
         timeout(2 * budget, work).await.ok()
     }
 
-    /// Returns the output of `pgctl explain`, captured immediately because later actions may change the state.
+    /// Returns the blocked checks that `pgctl explain --shut` reports. They are captured immediately, because later
+    /// actions may change the state.
     async fn explain(&self) -> String {
         let output = timeout(
             Duration::from_secs(20),
@@ -287,6 +291,7 @@ impl Session {
     }
 }
 
+/// Extracts the error message of a failed command as one line. After a crash, returns the exit status and all output.
 fn error_text(output: &Output) -> String {
     let text = one_line(&output.stderr);
     // Progress messages precede the error.

@@ -30,6 +30,7 @@ pub async fn save(
         let lines: Vec<String> = log.calls.iter().map(ToString::to_string).collect();
         write(&dir.join("operator.txt"), &(lines.join("\n") + "\n"))?;
     }
+    // Formats a time as seconds since the start of the run.
     let since = |at: u64| format!("{:.6}", at.saturating_sub(record.run.0) as f64 / 1e9);
     let mut acks = String::from("# sent, acknowledged (s), server, timeline, client\n");
     for ack in &record.history.acks {
@@ -70,13 +71,14 @@ pub async fn save(
         )?;
     }
     write(&dir.join("transactions.txt"), &txns)?;
+    // `looks.txt` holds the reads on standbys, and `last.txt` the final contents of the tables.
     let mut standby_reads = String::new();
     for read in &record.history.standby_reads {
         writeln!(standby_reads, "{} {read:?}", since(read.at))?;
     }
     write(&dir.join("looks.txt"), &standby_reads)?;
-    if let Some(last) = &record.final_data {
-        write(&dir.join("last.txt"), &format!("{last:#?}"))?;
+    if let Some(final_data) = &record.final_data {
+        write(&dir.join("last.txt"), &format!("{final_data:#?}"))?;
     }
     summary.write(&dir)?;
     Ok(dir)
@@ -101,7 +103,7 @@ async fn save_cluster(cluster: &Cluster, dir: &Path) -> Result<()> {
     for subcommand in ["list", "explain", "history", "events", "status"] {
         let output = match cluster.pgctl_ok(&[subcommand]).await {
             Ok(output) => output,
-            Err(why) => format!("{why:#}"),
+            Err(error) => format!("{error:#}"),
         };
         write(&dir.join(format!("pgctl-{subcommand}.txt")), &output)?;
     }

@@ -1,4 +1,7 @@
-//! Starts and stops the clients of a run, and merges their histories.
+//! Starts and stops the clients of a fault injection run, and merges their histories.
+//!
+//! Each client runs one workload (a pattern of SQL calls) over one route (a way to reach a server). Its history records
+//! the calls and their outcomes, which the checkers evaluate after the run.
 
 use super::options::DEFAULT_PACE_MS;
 use crate::checker::append::{self, Txn};
@@ -33,6 +36,7 @@ pub struct History {
     pub txns: Vec<Txn>,
     /// The reads of the bank workload.
     pub reads: Vec<Read>,
+    /// The reads of the read-after-write workload.
     pub standby_reads: Vec<stale::StandbyRead>,
     /// The number of failed calls, by error message.
     pub failures: BTreeMap<String, u64>,
@@ -90,7 +94,8 @@ const PINNED_TIMING: Timing = Timing {
 };
 
 impl Clients {
-    /// Starts one client of each workload for each route.
+    /// Starts one client of each workload for each route that the workload uses. `seconds` is the planned length of the
+    /// run, and `pace` the pause between two calls of a client.
     pub fn start(kinds: &[Kind], routes: &[Route], seconds: u64, pace: Duration, mut rng: Rng) -> Clients {
         let (stop, stopped) = watch::channel(false);
         let mut clients = Clients {
@@ -99,6 +104,8 @@ impl Clients {
             progress_by_workload: BTreeMap::new(),
             tasks: Vec::new(),
         };
+        // The register clients share a count of calls, and the append clients a count of transactions. The counts move
+        // all clients to new keys together.
         let calls = Arc::new(AtomicU64::new(0));
         let txns = Arc::new(AtomicU64::new(0));
         let keys = keys(seconds);
@@ -146,6 +153,7 @@ impl Clients {
         clients
     }
 
+    /// Spawns one client. When it stops, `finish` wraps its workload in the matching `FinishedWorkload` variant.
     fn add<W: Workload + 'static>(
         &mut self,
         spec: ClientSpec,
@@ -212,6 +220,7 @@ impl Clients {
     }
 }
 
+/// The settings that every client needs, whatever its workload.
 struct ClientSpec {
     kind: Kind,
     name: String,

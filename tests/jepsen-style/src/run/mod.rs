@@ -1,4 +1,8 @@
 //! Performs one run: starts a cluster and clients, injects faults, and checks the result.
+//!
+//! The nemesis (Jepsen's term for the fault injector) owns the cluster. With `--operator`, a simulated operator also
+//! issues `pgctl` commands during the faults. The clients record their calls in a history, which the checkers evaluate
+//! at the end.
 
 mod artifacts;
 mod clients;
@@ -83,6 +87,7 @@ pub async fn run(options: &Options) -> Result<Summary> {
     let (kinds, mut skipped) = (options.kinds()?, Vec::new());
     let actions = options.actions()?;
     let budget = Duration::from_secs(options.budget);
+    // Start the cluster, the proxies and, with an operator, the systems around the cluster.
     let (mut nemesis, faults, pooler_endpoint) = set_up(options, &mut skipped).await?;
     let (mut routes, haproxy) = routes(&nemesis.cluster, &mut skipped).await?;
     let mut environment = None;
@@ -94,6 +99,7 @@ pub async fn run(options: &Options) -> Result<Summary> {
         routes.push(Route::Pooler(started.pooler.address));
         environment = Some(started);
     }
+    // Start the clients and the operator.
     let mut rng = Rng::new(seed);
     let schedule_rng = rng.fork();
     let run_from = Mono::now().nanos();
@@ -112,7 +118,8 @@ pub async fn run(options: &Options) -> Result<Summary> {
         // A separate generator keeps a seed's fault schedule the same with and without an operator.
         operator = Some(Operator::start(setup, Rng::new(!seed)));
     }
-    let (injected, overloaded) = if options.overload() {
+    // Run the overload scenario or the fault schedule.
+    let (injected, overload_observations) = if options.overload() {
         let at = Mono::now().nanos();
         let observations =
             Box::pin(overload::run(&nemesis.cluster, Duration::from_secs(options.time))).await?;
@@ -146,6 +153,7 @@ pub async fn run(options: &Options) -> Result<Summary> {
             None,
         )
     };
+    // Let the operator finish and the cluster recover, then stop the clients.
     let mut operator_log = None;
     if let Some(operator) = operator {
         operator.stop();
@@ -163,6 +171,7 @@ pub async fn run(options: &Options) -> Result<Summary> {
     sleep(Duration::from_secs(2)).await;
     let history = clients.stop().await?;
     let run_to = Mono::now().nanos();
+    // Collect the final data and the errors that clients cannot see.
     let mut inspection = None;
     if let (Some(environment), Ok(primary)) = (&environment, &recovered) {
         inspection =
@@ -198,6 +207,7 @@ pub async fn run(options: &Options) -> Result<Summary> {
         operator: operator_log,
         inspection,
     };
+    // Run the checkers and write the results.
     let mut findings = verdict::run_checkers(options, &kinds, &record);
     for finding in &findings {
         // These checkers judge availability, which a busy machine can affect. All others judge safety.
@@ -207,7 +217,8 @@ pub async fn run(options: &Options) -> Result<Summary> {
         }
     }
     findings.extend(
-        overloaded.map(|observations| crate::checker::overload::check(&observations, &record.epochs)),
+        overload_observations
+            .map(|observations| crate::checker::overload::check(&observations, &record.epochs)),
     );
     let mut summary = summary::build(options, seed, &record, findings, began.elapsed());
     if !summary.held || options.keep {
@@ -386,6 +397,7 @@ async fn read_final_data(nemesis: &mut Nemesis, primary: &str) -> Option<FinalDa
     }
 }
 
+/// Gives each node its own disk if possible. Otherwise adds the reason to `skipped`.
 fn disks(cluster: &mut Cluster, skipped: &mut Vec<(String, String)>) -> Disks {
     let why = if std::env::var_os(crate::PRIVATE_MOUNTS_ENV).is_none() {
         "this program has no private mount namespace".to_owned()
@@ -455,14 +467,15 @@ async fn wait_for_first_writes(clients: &Clients) -> Result<()> {
 
 /// Checks that every standby eventually has the primary's rows.
 async fn check_standbys_match(cluster: &Cluster, primary: &str) -> Result<()> {
-    let sum = "SELECT count(*), coalesce(sum(hashtextextended(client || '/' || seq, 0)), 0) FROM jepsen_set";
-    let expected = cluster.node(primary).sql(sum).await?;
+    let checksum_query =
+        "SELECT count(*), coalesce(sum(hashtextextended(client || '/' || seq, 0)), 0) FROM jepsen_set";
+    let expected = cluster.node(primary).sql(checksum_query).await?;
     for node in cluster.data_nodes() {
         wait_until(
             &format!("{} has the same data as {primary}", node.name()),
             DEADLINE,
             || async {
-                let found = node.sql(sum).await?;
+                let found = node.sql(checksum_query).await?;
                 ensure!(found == expected, "{found:?} instead of {expected:?}");
                 Ok(())
             },
@@ -472,11 +485,13 @@ async fn check_standbys_match(cluster: &Cluster, primary: &str) -> Result<()> {
     Ok(())
 }
 
+/// Returns the JSON output of a `pgctl` command, or null if the command fails.
 async fn pgctl_json(cluster: &Cluster, args: &[&str]) -> serde_json::Value {
     let text = cluster.pgctl_ok(args).await.unwrap_or_default();
     serde_json::from_str(&text).unwrap_or_default()
 }
 
+/// Returns the cluster's `max_lag_bytes` setting, or 0 if it cannot be read.
 async fn max_lag_bytes(cluster: &Cluster) -> u64 {
     let config = pgctl_json(cluster, &["config", "show", "-o", "json"]).await;
     let all = config["settings"].as_array().cloned().unwrap_or_default();

@@ -1,4 +1,8 @@
-//! Prints progress and the final report.
+//! Prints the progress and the final report of a fault injection run.
+//!
+//! The report shows the fields of `Summary`, whose names are also the keys of `summary.json`: `held` means that the run
+//! passed, `evidence` is the directory of saved logs, and `again` is the command that repeats the run. `epochs` counts,
+//! by cause, how often a node was granted the role of primary.
 
 use super::Summary;
 use crate::checker::{Nanos, Outcome};

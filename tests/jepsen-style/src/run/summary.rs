@@ -1,4 +1,7 @@
-//! Builds and writes `summary.json`.
+//! Builds and writes `summary.json`, the machine-readable result of a fault injection run.
+//!
+//! The field names of the types here are the keys of that file. The printed report and the timeline chart use the same
+//! data.
 
 use super::{Options, RunRecord, make_dir};
 use crate::checker::recovery::longest_gap;
@@ -45,10 +48,11 @@ pub struct Summary {
     /// The longest time without an acknowledged write.
     pub longest_gap_ms: u64,
     pub longest_gap_at_s: f64,
-    /// The number of epochs, by cause.
+    /// The number of epochs, by cause. An epoch starts whenever a node is granted the role of primary.
     pub epochs: BTreeMap<String, u64>,
     /// The number of unexpected agent exits.
     pub agents_ended_by_themselves: u64,
+    /// The duration of the whole run, including setup and checking.
     pub took_s: u64,
     /// The directory with the histories and logs, if they were saved.
     pub evidence: Option<String>,
@@ -115,7 +119,7 @@ pub fn build(
         let cause = epoch["cause"].as_str().unwrap_or("?").to_owned();
         *epochs.entry(cause).or_default() += 1;
     }
-    let sum = |figure: &str| {
+    let figure_total = |figure: &str| {
         findings
             .iter()
             .filter_map(|finding| finding.figures.get(figure))
@@ -164,7 +168,7 @@ pub fn build(
         acked_of: record.history.acked_by_workload.clone(),
         unknown: record.history.unknown(),
         failed,
-        lost: sum("lost"),
+        lost: figure_total("lost"),
         violations,
         reigns: reigns.collect(),
         longest_gap_ms: gap / 1_000_000,

@@ -39,9 +39,9 @@ fn draw(summary: &Summary, run: (Nanos, Nanos), acked: &[Nanos]) -> String {
     let rows = std::mem::take(&mut chart.body);
     chart.axis(bottom);
     chart.body.push_str(&rows);
-    for (at, violation) in summary.violations.iter().enumerate() {
+    for (index, violation) in summary.violations.iter().enumerate() {
         let first_line = violation.lines().next().unwrap_or_default();
-        let y = bottom + 40.0 + at as f64 * ROW_HEIGHT;
+        let y = bottom + 40.0 + index as f64 * ROW_HEIGHT;
         let text = escaped(first_line);
         let _ = writeln!(chart.body, r##"<text x="10" y="{y}" fill="#c00">{text}</text>"##);
     }
@@ -67,6 +67,7 @@ fn draw(summary: &Summary, run: (Nanos, Nanos), acked: &[Nanos]) -> String {
     )
 }
 
+/// A chart that is drawn row by row, from top to bottom. `body` collects its SVG elements.
 struct Chart {
     body: String,
     /// The duration of the run, in seconds.
@@ -76,10 +77,12 @@ struct Chart {
 }
 
 impl Chart {
+    /// Returns the horizontal position of a time, given in seconds since the start of the run.
     fn x(&self, second: f64) -> f64 {
         LEFT + (RIGHT - LEFT) * (second / self.length).clamp(0.0, 1.0)
     }
 
+    /// Writes the current row's label to the left of the time axis.
     fn label(&mut self, text: &str) {
         let (x, y) = (LEFT - 8.0, self.y + ROW_HEIGHT - 5.0);
         let text = escaped(text);
@@ -131,7 +134,7 @@ impl Chart {
         self.y += TRAFFIC_HEIGHT + 10.0;
     }
 
-    /// Draws one row per server with the periods in which it was primary.
+    /// Draws one row per server with the periods in which it was primary, which the summary calls `reigns`.
     fn primaries(&mut self, summary: &Summary) {
         let mut servers: Vec<&str> = summary
             .reigns
@@ -188,6 +191,7 @@ impl Chart {
         }
     }
 
+    /// Draws labeled vertical grid lines down to `bottom`, at a round interval that gives about 24 lines at most.
     fn axis(&mut self, bottom: f64) {
         let steps = [
             1.0, 2.0, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0, 1_800.0, 3_600.0,

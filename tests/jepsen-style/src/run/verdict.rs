@@ -1,4 +1,7 @@
-//! Runs the checkers that apply to a run's workloads and mode.
+//! Runs the checkers that apply to a run's workloads and replication mode.
+//!
+//! After a fault injection run, each checker tests one property of the recorded history, such as "no acknowledged write
+//! is lost", and returns a `Finding`.
 
 use super::{Options, RunRecord};
 use crate::checker::recovery::QuietPeriod;
@@ -27,6 +30,7 @@ pub fn run_checkers(options: &Options, kinds: &[Kind], record: &RunRecord) -> Ve
     findings.push(check_run(options, kinds, record));
     findings.extend(record.operator.as_ref().map(operator::check));
     if let Some(inspection) = &record.inspection {
+        // The two items checked are HAProxy and PgBouncer.
         let mut proxies = Finding::new("proxies", 2);
         for error in &inspection.proxy_errors {
             proxies.violated(error.clone());
@@ -45,12 +49,12 @@ pub fn run_checkers(options: &Options, kinds: &[Kind], record: &RunRecord) -> Ve
     // Async mode may lose acknowledged writes within its bound, so the checks on reads do not apply.
     let synchronous = options.mode != "async";
     // The set and procedure workloads share a table, so check it once if either of them ran.
-    let rows = kinds
+    let first_set_workload = kinds
         .iter()
         .find(|kind| matches!(kind, Kind::Set | Kind::Procedure));
     for kind in kinds {
         match kind {
-            Kind::Set | Kind::Procedure if rows != Some(kind) => {}
+            Kind::Set | Kind::Procedure if first_set_workload != Some(kind) => {}
             Kind::Set | Kind::Procedure if synchronous => {
                 findings.push(set::check(&history.set, &final_data.set))
             }
@@ -134,6 +138,7 @@ fn check_run(options: &Options, kinds: &[Kind], record: &RunRecord) -> Finding {
             ));
         }
     }
+    // A fault's `note` holds the error if it could not be injected.
     if !record.injected.iter().any(|injected| injected.note.is_none()) {
         finding.violated("no fault could be injected");
     }
@@ -143,8 +148,8 @@ fn check_run(options: &Options, kinds: &[Kind], record: &RunRecord) -> Finding {
     for error in &record.errors {
         finding.violated(error.clone());
     }
-    for ended in &record.unexpected_exits {
-        finding.note(format!("an agent exited unexpectedly: {ended}"));
+    for exit in &record.unexpected_exits {
+        finding.note(format!("an agent exited unexpectedly: {exit}"));
     }
     finding
 }
@@ -166,6 +171,7 @@ fn register_ops(record: &RunRecord, final_data: &FinalData) -> Vec<register::Op>
     ops
 }
 
+/// Counts the failovers in `pgctl history`, which has one entry (an epoch) for each time a node was made primary.
 fn failovers(record: &RunRecord) -> u64 {
     let epochs = record.epochs.as_array().map(Vec::as_slice).unwrap_or_default();
     let failovers = epochs.iter().filter(|epoch| {
@@ -182,6 +188,7 @@ fn quiet_periods(injected: &[InjectedFault], healed: Nanos, end: Nanos) -> Vec<Q
     for (i, fault) in injected.iter().enumerate() {
         let names = injected[..=i].iter().filter(|other| other.step == fault.step);
         let next = injected[i + 1..].iter().find(|other| other.step != fault.step);
+        // A step can have two faults. Only its last one starts a quiet period.
         if injected.get(i + 1).is_some_and(|other| other.step == fault.step) {
             continue;
         }

@@ -1,4 +1,7 @@
 //! The list append workload: serializable transactions of one to four steps.
+//!
+//! Each step appends a unique element to a list or reads a list. The recorded transactions let the checker reconstruct
+//! their dependencies and find isolation anomalies.
 
 use super::client::{Attempt, Timing, Workload, now};
 use super::connection::{
@@ -33,6 +36,7 @@ impl Append {
             name: name.to_owned(),
             shared_txn_count,
             lists,
+            // Each client has its own range of elements, so that every element is unique.
             next_element: u64::from(number) * 1_000_000_000,
             txns: Vec::new(),
         }
@@ -71,6 +75,7 @@ impl Append {
                 txn.steps.push(Step::Read { list, elements });
             }
         }
+        // `CONFIRM` writes WAL, so that the commit waits for the standbys even if the transaction only read.
         let confirm = format!("SELECT {TIMELINE}, {CONFIRM}");
         let rows: Rows = connection.run(&confirm, timing.statement).await?;
         parse_timeline(first_row_field(&rows, 0))

@@ -1,4 +1,7 @@
-//! The bank workload: transfers between accounts, and reads of all balances.
+//! The bank workload: transfers between accounts, and reads of all balances. Every read must show the same total.
+//!
+//! Each transaction evaluates `CONFIRM`, which writes WAL, so that even a read waits for the standbys at commit. It
+//! also selects `TIMELINE`, so that a checker can detect two primaries that acknowledge writes at the same time.
 
 use super::append::roll_back;
 use super::client::{Attempt, Timing, Workload, now};

@@ -136,6 +136,7 @@ impl<W: Workload> Client<W> {
         log: &mut ClientLog,
     ) -> Option<String> {
         while !*stopped.borrow() {
+            // A pinned client always uses the same server, so it waits while that server is a standby.
             if self.route.is_pinned() {
                 match connection.is_standby(self.timing.statement).await {
                     Ok(false) => {}

@@ -1,4 +1,7 @@
-//! A client's connection to a server.
+//! A test client's connection to a server, and the routes by which a client finds that server.
+//!
+//! The workloads of a fault injection run send all their statements through `ClientConnection`, which applies a time
+//! limit and tells a rejected statement from a broken connection.
 
 use crate::checker::Nanos;
 use anyhow::{Context, Result, bail};
@@ -9,6 +12,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::timeout;
 
+/// The SQLSTATE with which a read-only server, such as a standby, rejects a write.
 const READ_ONLY_SQL_TRANSACTION: &str = "25006";
 
 /// How a client finds its server.

@@ -44,6 +44,7 @@ pub const DEFINITION: &str = "
 #[derive(Debug)]
 pub struct Procedure {
     number: u32,
+    /// The sequence number of the next row.
     next: u64,
     /// The outcome of each row.
     pub history: History,

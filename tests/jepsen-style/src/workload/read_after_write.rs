@@ -99,11 +99,11 @@ impl Workload for ReadAfterWrite {
             self.number, self.seq
         );
         let sent = now();
-        let written_on = match connection.run(&insert, timing.statement).await {
+        let written_timeline = match connection.run(&insert, timing.statement).await {
             Ok(rows) => parse_timeline(first_row_field(&rows, 0)),
             Err(why) => return Attempt::Broken(why.message().to_owned()),
         };
-        let Some(written_on) = written_on else {
+        let Some(written_timeline) = written_timeline else {
             return Attempt::Broken("the insert returned no timeline".to_owned());
         };
         // This LSN is at or after the end of the commit. If the query fails, the row still counts as acknowledged.
@@ -116,11 +116,12 @@ impl Workload for ReadAfterWrite {
             .and_then(|rows| parse_lsn(first_row_field(rows, 0)?))
         {
             let index = rng.below(self.standbys.len() as u64) as usize;
-            self.read_on_standby(index, commit_lsn, written_on, timing).await;
+            self.read_on_standby(index, commit_lsn, written_timeline, timing)
+                .await;
         }
         Attempt::Acked {
             sent,
-            timeline: written_on,
+            timeline: written_timeline,
         }
     }
 }

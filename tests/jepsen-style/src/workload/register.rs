@@ -1,4 +1,7 @@
 //! The register workload: read, write and compare-and-set, each as one statement.
+//!
+//! A register is one row with a single value. The recorded calls let the checker verify that each register is
+//! linearizable. Reads evaluate `CONFIRM`, which writes WAL, so that their commits wait for the standbys as writes do.
 
 use super::client::{Attempt, Timing, Workload, now};
 use super::connection::{CONFIRM, ClientConnection, Rows, TIMELINE, first_row_field, parse_timeline};
@@ -39,6 +42,7 @@ impl Register {
         }
     }
 
+    /// Picks one of the active registers and a random call on it.
     fn choose(&mut self, rng: &mut Rng) -> (u32, Call) {
         let calls = self.shared_call_count.fetch_add(1, Ordering::Relaxed);
         let generation = calls / (CALLS_PER_KEY * ACTIVE_KEYS);

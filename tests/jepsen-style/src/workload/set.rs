@@ -1,4 +1,6 @@
-//! The set workload: inserts of unique rows.
+//! The set workload: inserts of unique rows, each identified by the client's number and a sequence number.
+//!
+//! After a fault injection run, the checker verifies that the table has every acknowledged row exactly once.
 
 use super::client::{Attempt, Timing, Workload, now};
 use super::connection::{ClientConnection, SERVER, TIMELINE, first_row_field, parse_timeline};
@@ -10,6 +12,7 @@ use test_support::Rng;
 pub struct Set {
     number: u32,
     seq: u64,
+    /// The address of the server that acknowledged the last insert. Behind a pooler, it can change on one connection.
     server: Option<String>,
     /// The outcome of each insert.
     pub history: History,

@@ -1,4 +1,6 @@
-//! Creates the workloads' tables before the run, and reads them afterward.
+//! Creates the tables of the client workloads before a fault injection run, and reads them afterward.
+//!
+//! The checkers compare the final contents with the calls that the clients recorded.
 
 use super::append::parse_elements;
 use super::bank::{ACCOUNTS, TOTAL, parse_balances};
@@ -18,8 +20,11 @@ const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct FinalData {
     /// Each element of the set, with its number of occurrences.
     pub set: BTreeMap<Element, u64>,
+    /// The elements of each nonempty list of the append workload, by key.
     pub lists: BTreeMap<u32, Vec<u64>>,
+    /// The balance of each account of the bank workload.
     pub balances: BTreeMap<u32, i64>,
+    /// The value of each register that is not 0, by key.
     pub registers: BTreeMap<u32, u64>,
 }
 
@@ -104,6 +109,7 @@ async fn run(server: SocketAddr, statements: &str) -> Result<Rows> {
     rows.map_err(|why| anyhow!("{server}: {}", why.message()))
 }
 
+/// Parses the first `N` columns of a row as numbers.
 fn numbers<const N: usize>(row: &[Option<String>]) -> Result<[u64; N]> {
     let numbers: Option<Vec<u64>> = (0..N).map(|i| row.get(i)?.as_deref()?.parse().ok()).collect();
     let numbers = numbers.and_then(|numbers| numbers.try_into().ok());

@@ -99,13 +99,13 @@ async fn run_demo(args: &Args) -> Result<()> {
     print_step(&format!(
         "Simulating a power failure on {primary}: killing its agent and server."
     ));
-    let cut = cluster.node_mut(&primary).power_off()?;
+    let power_cut_at = cluster.node_mut(&primary).power_off()?;
     // Writes that were in flight at the power cut may have been acknowledged by the old primary.
     let first_ack = writer.wait_for_ack_after(Mono::now(), DEADLINE).await?;
     let successor = cluster.wait_for_primary(DEADLINE).await?;
     print_detail(&format!(
         "{successor} is the primary; the first commit was acknowledged after {}",
-        ms(first_ack.acked.since(cut))
+        ms(first_ack.acked.since(power_cut_at))
     ));
     writer.wait_for_acks(500, DEADLINE).await?;
 
@@ -120,21 +120,25 @@ async fn run_demo(args: &Args) -> Result<()> {
     ));
 
     print_step(&format!("Switching over: pgctl switchover --to {primary}"));
-    let requested = Mono::now();
+    let switchover_requested_at = Mono::now();
     let output = cluster
         .pgctl_ok(&["switchover", "--to", &primary, "--yes"])
         .await?;
-    let switched = writer.wait_for_ack_after(Mono::now(), DEADLINE).await?;
+    let first_ack_after_switchover = writer.wait_for_ack_after(Mono::now(), DEADLINE).await?;
     print_quoted(&output);
     writer.wait_for_acks(500, DEADLINE).await?;
-    let now_primary = cluster.wait_all_in_sync(2 * DEADLINE).await?;
-    if now_primary != primary {
-        bail!("{now_primary} is primary after the switchover, not {primary}");
+    let final_primary = cluster.wait_all_in_sync(2 * DEADLINE).await?;
+    if final_primary != primary {
+        bail!("{final_primary} is primary after the switchover, not {primary}");
     }
 
     let history = writer.stop().await;
-    let failover = history.longest_gap_between(cut, first_ack.acked).length();
-    let switchover = history.longest_gap_between(requested, switched.acked).length();
+    let failover = history
+        .longest_gap_between(power_cut_at, first_ack.acked)
+        .length();
+    let switchover = history
+        .longest_gap_between(switchover_requested_at, first_ack_after_switchover.acked)
+        .length();
     let verdict = verify(cluster.node(&primary).pg_address()?, &history).await?;
     print_step("Cluster status:");
     for command in ["list", "history", "explain"] {
@@ -249,6 +253,7 @@ fn stop_previous_demo(script: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Writes a shell script that kills the demo's hosts and HAProxy, and removes their control groups and files.
 fn write_stop_script(script: &Path, cluster: &Cluster, haproxy: Option<&Haproxy>) -> Result<()> {
     use std::os::unix::fs::PermissionsExt;
     let hosts = cluster

@@ -1,4 +1,5 @@
-//! Cluster configuration. The defaults match the installation that the README describes.
+//! Builds a test cluster: creates a simulated host and a `node.toml` configuration for each node. The defaults match
+//! the installation that the README describes.
 
 use std::collections::BTreeMap;
 use std::fs::Permissions;
@@ -58,8 +59,11 @@ pub struct ClusterBuilder {
     timing: Option<String>,
     sync_mode: String,
     parameters: BTreeMap<String, String>,
+    /// The `archive` section of `node.toml`, which lists the backup repositories.
     archive: toml::Table,
+    /// The `rollout` section of `node.toml`, which configures online schema changes.
     rollout: toml::Table,
+    /// The reason for running without a cluster secret, or `None` to use one.
     without_secret: Option<&'static str>,
 }
 
@@ -177,6 +181,7 @@ impl ClusterBuilder {
         let names: Vec<_> = names
             .chain((1..=self.witnesses).map(|i| (format!("w{i}"), true)))
             .collect();
+        // Create all hosts first, because each node's configuration lists every member's address.
         let mut members = Vec::new();
         let mut hosts = Vec::new();
         for (name, witness) in names {

@@ -99,7 +99,8 @@ impl History {
     /// same timeline, or if an earlier timeline acknowledged a row that was *sent* after a later timeline had
     /// *acknowledged* one.
     ///
-    /// Each promotion starts a higher timeline, so timelines never decrease in a valid history.
+    /// Each promotion starts a higher timeline, so timelines never decrease in a valid history. A finding is a safety
+    /// violation, so it also prevents the test from passing on a retry.
     pub fn two_writers(&self) -> Option<(&Ack, &Ack)> {
         self.find_two_writers()
             .inspect(|acks| crate::forbid_retry(format!("two writers: {acks:?}")))

@@ -54,6 +54,7 @@ pub async fn verify(primary: SocketAddr, history: &History) -> Result<Verdict> {
         present.insert((u32::try_from(client).context("a client's number")?, seq), count);
     }
     let verdict = compare(history, &present);
+    // These are safety violations, so the test must not pass on a retry.
     if !verdict.lost.is_empty() || !verdict.duplicates.is_empty() {
         crate::forbid_retry(format!(
             "{} rows were lost and {} duplicated",

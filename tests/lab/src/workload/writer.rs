@@ -1,4 +1,7 @@
 //! Clients that insert rows continuously and record the outcome of each insert.
+//!
+//! A test starts a `Writer`, injects faults, and stops it to get a `History`. The history shows how long writes were
+//! unavailable, and which rows the table must contain.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -87,6 +90,7 @@ struct Log {
 struct Entries {
     acks: Vec<Ack>,
     unknown: Vec<RowId>,
+    /// The count and latest time of each error.
     failures: BTreeMap<String, (u64, Mono)>,
 }
 

@@ -13,6 +13,9 @@ use trust::{Credentials, Principal, Trust};
 
 /// The methods that a viewer may call. An operator may also call those in `OPERATOR`, and an admin those in `ADMIN` as
 /// well. All other methods are reserved for agents.
+///
+/// Some released method names are unusual: `GetAccesses` lists credentials, `CopyAnew` reinitializes a standby,
+/// `DirectSite` controls a standby cluster, and `Direct` controls a schema change or an upgrade in progress.
 const VIEWER: &[&str] = &[
     "Control/GetCluster",
     "Control/Explain",
@@ -114,6 +117,7 @@ async fn connect(agent: SocketAddr, credential_file: &Path) -> Result<Client> {
 /// Returns whether a call with an empty message is rejected with `PERMISSION_DENIED`.
 async fn is_denied(client: &mut Client, agent: SocketAddr, path: &str) -> Result<bool> {
     const PERMISSION_DENIED: &str = "7";
+    // Five zero bytes are the gRPC frame of an empty, uncompressed message.
     let request = hyper::Request::post(format!("http://{agent}{path}"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
@@ -137,13 +141,15 @@ pub async fn check_role_permissions(agent: SocketAddr, credential_files: [&Path;
             "there is no gRPC method {method}"
         );
     }
+    // Roles are ranked by index: 0 is the viewer, 1 the operator and 2 the admin.
     for (role, credential_file) in credential_files.into_iter().enumerate() {
         let mut client = connect(agent, credential_file).await.context("no connection")?;
         for path in &methods {
             let allows = |role: &[&str]| role.iter().any(|method| path.ends_with(&format!(".{method}")));
-            let needed = [VIEWER, OPERATOR, ADMIN].into_iter().position(allows);
-            let allowed = needed.is_some_and(|needed| needed <= role);
-            if allowed && needed != Some(0) {
+            let lowest_allowed_role = [VIEWER, OPERATOR, ADMIN].into_iter().position(allows);
+            let allowed = lowest_allowed_role.is_some_and(|lowest_allowed_role| lowest_allowed_role <= role);
+            // Of the permitted methods, call only the viewer's, which change nothing.
+            if allowed && lowest_allowed_role != Some(0) {
                 continue;
             }
             let denied = is_denied(&mut client, agent, path).await?;

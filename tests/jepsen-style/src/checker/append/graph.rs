@@ -1,4 +1,7 @@
-//! The dependency graph between transactions.
+//! The dependency graph between transactions that append to lists and read them.
+//!
+//! An edge from A to B means that A must precede B in any serial order. The list append checker searches this graph for
+//! cycles, because a cycle proves that no such order exists.
 
 use super::{Nanos, Txn, TxnOutcome};
 use std::collections::{BTreeMap, HashMap};
@@ -95,18 +98,18 @@ impl Graph {
             .map(|(index, txn)| (txn.returned, index))
             .collect();
         ends.sort_unstable();
-        let first = self.edges.len();
+        let first_time_node = self.edges.len();
         self.edges.extend((0..ends.len()).map(|_| Vec::new()));
         for (i, (_, txn)) in ends.iter().enumerate() {
-            self.edges[*txn].push((first + i, Dependency::RealTime));
+            self.edges[*txn].push((first_time_node + i, Dependency::RealTime));
             if i + 1 < ends.len() {
-                self.edges[first + i].push((first + i + 1, Dependency::RealTime));
+                self.edges[first_time_node + i].push((first_time_node + i + 1, Dependency::RealTime));
             }
         }
         for (index, txn) in txns.iter().enumerate() {
-            let before = ends.partition_point(|(end, _)| *end < txn.invoked);
-            if before > 0 {
-                self.edges[first + before - 1].push((index, Dependency::RealTime));
+            let ended_before = ends.partition_point(|(end, _)| *end < txn.invoked);
+            if ended_before > 0 {
+                self.edges[first_time_node + ended_before - 1].push((index, Dependency::RealTime));
             }
         }
     }
@@ -120,6 +123,7 @@ impl Graph {
             if tarjan.seen(root) {
                 continue;
             }
+            // This stack replaces recursion. Each entry is a node and the position of its next edge to examine.
             let mut work = vec![(root, 0)];
             tarjan.enter(root);
             while let Some((node, edge)) = work.pop() {
@@ -148,11 +152,15 @@ impl Graph {
     }
 }
 
+/// The state of Tarjan's algorithm. `index`, `low` and `on_stack` have one entry per node.
 struct Tarjan {
+    /// The order in which the search reached each node, or `None` if it has not reached the node yet.
     index: Vec<Option<usize>>,
+    /// Each node's lowlink: the lowest `index` known to be reachable from it among the nodes on the stack.
     low: Vec<usize>,
     on_stack: Vec<bool>,
     stack: Vec<usize>,
+    /// The `index` for the next node that the search reaches.
     next: usize,
 }
 

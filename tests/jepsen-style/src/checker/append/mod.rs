@@ -71,7 +71,7 @@ impl Txn {
 
 /// Checks all transactions of a run against each other and against the final lists.
 pub fn check(txns: &[Txn], final_lists: &BTreeMap<u32, Vec<u64>>) -> Finding {
-    let count = |end| txns.iter().filter(|txn| txn.outcome == end).count() as u64;
+    let count = |outcome| txns.iter().filter(|txn| txn.outcome == outcome).count() as u64;
     let mut finding = Finding::new("list append", count(TxnOutcome::Committed));
     finding.figures = BTreeMap::from([
         ("committed", count(TxnOutcome::Committed)),
@@ -105,22 +105,23 @@ pub fn check(txns: &[Txn], final_lists: &BTreeMap<u32, Vec<u64>>) -> Finding {
 /// Checks that each transaction sees its own appends.
 fn check_own_appends(txns: &[Txn], finding: &mut Finding) {
     for txn in txns.iter().filter(|txn| txn.outcome == TxnOutcome::Committed) {
+        // For each list: the result of this transaction's previous read, if any, and its appends since then.
         let mut expected: BTreeMap<u32, (Option<&[u64]>, Vec<u64>)> = BTreeMap::new();
         for step in &txn.steps {
             match step {
                 Step::Append { list, element } => expected.entry(*list).or_default().1.push(*element),
                 Step::Read { list, elements } => {
-                    let (before, since) = expected.entry(*list).or_default();
-                    let sees_own_appends = elements.ends_with(since);
-                    let rest = &elements[..elements.len().saturating_sub(since.len())];
-                    if !sees_own_appends || before.is_some_and(|before| before != rest) {
+                    let (previous_read, appended_since) = expected.entry(*list).or_default();
+                    let sees_own_appends = elements.ends_with(appended_since);
+                    let rest = &elements[..elements.len().saturating_sub(appended_since.len())];
+                    if !sees_own_appends || previous_read.is_some_and(|previous_read| previous_read != rest) {
                         finding.violated(format!(
                             "internal: {} read list {list} as {elements:?}, which contradicts its own steps {:?}",
                             txn.label, txn.steps
                         ));
                     }
-                    *before = Some(elements);
-                    since.clear();
+                    *previous_read = Some(elements);
+                    appended_since.clear();
                 }
             }
         }
@@ -217,6 +218,7 @@ fn check_values(
                 Some(_) => {}
             }
         }
+        // An intermediate read (G1b) ends with an element after which the same writer appended another to that list.
         let Some(element) = elements.last() else { continue };
         let Some(writer) = appended.get(&(list, *element)).copied() else {
             continue;

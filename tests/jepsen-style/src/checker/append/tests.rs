@@ -1,4 +1,7 @@
 //! Tests the list append checker with serial histories and with one history per anomaly.
+//!
+//! `append(1, 3)` appends element 3 to list 1, and `read(1, &[3])` is a read of list 1 that returned `[3]`. G0, G1a and
+//! the like are Adya's names for isolation anomalies.
 
 use super::*;
 use crate::checker::Outcome;
@@ -32,8 +35,8 @@ fn at(invoked: Nanos, returned: Nanos, mut txn: Txn) -> Txn {
     txn
 }
 
-fn with_outcome(end: TxnOutcome, mut txn: Txn) -> Txn {
-    txn.outcome = end;
+fn with_outcome(outcome: TxnOutcome, mut txn: Txn) -> Txn {
+    txn.outcome = outcome;
     txn
 }
 
@@ -45,14 +48,15 @@ fn final_lists(lists: &[(u32, &[u64])]) -> BTreeMap<u32, Vec<u64>> {
 }
 
 #[track_caller]
-fn assert_holds(txns: &[Txn], last: &BTreeMap<u32, Vec<u64>>) {
-    let finding = check(txns, last);
+fn assert_holds(txns: &[Txn], lists: &BTreeMap<u32, Vec<u64>>) {
+    let finding = check(txns, lists);
     assert_eq!(finding.outcome, Outcome::Holds, "{finding:?}");
 }
 
+/// Asserts that the checker reports a violation whose message starts with `prefix`.
 #[track_caller]
-fn assert_violates(prefix: &str, txns: &[Txn], last: &BTreeMap<u32, Vec<u64>>) {
-    let finding = check(txns, last);
+fn assert_violates(prefix: &str, txns: &[Txn], lists: &BTreeMap<u32, Vec<u64>>) {
+    let finding = check(txns, lists);
     assert_eq!(finding.outcome, Outcome::Violated, "{finding:?}");
     assert!(
         finding.details.iter().any(|detail| detail.starts_with(prefix)),
@@ -219,15 +223,18 @@ fn serial_history(seed: u64, count: u64) -> (Vec<Txn>, BTreeMap<u32, Vec<u64>>) 
     let mut txns = Vec::new();
     let mut element = 0;
     for number in 0..count {
+        // The time at which the transaction takes effect, between its invocation and its return.
         let effect = 100 * number + 50;
-        let end = match rng.below(20) {
+        let outcome = match rng.below(20) {
             0 => TxnOutcome::Aborted,
             1 => TxnOutcome::Unknown,
             _ => TxnOutcome::Committed,
         };
-        let happens = end == TxnOutcome::Committed || (end == TxnOutcome::Unknown && rng.chance(50));
+        let takes_effect =
+            outcome == TxnOutcome::Committed || (outcome == TxnOutcome::Unknown && rng.chance(50));
         let mut state = lists.clone();
         let steps = (0..rng.between(1, 4)).map(|_| {
+            // Each run of 40 transactions uses three new lists, which keeps the lists short.
             let list = (number / 40 * 3 + rng.below(3)) as u32;
             let elements = state.entry(list).or_default();
             if rng.chance(50) {
@@ -239,13 +246,13 @@ fn serial_history(seed: u64, count: u64) -> (Vec<Txn>, BTreeMap<u32, Vec<u64>>) 
             }
         });
         let steps: Vec<Step> = steps.collect();
-        if happens {
+        if takes_effect {
             lists = state;
         }
         txns.push(Txn {
             label: format!("t{number}"),
             steps,
-            outcome: end,
+            outcome: outcome,
             invoked: effect - rng.between(0, 250).min(effect),
             returned: effect + rng.between(0, 250),
         });
