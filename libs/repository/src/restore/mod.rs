@@ -121,8 +121,8 @@ pub async fn restore(
     let mut restored = None;
     if chain.iter().all(|entry| entry.blocks.is_some()) {
         match blocks::restore(repository, &chain, &destination, &mut progress).await {
-            // An object other than a part, such as an index, is lost. Unless a backup is packed (stored as bare blocks),
-            // fall back to extracting the tar archives over what was already written.
+            // An object other than a part, such as an index, is lost. Unless a backup is packed (stored as bare
+            // blocks), fall back to extracting the tar archives over what was already written.
             Err(Error::Missing { key, .. } | Error::Damaged { key, .. })
                 if !key.contains("/parts/") && !chain.iter().any(BackupMetadata::is_packed) =>
             {
