@@ -19,6 +19,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("cargo:rerun-if-changed={file}");
     }
     let descriptors = protox::compile(files, ["proto"])?;
+    // Generate `decode_request`, with one match arm for each RPC that users call.
     let mut arms = String::new();
     for file in &descriptors.file {
         for service in &file.service {
@@ -33,6 +34,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
     }
     build_requests::emit(&arms)?;
+    // Generate the names of enum values, and the code that keeps enum fields equal to their string counterparts.
     let pool = protox::prost_reflect::DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("enums.rs"), build_enums::code(&pool)?)?;
@@ -49,6 +51,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         out.join("descriptors.bin"),
         protox::prost::Message::encode_to_vec(&public),
     )?;
+    // Generate the messages and services.
     let attributes = build_enums::attributes(&pool).into_iter();
     attributes
         .fold(tonic_prost_build::configure(), |builder, (field, attribute)| {

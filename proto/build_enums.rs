@@ -36,6 +36,7 @@ pub fn attributes(pool: &DescriptorPool) -> Vec<(String, String)> {
         .collect()
 }
 
+/// Returns whether the message or any nested message has a field `x_enum`.
 fn has_enums(message: &MessageDescriptor) -> bool {
     message.fields().any(|field| match field.kind() {
         Kind::Message(inner) => has_enums(&inner),
@@ -47,6 +48,8 @@ fn has_enums(message: &MessageDescriptor) -> bool {
 pub fn code(pool: &DescriptorPool) -> Result<String, std::fmt::Error> {
     let mut code = String::new();
     for values in pool.all_enums() {
+        // All values share the prefix of the zero value, `X_UNSPECIFIED`. So `X_NEEDS_OPERATOR` is named
+        // `needs-operator`.
         let unspecified = values.default_value();
         let prefix = unspecified.name().trim_end_matches("UNSPECIFIED");
         let names: Vec<(i32, String)> = values
@@ -74,10 +77,10 @@ pub fn code(pool: &DescriptorPool) -> Result<String, std::fmt::Error> {
         for field in message.fields() {
             let name = field.name();
             match (field.kind(), name.strip_suffix(SUFFIX)) {
-                (Kind::Enum(values), Some(text)) => {
+                (Kind::Enum(values), Some(string_field)) => {
                     write!(
                         code,
-                        "fill::<crate::{}>(&mut self.{text}, &mut self.{name});",
+                        "fill::<crate::{}>(&mut self.{string_field}, &mut self.{name});",
                         path(values.full_name())
                     )?;
                 }

@@ -13,6 +13,7 @@ pub fn arm(path: &str, input: &str, streams: bool) -> Option<String> {
         .then(|| format!("{path:?} => decode::<{module}::{message}>(message, {streams}),\n"))
 }
 
+/// Writes `decode_request`, with the given match arms, to `requests.rs` in the build's output directory.
 pub fn emit(arms: &str) -> Result<(), Box<dyn std::error::Error>> {
     let code = format!(
         "/// Decodes the request of the RPC at `path`. Returns `None` for an unknown RPC or a malformed message.\n\

@@ -39,6 +39,7 @@ fn fill<E: Named>(text: &mut String, number: &mut i32) {
     }
 }
 
+/// Serializes an enum value as its name. The build script attaches this function to enum fields.
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 pub(crate) fn as_name<E: Named, S: serde::Serializer>(
     number: &i32,

@@ -60,6 +60,7 @@ pub struct DecodedRequest {
     pub streams: bool,
 }
 
+/// Decodes a request of type `M`. The generated `decode_request`, which is included below, calls this for each RPC.
 fn decode<M: prost::Message + FillEnums + Default + serde::Serialize>(
     message: &[u8],
     streams: bool,

@@ -16,6 +16,7 @@ pub fn parse(text: &str) -> Option<i64> {
 #[must_use]
 pub fn parse_micros(text: &str) -> Option<i64> {
     let text = text.trim();
+    // Split the text into the date, the time of day and the zone.
     let (date, rest) = text.split_once([' ', 'T', 't'])?;
     let rest = rest.trim_start();
     let (year, rest_of_date) = date.split_once('-')?;
@@ -100,6 +101,7 @@ fn offset_by_name(zone: &str, local_seconds: i64) -> Option<i64> {
     Some(offset.seconds().into())
 }
 
+/// Parses a number of one or two digits that is at most `max`.
 fn digits(text: &str, max: i64) -> Option<i64> {
     let is_valid = (1..=2).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit());
     is_valid

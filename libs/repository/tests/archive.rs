@@ -13,7 +13,7 @@ use tempfile::TempDir;
 const SYSTEM: SystemId = SystemId(77);
 
 struct Fixture {
-    folder: TempDir,
+    temp_dir: TempDir,
     config: RepositoryConfig,
     repository: Repository,
     incarnation: IncarnationKey,
@@ -23,7 +23,7 @@ impl Fixture {
     async fn new(change: impl FnOnce(&Path, &mut RepositoryConfig)) -> Fixture {
         let dir = tempfile::tempdir().expect("create a directory");
         let location = dir.path().join("repository");
-        fs::create_dir(&location).expect("a folder");
+        fs::create_dir(&location).expect("create the repository directory");
         let mut config = RepositoryConfig::directory("main", location);
         change(dir.path(), &mut config);
         let incarnation = IncarnationKey::new("demo", SYSTEM);
@@ -35,7 +35,7 @@ impl Fixture {
             .await
             .expect("create the WAL data key");
         Fixture {
-            folder: dir,
+            temp_dir: dir,
             config,
             repository,
             incarnation,
@@ -58,7 +58,7 @@ impl Fixture {
 
     /// Returns the path of an object of the incarnation.
     fn path(&self, relative: &str) -> PathBuf {
-        self.folder.path().join("repository/demo/77").join(relative)
+        self.temp_dir.path().join("repository/demo/77").join(relative)
     }
 
     fn path_of(&self, file: &WalFileContent) -> PathBuf {
@@ -90,6 +90,7 @@ fn segment(number: u64, fill: u8) -> WalFileContent {
     const MIB: u64 = 1 << 20;
     let segment = Segment::numbered(TimelineId(1), number, MIB);
     let mut content = vec![fill; 1 << 20];
+    // The long page header: magic number, flags, timeline, page address, system identifier and segment size.
     content[0..2].copy_from_slice(&0xD110_u16.to_le_bytes());
     content[2..4].copy_from_slice(&2_u16.to_le_bytes());
     content[4..8].copy_from_slice(&1_u32.to_le_bytes());
@@ -120,7 +121,7 @@ async fn put_round_trips_and_is_idempotent() {
             .repository
             .put_wal(&file, &fixture.source(node))
             .await
-            .expect("put");
+            .expect("archive the segment again");
         assert_eq!(again, PutOutcome::AlreadyStored);
         assert!(
             fixture
@@ -157,7 +158,10 @@ async fn same_content_with_another_codec_is_not_a_conflict() {
     let other = Repository::open_to_write(&other, Some(fixture.repository.id()))
         .await
         .expect("open the repository");
-    let again = other.put_wal(&file, &fixture.source("n2")).await.expect("put");
+    let again = other
+        .put_wal(&file, &fixture.source("n2"))
+        .await
+        .expect("archive the segment again");
     assert_eq!(again, PutOutcome::AlreadyStored);
 }
 
@@ -282,8 +286,8 @@ async fn one_of_two_concurrent_writers_wins() {
             fixture.repository.put_wal(&a, &one),
             fixture.repository.put_wal(&b, &two)
         );
-        let won = [&first, &second].iter().filter(|it| it.is_ok()).count();
-        assert_eq!(won, 1, "{first:?} {second:?}");
+        let winners = [&first, &second].iter().filter(|it| it.is_ok()).count();
+        assert_eq!(winners, 1, "{first:?} {second:?}");
         let kept = fixture
             .repository
             .get_wal(&fixture.incarnation, a.name)
@@ -334,6 +338,7 @@ async fn damaged_object_is_not_served_or_counted_as_archived() {
             matches!(get, Err(Error::Damaged { .. } | Error::Store { .. })),
             "{case}: {get:?}"
         );
+        // Archiving checks only the header and the length, so it does not notice a bad byte in the payload.
         if case != "a bad byte" {
             let put = fixture.repository.put_wal(&file, &fixture.source("n1")).await;
             assert!(matches!(put, Ok(PutOutcome::Repaired(_))), "{case}: {put:?}");
@@ -376,8 +381,8 @@ async fn lost_mount_is_not_reported_as_missing_object() {
         .put_wal(&file, &fixture.source("n1"))
         .await
         .expect("archive the segment");
-    let location = fixture.folder.path().join("repository");
-    fs::rename(&location, fixture.folder.path().join("elsewhere")).expect("move the repository away");
+    let location = fixture.temp_dir.path().join("repository");
+    fs::rename(&location, fixture.temp_dir.path().join("elsewhere")).expect("move the repository away");
     for has_mount_point in [false, true] {
         if has_mount_point {
             fs::create_dir(&location).expect("create an empty mount point");
@@ -400,9 +405,9 @@ async fn lost_mount_is_not_reported_as_missing_object() {
         .await
         .expect("initialize a new repository");
     assert_ne!(other.id(), fixture.repository.id());
-    let known = Repository::open_to_write(&fixture.config, Some(fixture.repository.id())).await;
+    let expecting_old_id = Repository::open_to_write(&fixture.config, Some(fixture.repository.id())).await;
     assert!(
-        known.is_err(),
+        expecting_old_id.is_err(),
         "a different repository must not be mistaken for the old one"
     );
 }
@@ -415,7 +420,10 @@ async fn concurrent_initialization_yields_one_id() {
         Repository::open_to_write(&config, None),
         Repository::open_to_write(&config, None)
     );
-    assert_eq!(a.expect("open the repository").id(), b.expect("opens").id());
+    assert_eq!(
+        a.expect("open the repository").id(),
+        b.expect("open the repository").id()
+    );
     let leftovers = fs::read_dir(dir.path().join("probe")).map_or(0, Iterator::count);
     assert_eq!(leftovers, 0, "the conditional write probe must leave no files");
 }
@@ -458,8 +466,10 @@ async fn encrypted_wal_needs_the_key_it_was_written_with() {
         PutOutcome::AlreadyStored
     );
 
-    fs::write(fixture.folder.path().join("key"), "1f".repeat(32)).expect("replace the key file");
-    let wrong_key_reader = Repository::open(&fixture.config).await.expect("opens");
+    fs::write(fixture.temp_dir.path().join("key"), "1f".repeat(32)).expect("replace the key file");
+    let wrong_key_reader = Repository::open(&fixture.config)
+        .await
+        .expect("open the repository");
     let get = wrong_key_reader.get_wal(&fixture.incarnation, file.name).await;
     assert!(matches!(get, Err(Error::Key { .. })), "{get:?}");
     let mut keyless = fixture.config.clone();
@@ -536,7 +546,7 @@ async fn full_disk_leaves_no_partial_object_and_recovers() {
     }
     assert_eq!(
         stored, 2,
-        "4 MiB must hold the ballast files and exactly two 1 MiB segments"
+        "4 MiB must hold the ballast files (space reserved for retention) and exactly two 1 MiB segments"
     );
     let archived = repository::inventory(&repository, &incarnation)
         .await

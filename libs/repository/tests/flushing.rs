@@ -14,6 +14,7 @@ const MIB: u64 = 1 << 20;
 fn segment() -> WalFileContent {
     let name = Segment::numbered(TimelineId(1), 5, MIB);
     let mut content = vec![7; 1 << 20];
+    // The long page header: magic number, flags, timeline, page address, system identifier and segment size.
     content[0..2].copy_from_slice(&0xD110_u16.to_le_bytes());
     content[2..4].copy_from_slice(&2_u16.to_le_bytes());
     content[4..8].copy_from_slice(&1_u32.to_le_bytes());
@@ -23,6 +24,7 @@ fn segment() -> WalFileContent {
     WalFileContent::check(WalName::Segment(name), SYSTEM, content).expect("the segment should be valid")
 }
 
+/// The process that runs under strace. It archives one segment, and then creates the file `answered` to show success.
 #[tokio::test]
 #[ignore = "a process that another test starts"]
 async fn process_that_archives() {
@@ -56,7 +58,7 @@ fn can_trace() -> bool {
 /// Runs `test`, which must pass, and returns its system calls, one per line.
 fn traced_calls(test: &str, dir: &Path) -> Vec<String> {
     let out = dir.join("calls");
-    let done = Command::new("strace")
+    let output = Command::new("strace")
         .args([
             "-f",
             "-y",
@@ -70,7 +72,7 @@ fn traced_calls(test: &str, dir: &Path) -> Vec<String> {
         .env(DIR_VARIABLE, dir)
         .output()
         .expect("run strace");
-    assert!(done.status.success(), "the traced test failed: {done:?}");
+    assert!(output.status.success(), "the traced test failed: {output:?}");
     let text = std::fs::read_to_string(out).expect("read the trace");
     text.lines().map(str::to_owned).collect()
 }
@@ -91,9 +93,9 @@ fn segment_and_directory_are_flushed_before_success() {
         find(&|call: &str| (call.contains(" link") || call.contains(" rename")) && call.contains(name));
     let named_at =
         named_at.unwrap_or_else(|| panic!("the segment was never given its final name: {calls:#?}"));
-    let content = find(&|call: &str| flush(call) && call.contains(name));
+    let content_flushed_at = find(&|call: &str| flush(call) && call.contains(name));
     assert!(
-        content.is_some_and(|at| at < named_at),
+        content_flushed_at.is_some_and(|at| at < named_at),
         "the content was not flushed before the file got its final name: {calls:#?}"
     );
     // Find the flush of the directory itself.

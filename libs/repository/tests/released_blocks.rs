@@ -62,6 +62,7 @@ async fn block_level_backups_of_48344fd7_restore_exactly() {
         assert!(all.iter().map(|backup| &backup.id).eq(expected.keys()), "{name}");
         let delta = scratch.path().join("delta");
         fs::create_dir(&delta).expect("create the destination");
+        // Restore each backup both into an empty directory and over the previous one's data (a delta restore).
         for backup in &all {
             let fresh = scratch.path().join(&backup.id);
             fs::create_dir(&fresh).expect("create the destination");

@@ -33,6 +33,7 @@ fn segment(number: u64, fill: u8) -> WalFileContent {
     const MIB: u64 = 1 << 20;
     let segment = Segment::numbered(TimelineId(1), number, MIB);
     let mut content: Vec<u8> = (0..1_u32 << 20).map(|at| (at % 251) as u8 ^ fill).collect();
+    // The long page header: magic number, flags, timeline, page address, system identifier and segment size.
     content[0..2].copy_from_slice(&0xD110_u16.to_le_bytes());
     content[2..4].copy_from_slice(&2_u16.to_le_bytes());
     content[4..8].copy_from_slice(&1_u32.to_le_bytes());
@@ -90,6 +91,7 @@ fn is_wal_put(call: &Call) -> bool {
 #[tokio::test]
 async fn false_acknowledgment_does_not_count_as_archived() {
     let fixture = Fixture::new().await;
+    // The store acknowledges a write but drops it, falsely claims that the object exists, or keeps only half of it.
     for (number, fault) in [
         (1, Behavior::DropWrite),
         (2, Behavior::ClaimExists),
@@ -150,7 +152,12 @@ async fn tolerates_throttling_and_delays() {
             .put(&file)
             .await
             .expect("the call should eventually succeed");
-        assert!(fixture.fetches_intact(&file).await.expect("in the end"));
+        assert!(
+            fixture
+                .fetches_intact(&file)
+                .await
+                .expect("the fetch should eventually succeed")
+        );
     }
 }
 
@@ -275,6 +282,7 @@ async fn acknowledged_wal_survives_random_store_faults() {
 async fn run_seed(seed: u64) {
     let fixture = Fixture::new().await;
     fixture.store.script(move |call| {
+        // Hash the seed and the call's number to a value from 0 to 63, which selects the fault.
         let mut number =
             seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ call.number.wrapping_mul(0xD1B5_4A32_D192_ED03);
         number ^= number >> 31;
@@ -297,9 +305,9 @@ async fn run_seed(seed: u64) {
         while let Err(error) = fixture.put(file).await {
             tries += 1;
             assert!(tries < 40, "seed {seed}: never archived: {error}");
-            let different = matches!(error, Error::Conflict { .. });
+            let is_conflict = matches!(error, Error::Conflict { .. });
             assert!(
-                !different,
+                !is_conflict,
                 "seed {seed}: conflict without a second writer: {error}"
             );
         }

@@ -98,12 +98,16 @@ fn s3(endpoint: &str, bucket: &str) -> RepositoryConfig {
 }
 
 fn python(script: &str, arguments: &[&str]) {
-    let done = Command::new("python3")
+    let output = Command::new("python3")
         .args(["-c", script])
         .args(arguments)
         .output()
         .expect("run python3");
-    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 #[tokio::test]
@@ -122,8 +126,9 @@ async fn s3_satisfies_store_contract() {
     let Some(moto) = Emulator::start("PGCTL_TEST_MOTO", listen) else {
         return;
     };
-    let make = "import sys, urllib.request as u; u.urlopen(u.Request(sys.argv[1], method='PUT'))";
-    python(make, &[&format!("{}/pgctl", moto.url())]);
+    let create_bucket_script =
+        "import sys, urllib.request as u; u.urlopen(u.Request(sys.argv[1], method='PUT'))";
+    python(create_bucket_script, &[&format!("{}/pgctl", moto.url())]);
     check_store_contract(s3(&moto.url(), "pgctl"), s3(&moto.url(), "no-such-bucket")).await;
 }
 
@@ -133,6 +138,7 @@ const AZURITE: (&str, &str) = (
     "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==",
 );
 
+/// A Python script that creates an Azure container with a signed request.
 const CREATE_CONTAINER_SCRIPT: &str = "
 import base64, email.utils, hashlib, hmac, sys, urllib.request as u
 url, account, key, container = sys.argv[1:]
@@ -225,6 +231,7 @@ async fn check_store_contract(config: RepositoryConfig, empty_location: Reposito
         diverged: false,
     };
     let (first, second) = (history(2, "1\t0/500000\tx\n"), history(2, "1\t0/600000\tx\n"));
+    // A write is idempotent, and different content under the same name is a conflict.
     let put = repository
         .put_wal(&first, &source)
         .await

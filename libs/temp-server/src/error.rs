@@ -1,4 +1,4 @@
-//! The crate's error type.
+//! The errors of the crate that starts, stops and removes temporary PostgreSQL servers.
 
 use std::io;
 use std::path::PathBuf;

@@ -22,6 +22,7 @@ pub enum StopPolicy {
     KillAndContinue(Duration),
 }
 
+/// Stops a server that is a child of this process, as `policy` specifies.
 pub(crate) fn stop_child(child: &mut Child, policy: StopPolicy) {
     let pid = i32::try_from(child.id()).unwrap_or(0);
     let mut has_exited = || !matches!(child.try_wait(), Ok(None));
@@ -99,6 +100,7 @@ fn stop_process(pid: i32, timeout: Duration, mut is_gone: impl FnMut() -> bool) 
     if !is_gone() {
         signal(pid, Signal::SIGKILL);
         std::thread::sleep(POLL_INTERVAL);
+        // For a child process, this call also reaps it.
         let _ = is_gone();
     }
 }

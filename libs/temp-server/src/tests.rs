@@ -57,6 +57,7 @@ fn drop_kills_an_unresponsive_server_and_removes_its_directory() {
 
 #[test]
 fn rejects_a_socket_path_that_is_too_long() {
+    // The socket name `/.s.PGSQL.5432` takes 14 of the 107 bytes allowed.
     assert!(check_socket_dir(Path::new(&"x".repeat(93))).is_ok());
     let result = check_socket_dir(Path::new(&"x".repeat(94)));
     assert!(matches!(result, Err(TempServerError::SocketPathTooLong { .. })));

@@ -21,6 +21,7 @@ fn key_pair(seed: [u8; 32]) -> Result<KeyPair, TrustError> {
     Ok(KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ED25519)?)
 }
 
+/// One of the cluster's two CAs: the one for agents and users, or the one for PostgreSQL servers.
 pub(crate) struct ClusterCa {
     issuer: Issuer<'static, KeyPair>,
     certificate: Certificate,

@@ -86,7 +86,7 @@ impl Caller {
     /// Returns the subject alternative names for a new user certificate: the identity and the issue time.
     #[allow(
         clippy::disallowed_methods,
-        reason = "the time of a grant, which is compared with that of its end"
+        reason = "the issue time of a credential is a wall-clock time"
     )]
     pub(crate) fn certificate_names(name: &str, role: Role) -> Vec<String> {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
@@ -103,13 +103,13 @@ impl Caller {
         let not_before_ms = crate::not_before::unix_ms(certificate);
         let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
         let mut names = certificate.valid_dns_names();
-        let granted = |name: &str| {
+        let issue_time = |name: &str| {
             name.strip_suffix(DOMAIN)?
                 .strip_suffix(GRANTED_AT_LABEL)?
                 .parse()
                 .ok()
         };
-        let granted_ms = names.find_map(granted).unwrap_or_default();
+        let granted_ms = names.find_map(issue_time).unwrap_or_default();
         let caller = certificate.valid_dns_names().find_map(Caller::from_name)?;
         Some(Caller {
             granted_ms,
@@ -118,6 +118,7 @@ impl Caller {
         })
     }
 
+    /// Parses a subject alternative name: the agents' name, or `USER.ROLE.pgctl.internal`.
     fn from_name(name: &str) -> Option<Caller> {
         if name == Caller::AGENT {
             return Some(Caller {

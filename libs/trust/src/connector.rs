@@ -84,11 +84,14 @@ impl<D: Dial> Service<Uri> for Connector<D> {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let Connector { dialer: names, trust } = self.clone();
+        let Connector {
+            dialer: tcp_dialer,
+            trust,
+        } = self.clone();
         Box::pin(async move {
             let address = uri.authority().map_or("", |authority| authority.as_str());
             let dial = || async {
-                let stream = names.dial(address).await?;
+                let stream = tcp_dialer.dial(address).await?;
                 stream.set_nodelay(true)?;
                 Ok(stream)
             };

@@ -1,4 +1,7 @@
-//! A process's TLS identity and trusted CAs, reloaded when their files change.
+//! A process's TLS identity and trusted certificate authorities (CAs), reloaded when their files change.
+//!
+//! There are three sources: the cluster secret (a shared key from which every node derives the same CA), a user
+//! credential (a certificate and key issued by that CA), or certificate files from an external PKI.
 
 use crate::ca::ClusterCa;
 use crate::caller::Caller;
@@ -210,20 +213,25 @@ impl LoadedCredentials {
             file: file.display().to_string(),
             why,
         };
-        if let Some(grant) = UserCredential::parse(&text) {
-            let grant = grant.map_err(malformed)?;
+        if let Some(credential) = UserCredential::parse(&text) {
+            let credential = credential.map_err(malformed)?;
             if *principal == Principal::Agent {
                 return Err(malformed(MalformedFile::UserCredentialForAgent));
             }
-            let client = client_config(&roots(&grant.authorities)?, vec![grant.certificate], grant.key)?;
+            let client = client_config(
+                &roots(&credential.authorities)?,
+                vec![credential.certificate],
+                credential.key,
+            )?;
             return Ok(LoadedCredentials {
                 file_stamps,
                 client,
                 server: None,
-                roots: roots(&grant.authorities)?,
+                roots: roots(&credential.authorities)?,
                 secrets: Vec::new(),
             });
         }
+        // The file holds cluster secrets. Trust the CA of each, and issue this process a certificate from the first.
         let secrets = Secret::parse_file(&text).map_err(malformed)?;
         let authorities = secrets
             .iter()

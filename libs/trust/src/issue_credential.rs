@@ -39,8 +39,11 @@ pub fn issue_credential(
 /// Whether a credential issued from a cluster secret can have this name.
 #[must_use]
 pub fn is_credential_name(name: &str) -> bool {
-    let edge = |c: Option<char>| c.is_some_and(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
-    let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    let is_valid_end = |c: Option<char>| c.is_some_and(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
 
-    name.len() <= 40 && name.chars().all(plain) && edge(name.chars().next()) && edge(name.chars().last())
+    name.len() <= 40
+        && name.chars().all(is_allowed)
+        && is_valid_end(name.chars().next())
+        && is_valid_end(name.chars().last())
 }

@@ -4,6 +4,7 @@ use jiff::civil::{DateTime, date};
 
 /// Splits off the first DER element. Returns its content and the remaining bytes.
 fn element(der: &[u8]) -> Option<(&[u8], &[u8])> {
+    // After the tag, the length is one byte below 0x80, or 0x81 or 0x82 followed by one or two length bytes.
     match der {
         [_, length @ 0..=0x7f, rest @ ..] | [_, 0x81, length, rest @ ..] => {
             rest.split_at_checked(usize::from(*length))

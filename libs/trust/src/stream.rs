@@ -13,6 +13,7 @@ pub enum Stream {
     Tls(Box<TlsStream<TcpStream>>),
 }
 
+/// Evaluates an expression with the pinned inner stream, whichever variant holds it.
 macro_rules! either {
     ($stream:expr, $inner:ident => $done:expr) => {
         match $stream.get_mut() {

@@ -19,6 +19,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct OptionalTlsAcceptor {
     /// The paths of the certificate and its key.
     files: [PathBuf; 2],
+    /// The modification times and sizes of `files` when they were read, and the configuration built from them.
     loaded: RwLock<(Vec<crate::pem::FileStamp>, Arc<ServerConfig>)>,
 }
 
@@ -47,8 +48,8 @@ impl OptionalTlsAcceptor {
     /// # Errors
     /// As [`OptionalTlsAcceptor::open`].
     pub fn refresh(&self) -> Result<bool, TrustError> {
-        let now: Vec<_> = self.files.iter().map(|file| stamp(file)).collect();
-        if now == self.loaded.read().unwrap_or_else(PoisonError::into_inner).0 {
+        let stamps: Vec<_> = self.files.iter().map(|file| stamp(file)).collect();
+        if stamps == self.loaded.read().unwrap_or_else(PoisonError::into_inner).0 {
             return Ok(false);
         }
         let loaded = read(&self.files)?;

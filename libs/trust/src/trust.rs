@@ -60,6 +60,7 @@ impl Trust {
             return Ok((Stream::Plain(stream), Caller::unauthenticated()));
         };
         let handshake = async {
+            // Peek at the first byte to tell TLS from plaintext.
             let mut first = [0];
             let has_data = stream.peek(&mut first).await? > 0;
             match has_data {
@@ -123,7 +124,9 @@ async fn refuse(mut stream: TcpStream) -> io::Result<()> {
     const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     let length = u32::try_from(8 + REFUSAL.len()).unwrap_or(8).to_be_bytes();
     let mut frames = SETTINGS.to_vec();
+    // The frame header: a 24-bit length, type 7 (GOAWAY), no flags, and stream 0.
     frames.extend([length[1], length[2], length[3], 7, 0, 0, 0, 0, 0]);
+    // The payload: the last stream ID (0), the error code, and the message.
     frames.extend([0, 0, 0, 0, 0, 0, 0, 0xc]);
     frames.extend(REFUSAL.as_bytes());
     stream.write_all(&frames).await?;
@@ -148,7 +151,8 @@ mod tests {
             Secret::parse_file(SECRET).expect("the secret should be valid")[0].to_line(),
         )
         .expect("the secret file should be written");
-        let credentials = Credentials::open(file.path(), Principal::Agent).expect("a secret");
+        let credentials =
+            Credentials::open(file.path(), Principal::Agent).expect("the secret file should load");
         Trust {
             credentials: Some(Arc::new(credentials)),
             plaintext,
@@ -195,13 +199,13 @@ mod tests {
 
     #[tokio::test]
     async fn authentication_can_be_enabled_node_by_node() {
-        let (open, transitional, closed) = (Trust::default(), with_secret(true), with_secret(false));
+        let (no_secret, transitional, tls_only) = (Trust::default(), with_secret(true), with_secret(false));
         for (one, other, encrypted) in [
-            (&open, &open, false),
-            (&open, &transitional, false),
+            (&no_secret, &no_secret, false),
+            (&no_secret, &transitional, false),
             (&transitional, &transitional, true),
-            (&transitional, &closed, true),
-            (&closed, &closed, true),
+            (&transitional, &tls_only, true),
+            (&tls_only, &tls_only, true),
         ] {
             assert_eq!(
                 exchange_byte(one, other).await.expect("exchange a byte"),
@@ -212,8 +216,8 @@ mod tests {
                 encrypted
             );
         }
-        assert!(exchange_byte(&open, &closed).await.is_err());
-        assert!(exchange_byte(&closed, &open).await.is_err());
+        assert!(exchange_byte(&no_secret, &tls_only).await.is_err());
+        assert!(exchange_byte(&tls_only, &no_secret).await.is_err());
     }
 
     #[tokio::test]
@@ -237,10 +241,10 @@ mod tests {
                 .expect("the response should be read");
             answer
         };
-        let closed = with_secret(false);
+        let tls_only = with_secret(false);
         let refuse = async {
             let (stream, _) = listener.accept().await.expect("a client should connect");
-            closed.accept(stream).await.map(|_| ())
+            tls_only.accept(stream).await.map(|_| ())
         };
         let (answer, refused) = tokio::join!(ask, refuse);
         assert!(refused.is_err());

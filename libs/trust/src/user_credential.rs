@@ -1,4 +1,5 @@
-//! Parses the file of a user credential.
+//! Parses the file of a user credential, which grants a user a role without the cluster secret. The file holds the
+//! user's certificate, its key and the cluster's CA certificates, in PEM format.
 
 use crate::MalformedFile;
 use rustls::pki_types::pem::PemObject;

@@ -1,4 +1,7 @@
 //! The warnings and errors about the timeline that a restore follows.
+//!
+//! WAL is abandoned if an earlier restore or failover has left it outside the history of the cluster's current
+//! timeline. A recovery target in such WAL needs a warning or an explicit choice.
 
 use crate::timestamp::format_micros;
 use agent_core::pg::{Lsn, TimelineId};
@@ -67,6 +70,7 @@ pub enum Ambiguous {
     )]
     AfterEnd {
         timeline: TimelineId,
+        /// The position of the last archived commit.
         last: Lsn,
         last_commit_us: i64,
         current: TimelineId,

@@ -1,4 +1,5 @@
-//! Extracts an archive on a dedicated thread, while the following parts are fetched, decompressed and verified.
+//! Extracts a backup's tar archive on a dedicated thread, while the following parts of it are fetched, decompressed and
+//! verified.
 
 use crate::backup::tar::{TarParser, Visitor};
 use crate::error::ArchiveError;
@@ -115,6 +116,8 @@ mod tests {
         }
     }
 
+    /// Returns the visitor, a receiver that is notified when an entry begins, and a sender that lets the visitor
+    /// proceed. With `fails`, the visitor then reports a full disk.
     fn pausing_visitor(fails: bool) -> (PausingVisitor, blocking::Receiver<()>, blocking::Sender<()>) {
         let (begun, begins) = blocking::channel();
         let (proceed_sender, proceed) = blocking::channel();

@@ -1,4 +1,5 @@
-//! Maps timestamps to consecutively numbered days, weeks, months and years, in UTC.
+//! Maps timestamps to consecutively numbered days, weeks, months and years, in UTC. Retention uses the numbers for its
+//! daily, weekly, monthly and yearly rules.
 
 use agent_core::units::utc;
 

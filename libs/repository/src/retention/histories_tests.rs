@@ -14,6 +14,7 @@ use test_support::Rng;
 
 const HOUR: i64 = 3_600_000;
 
+/// A model of a cluster that writes WAL, takes backups, fails over and is restored at random.
 struct SimulatedCluster {
     rng: Rng,
     now_ms: i64,
@@ -26,6 +27,7 @@ struct SimulatedCluster {
     completed_ms: BTreeMap<(TimelineId, u64), i64>,
     backups: Vec<BackupMetadata>,
     pins: Vec<Pin>,
+    /// The successful restore drills (test restores). A backup with one is called proven.
     proofs: Vec<DrillProof>,
 }
 
@@ -64,6 +66,7 @@ impl SimulatedCluster {
             .sort_by(|a, b| (a.ended_ms, &a.id).cmp(&(b.ended_ms, &b.id)));
     }
 
+    /// Completes the current segment. It is occasionally archived late, or never.
     fn fill_a_segment(&mut self) {
         let at = (self.timeline, self.number);
         self.completed_ms.insert(at, self.now_ms);
@@ -93,13 +96,13 @@ impl SimulatedCluster {
         let mut backup = entry(&id, self.timeline.0, start, stop, self.now_ms);
         backup.begun_ms = begun_ms;
         let inventory = &self.inventory;
-        let before: Vec<&BackupMetadata> = self
+        let possible_parents: Vec<&BackupMetadata> = self
             .backups
             .iter()
             .filter(|entry| entry.can_reach(inventory, self.timeline) && entry.stop < backup.start)
             .collect();
-        if !before.is_empty() && !self.rng.one_in(3) {
-            let newest = before[before.len() - 1].id.clone();
+        if !possible_parents.is_empty() && !self.rng.one_in(3) {
+            let newest = possible_parents[possible_parents.len() - 1].id.clone();
             backup.parent = Some(newest);
         }
         self.backups.push(backup);
@@ -109,10 +112,11 @@ impl SimulatedCluster {
         self.begin_timeline(self.timeline, self.number);
     }
 
+    /// Simulates a point-in-time recovery to a random completed segment, which begins a new timeline.
     fn recover_to_a_point(&mut self) {
-        let known: Vec<(TimelineId, u64)> = self.completed_ms.keys().copied().collect();
-        if !known.is_empty() {
-            let (timeline, number) = known[self.rng.below(known.len() as u64) as usize];
+        let completed: Vec<(TimelineId, u64)> = self.completed_ms.keys().copied().collect();
+        if !completed.is_empty() {
+            let (timeline, number) = completed[self.rng.below(completed.len() as u64) as usize];
             // The recovery may have targeted a timeline that begins after its end.
             let later = self.inventory.histories.values();
             let later = later.filter(|later| {
@@ -128,6 +132,7 @@ impl SimulatedCluster {
         }
     }
 
+    /// Forks a new timeline from `parent`, 500 bytes into segment `number`.
     fn begin_timeline(&mut self, parent: TimelineId, number: u64) {
         self.newest_timeline += 1;
         let timeline = TimelineId(self.newest_timeline);
@@ -172,19 +177,25 @@ impl SimulatedCluster {
         }
     }
 
+    /// Returns a random policy.
     fn policy(&mut self) -> RetentionPolicy {
-        let mut maybe = |most: u64| {
+        let mut count_or_zero = |most: u64| {
             let count = u32::try_from(self.rng.below(most)).expect("the number should fit");
             if self.rng.one_in(2) { count } else { 0 }
         };
-        let (daily, weekly, monthly, yearly) = (maybe(5), maybe(4), maybe(3), maybe(2));
+        let (daily, weekly, monthly, yearly) = (
+            count_or_zero(5),
+            count_or_zero(4),
+            count_or_zero(3),
+            count_or_zero(2),
+        );
         RetentionPolicy {
             last: self
                 .rng
                 .one_in(2)
-                .then(|| 1 + u32::try_from(self.rng.below(4)).expect("small")),
+                .then(|| 1 + u32::try_from(self.rng.below(4)).expect("the number should fit")),
             within: self.rng.one_in(2).then(|| RetentionPeriod {
-                ms: i64::try_from(self.rng.below(400)).expect("small") * HOUR,
+                ms: i64::try_from(self.rng.below(400)).expect("the number should fit") * HOUR,
             }),
             daily,
             weekly,
@@ -277,6 +288,7 @@ fn restorable<'a>(paths: &RecoveryPaths<'a>, at: (TimelineId, u64)) -> Vec<&'a B
         .collect()
 }
 
+/// Applies a random policy to a random history, and checks the guarantees on what remains.
 fn check_seed(seed: u64) {
     let mut cluster = SimulatedCluster::new(seed);
     cluster.run_random_history();
@@ -303,8 +315,9 @@ fn check_seed(seed: u64) {
         before.is_empty(),
         after.is_empty(),
         "{}",
-        message("nothing is left".to_owned())
+        message("no complete backup is left".to_owned())
     );
+    // Every backup with an active pin is kept, and so is a proven backup if there was one.
     for pin in &cluster.pins {
         let is_active = pin.hold || pin.until_ms.is_none_or(|until| until > cluster.now_ms);
         let kept = kept.iter().any(|entry| entry.id == pin.backup);
@@ -319,7 +332,7 @@ fn check_seed(seed: u64) {
     );
 
     // Every point in the `within` period that was restorable still is.
-    let begin = policy.within.map(|within| cluster.now_ms - within.ms);
+    let period_start_ms = policy.within.map(|within| cluster.now_ms - within.ms);
     // So is every point since the oldest of the `last` full backups in the current timeline history.
     let current = cluster.inventory.current_timeline();
     let current_fulls: Vec<&&BackupMetadata> = before
@@ -329,20 +342,25 @@ fn check_seed(seed: u64) {
         })
         .collect();
     let last = policy.last.map_or(1, |last| last as usize);
-    let since = current_fulls.iter().rev().nth(last - 1).or(current_fulls.first());
+    let oldest_kept_full = current_fulls.iter().rev().nth(last - 1).or(current_fulls.first());
     for timeline in cluster.inventory.timelines() {
         let paths_before = recovery_paths(&cluster.backups, &cluster.inventory, timeline);
         let paths_after = recovery_paths(&kept, &remaining_wal, timeline);
         for (at, completed_ms) in &cluster.completed_ms {
             let backups_before = restorable(&paths_before, *at);
-            let inside = !backups_before.is_empty() && begin.is_some_and(|begin| *completed_ms > begin);
+            let inside = !backups_before.is_empty()
+                && period_start_ms.is_some_and(|period_start_ms| *completed_ms > period_start_ms);
             let is_kept_by_last = policy.last.is_some()
-                && since.is_some_and(|since| backups_before.iter().any(|entry| entry.id == since.id));
+                && oldest_kept_full.is_some_and(|oldest_kept_full| {
+                    backups_before.iter().any(|entry| entry.id == oldest_kept_full.id)
+                });
             if inside || is_kept_by_last {
                 assert!(
                     !restorable(&paths_after, *at).is_empty(),
                     "{}",
-                    message(format!("{at:?} on the way to {timeline} is lost"))
+                    message(format!(
+                        "segment {at:?} is no longer restorable along timeline {timeline}"
+                    ))
                 );
             }
         }
@@ -399,11 +417,11 @@ fn check_seed(seed: u64) {
         "{}",
         message(format!("{:?}", remaining_wal.wal_gaps()))
     );
-    let gone: Vec<SegmentRange> = decision.wal.iter().map(|range| range.span).collect();
+    let expired_ranges: Vec<SegmentRange> = decision.wal.iter().map(|range| range.span).collect();
     assert!(
-        gone.iter().all(|span| span.last != u64::MAX),
+        expired_ranges.iter().all(|span| span.last != u64::MAX),
         "{}",
-        message("an open span goes".to_owned())
+        message("an open-ended WAL range was expired".to_owned())
     );
 }
 

@@ -1,5 +1,7 @@
 //! Pins (an operator's exemptions from retention) and successful restore drills (test restores), both of which make
 //! retention keep a backup.
+//!
+//! Both are stored per incarnation (the backups and WAL of one cluster name and system identifier).
 
 use crate::error::{EncodeError, Error, Refusal};
 use crate::format::cipher::random_name;

@@ -1,4 +1,5 @@
-//! The retention policy of a repository, and its duration format.
+//! The retention policy of a repository, and its duration format. The field names are the released keys of the
+//! `retention` configuration, including the unusual `aside` and `evidence`.
 
 use crate::error::{ConfigError, PeriodError};
 use agent_core::units::Unit;

@@ -1,4 +1,8 @@
 //! Selects the backups that a policy expires, and the WAL that no remaining backup needs.
+//!
+//! Each rule adds reasons to keep a backup, and a backup without any reason expires. `last`, `within` and `daily` are
+//! settings of `RetentionPolicy`. A pin is an operator's exemption from retention, and a restore drill is a test
+//! restore.
 
 use super::calendar::CalendarPeriod;
 use super::policy::RetentionPolicy;
@@ -29,7 +33,7 @@ pub struct RetentionInput<'a> {
     pub now_ms: i64,
 }
 
-/// A reason to keep a backup.
+/// A reason to keep a backup. The variant names are released JSON values.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum KeepReason {
@@ -206,13 +210,15 @@ impl Selector<'_> {
                 .filter(|entry| entry.ended_ms > full.ended_ms)
                 .count()
         };
-        let later = self
+        let successor_fulls = self
             .input
             .successors
             .iter()
             .filter(|entry| entry.parent.is_none())
             .count();
-        let last = usize::try_from(last).unwrap_or(usize::MAX).saturating_sub(later);
+        let last = usize::try_from(last)
+            .unwrap_or(usize::MAX)
+            .saturating_sub(successor_fulls);
         let kept: Vec<String> = fulls
             .filter(|full| newer_than(full) < last)
             .map(|full| full.id.clone())
@@ -235,27 +241,39 @@ impl Selector<'_> {
         descendants.map(|entry| entry.id.clone()).collect()
     }
 
+    /// Applies `within`: keeps the backups that make every point in that period restorable.
     fn keep_within(&mut self, policy: &RetentionPolicy) {
         let Some(within) = policy.within else { return };
-        let begin = self.input.now_ms.saturating_sub(within.ms);
-        let inside = self.restorable.iter().filter(|entry| entry.ended_ms > begin);
+        let period_start_ms = self.input.now_ms.saturating_sub(within.ms);
+        let inside = self
+            .restorable
+            .iter()
+            .filter(|entry| entry.ended_ms > period_start_ms);
         let inside: Vec<String> = inside.map(|entry| entry.id.clone()).collect();
         for id in inside {
             self.keep(&id, KeepReason::Within);
         }
-        if self.input.successors.iter().any(|entry| entry.ended_ms <= begin) {
+        // If a backup of the upgraded cluster precedes the period, this cluster is not needed for the period's start.
+        if self
+            .input
+            .successors
+            .iter()
+            .any(|entry| entry.ended_ms <= period_start_ms)
+        {
             return;
         }
         // The start of the period is restored from the last backup before it. Keep that backup for each timeline that
         // was active in the period.
         let inventory = self.input.inventory;
-        let written = |timeline: TimelineId| {
+        let last_archived_ms = |timeline: TimelineId| {
             let times = inventory.written_ms.range((timeline, 0)..=(timeline, u64::MAX));
             times.map(|(_, ms)| *ms).max()
         };
         for timeline in inventory.timelines() {
-            let active = Some(timeline) == self.current || written(timeline).is_some_and(|ms| ms >= begin);
-            let before = self.newest(|entry| entry.ended_ms <= begin && entry.can_reach(inventory, timeline));
+            let active = Some(timeline) == self.current
+                || last_archived_ms(timeline).is_some_and(|ms| ms >= period_start_ms);
+            let before = self
+                .newest(|entry| entry.ended_ms <= period_start_ms && entry.can_reach(inventory, timeline));
             if let (true, Some(id)) = (active, before) {
                 self.keep(&id, KeepReason::BeginsWindow);
             }
@@ -279,16 +297,16 @@ impl Selector<'_> {
                 *best_so_far = entry;
             }
         }
-        let later: BTreeSet<i64> = self
+        let successor_periods: BTreeSet<i64> = self
             .input
             .successors
             .iter()
             .map(|entry| period_kind.index_of(entry.ended_ms))
             .collect();
-        best.retain(|period, _| !later.contains(period));
+        best.retain(|period, _| !successor_periods.contains(period));
         let count = usize::try_from(count)
             .unwrap_or(usize::MAX)
-            .saturating_sub(later.len());
+            .saturating_sub(successor_periods.len());
         let newest = best.values().rev().take(count);
         let newest: Vec<String> = newest.map(|entry| entry.id.clone()).collect();
         for id in newest {
@@ -328,6 +346,7 @@ impl Selector<'_> {
         }
     }
 
+    /// Keeps the ancestors of every kept backup, and then drops the reasons for backups that do not exist.
     fn keep_chains(&mut self) {
         let kept: Vec<String> = self.reasons.keys().cloned().collect();
         for id in kept {
@@ -340,8 +359,8 @@ impl Selector<'_> {
                 steps += 1;
             }
         }
-        let known: BTreeSet<&str> = self.input.backups.iter().map(|entry| entry.id.as_str()).collect();
-        self.reasons.retain(|id, _| known.contains(id.as_str()));
+        let existing: BTreeSet<&str> = self.input.backups.iter().map(|entry| entry.id.as_str()).collect();
+        self.reasons.retain(|id, _| existing.contains(id.as_str()));
     }
 
     fn parent_of(&self, id: &str) -> Option<String> {

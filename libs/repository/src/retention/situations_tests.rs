@@ -1,4 +1,7 @@
 //! Tests of retention decisions, one scenario each.
+//!
+//! One WAL segment is written per hour, so a segment's number is also its hour. `backup` takes an ID, a timeline and an
+//! hour. `outcome` returns the kept backups and the expired WAL as (timeline, first segment, last segment).
 
 use super::*;
 use crate::backup::backup_metadata::BackupMetadata;
@@ -40,6 +43,7 @@ fn incremental(id: &str, parent_id: &str, hour: u64) -> BackupMetadata {
     }
 }
 
+/// Returns a pin that exempts `backup` from retention until `until_ms`. A legal `hold` never expires.
 fn pin(backup: &str, until_ms: Option<i64>, hold: bool) -> Pin {
     Pin {
         backup: backup.to_owned(),
@@ -51,6 +55,7 @@ fn pin(backup: &str, until_ms: Option<i64>, hold: bool) -> Pin {
 }
 
 struct Fixture {
+    /// The backups of the cluster that replaced this one in a major upgrade.
     successors: Vec<BackupMetadata>,
     backups: Vec<BackupMetadata>,
     inventory: Inventory,
@@ -256,6 +261,7 @@ fn the_wal_since_the_last_reliable_backup_stays() {
     };
     let deleted_wal = |fixture: &Fixture| fixture.outcome(&daily).1;
     assert_eq!(deleted_wal(&fixture), [(1, 0, 9), (1, 11, 19)]);
+    // This version's WAL summaries are defective, so `i1` is unreliable and the WAL since `f1` must stay.
     fixture.backups[1].server_version = 170_010;
     assert_eq!(deleted_wal(&fixture), [(1, 0, 9)]);
 }
@@ -453,6 +459,7 @@ fn windows_show_what_can_be_restored() {
 
 #[test]
 fn pre_upgrade_backups_expire_as_successor_takes_backups() {
+    // Returns the outcome `days` days after a major upgrade, with one backup of the new cluster per day.
     let upgraded = |days: i64, policy: &RetentionPolicy| {
         let mut fixture = week();
         let newest = fixture.backups[6].clone();

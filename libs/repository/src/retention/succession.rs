@@ -54,19 +54,19 @@ async fn successor(
         Err(error) if error.is_missing() => return Ok(None),
         record => record?,
     };
-    let Some((_, later)) = owner(repository, incarnation)
+    let Some((_, later_owner)) = owner(repository, incarnation)
         .await?
         .filter(|(_, it)| it.at_ms > record.at_ms)
     else {
         return Ok(Some(record));
     };
-    let next = owner(
+    let successor_owner = owner(
         repository,
         &IncarnationKey::from_parts(&record.cluster, &record.incarnation),
     )
     .await?;
-    Ok(next
-        .is_some_and(|(_, it)| it.cluster_id == later.cluster_id)
+    Ok(successor_owner
+        .is_some_and(|(_, it)| it.cluster_id == later_owner.cluster_id)
         .then_some(record))
 }
 
@@ -159,7 +159,7 @@ mod tests {
         let repository = Repository::from_store(Arc::new(InMemory::new()))
             .await
             .expect("open the repository");
-        let lines = [
+        let incarnations = [
             ("db", "1"),
             ("db-17", "2"),
             ("db-17-18", "3"),
@@ -168,14 +168,14 @@ mod tests {
         ]
         .map(|(name, incarnation)| IncarnationKey::from_parts(name, incarnation));
         for (old, new) in [(0, 1), (1, 2), (3, 4)] {
-            supersede(&repository, &lines[old], &lines[new], 0)
+            supersede(&repository, &incarnations[old], &incarnations[new], 0)
                 .await
                 .expect("record the successor");
         }
-        let found = predecessors(&repository, &lines[2])
+        let found = predecessors(&repository, &incarnations[2])
             .await
             .expect("list the predecessors");
-        assert_eq!(found, [lines[1].clone(), lines[0].clone()]);
+        assert_eq!(found, [incarnations[1].clone(), incarnations[0].clone()]);
     }
 
     #[tokio::test]
@@ -194,6 +194,7 @@ mod tests {
                 .await
                 .expect("store the record");
         };
+        // Returns the foreign owner of `old` as cluster `id` sees it, and the number of predecessors of `new`.
         let view_of = async |id: &str| {
             let foreign = foreign_owner(&repository, &old, &[id.to_owned()]).await;
             (
@@ -206,7 +207,9 @@ mod tests {
         };
         assign(&old, "v15", 1).await;
         assign(&new, "v18", 2).await;
-        supersede(&repository, &old, &new, 3).await.expect("is stored");
+        supersede(&repository, &old, &new, 3)
+            .await
+            .expect("record the successor");
         assert_eq!(view_of("v18").await, (None, 1));
         assert_eq!(view_of("staging").await, (Some("v15".to_owned()), 1));
         assign(&old, "restored", 4).await;

@@ -37,6 +37,7 @@ pub fn windows(backups: &[BackupMetadata], inventory: &Inventory) -> Vec<Restore
             .filter(|entry| entry.can_reach(inventory, *timeline));
         for entry in reaching {
             let spans = inventory.recovery_ranges(entry.start_timeline(inventory), entry.start, *timeline);
+            // `reach` is the timeline and number of the last segment that recovery can replay before any gap.
             let Some(reach) = spans.and_then(|spans| inventory.last_reachable_segment(&spans)) else {
                 continue;
             };
@@ -44,6 +45,7 @@ pub fn windows(backups: &[BackupMetadata], inventory: &Inventory) -> Vec<Restore
             if reach.0 != *timeline || continues_on_later_timeline(entry, inventory, *timeline, reach.1) {
                 continue;
             }
+            // Backups that reach the same segment share a window, which starts at the oldest of them.
             match timeline_windows.iter_mut().find(|window| window.reach == reach.1) {
                 Some(window) => window.backups.push(entry.id.clone()),
                 None => timeline_windows.push(RestoreWindow {

@@ -118,6 +118,7 @@ impl FaultyStore {
         }
         let rng_state = self.rng_state.load(Ordering::Relaxed);
         if rng_state != 0 {
+            // This is one step of a linear congruential generator.
             let next = rng_state
                 .wrapping_mul(6_364_136_223_846_793_005)
                 .wrapping_add(1_442_695_040_888_963_407);
@@ -126,6 +127,7 @@ impl FaultyStore {
                 tokio::task::yield_now().await;
             }
         }
+        // At 1, this call is the one that crashes. At 0, the client has already crashed.
         match self.count_down() {
             0 => (false, false),
             1 => (false, self.takes_effect),
@@ -223,7 +225,11 @@ impl ObjectStore for FaultyStore {
 
 /// Returns all keys in the store, sorted.
 pub(crate) async fn keys(inner: &InMemory) -> Vec<String> {
-    let listed: Vec<ObjectMeta> = inner.list(None).try_collect().await.expect("memory lists");
+    let listed: Vec<ObjectMeta> = inner
+        .list(None)
+        .try_collect()
+        .await
+        .expect("listing an in-memory store should succeed");
     let mut keys: Vec<String> = listed.into_iter().map(|meta| meta.location.to_string()).collect();
     keys.sort();
     keys

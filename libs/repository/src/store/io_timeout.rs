@@ -53,15 +53,15 @@ impl CallLimiter {
         // The spawned task acquires the permit. A caller that is not being polled, as in a buffered stream, would hold
         // it without using it.
         let (mut started, has_started) = oneshot::channel();
-        let calls = self.clone();
+        let limiter = self.clone();
         let mut task = tokio::spawn(async move {
             // Hold the permit for as long as the call occupies a thread.
             let _permit = tokio::select! {
-                permit = calls.permits.acquire() => permit,
+                permit = limiter.permits.acquire() => permit,
                 () = started.closed() => return None,
             };
             // Another call may have become overdue while this one waited for a permit.
-            calls.check_not_hung().ok()?;
+            limiter.check_not_hung().ok()?;
             started.send(()).ok()?;
             Some(work.await)
         });
@@ -70,7 +70,7 @@ impl CallLimiter {
             return Err(IoTimeoutError::TimedOut);
         }
         match tokio::time::timeout(deadline, &mut task).await {
-            Ok(done) => done.ok().flatten().ok_or(IoTimeoutError::TimedOut),
+            Ok(result) => result.ok().flatten().ok_or(IoTimeoutError::TimedOut),
             Err(_) => {
                 let overdue = Arc::clone(&self.overdue);
                 overdue.fetch_add(1, Ordering::Relaxed);

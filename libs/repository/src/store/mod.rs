@@ -1,4 +1,5 @@
-//! A wrapper around the object store that gives every call a timeout.
+//! The lowest layer of a repository: reads, writes and lists raw objects in a directory or a cloud bucket. It wraps the
+//! `object_store` crate and gives every call a timeout.
 
 pub(super) mod ballast;
 pub(super) mod bucket;
@@ -139,6 +140,8 @@ impl Store {
         self.with_timeout(self.timeout, action, key, work).await
     }
 
+    /// Runs `work` for at most `timeout`. The outer error is a timeout, and the inner result is the store's reply.
+    /// `action` and `key` appear in the error message.
     async fn with_timeout<T: Send + 'static>(
         &self,
         timeout: Duration,
@@ -146,13 +149,13 @@ impl Store {
         key: &str,
         work: impl Future<Output = object_store::Result<T>> + Send + 'static,
     ) -> Result<object_store::Result<T>, Error> {
-        let done = match &self.limiter {
+        let result = match &self.limiter {
             Some(limiter) => limiter.run(timeout, work).await,
             None => tokio::time::timeout(timeout, work)
                 .await
                 .map_err(|_| IoTimeoutError::TimedOut),
         };
-        done.map_err(|why| timeout_error(&self.name, action, key, why, timeout))
+        result.map_err(|why| timeout_error(&self.name, action, key, why, timeout))
     }
 
     fn store_error(&self, action: &'static str, key: &str) -> impl FnOnce(object_store::Error) -> Error {
@@ -180,6 +183,7 @@ impl Store {
                     if !self.remote {
                         return Ok(CreateOutcome::Exists);
                     }
+                    // If the existing object has our content, an earlier attempt of this call may have created it.
                     match self.get(key).await? {
                         Some(existing) if may_have_written && existing == object => {
                             return Ok(CreateOutcome::New);
@@ -202,12 +206,13 @@ impl Store {
         }
     }
 
-    /// Atomically replaces an object. Use it only to rewrap data keys and to repair damage.
+    /// Atomically replaces an object. Use it only to re-encrypt stored encryption keys and to repair damage.
     pub(crate) async fn replace(&self, key: &str, object: Bytes) -> Result<(), Error> {
         let put = self.put("replace", key, object, PutMode::Overwrite).await?;
         put.map_err(self.store_error("replace", key))
     }
 
+    /// Makes one write attempt, with a timeout that grows with the object's size. The outer error is a timeout.
     async fn put(
         &self,
         action: &'static str,
@@ -220,7 +225,7 @@ impl Store {
         let timeout = self.timeout + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
         let inherited = self.inherited.clone();
         let put = async move {
-            let existing = match inherited.clone() {
+            let existing_parents = match inherited.clone() {
                 Some(inherited) => {
                     let key = path.clone();
                     tokio::task::spawn_blocking(move || inherited.existing_parents(key.as_ref()))
@@ -234,7 +239,8 @@ impl Store {
                 .await;
             if let Some(inherited) = inherited {
                 // A failed write may have created directories too. Errors are ignored: some file systems have no owners.
-                let _ = tokio::task::spawn_blocking(move || inherited.apply(path.as_ref(), existing)).await;
+                let _ = tokio::task::spawn_blocking(move || inherited.apply(path.as_ref(), existing_parents))
+                    .await;
             }
             written.map(drop)
         };
@@ -299,6 +305,7 @@ impl Store {
         let mut pages = inner.list(Some(&path)).ready_chunks(LIST_PAGE_SIZE);
         let mut found = Vec::new();
         loop {
+            // The future must own the stream, so it hands the stream back together with the page.
             let next = async move {
                 let page = pages.next().await;
                 Ok((pages, page))

@@ -44,20 +44,22 @@ impl InheritedPermissions {
             // Another account may control these directories, so never follow a link.
             let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
             file = openat(&file, name, flags, Mode::empty())?.into();
-            let found = file.metadata()?;
-            if depth < existing || found.uid() != 0 {
+            let metadata = file.metadata()?;
+            // Change only what root has just created.
+            if depth < existing || metadata.uid() != 0 {
                 continue;
             }
-            let search = if found.is_dir() {
+            // A directory also gets the execute bit for everyone who may read it.
+            let search = if metadata.is_dir() {
                 (self.mode & 0o444) >> 2
             } else {
                 0
             };
-            let mode = found.mode() | self.mode | search;
-            if mode != found.mode() {
+            let mode = metadata.mode() | self.mode | search;
+            if mode != metadata.mode() {
                 file.set_permissions(Permissions::from_mode(mode))?;
             }
-            if (found.uid(), found.gid()) != (self.uid, self.gid) {
+            if (metadata.uid(), metadata.gid()) != (self.uid, self.gid) {
                 fchown(&file, Some(self.uid), Some(self.gid))?;
             }
         }

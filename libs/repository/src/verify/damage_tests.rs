@@ -1,4 +1,7 @@
 //! Tests verification and repair against every kind of damage.
+//!
+//! The helpers identify a repository by its index: 0 is `near`, and 1 is the encrypted `far`. A finding's `wrong` field
+//! is its kind of defect. `Unsound` means that an object is stored as written, but is not valid.
 
 use super::*;
 use crate::adoption::adopt;
@@ -46,7 +49,7 @@ impl Fixture {
         let mut configs = Vec::new();
         for name in ["near", "far"] {
             let location = dir.path().join(name);
-            fs::create_dir(&location).expect("a folder");
+            fs::create_dir(&location).expect("create the repository directory");
             configs.push(RepositoryConfig::directory(name, location));
         }
         let key = dir.path().join("key");
@@ -105,6 +108,7 @@ impl Fixture {
             Lsn(4 * MIB + 40),
             Lsn(5 * MIB + 40)
         );
+        // This file is larger than one part, so the backup has two.
         let large: Vec<u8> = (0..18_u32 << 20).map(|at| (at >> 9) as u8).collect();
         let archive = [
             tar::tests::entry("PG_VERSION", b'0', version),
@@ -370,11 +374,13 @@ async fn interrupted_deletion_is_not_reported_as_damage() {
 async fn inspects_adopts_and_rekeys_repository() {
     let fixture = Fixture::new().await;
     fs::write(fixture.path(0, "demo/77/wal/00000001/00000000/x#12"), "half").expect("write the stray file");
-    fs::write(fixture.path(0, "lost+found"), "").expect("is written");
+    fs::write(fixture.path(0, "lost+found"), "").expect("write the unrelated file");
     let summary = inspect(&fixture.configs[0])
         .await
         .expect("inspect the repository");
     assert_eq!(summary.id.as_deref(), Some(fixture.repositories[0].id()));
+    // In the summary, `strange` lists unrecognized objects, `lines` the incarnations (one per cluster name and system
+    // identifier), and `heaps` the totals by directory.
     assert_eq!(summary.strange, ["lost+found"]);
     assert_eq!(summary.temporary.len(), 1);
     assert_eq!(
@@ -419,10 +425,10 @@ async fn inspects_adopts_and_rekeys_repository() {
     let file = fixture.dir.path().join("new key");
     fs::write(&file, "1f".repeat(32)).expect("prepare the key");
     new_config.key_file = Some(file);
-    let wrong = Secret::parse(&"2f".repeat(32)).expect("a key");
+    let wrong = Secret::parse(&"2f".repeat(32)).expect("the key should parse");
     assert!(rekey(&new_config, &wrong, |_| {}).await.is_err());
-    let done = rekey(&new_config, &ours, |_| {}).await.expect("rotate the key");
-    assert_eq!((done.changed, done.already), (2, 0));
+    let outcome = rekey(&new_config, &ours, |_| {}).await.expect("rotate the key");
+    assert_eq!((outcome.changed, outcome.already), (2, 0));
     let again = rekey(&new_config, &ours, |_| {})
         .await
         .expect("repeat the rotation");
@@ -450,23 +456,23 @@ async fn expiry_deletes_only_keys_of_expired_backups() {
         ..RetentionPolicy::default()
     };
     // All three ended at the same time, so `last` keeps them all, and a calendar rule keeps the last by ID.
-    let done = expire(&opened, &incarnation(), &policy, i64::MAX / 2, &[], false)
+    let outcome = expire(&opened, &incarnation(), &policy, i64::MAX / 2, &[], false)
         .await
         .expect("run retention");
     assert_eq!(
-        done.deleted.backups,
+        outcome.deleted.backups,
         Vec::<String>::new(),
         "backups that ended at the same time must all be kept"
     );
-    let daily = RetentionPolicy {
+    let yearly_policy = RetentionPolicy {
         last: None,
         yearly: 1,
         ..policy
     };
-    let done = expire(&opened, &incarnation(), &daily, i64::MAX / 2, &[], false)
+    let outcome = expire(&opened, &incarnation(), &yearly_policy, i64::MAX / 2, &[], false)
         .await
-        .expect("runs");
-    assert_eq!(done.deleted.backups.len(), 2, "{done:?}");
+        .expect("run retention");
+    assert_eq!(outcome.deleted.backups.len(), 2, "{outcome:?}");
     assert_eq!(defects(&fixture.verify(1).await), []);
     let keys = fs::read_dir(fixture.path(1, &incarnation().keys()))
         .expect("list the data keys")
@@ -500,7 +506,7 @@ async fn finishes_backup_with_metadata_in_one_repository() {
     assert_eq!(
         crate::backups(&fixture.repositories[0], &incarnation())
             .await
-            .expect("lists"),
+            .expect("list the backups"),
         [entry]
     );
     // Retention has begun to delete the backup.

@@ -38,6 +38,7 @@ struct ManifestEntry {
 }
 
 impl ManifestChecker {
+    /// Starts a file. `content` then receives its bytes in pieces, and `end` records the result.
     pub(super) fn begin(&mut self) {
         (self.length, self.sum) = (0, 0);
     }

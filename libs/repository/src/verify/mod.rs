@@ -92,7 +92,7 @@ impl fmt::Display for DefectKind {
     }
 }
 
-/// A defect in one object.
+/// A defect in one object. The field names `wrong` and `mended_from` are released JSON keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
     pub key: String,
@@ -137,29 +137,31 @@ pub async fn verify(
     backup: Option<&str>,
     progress: impl FnMut(u64, u64),
 ) -> Result<VerifyReport, Error> {
+    // First find the missing objects, which needs only the listing and the metadata.
     let all = repository.list(&incarnation.to_string()).await?;
-    let mut found = Findings::default();
-    let entries = read_metadata(repository, incarnation, &all, &mut found).await?;
+    let mut findings = Findings::default();
+    let backups = read_metadata(repository, incarnation, &all, &mut findings).await?;
     let archived = match inventory(repository, incarnation).await {
         Ok(archived) => Some(archived),
         // Gaps cannot be determined without the timeline histories.
         Err(Error::Damaged { key, why, .. }) => {
-            found.add(&key, DefectKind::Damaged, why);
+            findings.add(&key, DefectKind::Damaged, why);
             None
         }
         Err(error) => return Err(error),
     };
     let selected: Vec<&BackupMetadata> = match backup {
-        None => entries.iter().collect(),
-        Some(id) => chain(&entries, id).ok_or_else(|| Error::Refused {
+        None => backups.iter().collect(),
+        Some(id) => chain(&backups, id).ok_or_else(|| Error::Refused {
             name: format!("backup \"{id}\""),
             why: Refusal::IncompleteChain,
         })?,
     };
-    find_missing_backup_objects(incarnation, &all, &entries, &selected, &mut found);
+    find_missing_backup_objects(incarnation, &all, &backups, &selected, &mut findings);
     if let Some(archived) = &archived {
-        find_missing_wal(incarnation, archived, &selected, backup.is_none(), &mut found);
+        find_missing_wal(incarnation, archived, &selected, backup.is_none(), &mut findings);
     }
+    // Then choose the objects to read: all of them, a sample, or those of one backup and its WAL.
     let needed = archived
         .as_ref()
         .map(|archived| required_wal_names(archived, &selected))
@@ -180,7 +182,7 @@ pub async fn verify(
         all_stored_bytes: all.iter().map(|listed| listed.bytes).sum(),
         warnings: selected
             .iter()
-            .filter_map(|entry| Some(unreliable(&entries, &entry.id)?.to_string()))
+            .filter_map(|entry| Some(unreliable(&backups, &entry.id)?.to_string()))
             .collect(),
         ..VerifyReport::default()
     };
@@ -190,7 +192,7 @@ pub async fn verify(
         total_bytes: chosen.iter().map(|listed| listed.bytes).sum(),
         progress,
         report,
-        found,
+        found: findings,
         histories: archived
             .iter()
             .flat_map(|it| it.histories.values().cloned())
@@ -225,6 +227,7 @@ impl Findings {
     }
 }
 
+/// Reads the metadata of all backups, oldest first. Defective metadata is added to `found` instead.
 async fn read_metadata(
     repository: &Repository,
     incarnation: &IncarnationKey,
@@ -287,6 +290,8 @@ fn find_missing_backup_objects(
     }
 }
 
+/// Reports the missing segments that the `selected` backups require. With `include_all_gaps`, also reports the other
+/// gaps in the archive.
 fn find_missing_wal(
     incarnation: &IncarnationKey,
     archived: &Inventory,

@@ -16,10 +16,13 @@ const MAX_REPORTED_PAGES: usize = 20;
 pub(super) struct PageChecker {
     /// Pages changed after this LSN may be torn, and are restored from full-page images in WAL.
     backup_start: Lsn,
+    /// The bytes of a page that has not arrived completely yet.
     page: Vec<u8>,
     next_block: u32,
+    /// The content of `pg_control`. It may come last in the archive, so `finish` decides whether checksums are enabled.
     control: Vec<u8>,
     checked_pages: u64,
+    /// Descriptions of the first pages with an incorrect checksum.
     bad: Vec<String>,
     bad_count: u64,
 }
@@ -52,6 +55,7 @@ impl PageChecker {
         if entry.path == "global/pg_control" {
             self.control.extend_from_slice(piece);
         }
+        // Only relation files have pages.
         if first_page(&entry.path).is_none() {
             return;
         }
@@ -112,9 +116,9 @@ impl PageChecker {
             let bytes = self.control.get(at..at + 4)?;
             Some(u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]))
         };
-        let checked = u32_at(CONTROL_PAGE_SIZE_OFFSET) == Some(8192)
+        let has_checksums = u32_at(CONTROL_PAGE_SIZE_OFFSET) == Some(8192)
             && u32_at(CONTROL_CHECKSUMS_OFFSET).is_some_and(|it| it != 0);
-        match (checked, self.bad_count) {
+        match (has_checksums, self.bad_count) {
             (false, _) => PageCheckResult::NoChecksums,
             (true, 0) => PageCheckResult::Valid(self.checked_pages),
             (true, count) => PageCheckResult::Invalid(self.bad, count),

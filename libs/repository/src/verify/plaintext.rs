@@ -1,4 +1,6 @@
 //! Finds unencrypted objects in an encrypted repository, and encrypts them.
+//!
+//! `Finding` has released field names: `wrong` is the kind of defect, and `mended_from` is set once it is repaired.
 
 use super::repair::writer_for;
 use super::{DefectKind, Finding};
@@ -22,8 +24,10 @@ pub(super) async fn find(
     if repository.key_id().is_none() && !repository.is_encrypted(incarnation).await? {
         return Ok(());
     }
-    let known: BTreeSet<&str> = findings.iter().map(|it| it.key.as_str()).collect();
-    let keys = selected.iter().filter(|it| !known.contains(it.key.as_str()));
+    let already_reported: BTreeSet<&str> = findings.iter().map(|it| it.key.as_str()).collect();
+    let keys = selected
+        .iter()
+        .filter(|it| !already_reported.contains(it.key.as_str()));
     let keys: Vec<String> = keys.map(|it| it.key.clone()).collect();
     let checks = keys.into_iter().map(|key| async move {
         let result = is_plaintext(repository, incarnation, &key).await;
@@ -63,6 +67,8 @@ async fn is_plaintext(
             let (_, damaged) = repository.read(key).await?;
             Ok(envelope::header(&damaged).is_ok_and(|(header, _)| header.cipher.is_none()))
         }
+        // Ok(false), => Pins and markers are never encrypted, and a data key is protected by the repository key
+        // instead.
         Kind::Key | Kind::Pin | Kind::Mark => Ok(false),
         _ => Ok(true),
     }
@@ -84,17 +90,21 @@ pub async fn encrypt_in_place(
     {
         let key = &finding.key;
         // Retention deletes a data key with the backup, dump or drill that it is named after.
-        let owner = match key.split('/').collect::<Vec<_>>().as_slice() {
+        let data_key_name = match key.split('/').collect::<Vec<_>>().as_slice() {
             [_, _, "backups" | "dumps" | "drills", id, ..] => *id,
             _ => "wal",
         };
-        let writer = writer_for(repository, incarnation, owner, &mut writers).await?;
+        let writer = writer_for(repository, incarnation, data_key_name, &mut writers).await?;
         let (header, content) = match repository.read(key).await {
             Err(error) if error.is_missing() => continue,
             read => read?,
         };
         // Do not bring back an object that retention is deleting.
-        if repository.exists(&incarnation.deletion_marker(owner)).await? || !repository.exists(key).await? {
+        if repository
+            .exists(&incarnation.deletion_marker(data_key_name))
+            .await?
+            || !repository.exists(key).await?
+        {
             continue;
         }
         writer

@@ -1,4 +1,8 @@
 //! Reads objects for verification, and parses the archives of base backups.
+//!
+//! A backup is stored in numbered objects, called parts. They form a tar archive, unless the backup is packed: its
+//! parts then hold only changed blocks. The defect `Unsound` means that an object is stored as written, but is not
+//! valid.
 
 use super::files::ManifestChecker;
 use super::pages::{PageCheckResult, PageChecker};
@@ -65,11 +69,13 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
         });
         // Process the results in order, because a WAL record can continue in the next segment.
         let mut reads = futures::stream::iter(reads).buffered(CONCURRENCY);
-        let mut open = None;
+        let mut open_record = None;
         while let Some((key, bytes, result)) = reads.next().await {
             self.report_progress(bytes);
             match result {
-                Ok(Some((segment, content))) => open = self.check_wal(&key, segment, &content, open),
+                Ok(Some((segment, content))) => {
+                    open_record = self.check_wal(&key, segment, &content, open_record)
+                }
                 Ok(None) => {}
                 Err((defect, why)) => self.found.add(&key, defect, why),
             }
@@ -102,6 +108,7 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
         ) {
             Ok(open) => Some((segment.timeline, open?)),
             Err(damage) => {
+                // A timeline's last segment is expected to be invalid after the point where the timeline ended.
                 let mut ends = self.histories.iter().flat_map(|history| &history.switches);
                 let is_last =
                     self.last_segments.get(&segment.timeline) <= Some(&segment.number(content.len() as u64));
@@ -121,6 +128,8 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
         (self.progress)(self.report.stored_bytes, self.total_bytes);
     }
 
+    /// Reads the parts of one backup in order, and checks their blocks, files and pages. `sizes` has the stored size of
+    /// each part, for progress reporting.
     async fn verify_archive(&mut self, entry: &BackupMetadata, sizes: &BTreeMap<&str, u64>) {
         let (repository, incarnation) = (self.repository, self.incarnation);
         let numbers: Vec<usize> = (0..entry.parts.len())
@@ -140,7 +149,7 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
         });
         let mut reads = futures::stream::iter(reads).buffered(CONCURRENCY);
         let mut parser = TarParser::default();
-        let mut content = ArchiveChecker {
+        let mut checker = ArchiveChecker {
             files: ManifestChecker::default(),
             pages: PageChecker::since(entry.start),
             tablespaces: TablespaceCollector::default(),
@@ -148,6 +157,7 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
         let mut parse_error = None;
         let mut is_incomplete = false;
         let resumed_parts = entry.blocks.as_ref().map_or(0, |blocks| blocks.resumed_parts);
+        // Check each part against the metadata and its block index. After a lost part, only hashes are checked.
         while let Some((number, key, read, index)) = reads.next().await {
             let stored = sizes.get(key.as_str()).copied();
             let runs = match index.transpose() {
@@ -183,12 +193,12 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
                     let has_pages = entry.is_packed() && number >= resumed_parts;
                     let checked = check_part(&runs, &piece, |path, first, blocks| {
                         if has_pages {
-                            content.pages.blocks(path, first, blocks);
+                            checker.pages.blocks(path, first, blocks);
                         }
                     });
                     let parsed = match entry.is_packed() {
                         true => Ok(()),
-                        false => parser.feed(&piece, &mut content),
+                        false => parser.feed(&piece, &mut checker),
                     };
                     parse_error = parsed
                         .err()
@@ -205,6 +215,7 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
         if is_incomplete {
             return;
         }
+        // All parts were read, so check the backup as a whole.
         self.report.backups += 1;
         let mut problems = Vec::new();
         let is_archive = !entry.is_packed();
@@ -216,24 +227,24 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
             }
             self.report.tablespaces += entry.tablespaces.len() as u64;
             if is_archive {
-                if content.files.manifest_hash() != entry.manifest_hash {
+                if checker.files.manifest_hash() != entry.manifest_hash {
                     problems.push("manifest does not match the backup metadata".to_owned());
                 }
-                if content.tablespaces.all() != entry.tablespaces {
+                if checker.tablespaces.all() != entry.tablespaces {
                     problems.push("tablespaces do not match the backup metadata".to_owned());
                 }
-                problems.extend(content.files.differences().into_iter().take(MAX_REPORTED_FILES));
+                problems.extend(checker.files.differences().into_iter().take(MAX_REPORTED_FILES));
             }
-            if content.pages.has_torn_control_file() {
+            if checker.pages.has_torn_control_file() {
                 problems.push("file \"global/pg_control\" has an incorrect checksum".to_owned());
             }
-            match content.pages.finish() {
+            match checker.pages.finish() {
                 PageCheckResult::Valid(pages) => self.report.pages += pages,
                 PageCheckResult::NoChecksums => {}
-                PageCheckResult::Invalid(named, all) => {
+                PageCheckResult::Invalid(descriptions, count) => {
                     problems.push(format!(
-                        "{all} pages have an incorrect checksum: {}",
-                        named.join(", ")
+                        "{count} pages have an incorrect checksum: {}",
+                        descriptions.join(", ")
                     ));
                 }
             }

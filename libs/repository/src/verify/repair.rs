@@ -1,4 +1,7 @@
 //! Repairs damaged or missing objects with copies from another repository.
+//!
+//! `Finding` has released field names: `wrong` is the kind of defect, and `mended_from` names the repository that
+//! supplied the copy. In an encrypted repository, a data key is the random key that encrypts one backup or some WAL.
 
 use super::{DefectKind, Finding};
 use crate::backup::backup_metadata::BackupMetadata;
@@ -54,8 +57,9 @@ pub async fn repair(
                 if let Some(object) = repository.store.get(&finding.key).await? {
                     // Encrypt the quarantined copy with a WAL data key: the damaged object may be unencrypted, and the
                     // copy outlives the backup's data key.
-                    let encrypting = writer_for(repository, incarnation, "wal", &mut writers).await?;
-                    copy_to_quarantine(&encrypting, incarnation, "verify", &finding.key, object).await?;
+                    let quarantine_writer = writer_for(repository, incarnation, "wal", &mut writers).await?;
+                    copy_to_quarantine(&quarantine_writer, incarnation, "verify", &finding.key, object)
+                        .await?;
                 }
                 writer
                     .replace_object(&finding.key, header.kind, &header.name, header.about, content)

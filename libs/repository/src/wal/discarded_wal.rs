@@ -112,14 +112,15 @@ mod tests {
         record_discarded_wal(&repository, &incarnation, &record)
             .await
             .expect("record the discarded segment");
+        // Returns the explanation of the only gap (`given_up`), and whether segment 3 is recorded as discarded.
         let why = async || {
             let archived = inventory(&repository, &incarnation)
                 .await
                 .expect("read the inventory");
-            let holes = archived.wal_gaps();
-            assert_eq!(holes.len(), 1, "{holes:?}");
-            let known = archived.was_discarded(agent_core::pg::TimelineId(1), 3);
-            (holes[0].given_up.clone().unwrap_or_default(), known)
+            let gaps = archived.wal_gaps();
+            assert_eq!(gaps.len(), 1, "{gaps:?}");
+            let is_recorded = archived.was_discarded(agent_core::pg::TimelineId(1), 3);
+            (gaps[0].given_up.clone().unwrap_or_default(), is_recorded)
         };
         assert_eq!(why().await, ("discarded by n1: too much waited".to_owned(), true));
         let listed = repository
@@ -131,11 +132,11 @@ mod tests {
             .replace(&listed[0].key, Bytes::from_static(b"rot"))
             .await
             .expect("damage the record");
-        let (explanation, known) = why().await;
+        let (explanation, is_recorded) = why().await;
         assert!(
             explanation.contains("possibly discarded") && explanation.contains(&listed[0].key),
             "{explanation}"
         );
-        assert!(!known, "verification must still report the segment");
+        assert!(!is_recorded, "verification must still report the segment");
     }
 }

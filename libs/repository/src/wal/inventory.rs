@@ -49,7 +49,7 @@ pub struct WalGap {
     pub after_ms: Option<i64>,
     /// When the following segment was archived.
     pub before_ms: Option<i64>,
-    /// The reason, if a node discarded any of the segments.
+    /// The reason, if a node discarded any of the segments. `given_up` is the released JSON key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub given_up: Option<String>,
 }
@@ -124,17 +124,18 @@ pub async fn inventory(repository: &Repository, incarnation: &IncarnationKey) ->
         let name = listed.key.rsplit('/').next().unwrap_or_default();
         if let Some(segment) = Segment::parse(name) {
             names.push((segment, listed.modified_ms, listed.bytes));
+            // Only an object that is large enough to have a header is used to detect the segment size.
             if listed.bytes > HEADER_MAX as u64 / 16 {
                 samples.push(listed.key);
             }
         }
     }
     let segment_bytes = detect_segment_bytes(repository, &samples).await?;
-    let mut found = without_segments(repository, incarnation, segment_bytes).await?;
+    let mut inventory = without_segments(repository, incarnation, segment_bytes).await?;
     for (segment, modified_ms, bytes) in names {
-        found.insert(segment, modified_ms, bytes);
+        inventory.insert(segment, modified_ms, bytes);
     }
-    Ok(found)
+    Ok(inventory)
 }
 
 /// Returns an inventory with the histories and the records of expired and discarded WAL, but no segments.
@@ -147,12 +148,13 @@ pub(crate) async fn without_segments(
         let why = format!("invalid WAL segment size: {segment_bytes} bytes");
         return Err(repository.damaged(&incarnation.wal(), why));
     }
-    let mut found = Inventory {
+    let mut inventory = Inventory {
         segment_bytes,
         ..Inventory::default()
     };
-    found.expired = crate::retention::expiry::expired_wal(repository, incarnation).await?;
-    (found.discarded, found.damaged_discard_records) = discarded_wal_records(repository, incarnation).await?;
+    inventory.expired = crate::retention::expiry::expired_wal(repository, incarnation).await?;
+    (inventory.discarded, inventory.damaged_discard_records) =
+        discarded_wal_records(repository, incarnation).await?;
     for listed in repository.list(&incarnation.histories()).await? {
         let name = listed.key.rsplit('/').next().unwrap_or_default();
         if let Some(WalName::History(timeline)) = WalName::parse(name) {
@@ -162,10 +164,10 @@ pub(crate) async fn without_segments(
             let text = String::from_utf8_lossy(&fetched.content);
             let history = TimelineHistory::parse(timeline, &text)
                 .ok_or_else(|| repository.damaged(&listed.key, "invalid timeline history file"))?;
-            found.histories.insert(timeline, history);
+            inventory.histories.insert(timeline, history);
         }
     }
-    Ok(found)
+    Ok(inventory)
 }
 
 /// Reads the segment size from the header of one of the sample objects.
@@ -216,7 +218,10 @@ impl Inventory {
     /// Returns the timeline of the most recently archived segment.
     #[must_use]
     pub fn current_timeline(&self) -> Option<TimelineId> {
-        let newest = self.written_ms.iter().max_by_key(|(of, ms)| (**ms, **of));
+        let newest = self
+            .written_ms
+            .iter()
+            .max_by_key(|(segment, ms)| (**ms, **segment));
         newest
             .map(|((timeline, _), _)| *timeline)
             .or(self.newest_timeline())
@@ -299,6 +304,7 @@ impl Inventory {
             .collect()
     }
 
+    /// Returns the parts of `span` that are not archived, for whatever reason.
     pub(crate) fn missing_ranges(&self, span: SegmentRange) -> Vec<SegmentRange> {
         let mut gaps = Vec::new();
         let empty = BTreeSet::new();
@@ -319,7 +325,7 @@ impl Inventory {
     }
 
     pub(super) fn describe_gap(&self, timeline: TimelineId, first: u64, last: u64) -> WalGap {
-        let written = |number: Option<u64>| self.written_ms.get(&(timeline, number?)).copied();
+        let archived_ms = |number: Option<u64>| self.written_ms.get(&(timeline, number?)).copied();
         WalGap {
             timeline,
             first: self.segment_name(timeline, first),
@@ -328,8 +334,8 @@ impl Inventory {
             given_up: self
                 .discard_reason(timeline, first, last)
                 .or_else(|| self.possible_discard_reason()),
-            after_ms: written(first.checked_sub(1)),
-            before_ms: written(last.checked_add(1)),
+            after_ms: archived_ms(first.checked_sub(1)),
+            before_ms: archived_ms(last.checked_add(1)),
         }
     }
 

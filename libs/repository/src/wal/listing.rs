@@ -1,4 +1,8 @@
-//! Builds an [`Inventory`] without listing all WAL, so that routine work does not grow with the archive.
+//! Builds an [`Inventory`] of archived WAL without listing all of it, so that routine work does not grow with the
+//! archive.
+//!
+//! Each directory holds 4 GiB of WAL of one timeline. `log` is such a directory's number, the upper 32 bits of its
+//! LSNs. Only the relevant directories of an incarnation (one cluster name and system identifier) are listed.
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::error::Error;
@@ -23,9 +27,9 @@ pub async fn inventory_for(
     incarnation: &IncarnationKey,
     backup: &BackupMetadata,
 ) -> Result<Inventory, Error> {
-    let mut found = without_segments(repository, incarnation, backup.segment_bytes).await?;
-    found.add_segments_of(repository, incarnation, backup).await?;
-    Ok(found)
+    let mut partial = without_segments(repository, incarnation, backup.segment_bytes).await?;
+    partial.add_segments_of(repository, incarnation, backup).await?;
+    Ok(partial)
 }
 
 /// Like [`inventory_for`], for several backups.
@@ -37,15 +41,15 @@ pub async fn inventory_for_all(
     let Some(newest) = backups.last() else {
         return Ok(Inventory::default());
     };
-    let mut found = without_segments(repository, incarnation, newest.segment_bytes).await?;
+    let mut partial = without_segments(repository, incarnation, newest.segment_bytes).await?;
     let wanted: BTreeSet<WalDirectory> = backups
         .iter()
-        .flat_map(|backup| found.directories_of(backup))
+        .flat_map(|backup| partial.directories_of(backup))
         .collect();
-    found
+    partial
         .add_directories(repository, incarnation, wanted.into_iter().collect())
         .await?;
-    Ok(found)
+    Ok(partial)
 }
 
 /// Like [`inventory_for`], but includes all later WAL.
@@ -54,18 +58,19 @@ pub async fn inventory_from(
     incarnation: &IncarnationKey,
     backup: &BackupMetadata,
 ) -> Result<Inventory, Error> {
-    let mut found = without_segments(repository, incarnation, backup.segment_bytes).await?;
+    let mut partial = without_segments(repository, incarnation, backup.segment_bytes).await?;
     let mut directories = directories(repository, incarnation).await?;
     directories.retain(|(_, log)| *log >= backup.start.0 >> 32);
-    found
+    partial
         .add_directories(repository, incarnation, directories)
         .await?;
-    Ok(found)
+    Ok(partial)
 }
 
 /// A directory with 4 GiB of WAL, identified by its timeline and the upper 32 bits of its LSNs.
 type WalDirectory = (TimelineId, u64);
 
+/// Lists the WAL directories that exist, without their content.
 async fn directories(
     repository: &Repository,
     incarnation: &IncarnationKey,
@@ -112,22 +117,22 @@ impl UnlistedDirectories {
         }
         let mut unlisted: BTreeSet<WalDirectory> =
             directories(repository, incarnation).await?.into_iter().collect();
-        let mut found = inventory_for_all(repository, incarnation, backups).await?;
+        let mut partial = inventory_for_all(repository, incarnation, backups).await?;
         // A file system keeps empty directories, so search backward until one has segments.
         let mut timeline_with_end = None;
         for (timeline, log) in unlisted.clone().into_iter().rev() {
             if timeline_with_end != Some(timeline) {
-                found
+                partial
                     .add_directories(repository, incarnation, vec![(timeline, log)])
                     .await?;
                 unlisted.remove(&(timeline, log));
-                timeline_with_end = found.has_any_in((timeline, log)).then_some(timeline);
+                timeline_with_end = partial.has_any_in((timeline, log)).then_some(timeline);
             }
         }
-        for directory in backups.iter().flat_map(|backup| found.directories_of(backup)) {
+        for directory in backups.iter().flat_map(|backup| partial.directories_of(backup)) {
             unlisted.remove(&directory);
         }
-        Ok((found, UnlistedDirectories(unlisted)))
+        Ok((partial, UnlistedDirectories(unlisted)))
     }
 
     /// Lists every directory that can hold a segment outside `spans`.
@@ -136,20 +141,20 @@ impl UnlistedDirectories {
         repository: &Repository,
         incarnation: &IncarnationKey,
         spans: &[SegmentRange],
-        found: &mut Inventory,
+        partial: &mut Inventory,
     ) -> Result<(), Error> {
-        let is_covered = |directory: &WalDirectory| found.span_of(*directory).without(spans).is_empty();
+        let is_covered = |directory: &WalDirectory| partial.span_of(*directory).without(spans).is_empty();
         let (covered, outside): (BTreeSet<_>, BTreeSet<_>) = self.0.iter().copied().partition(is_covered);
         self.0 = covered;
-        found
+        partial
             .add_directories(repository, incarnation, outside.into_iter().collect())
             .await
     }
 
-    /// Whether the segment may exist although `found` does not have it.
-    pub(crate) fn may_have(&self, found: &Inventory, timeline: TimelineId, number: u64) -> bool {
+    /// Whether the segment may exist although the inventory `partial` does not have it.
+    pub(crate) fn may_have(&self, partial: &Inventory, timeline: TimelineId, number: u64) -> bool {
         self.0
-            .contains(&(timeline, number.saturating_mul(found.segment_bytes) >> 32))
+            .contains(&(timeline, number.saturating_mul(partial.segment_bytes) >> 32))
     }
 }
 
@@ -175,30 +180,35 @@ impl GapSearch {
         incarnation: &IncarnationKey,
         segment_bytes: u64,
     ) -> Result<Inventory, Error> {
-        let mut found = without_segments(repository, incarnation, segment_bytes).await?;
+        let mut partial = without_segments(repository, incarnation, segment_bytes).await?;
         let all: BTreeSet<WalDirectory> = directories(repository, incarnation).await?.into_iter().collect();
         self.complete.retain(|directory| all.contains(directory));
         self.complete
             .drain(..self.complete.len().min(Self::REFRESH_BATCH));
-        let known: BTreeSet<WalDirectory> = self.complete.iter().copied().collect();
+        // Assume that the cached directories still have all their segments, and list only the others.
+        let cached: BTreeSet<WalDirectory> = self.complete.iter().copied().collect();
         let numbers = |log: u64| (log << 32) / segment_bytes..((log + 1) << 32) / segment_bytes;
-        for (timeline, log) in &known {
-            found.segments.entry(*timeline).or_default().extend(numbers(*log));
+        for (timeline, log) in &cached {
+            partial
+                .segments
+                .entry(*timeline)
+                .or_default()
+                .extend(numbers(*log));
         }
-        let unknown: Vec<WalDirectory> = all.difference(&known).copied().collect();
-        for batch in unknown.chunks(Self::REFRESH_BATCH) {
-            found.written_ms.clear();
-            found.sizes.clear();
-            found
+        let to_list: Vec<WalDirectory> = all.difference(&cached).copied().collect();
+        for batch in to_list.chunks(Self::REFRESH_BATCH) {
+            partial.written_ms.clear();
+            partial.sizes.clear();
+            partial
                 .add_directories(repository, incarnation, batch.to_vec())
                 .await?;
         }
         self.complete
-            .extend(unknown.into_iter().filter(|(timeline, log)| {
-                let archived = found.segments.get(timeline);
+            .extend(to_list.into_iter().filter(|(timeline, log)| {
+                let archived = partial.segments.get(timeline);
                 archived.is_some_and(|archived| numbers(*log).all(|number| archived.contains(&number)))
             }));
-        Ok(found)
+        Ok(partial)
     }
 }
 
@@ -229,6 +239,7 @@ impl Inventory {
         numbers.is_some_and(|numbers| numbers.range(span.first..=span.last).next().is_some())
     }
 
+    /// Returns the directories that may hold the WAL between the backup's start and end.
     fn directories_of(&self, backup: &BackupMetadata) -> Vec<WalDirectory> {
         let origin = backup.start_timeline(self);
         // A timeline begins with a copy of the segment in which its parent ended.

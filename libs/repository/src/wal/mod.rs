@@ -187,8 +187,8 @@ impl WalFileContent {
 }
 
 impl Repository {
-    /// Returns a handle that encrypts with a new data key for WAL, if the repository is encrypted. An archiver calls
-    /// this once.
+    /// Returns a handle that encrypts WAL with a new random key (a data key), if the repository is encrypted. An
+    /// archiver calls this once.
     pub async fn with_wal_data_key(&self, incarnation: &IncarnationKey) -> Result<Repository, Error> {
         self.with_new_data_key(incarnation, "wal").await
     }
@@ -347,6 +347,7 @@ impl Repository {
     }
 }
 
+/// Lets a write use a file's buffer without copying it.
 struct SharedContent(Arc<Vec<u8>>);
 
 impl AsRef<[u8]> for SharedContent {

@@ -40,6 +40,7 @@ pub fn check_segment(segment: Segment, system_id: SystemId, content: &[u8]) -> R
 pub fn has_pages_of(segment: Segment, segment_bytes: u64, content: &[u8]) -> bool {
     let addresses = (segment.start(segment_bytes).0..=u64::MAX).step_by(SMALLEST_PAGE);
     let mut pages = content.chunks(SMALLEST_PAGE).zip(addresses);
+    // Bytes 8 to 15 of a page header are `xlp_pageaddr`.
     pages.any(|(page, address)| page.get(8..16) == Some(&address.to_le_bytes()[..]))
 }
 
@@ -51,6 +52,7 @@ fn parse_header(segment: Segment, content: &[u8]) -> Result<SegmentHeader, Segme
     let u32_at =
         |at: usize| u32::from_le_bytes([content[at], content[at + 1], content[at + 2], content[at + 3]]);
     let u64_at = |at: usize| u64::from(u32_at(at)) | u64::from(u32_at(at + 4)) << 32;
+    // The offsets are those of `XLogLongPageHeaderData`. The magic number is at offset 0.
     let (info, timeline, address) = (u16_at(2), u32_at(4), u64_at(8));
     let (system_id, segment_bytes) = (SystemId(u64_at(24)), u64::from(u32_at(32)));
     if u16_at(0) == 0 || info & LONG_HEADER == 0 {
@@ -124,6 +126,8 @@ pub(crate) mod tests {
             check_segment(segment, ours, &copied).is_ok(),
             "the first page may be copied from the parent timeline"
         );
+        // Byte 2 is in the flags, 4 in the timeline, 10 in the page address, 24 in the system identifier, and 33 in the
+        // segment size.
         let with_byte = |at: usize, byte: u8| {
             let mut bad = good.clone();
             bad[at] = byte;

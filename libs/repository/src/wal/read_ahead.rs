@@ -17,9 +17,10 @@ type Fetch = JoinHandle<Option<(FetchedWal, Option<SegmentScan>)>>;
 
 /// Wraps [`RecoveryPlan::fetch`] with prefetching, for a reader that requests segments in order.
 pub struct ReadAhead {
+    /// The plan that determines which WAL the recovery may use, and the repository that holds it.
     source: Arc<(RecoveryPlan, Repository)>,
     pending: Vec<(Segment, Fetch)>,
-    /// Set by [`ReadAhead::serve`], which needs each segment scanned.
+    /// Whether prefetched segments are also scanned in advance for damage and tablespace creations. `serve` sets this.
     scans: bool,
 }
 
@@ -73,6 +74,7 @@ impl ReadAhead {
         Ok(self.take(name).await?.map(|(fetched, _)| fetched))
     }
 
+    /// Returns the file, with its scan if one was made in advance, and starts prefetching the following segments.
     async fn take(&mut self, name: WalName) -> Result<Option<(FetchedWal, Option<SegmentScan>)>, Error> {
         if let WalName::Segment(segment) = name {
             let position = self.pending.iter().position(|(pending, _)| *pending == segment);

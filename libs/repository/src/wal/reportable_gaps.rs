@@ -25,6 +25,7 @@ impl Inventory {
         let oldest = segments
             .chain(backups.map(|backup| self.segment_number(backup.start)))
             .min();
+        // A gap's `given_up` is set if a node discarded some of its segments without archiving them.
         self.unexpected_missing_ranges().into_iter().filter(move |gap| {
             oldest.is_some_and(|oldest| gap.last >= oldest)
                 || self

@@ -64,6 +64,7 @@ impl RecordState {
         self.left -= bytes.len();
     }
 
+    /// Checks the CRC, which covers the record's data first and then its header up to the CRC field.
     fn is_intact(&self) -> bool {
         let parts = self.header.split_at_checked(CHECKSUM_OFFSET);
         parts.is_some_and(|(covered, stored)| {
@@ -79,6 +80,7 @@ pub struct OpenRecord {
     record: RecordState,
 }
 
+/// Reads a little-endian integer of `BYTES` bytes at offset `at`, or 0 if it is out of range.
 fn read_le<const BYTES: usize>(bytes: &[u8], at: usize) -> u64 {
     let field = bytes.get(at..).and_then(<[u8]>::first_chunk::<BYTES>);
     field.map_or(0, |field| {
@@ -101,6 +103,7 @@ pub fn check_records(
 ) -> Result<Option<OpenRecord>, WalDamage> {
     let mut open = before.filter(|it| it.next_segment == start).map(|it| it.record);
     let lsn = |offset: usize| Lsn(start.0 + offset as u64);
+    // The page size, `xlp_xlog_blcksz`, is in the first page's long header.
     let page_bytes = read_le::<4>(content, 36) as usize;
     if !page_bytes.is_power_of_two() || !(1 << 10..=1 << 16).contains(&page_bytes) {
         let fault = WalFault::PageHeader;
@@ -109,6 +112,8 @@ pub fn check_records(
     let mut timeline = 0;
     for (index, page) in content.chunks(page_bytes).enumerate() {
         let offset = index * page_bytes;
+        // Check the page header. It has the magic number at byte 0, the flags at 2, the timeline at 4, the page address
+        // at 8, and the remaining length of a continued record at 16. The timeline must never decrease.
         let (flags, left) = (read_le::<2>(page, 2) as u16, read_le::<4>(page, 16) as usize);
         let continues = flags & FIRST_IS_CONTRECORD != 0;
         let is_valid = read_le::<2>(page, 0) == read_le::<2>(content, 0)
@@ -125,6 +130,7 @@ pub fn check_records(
             let fault = WalFault::PageHeader;
             return Err(WalDamage { at, fault });
         }
+        // Read the page's records. `open` is the record that has begun but not ended.
         open = continues.then(|| open.unwrap_or_else(|| RecordState::new(None, left)));
         let mut at = if index == 0 {
             LONG_HEADER_BYTES
@@ -297,6 +303,7 @@ pub(crate) mod tests {
         test_support::end_wal_segment(&mut switched);
         assert_eq!(check_records(Lsn(0), &switched[..SEGMENT], None), Ok(None));
 
+        // Byte 2 of a page holds its flags, and the flag 2 marks the long header.
         let (mut crashed, _) = wal(0, 1, &[20_000]);
         crashed[SEGMENT + 2] = 2 | OVERWRITE_CONTRECORD as u8;
         test_support::end_wal_segment(&mut crashed[SEGMENT..]);

@@ -29,6 +29,7 @@ struct Neighbors {
 }
 
 impl Neighbors {
+    /// Checks the records of a segment, including those that cross into its neighbors.
     fn check(&self, start: Lsn, content: &[u8]) -> Result<Option<OpenRecord>, WalDamage> {
         let open = check_records(start, content, self.before.clone())?;
         let end = Lsn(start.0 + content.len() as u64);
@@ -47,14 +48,17 @@ impl Neighbors {
 /// differ before the damage: two servers may then have written different WAL under one name.
 fn find_intact_copy(start: Lsn, ours: &[u8], archived: &[u8], neighbors: &Neighbors) -> Option<IntactCopy> {
     let differs = |(one, other): (&u8, &u8)| one != other;
-    let first = ours.iter().zip(archived).position(differs)?;
-    let last = ours.iter().zip(archived).rposition(differs)?;
+    let first_difference = ours.iter().zip(archived).position(differs)?;
+    let last_difference = ours.iter().zip(archived).rposition(differs)?;
+    // The damage explains the difference only if the copies are equal up to the damaged record.
     let explains = |damage: WalDamage| {
         let is_explained = match damage.at.0.checked_sub(start.0) {
-            Some(valid) => valid <= first as u64,
+            Some(valid_bytes) => valid_bytes <= first_difference as u64,
             // A record that began in the previous segment also fails if another server wrote that segment. The records
             // after it would then differ too.
-            None => last < LONG_HEADER_BYTES + continued_bytes(ours).min(continued_bytes(archived)),
+            None => {
+                last_difference < LONG_HEADER_BYTES + continued_bytes(ours).min(continued_bytes(archived))
+            }
         };
         is_explained.then_some(damage)
     };
@@ -65,7 +69,7 @@ fn find_intact_copy(start: Lsn, ours: &[u8], archived: &[u8], neighbors: &Neighb
             let mut common = ours.to_vec();
             // Overwrite everything from the first difference on with bytes that are invalid in any page header or
             // record. If the check still passes, that part is never read.
-            common[first..].fill(0xAA);
+            common[first_difference..].fill(0xAA);
             (neighbors.check(start, &common) == Ok(None)).then_some(IntactCopy::Both)
         }
         _ => None,
@@ -138,6 +142,7 @@ mod tests {
 
     #[test]
     fn only_damage_to_the_same_wal_is_resolved() {
+        // Builds a segment of records with these lengths, and flips a bit at the offset `damaged`.
         let segment = |lengths: &[usize], damaged: Option<usize>| {
             let mut bytes = wal(0, 1, lengths).0[..SEGMENT].to_vec();
             damaged.into_iter().for_each(|at| bytes[at] ^= 1);

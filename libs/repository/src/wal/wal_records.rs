@@ -35,8 +35,8 @@ pub(crate) fn record_type(record: &[u8]) -> Option<(u8, u8)> {
 
 /// Returns the ID of the transaction that wrote the record, or 0 for none.
 pub(crate) fn xid(record: &[u8]) -> Option<u32> {
-    let four = record.get(XID_OFFSET..)?.first_chunk::<4>()?;
-    Some(u32::from_le_bytes(*four))
+    let field = record.get(XID_OFFSET..)?.first_chunk::<4>()?;
+    Some(u32::from_le_bytes(*field))
 }
 
 /// Returns the available main data of a record without block references, and its full length.
@@ -71,8 +71,13 @@ pub(crate) struct RecordReader<'a> {
 
 impl<'a> RecordReader<'a> {
     pub(crate) fn new(bytes: &'a [u8]) -> RecordReader<'a> {
-        let four = |at: usize| bytes.get(at..at + 4).and_then(|four| four.try_into().ok());
-        let page = four(36).map_or(0, u32::from_le_bytes);
+        // The page size, `xlp_xlog_blcksz`, is at byte 36 of the first page's header.
+        let four_bytes = |at: usize| {
+            bytes
+                .get(at..at + 4)
+                .and_then(|four_bytes| four_bytes.try_into().ok())
+        };
+        let page = four_bytes(36).map_or(0, u32::from_le_bytes);
         let page = usize::try_from(page).unwrap_or(0);
         // Content that is not a WAL segment has no records.
         let is_segment = page.is_power_of_two() && page >= 1024;
@@ -154,6 +159,7 @@ impl<'a> RecordReader<'a> {
         rest
     }
 
+    /// Returns the next record, skipping any that the server abandoned in a crash. Call `leading_continuation` first.
     pub(crate) fn next_record(&mut self) -> Option<Record> {
         loop {
             self.offset = self.offset.next_multiple_of(ALIGNMENT);
@@ -161,8 +167,9 @@ impl<'a> RecordReader<'a> {
                 return None;
             }
             self.skip_page_header();
-            let four = self.bytes.get(self.offset..self.offset + 4)?;
-            let length = u32::from_le_bytes([four[0], four[1], four[2], four[3]]);
+            let length_bytes = self.bytes.get(self.offset..self.offset + 4)?;
+            let length =
+                u32::from_le_bytes([length_bytes[0], length_bytes[1], length_bytes[2], length_bytes[3]]);
             let length = usize::try_from(length).ok()?;
             // Only zeros follow the last record.
             if length < RECORD_HEADER_BYTES {
@@ -209,7 +216,11 @@ pub(crate) mod tests {
                     .to_le_bytes(),
             );
             if first {
-                header[36..40].copy_from_slice(&u32::try_from(PAGE).expect("short").to_le_bytes());
+                header[36..40].copy_from_slice(
+                    &u32::try_from(PAGE)
+                        .expect("the page size should fit into a u32")
+                        .to_le_bytes(),
+                );
             }
             bytes.extend(header);
         };
@@ -243,7 +254,7 @@ pub(crate) mod tests {
             }
         }
         record.extend(data);
-        let length = u32::try_from(record.len()).expect("short");
+        let length = u32::try_from(record.len()).expect("the length should fit into a u32");
         record[..4].copy_from_slice(&length.to_le_bytes());
         record
     }

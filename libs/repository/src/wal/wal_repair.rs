@@ -45,6 +45,7 @@ enum ObjectCondition {
 }
 
 fn classify(object: &[u8], file: &WalFileContent) -> ObjectCondition {
+    // An object in a newer format cannot be judged, so it counts as intact.
     if object.starts_with(OBJECT_MAGIC) && !object.starts_with(FORMAT_1_MAGIC) {
         return ObjectCondition::Intact;
     }
@@ -216,17 +217,13 @@ mod tests {
         let (_, other) = with_object(&theirs).await;
         let bad_sum = [b"pgctl-object 1 00000000 {}\n", &intact[..]].concat();
         for (case, object, is_repaired) in [
-            ("nothing at all", Bytes::new(), true),
+            ("an empty object", Bytes::new(), true),
             ("half a header", intact.slice(..40), true),
-            ("half of it", intact.slice(..intact.len() - 7), true),
-            ("a header that does not fit", Bytes::from(bad_sum), true),
-            (
-                "more than all of it",
-                Bytes::from([&intact[..], b"x"].concat()),
-                true,
-            ),
-            ("another's, whole", other.clone(), false),
-            ("half of another's", other.slice(..other.len() - 7), false),
+            ("a truncated object", intact.slice(..intact.len() - 7), true),
+            ("a wrong header checksum", Bytes::from(bad_sum), true),
+            ("a trailing byte", Bytes::from([&intact[..], b"x"].concat()), true),
+            ("other content, intact", other.clone(), false),
+            ("other content, truncated", other.slice(..other.len() - 7), false),
             ("a newer format", Bytes::from_static(b"pgctl-object 2 ..."), false),
         ] {
             let (inner, _) = with_object(&ours).await;
@@ -257,20 +254,20 @@ mod tests {
                 );
             } else {
                 assert!(put.is_err(), "{case}: {put:?}");
-                let still = inner
+                let unchanged = inner
                     .get(&key())
                     .await
                     .expect("the object should exist")
                     .bytes()
                     .await;
-                assert_eq!(still.expect("read the object"), object, "{case}");
+                assert_eq!(unchanged.expect("read the object"), object, "{case}");
             }
         }
     }
 
     #[tokio::test]
     async fn concurrent_repairs_agree_on_one_content() {
-        let (mut first, mut second) = (0, 0);
+        let (mut a_wins, mut c_wins) = (0, 0);
         for seed in 0..150 {
             let (inner, intact) = with_object(&file(1)).await;
             // Without its header, the object's original content is unknown.
@@ -278,6 +275,7 @@ mod tests {
             let one = open(FaultyStore::shuffled(&inner, 2 * seed)).await;
             let two = open(FaultyStore::shuffled(&inner, 2 * seed + 77_777)).await;
             let three = open(FaultyStore::shuffled(&inner, 2 * seed + 55_555)).await;
+            // Three nodes repair at once. Two have the content `a`, and the third has the content `c`.
             let (a, c) = (file(1), file(2));
             let (from_one, from_two, from_three) = (source("n1"), source("n2"), source("n3"));
             let (put_a, put_b, put_c) = tokio::join!(
@@ -298,12 +296,12 @@ mod tests {
                 .expect("the repaired segment should be intact");
             let winner = if put_a { &a } else { &c };
             assert_eq!(fetched.header.hash, winner.hash(), "{case}");
-            first += u32::from(put_a);
-            second += u32::from(put_c);
+            a_wins += u32::from(put_a);
+            c_wins += u32::from(put_c);
         }
         assert!(
-            first > 5 && second > 5,
-            "{first} {second}: the race was not exercised"
+            a_wins > 5 && c_wins > 5,
+            "{a_wins} {c_wins}: the race was not exercised"
         );
     }
 
@@ -329,12 +327,12 @@ mod tests {
     async fn repair_resumes_after_crash_at_any_call() {
         let ours = file(1);
         let mut crashes = 0;
-        for effect in [false, true] {
+        for takes_effect in [false, true] {
             for calls in 1.. {
                 let (inner, intact) = with_object(&ours).await;
                 put_object(&inner, intact.slice(..100)).await;
-                let victim = open(FaultyStore::crashing_after(&inner, calls + 2, effect)).await;
-                let put = victim.put_wal(&ours, &source("n1")).await;
+                let crashing = open(FaultyStore::crashing_after(&inner, calls + 2, takes_effect)).await;
+                let put = crashing.put_wal(&ours, &source("n1")).await;
                 let repository = open(Arc::clone(&inner) as Arc<dyn ObjectStore>).await;
                 repository
                     .put_wal(&ours, &source("n2"))

@@ -1,4 +1,4 @@
-//! Reads archived WAL records in replay order.
+//! Reads archived WAL records in replay order, to find the records that a recovery target refers to.
 
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
@@ -33,8 +33,9 @@ pub(crate) async fn find_record<T>(
     while let Some((segment, content)) = reading.next().await {
         let content = content?.unwrap_or_default();
         let start = segment.start(segment_bytes).0;
-        let mut pages = RecordReader::new(&content);
-        let rest = pages.leading_continuation();
+        let mut reader = RecordReader::new(&content);
+        let rest = reader.leading_continuation();
+        // Complete the record that began in the previous segment, if that segment immediately precedes this one.
         if let Some((at, beginning)) = unfinished.take()
             && !rest.is_empty()
             && start.saturating_sub(at.0) <= segment_bytes
@@ -42,7 +43,7 @@ pub(crate) async fn find_record<T>(
         {
             return Ok(Some(found));
         }
-        while let Some(record) = pages.next_record() {
+        while let Some(record) = reader.next_record() {
             let at = Lsn(start + record.offset as u64);
             if record.is_truncated {
                 unfinished = Some((at, record.bytes));
@@ -77,6 +78,7 @@ pub async fn first_commit_after(
         }
         .boxed()
     };
+    // List the segments that the plan can replay. `reach_at` is the last one before any gap.
     let mut segments: Vec<(TimelineId, u64)> = Vec::new();
     for range in &plan.spans {
         // A timeline's last segment may exist only as the beginning of the next timeline.
@@ -87,6 +89,7 @@ pub async fn first_commit_after(
         let numbers = (range.first..=range.last.min(last)).map(|number| (range.timeline, number));
         segments.extend(numbers.chain(copy.map(|(timeline, _)| (timeline, last + 1))));
     }
+    // A segment that was archived well before `until` cannot have a later commit, so it is skipped.
     let is_early = |segment: &(TimelineId, u64)| {
         let written = inventory.written_ms.get(segment);
         written.is_some_and(|ms| *ms < until / 1_000 - CLOCK_SKEW_MS)
@@ -96,6 +99,7 @@ pub async fn first_commit_after(
         .skip_while(is_early)
         .map(|(timeline, number)| Segment::numbered(timeline, number, inventory.segment_bytes))
         .collect();
+    // In a last segment that was taken from the next timeline, only the WAL before the fork counts.
     let end = inventory
         .fork_segment_copy(plan.timeline, plan.reach_at.1 + 1)
         .map_or(Lsn(u64::MAX), |(_, end)| end);

@@ -98,26 +98,27 @@ async fn disk_full_during_backup_does_not_block_the_next() {
     };
     let mut config = RepositoryConfig::directory("main", &disk.0);
     config.compression = repository::Codec::None;
-    let opened = Repository::open_to_write(&config, None)
+    let main_repository = Repository::open_to_write(&config, None)
         .await
         .expect("open the repository");
-    let repositories = [opened.clone()];
+    let repositories = [main_repository.clone()];
     for number in [3, 4] {
-        opened
+        main_repository
             .put_wal(&segment(number), &source())
             .await
             .expect("archive the segment");
     }
-    let long = (0..)
+    // A backup's size derives from its ID. Find one ID whose backup exceeds the disk, and one whose backup fits.
+    let large_id = (0..)
         .map(|n| format!("bk-{n}"))
         .find(|id| base(id).len() as u64 > 4 * MIB)
         .expect("some ID should give a large backup");
-    let short = (0..)
+    let small_id = (0..)
         .map(|n| format!("bs-{n}"))
         .find(|id| (base(id).len() as u64) < MIB)
         .expect("some ID should give a small backup");
     for iteration in 1..4 {
-        let failed = back_up(&repositories, &long, 3).await;
+        let failed = back_up(&repositories, &large_id, 3).await;
         assert!(matches!(failed, Err(Error::Store { .. })), "{failed:?}");
         let failed = dump(&repositories, &format!("dump-{iteration}-1-shop"))
             .await
@@ -125,15 +126,22 @@ async fn disk_full_during_backup_does_not_block_the_next() {
         assert!(failed.is_none_or(|error| matches!(error, Error::Store { .. })));
     }
     assert_eq!(
-        backups(&opened, &incarnation()).await.expect("list the backups"),
+        backups(&main_repository, &incarnation())
+            .await
+            .expect("list the backups"),
         []
     );
-    let made = back_up(&repositories, &short, 3)
+    let backup = back_up(&repositories, &small_id, 3)
         .await
         .expect("the small backup should fit on the disk");
-    assert_restores(&opened, &made, "beside the half one").await;
+    assert_restores(
+        &main_repository,
+        &backup,
+        "with the leftovers of the failed backups",
+    )
+    .await;
     expire(
-        &opened,
+        &main_repository,
         &incarnation(),
         &newest_only(),
         now_ms() + 3 * DAY,
@@ -142,12 +150,12 @@ async fn disk_full_during_backup_does_not_block_the_next() {
     )
     .await
     .expect("expire the failed backups");
-    let archived = inventory(&opened, &incarnation())
+    let archived = inventory(&main_repository, &incarnation())
         .await
         .expect("list the archived WAL");
-    assert_eq!(made.missing_wal(&archived), []);
-    assert_restores(&opened, &made, "after it").await;
-    let verified = verify(&opened, &incarnation(), None, None, |_, _| {}).await;
+    assert_eq!(backup.missing_wal(&archived), []);
+    assert_restores(&main_repository, &backup, "after retention").await;
+    let verified = verify(&main_repository, &incarnation(), None, None, |_, _| {}).await;
     assert_eq!(verified.expect("verify the repository").findings, []);
 }
 
@@ -160,11 +168,11 @@ async fn retention_frees_space_on_completely_full_disk() {
     };
     let mut config = RepositoryConfig::directory("main", &disk.0);
     config.compression = repository::Codec::None;
-    let opened = Repository::open_to_write(&config, None)
+    let main_repository = Repository::open_to_write(&config, None)
         .await
         .expect("open the repository");
     for number in [3, 4] {
-        opened
+        main_repository
             .put_wal(&segment(number), &source())
             .await
             .expect("archive the segment");
@@ -173,7 +181,7 @@ async fn retention_frees_space_on_completely_full_disk() {
         .map(|n| format!("bs-{n}"))
         .filter(|id| (base(id).len() as u64) < MIB / 4);
     for id in small.take(2) {
-        let made = back_up(std::slice::from_ref(&opened), &id, 3).await;
+        let made = back_up(std::slice::from_ref(&main_repository), &id, 3).await;
         made.expect("the backup should fit on the disk");
     }
     let mut filler = fs::File::create(disk.0.join("somebodys")).expect("create the filler file");
@@ -182,10 +190,11 @@ async fn retention_frees_space_on_completely_full_disk() {
         ..newest_only()
     };
     let mut backup_counts = Vec::new();
+    // Fill the disk before each run. Retention must then free its reserved space (the ballast files) to write markers.
     for days in [0, 3] {
         while filler.write_all(&[7; 512]).is_ok() {}
         let expired = expire(
-            &opened,
+            &main_repository,
             &incarnation(),
             &policy,
             now_ms() + days * DAY,
@@ -195,7 +204,7 @@ async fn retention_frees_space_on_completely_full_disk() {
         .await;
         expired.expect("the ballast files should provide space for retention");
         backup_counts.push(
-            backups(&opened, &incarnation())
+            backups(&main_repository, &incarnation())
                 .await
                 .expect("list the backups")
                 .len(),
@@ -206,7 +215,7 @@ async fn retention_frees_space_on_completely_full_disk() {
         [2, 1],
         "the first run must only mark the backup, and the second must delete it"
     );
-    let verified = verify(&opened, &incarnation(), None, None, |_, _| {}).await;
+    let verified = verify(&main_repository, &incarnation(), None, None, |_, _| {}).await;
     assert_eq!(verified.expect("verify the repository").findings, []);
 }
 
@@ -244,6 +253,8 @@ mod bucket {
         panic!("{case}: all attempts failed")
     }
 
+    /// Archives, backs up and dumps to a directory and to a mock S3 store with random faults. Then turns the faults off
+    /// and checks both repositories.
     async fn run_seed(seed: u64) {
         let store = ScriptedStore::start(Ipv4Addr::LOCALHOST)
             .await
@@ -255,7 +266,7 @@ mod bucket {
             .expect("open the repository");
         let far = Repository::open_to_write(&config(&store), None)
             .await
-            .expect("opens");
+            .expect("open the repository");
         let both = [near, far];
         store.script(move |call| {
             let mut rng = Rng::new(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ call.number);
@@ -274,7 +285,7 @@ mod bucket {
             }
         });
         let case = format!("seed {seed}");
-        let (mut made, mut dumped) = (Vec::new(), Vec::new());
+        let (mut finished_backups, mut dumped) = (Vec::new(), Vec::new());
         for iteration in 0..4_u64 {
             for number in [2 * iteration + 3, 2 * iteration + 4] {
                 for repository in &both {
@@ -294,7 +305,7 @@ mod bucket {
                 )
                 .await
             });
-            made.push(entry.await);
+            finished_backups.push(entry.await);
             let entry = retry_until_done(&case, async |attempt| {
                 dump(&both, &format!("dump-{iteration}-{attempt}-shop")).await
             });
@@ -304,7 +315,7 @@ mod bucket {
             let _ = expire(&both[1], &incarnation(), &newest_only(), now_ms, &[], false).await;
         }
         store.reset_script();
-        let newest = made.last().expect("backups should have been taken");
+        let newest = finished_backups.last().expect("backups should have been taken");
         for repository in &both {
             let all = backups(repository, &incarnation())
                 .await

@@ -1,5 +1,8 @@
 //! Checks the invariants that must hold after a worker is killed: acknowledged writes exist, retained backups and dumps
 //! are intact, and no incomplete restore is startable.
+//!
+//! The workers' journal shows what was acknowledged. For example, `made ID` is a finished backup, `dumped ID` a
+//! finished dump, and `archived N` an archived segment. `near` and `far` are the two repositories.
 
 use crate::test_data::{Records, Workspace, entries_for, incarnation, is_startable, segment_with};
 use crate::workload::{BACKUPS_KEPT, DUMPS_KEPT, key_state, secret};
@@ -12,6 +15,7 @@ use std::fs;
 
 /// Checks the workspace after a kill. With `deep`, also reads every object and restores each backup.
 pub async fn check_invariants(workspace: &Workspace, records: Records, deep: bool, case: &str) {
+    // `is_startable` asserts that a restored directory with a control file is complete.
     for number in 0..2 {
         let into = workspace.restored(number);
         let id = fs::read_to_string(workspace.restored_from(number)).unwrap_or_default();
@@ -20,6 +24,7 @@ pub async fn check_invariants(workspace: &Workspace, records: Records, deep: boo
         }
     }
     let journal = workspace.read_journal();
+    // Finish an interrupted key rotation, so that one key can read the encrypted repository.
     let (key, unfinished) = key_state(&journal);
     if unfinished {
         let old = Secret::parse(&secret(key - 1)).expect("the key should parse");
@@ -67,10 +72,10 @@ async fn check_acknowledged_writes(
         );
     }
     let mut pinned = BTreeSet::new();
-    for note in journal {
-        if let Some(id) = note.strip_prefix("pinned ") {
+    for journal_entry in journal {
+        if let Some(id) = journal_entry.strip_prefix("pinned ") {
             pinned.insert(id);
-        } else if let Some(id) = note.strip_prefix("unpinned ") {
+        } else if let Some(id) = journal_entry.strip_prefix("unpinned ") {
             pinned.remove(id);
         }
     }
@@ -145,12 +150,17 @@ async fn verify_and_restore_all(
     let verified = verify(repository, &incarnation(), None, None, |_, _| {})
         .await
         .expect("verify the repository");
-    let (noise, others): (Vec<_>, Vec<_>) = verified
+    // Old fixtures have segments without valid records, and verification must report exactly that.
+    let (wal_findings, others): (Vec<_>, Vec<_>) = verified
         .findings
         .into_iter()
         .partition(|it| it.why.starts_with("WAL is damaged at"));
     assert_eq!(others, [], "{case}");
-    assert_eq!(noise.is_empty(), records == Records::Valid, "{case}: {noise:?}");
+    assert_eq!(
+        wal_findings.is_empty(),
+        records == Records::Valid,
+        "{case}: {wal_findings:?}"
+    );
     for entry in all {
         let dir = crate::fast_temp_dir();
         let into = dir.path().join("data");

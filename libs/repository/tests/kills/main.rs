@@ -41,13 +41,14 @@ fn env_number(variable: &str, default: u64) -> u64 {
 /// Creates a temporary directory, on tmpfs if available so that fsync is fast. A kill loses no written data anyway.
 fn fast_temp_dir() -> TempDir {
     let memory = Path::new("/dev/shm");
-    let made = match memory.is_dir() {
+    let created = match memory.is_dir() {
         true => tempfile::tempdir_in(memory),
         false => tempfile::tempdir(),
     };
-    made.expect("create a temporary directory")
+    created.expect("create a temporary directory")
 }
 
+/// The worker process, which `kill_one` starts.
 #[test]
 #[ignore = "a process that another test starts"]
 fn process_that_is_killed() {
@@ -75,11 +76,13 @@ fn kill_one(workspace: &Workspace, rng: &mut Rng) -> String {
         .expect("start the worker");
     // Wait for journal entries rather than a fixed time, because an operation takes milliseconds and its speed depends
     // on the machine.
-    let journal = workspace.read_journal().len()
+    let target_length = workspace.read_journal().len()
         + 1
         + usize::try_from(rng.below(MAX_ENTRIES_BEFORE_KILL)).expect("the number should fit into a usize");
     let begun = Instant::now();
-    while workspace.read_journal().len() < journal && process.try_wait().expect("poll the worker").is_none() {
+    while workspace.read_journal().len() < target_length
+        && process.try_wait().expect("poll the worker").is_none()
+    {
         assert!(begun.elapsed() < TIMEOUT, "the worker makes no progress");
         std::thread::sleep(Duration::from_micros(200));
     }
@@ -127,12 +130,13 @@ async fn released_repository_fixtures_are_intact() {
     check_released("tests/released/48344fd7", test_data::Records::Valid).await;
 }
 
+/// Checks a workspace that a released version wrote, then adds backups, expires the old ones and restores the newest.
 async fn check_released(fixture: &str, records: test_data::Records) {
     let dir = fast_temp_dir();
     let workspace = Workspace(dir.path().to_owned());
     copy_tree(&Path::new(env!("CARGO_MANIFEST_DIR")).join(fixture), &workspace.0);
-    let made = test_data::entries_for::<String>(&workspace.read_journal(), "made");
-    assert!(!made.is_empty(), "{fixture} has no backup");
+    let old_backups = test_data::entries_for::<String>(&workspace.read_journal(), "made");
+    assert!(!old_backups.is_empty(), "{fixture} has no backup");
     invariants::check_invariants(&workspace, records, true, fixture).await;
 
     workload::replace_backups(Workspace(workspace.0.clone()))
@@ -146,9 +150,12 @@ async fn check_released(fixture: &str, records: test_data::Records) {
         .await
         .expect("list the backups");
     let is_remaining = |id: &String| remaining.iter().any(|entry| entry.id == *id);
-    assert!(!made.iter().all(is_remaining), "{fixture}: nothing has expired");
+    assert!(
+        !old_backups.iter().all(is_remaining),
+        "{fixture}: nothing has expired"
+    );
     let newest = remaining.last().expect("a backup should remain");
-    assert!(!made.contains(&newest.id));
+    assert!(!old_backups.contains(&newest.id));
     let into = fast_temp_dir();
     let restored = repository::restore_into(&repository, newest, into.path(), &[], |_| {}, |_| Ok(())).await;
     restored.expect(fixture);
@@ -184,7 +191,7 @@ fn acknowledged_writes_survive_random_kills() {
         ));
     }
     println!(
-        "seed {seed}: {rounds} kills in {:?}, after the notes {kills_by_activity:?}",
+        "seed {seed}: {rounds} kills in {:?}, by last journal entry: {kills_by_activity:?}",
         begun.elapsed()
     );
 }

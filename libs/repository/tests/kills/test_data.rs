@@ -30,6 +30,7 @@ impl Workspace {
         }
     }
 
+    /// Returns one of the directories into which the workers restore.
     pub fn restored(&self, number: u64) -> PathBuf {
         self.0.join(format!("restored-{number}"))
     }
@@ -99,6 +100,7 @@ pub fn segment_with(number: u64, records: Records) -> WalFileContent {
     for (at, chunk) in content.chunks_mut(64).enumerate() {
         chunk.fill((at as u8) ^ (number as u8));
     }
+    // The long page header: magic number, flags, timeline, page address, system identifier and segment size.
     content[0..2].copy_from_slice(&0xD110_u16.to_le_bytes());
     content[2..4].copy_from_slice(&2_u16.to_le_bytes());
     content[4..8].copy_from_slice(&1_u32.to_le_bytes());
@@ -122,6 +124,7 @@ pub fn base(id: &str) -> Vec<u8> {
     content
 }
 
+/// Returns the control file of a backup: the system identifier, followed by the backup's ID.
 pub fn control(id: &str) -> Vec<u8> {
     let mut control = SYSTEM.0.to_le_bytes().to_vec();
     control.extend_from_slice(id.as_bytes());
@@ -156,6 +159,8 @@ pub fn archive(id: &str, first: u64) -> Vec<u8> {
     entries.concat()
 }
 
+/// Encodes a tar entry. `kind` is `b'0'` for a file or `b'5'` for a directory. The header has the mode at byte 100, the
+/// size at 124, and the checksum at 148.
 fn entry(path: &str, kind: u8, content: &[u8]) -> Vec<u8> {
     let mut header = vec![0; TAR_BLOCK];
     header[..path.len()].copy_from_slice(path.as_bytes());

@@ -1,5 +1,14 @@
 //! The workload of a worker process: it finishes what its predecessor left, then runs random operations until it is
 //! killed.
+//!
+//! A worker writes a journal entry before and after an operation, so that its successor and the checker know what was
+//! acknowledged:
+//!
+//! * `segment N`, then `archived N`.
+//! * `backup ID`, then `made ID` (finished) or `lost ID` (interrupted for good).
+//! * `dumping ID`, then `dumped ID`.
+//! * `rekeying N`, then `rekeyed N`, for a rotation to encryption key number N.
+//! * `pinning ID`, then `pinned ID`. A pin exempts a backup from retention.
 
 use crate::test_data::{MIB, SYSTEM, Workspace, archive, entries_for, incarnation, segment, source};
 use repository::{
@@ -15,7 +24,10 @@ pub const BACKUPS_KEPT: usize = 2;
 pub const DUMPS_KEPT: usize = 2;
 const DAY: i64 = 86_400_000;
 
-#[expect(clippy::disallowed_methods, reason = "stores go by it")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "stores date their objects by the system clock"
+)]
 pub fn now_ms() -> i64 {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)
@@ -111,10 +123,10 @@ async fn open(workspace: &Workspace) -> Result<(Repository, Repository), Error> 
     if unfinished {
         finish_rekey(workspace, key).await?;
     }
-    let known = |name: &str| entries_for::<String>(&journal, name).pop();
-    let near = Repository::open_to_write(&workspace.near(), known("near").as_deref()).await?;
-    let far = Repository::open_to_write(&workspace.far(key), known("far").as_deref()).await?;
-    if known("far").is_none() {
+    let known_id = |name: &str| entries_for::<String>(&journal, name).pop();
+    let near = Repository::open_to_write(&workspace.near(), known_id("near").as_deref()).await?;
+    let far = Repository::open_to_write(&workspace.far(key), known_id("far").as_deref()).await?;
+    if known_id("far").is_none() {
         workspace.record(&format!("near {}", near.id()));
         workspace.record(&format!("far {}", far.id()));
     }
@@ -141,10 +153,10 @@ impl Worker {
     async fn resume_unfinished(&mut self) -> Result<(), Error> {
         let journal = self.workspace.read_journal();
         // The server retries each file until it is acknowledged as archived.
-        let done = entries_for::<u64>(&journal, "archived");
+        let archived = entries_for::<u64>(&journal, "archived");
         for number in entries_for::<u64>(&journal, "segment")
             .into_iter()
-            .filter(|it| !done.contains(it))
+            .filter(|it| !archived.contains(it))
         {
             self.push_one(number).await?;
         }
@@ -173,6 +185,7 @@ impl Worker {
         Ok(())
     }
 
+    /// Archives the next WAL segment in both repositories.
     async fn push(&mut self) -> Result<(), Error> {
         let last = entries_for::<u64>(&self.workspace.read_journal(), "segment").pop();
         let number = last.unwrap_or(2) + 1;
@@ -264,12 +277,13 @@ impl Worker {
         fs::write(self.workspace.0.join(format!("key-{next}")), secret(next)).expect("write the key file");
         self.workspace.record(&format!("rekeying {next}"));
         finish_rekey(&self.workspace, next).await?;
-        let known = self.far.id().to_owned();
-        let far = Repository::open_to_write(&self.workspace.far(next), Some(&known)).await?;
+        let known_id = self.far.id().to_owned();
+        let far = Repository::open_to_write(&self.workspace.far(next), Some(&known_id)).await?;
         self.far = far.with_wal_data_key(&incarnation()).await?;
         Ok(())
     }
 
+    /// Pins a random backup. If there are more than two pins, removes them first.
     async fn pin(&mut self) -> Result<(), Error> {
         let all = backups(&self.near, &incarnation()).await?;
         if all.is_empty() {
@@ -308,6 +322,7 @@ impl Worker {
         Ok(())
     }
 
+    /// Restores a random backup from a random repository, either into an empty directory or as a delta restore.
     async fn restore(&mut self) -> Result<(), Error> {
         let source = if self.rng.below(2) == 0 {
             &self.near

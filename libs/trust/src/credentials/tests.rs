@@ -172,7 +172,7 @@ async fn authenticates_with_external_pki() {
         "the previous certificate remains in use"
     );
     pki(&files, &authority, Caller::AGENT);
-    assert!(agent.refresh().expect("usable"));
+    assert!(agent.refresh().expect("the renewed certificate should load"));
     assert!(handshake(&agent, &agent).await.is_ok());
 }
 
@@ -242,6 +242,7 @@ async fn adjacent_rotation_steps_accept_each_other() {
         format!("{new}\n{old}"),
         new,
     ];
+    // The agent `ahead` reloads its file at each step, while the agent `late` is one step behind.
     let file = files.write("first", "");
     fs::write(&file, &steps[0]).expect("the file should be written");
     let (ahead, behind) = (agent(&file), files.write("second", &steps[0]));
@@ -251,7 +252,10 @@ async fn adjacent_rotation_steps_accept_each_other() {
         // File timestamps may be coarse, so make the length differ.
         fs::write(&file, format!("{step}\n# step {}", "x".repeat(at))).expect("the file should be written");
         assert!(ahead.refresh().expect("the credentials should load"));
-        assert!(!ahead.refresh().expect("usable"), "the file is unchanged");
+        assert!(
+            !ahead.refresh().expect("the check should succeed"),
+            "the file is unchanged"
+        );
         let late = agent(&late);
         handshake(&ahead, &late)
             .await
@@ -260,7 +264,7 @@ async fn adjacent_rotation_steps_accept_each_other() {
             .await
             .expect("the agent on the next step accepts");
     }
-    fs::write(&file, "rubbish").expect("writable");
+    fs::write(&file, "rubbish").expect("the file should be written");
     assert!(ahead.refresh().is_err());
     let late = files.write("second", &steps[3]);
     handshake(&ahead, &agent(&late))
@@ -305,7 +309,9 @@ async fn expiry_and_secret_removal_affect_connected_users_only() {
     let ann = handshake(&admin(&files.write("ann", &credential)), &server)
         .await
         .expect("the handshake should succeed");
-    let peer = handshake(&agent(&secret_file), &server).await.expect("accepted");
+    let peer = handshake(&agent(&secret_file), &server)
+        .await
+        .expect("the handshake should succeed");
     assert!(server.verify(&ann, end_ms).is_ok());
     assert!(matches!(
         server.verify(&ann, end_ms + 1_000),

@@ -39,7 +39,7 @@ pub enum AuxiliaryKind {
 /// An auxiliary item that is to be deleted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ExpiringItem {
-    /// The kind of item.
+    /// The kind of item. `sort` is the released JSON key.
     pub sort: AuxiliaryKind,
     /// The object's key, or the dump's ID.
     pub name: String,
@@ -120,12 +120,12 @@ impl AuxiliaryObjects {
         now_ms: i64,
     ) -> Vec<ExpiringItem> {
         let backups: BTreeSet<&str> = snapshot.backups.iter().map(|entry| entry.id.as_str()).collect();
-        let older = |age_ms: i64| {
+        let is_older_than = |age_ms: i64| {
             let since = now_ms.saturating_sub(age_ms);
             move |listed: &&ListedObject| listed.modified_ms < since
         };
-        let object = |sort, listed: &ListedObject| ExpiringItem {
-            sort,
+        let item_of = |kind, listed: &ListedObject| ExpiringItem {
+            sort: kind,
             name: listed.key.clone(),
             stored_bytes: listed.bytes,
             marked_ms: None,
@@ -133,18 +133,18 @@ impl AuxiliaryObjects {
             keys: vec![listed.key.clone()],
             data_key: None,
         };
-        let expired_in = |sort, all: &'_ [ListedObject]| -> Vec<ExpiringItem> {
-            let old = all.iter().filter(older(policy.aside.ms));
-            old.map(|listed| object(sort, listed)).collect()
+        let expired_in = |kind, all: &'_ [ListedObject]| -> Vec<ExpiringItem> {
+            let old = all.iter().filter(is_older_than(policy.aside.ms));
+            old.map(|listed| item_of(kind, listed)).collect()
         };
         let mut all = expired_in(AuxiliaryKind::Quarantine, &self.quarantine);
         all.extend(expired_in(AuxiliaryKind::Diverged, &self.diverged));
         let drill_results = self.drill_results.iter().filter(|(listed, backup)| {
-            older(policy.evidence.ms)(&listed) && !backups.contains(backup.as_str())
+            is_older_than(policy.evidence.ms)(&listed) && !backups.contains(backup.as_str())
         });
         all.extend(drill_results.map(|(listed, _)| ExpiringItem {
             data_key: listed.key.rsplit('/').next().map(str::to_owned),
-            ..object(AuxiliaryKind::Evidence, listed)
+            ..item_of(AuxiliaryKind::Evidence, listed)
         }));
         all.extend(self.expiring_dumps(incarnation, now_ms));
         for expiring in &mut all {
@@ -170,7 +170,7 @@ impl AuxiliaryObjects {
         let mut found = Vec::new();
         for (id, objects) in objects {
             let dump = self.dumps.iter().find(|dump| dump.id == id);
-            let (sort, is_expired) = match dump {
+            let (kind, is_expired) = match dump {
                 Some(dump) => (
                     AuxiliaryKind::Dump,
                     dump.keep_until_ms.is_some_and(|until| until < now_ms),
@@ -188,18 +188,18 @@ impl AuxiliaryObjects {
                 continue;
             }
             // Delete the metadata first, so that a partly deleted dump is never listed.
-            let entry = incarnation.dump(id);
+            let metadata_key = incarnation.dump(id);
             let rest = objects
                 .iter()
                 .map(|listed| listed.key.clone())
-                .filter(|key| *key != entry);
+                .filter(|key| *key != metadata_key);
             found.push(ExpiringItem {
-                sort,
+                sort: kind,
                 name: id.to_owned(),
                 stored_bytes: objects.iter().map(|listed| listed.bytes).sum(),
                 marked_ms: None,
                 due_ms: 0,
-                keys: std::iter::once(entry.clone()).chain(rest).collect(),
+                keys: std::iter::once(metadata_key.clone()).chain(rest).collect(),
                 data_key: Some(id.to_owned()),
             });
         }
@@ -229,6 +229,7 @@ impl AuxiliaryObjects {
             if expiring.iter().any(|item| item.name == *name) {
                 continue;
             }
+            // An item without objects was deleted by an interrupted run, which may have left its data keys.
             if !self.has_objects_of(incarnation, name) {
                 delete_data_keys(sweeper, mark.data_key.as_deref()).await?;
             }
@@ -250,11 +251,13 @@ impl AuxiliaryObjects {
             if item.due_ms > sweeper.now_ms {
                 continue;
             }
+            // Deletions are concurrent, so the first key (a dump's metadata) is deleted separately.
             if let Some((first, rest)) = item.keys.split_first() {
                 sweeper.delete_all(vec![first.clone()]).await?;
                 sweeper.delete_all(rest.to_vec()).await?;
             }
             delete_data_keys(sweeper, item.data_key.as_deref()).await?;
+            // `beside` is the released name for auxiliary items in the report.
             sweeper.deleted.beside += 1;
             sweeper.deleted.stored_bytes += item.stored_bytes;
             repository.delete(&mark).await?;
@@ -292,7 +295,10 @@ mod tests {
         IncarnationKey::new("demo", SystemId(1))
     }
 
-    #[expect(clippy::disallowed_methods, reason = "the store in memory goes by it")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the in-memory store uses the system clock"
+    )]
     fn in_days(days: i64) -> i64 {
         let now = std::time::SystemTime::now()
             .duration_since(std::time::UNIX_EPOCH)
@@ -319,7 +325,8 @@ mod tests {
         }
     }
 
-    /// Returns a store with one item of each kind.
+    /// Returns a store with one item of each kind. Of the dumps, `kept` never expires, `later` expires in 1,000 days,
+    /// `over` has expired, and `half` is unfinished.
     async fn populated_store() -> Arc<InMemory> {
         let inner = Arc::new(InMemory::new());
         let repository = open(Arc::clone(&inner) as Arc<dyn ObjectStore>).await;
@@ -380,6 +387,7 @@ mod tests {
         let inner = populated_store().await;
         let repository = open(Arc::clone(&inner) as Arc<dyn ObjectStore>).await;
         use AuxiliaryKind::{Diverged, Dump, Evidence, Quarantine, UnfinishedDump};
+        // By default, quarantined and diverged objects are kept for 90 days, and drill results for 365.
         for (days, expected) in [
             (0, vec![Dump]),
             (3, vec![Dump, UnfinishedDump]),
@@ -445,15 +453,15 @@ mod tests {
             .expect("run retention to delete");
         let expected = keys(&clean).await;
         let mut crashes = 0;
-        for effect in [false, true] {
+        for takes_effect in [false, true] {
             for calls in 1.. {
                 let inner = Arc::new(base.fork());
                 let repository = open(Arc::clone(&inner) as Arc<dyn ObjectStore>).await;
                 run(&repository, in_days(366), false)
                     .await
                     .expect("run retention to mark");
-                let victim = open(FaultyStore::crashing_after(&inner, calls + 2, effect)).await;
-                let swept = run(&victim, in_days(368), false).await;
+                let crashing = open(FaultyStore::crashing_after(&inner, calls + 2, takes_effect)).await;
+                let swept = run(&crashing, in_days(368), false).await;
                 let remaining = crate::dump::dumps(&repository, &incarnation())
                     .await
                     .expect("list the dumps");
@@ -464,8 +472,14 @@ mod tests {
                 run(&repository, in_days(368), false)
                     .await
                     .expect("resume retention");
-                run(&repository, in_days(368), false).await.expect("goes on");
-                assert_eq!(keys(&inner).await, expected, "killed at {calls}, effect {effect}");
+                run(&repository, in_days(368), false)
+                    .await
+                    .expect("run retention once more");
+                assert_eq!(
+                    keys(&inner).await,
+                    expected,
+                    "killed at {calls}, effect {takes_effect}"
+                );
                 if swept.is_ok() {
                     break;
                 }

@@ -1,4 +1,9 @@
 //! Tests retention under crashes at any store call, concurrent runs, and races with pins and new backups.
+//!
+//! Retention first marks expired objects, and deletes (sweeps) them in a run after the grace period. Most tests mark on
+//! day 3 and delete on day 5. A pin exempts a backup from retention. The report has released field names: `going` lists
+//! the backups to delete, `put_off` the deferred deletions, and `rescued` the marked backups that are retained after
+//! all.
 
 mod races;
 
@@ -26,7 +31,10 @@ pub(super) fn incarnation() -> IncarnationKey {
 }
 
 /// Returns a time `days` after the current time of the store's clock.
-#[expect(clippy::disallowed_methods, reason = "the store in memory goes by it")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the in-memory store uses the system clock"
+)]
 pub(super) fn days_from_now(days: i64) -> i64 {
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
@@ -142,12 +150,14 @@ pub(super) fn policy(grace_days: i64) -> RetentionPolicy {
 
 /// Asserts that every listed backup has all its content and WAL. Returns the backup IDs.
 async fn assert_restorable(repository: &Repository, case: &str) -> BTreeSet<String> {
-    let present = inventory(repository, &incarnation())
+    let archived = inventory(repository, &incarnation())
         .await
         .expect("list the repository");
-    let all = backups(repository, &incarnation()).await.expect("lists");
+    let all = backups(repository, &incarnation())
+        .await
+        .expect("list the backups");
     for entry in &all {
-        assert_eq!(entry.missing_wal(&present), [], "{case}: {} lacks WAL", entry.id);
+        assert_eq!(entry.missing_wal(&archived), [], "{case}: {} lacks WAL", entry.id);
         assert!(
             crate::backup::backup_metadata::chain(&all, &entry.id).is_some(),
             "{case}: {}",
@@ -158,7 +168,7 @@ async fn assert_restorable(repository: &Repository, case: &str) -> BTreeSet<Stri
             assert!(read.is_ok(), "{case}: {}: {read:?}", entry.id);
         }
     }
-    assert_eq!(present.wal_gaps(), [], "{case}: retention left a gap");
+    assert_eq!(archived.wal_gaps(), [], "{case}: retention left a gap");
     all.into_iter().map(|entry| entry.id).collect()
 }
 
@@ -174,6 +184,7 @@ async fn normalized_keys(inner: &InMemory) -> Vec<String> {
     found
 }
 
+/// Runs retention at `now_ms`, keeping only the newest backup, with a grace period of one day.
 async fn run(repository: &Repository, now_ms: i64) -> Result<ExpiryReport, Error> {
     expire(repository, &incarnation(), &policy(1), now_ms, &[], false).await
 }
@@ -222,7 +233,9 @@ async fn expired_backups_are_marked_then_deleted_after_grace() {
         .await
         .expect("run retention");
     assert_eq!(early.deleted, DeletionSummary::default());
-    let second = run(&repository, days_from_now(5)).await.expect("runs");
+    let second = run(&repository, days_from_now(5))
+        .await
+        .expect("run retention to delete");
     assert_eq!(second.deleted.backups, ["debris", "f2", "i1", "f1"]);
     assert_eq!(second.deleted.segments, 14);
     let remaining = assert_restorable(&repository, "swept").await;
@@ -271,7 +284,7 @@ async fn pin_during_grace_keeps_backup_and_its_parent() {
     assert_eq!(
         unpin(&repository, &incarnation(), "i1", false)
             .await
-            .expect("lists"),
+            .expect("unpin the backup"),
         1
     );
     let again = run(&repository, days_from_now(7))
@@ -329,21 +342,22 @@ async fn crashed_expiry_keeps_backups_restorable_and_resumes() {
         .expect("run retention to delete");
     let expected = normalized_keys(&clean).await;
     let mut crashes = 0;
-    for effect in [false, true] {
+    for takes_effect in [false, true] {
         for calls in 1.. {
             let inner = forked(&base);
             // Allow for the calls that opening the repository makes.
-            let faulty = FaultyStore::crashing_after(&inner, calls + 10, effect);
-            let victim = Repository::from_store(faulty).await.expect("open the repository");
-            let marking = run(&victim, days_from_now(3)).await;
+            let faulty = FaultyStore::crashing_after(&inner, calls + 10, takes_effect);
+            let crashing = Repository::from_store(faulty).await.expect("open the repository");
+            let marking = run(&crashing, days_from_now(3)).await;
+            // If marking has already crashed, skip the second run. The error is only a placeholder.
             let sweeping = match &marking {
-                Ok(_) => run(&victim, days_from_now(5)).await.map(drop),
+                Ok(_) => run(&crashing, days_from_now(5)).await.map(drop),
                 Err(_) => Err(Error::Refused {
                     name: String::new(),
                     why: crate::Refusal::NoSuchBackup,
                 }),
             };
-            let case = format!("killed at call {calls}, effect {effect}");
+            let case = format!("killed at call {calls}, effect {takes_effect}");
             let repository = open(&inner).await;
             let remaining = assert_restorable(&repository, &case).await;
             assert!(remaining.contains("f3"), "{case}");
@@ -358,7 +372,9 @@ async fn crashed_expiry_keeps_backups_restorable_and_resumes() {
                 .await
                 .expect("resume retention");
             assert_restorable(&repository, &case).await;
-            run(&repository, days_from_now(7)).await.expect("goes on");
+            run(&repository, days_from_now(7))
+                .await
+                .expect("run retention after the next grace period");
             assert_restorable(&repository, &case).await;
             assert_eq!(normalized_keys(&inner).await, expected, "{case}");
             if sweeping.is_ok() {
@@ -420,15 +436,23 @@ async fn backup_deleted_as_abandoned_cannot_finish() {
 async fn running_backup_is_never_expired() {
     let inner = populated_store().await;
     let repository = open(&inner).await;
-    let expiring = |busy: &'static [&'static str]| {
-        let (repository, busy) = (
+    let expiring = |running: &'static [&'static str]| {
+        let (repository, running) = (
             repository.clone(),
-            busy.iter().map(|id| (*id).to_owned()).collect::<Vec<_>>(),
+            running.iter().map(|id| (*id).to_owned()).collect::<Vec<_>>(),
         );
         async move {
             // The store's clock dates all objects to now, so use a time in the distant future.
-            let seen = expire(&repository, &incarnation(), &policy(0), i64::MAX / 2, &busy, true).await;
-            let going = seen.expect("preview retention").going.into_iter();
+            let report = expire(
+                &repository,
+                &incarnation(),
+                &policy(0),
+                i64::MAX / 2,
+                &running,
+                true,
+            )
+            .await;
+            let going = report.expect("preview retention").going.into_iter();
             going.map(|going| going.backup).collect::<Vec<String>>()
         }
     };
@@ -468,14 +492,14 @@ async fn tolerates_many_pins_and_reports_slow_store() {
         .await
         .expect("run retention to mark");
     for _ in 0..100 {
-        let kept = Pin {
+        let new_pin = Pin {
             backup: "f3".to_owned(),
             until_ms: None,
             hold: false,
             reason: String::new(),
             at_ms: 1,
         };
-        pin(&repository, &incarnation(), &kept)
+        pin(&repository, &incarnation(), &new_pin)
             .await
             .expect("pin the backup");
     }
@@ -485,17 +509,17 @@ async fn tolerates_many_pins_and_reports_slow_store() {
         let slow = Repository::from_store(FaultyStore::slow(&inner, latency, Duration::ZERO))
             .await
             .expect("open the repository");
-        let done = run(&slow, days_from_now(5)).await.expect("run retention");
-        let gone = done.deleted.backups.contains(&"f2".to_owned());
+        let report = run(&slow, days_from_now(5)).await.expect("run retention");
+        let gone = report.deleted.backups.contains(&"f2".to_owned());
         assert_eq!(
-            (gone, done.put_off.is_empty()),
+            (gone, report.put_off.is_empty()),
             (is_deleted, is_deleted),
-            "{latency:?}: {done:?}"
+            "{latency:?}: {report:?}"
         );
-        let is_explained = done
+        let is_explained = report
             .put_off
             .first()
-            .is_none_or(|one| one.why.contains("the storage is slow"));
-        assert!(is_explained, "{:?}", done.put_off);
+            .is_none_or(|deferral| deferral.why.contains("the storage is slow"));
+        assert!(is_explained, "{:?}", report.put_off);
     }
 }

@@ -40,6 +40,7 @@ async fn lists_only_needed_wal_directories() {
         .map(|it| it / SEGMENTS_PER_DIR)
         .collect();
     listed.dedup();
+    // Directories 3 to 6 hold only WAL that the newest backup needs, so they are not listed.
     assert_eq!(listed, [0, 1, 2, 7]);
     assert!(
         snapshot

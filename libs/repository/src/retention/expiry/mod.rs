@@ -81,7 +81,7 @@ pub struct DeletionSummary {
     pub stored_bytes: u64,
 }
 
-/// The result of a retention run.
+/// The result of a retention run. The field names, such as `going`, `beside` and `put_off`, are released JSON keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ExpiryReport {
     /// Which backups and WAL the policy keeps and expires.
@@ -252,6 +252,7 @@ pub async fn deletion_due_times(
         .collect())
 }
 
+/// Lists the backups that the policy has expired, followed by the abandoned ones, each with its due time.
 fn expiring_backups(
     snapshot: &RetentionSnapshot,
     decision: &RetentionDecision,

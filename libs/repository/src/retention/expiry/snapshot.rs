@@ -21,12 +21,13 @@ pub(super) struct RetentionSnapshot {
     pub inventory: Inventory,
     /// The WAL directories that `inventory` omits.
     pub unlisted: UnlistedDirectories,
+    /// The pins, which exempt backups from retention.
     pub pins: Vec<Pin>,
     /// The successful restore drills.
     pub drill_proofs: Vec<DrillProof>,
     /// The IDs of backups that are in progress.
     pub running_backups: Vec<String>,
-    /// The deletion marks, by backup ID.
+    /// The markers that schedule backups for deletion after the grace period, by backup ID.
     pub tombstones: BTreeMap<String, Tombstone>,
     /// Maps each backup whose deletion has begun to the start time, by the store's clock.
     pub deletions_begun: BTreeMap<String, i64>,
@@ -51,6 +52,8 @@ impl RetentionSnapshot {
         now_ms: i64,
     ) -> Result<(RetentionSnapshot, RetentionDecision), Error> {
         let mut snapshot = RetentionSnapshot::load(repository, incarnation, running_backups).await?;
+        // Listing all WAL is slow. A first decision shows which WAL is needed, so only the directories with other WAL
+        // are listed before the final decision.
         let needed = snapshot.apply_policy(policy, now_ms).needed;
         snapshot
             .unlisted

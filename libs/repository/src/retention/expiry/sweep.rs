@@ -1,4 +1,10 @@
-//! Marks expired backups, and deletes those that are due.
+//! Marks expired backups, and deletes (sweeps) those that are due.
+//!
+//! A backup passes through two markers. A tombstone schedules its deletion after the grace period. A deletion marker
+//! announces that the deletion has begun, so that no writer can add a pin (an exemption from retention) or an
+//! incremental backup unnoticed.
+//!
+//! In the report, `going` lists the backups to delete, and `rescued` the marked ones that are retained after all.
 
 use super::snapshot::RetentionSnapshot;
 use super::{DeferredDeletion, DeletionSummary, ExpiringBackup, ExpiryReport, Tombstone};
@@ -42,12 +48,12 @@ impl Sweeper<'_> {
         snapshot: &RetentionSnapshot,
         rescued: &[String],
     ) -> Result<(), Error> {
-        for (id, since) in &snapshot.deletions_begun {
+        for (id, begun_ms) in &snapshot.deletions_begun {
             if !snapshot.backups.iter().any(|entry| entry.id == *id) {
                 // The backup's writer may be about to write the metadata. That is safe: the writer then finds the
                 // deletion marker, and deletes the metadata again.
                 self.delete_remains(id).await?;
-            } else if rescued.contains(id) && since.saturating_add(ABANDONED_DELETION_MS) < self.now_ms {
+            } else if rescued.contains(id) && begun_ms.saturating_add(ABANDONED_DELETION_MS) < self.now_ms {
                 self.repository
                     .delete(&self.incarnation.deletion_marker(id))
                     .await?;
@@ -104,6 +110,8 @@ impl Sweeper<'_> {
         Ok(())
     }
 
+    /// Deletes one backup: creates the deletion marker, checks again that the backup is not needed, and then deletes
+    /// the metadata before the content. Defers the deletion if the check objects or takes too long.
     async fn sweep(&mut self, snapshot: &RetentionSnapshot, expiring: &ExpiringBackup) -> Result<(), Error> {
         let (id, mark) = (
             &expiring.backup,
@@ -172,7 +180,7 @@ impl Sweeper<'_> {
             pins(self.repository, self.incarnation).await?,
             drill_proofs(self.repository, self.incarnation).await?,
         );
-        let verdict = decide(
+        let decision = decide(
             self.policy,
             &RetentionInput {
                 backups: &current,
@@ -184,7 +192,7 @@ impl Sweeper<'_> {
                 now_ms: self.now_ms,
             },
         );
-        let expired = verdict.expired.iter().any(|it| it.backup == expiring.backup);
+        let expired = decision.expired.iter().any(|it| it.backup == expiring.backup);
         // If a concurrent run has deleted the metadata, the remaining objects must still be deleted.
         let gone = !current.iter().any(|entry| entry.id == expiring.backup);
         Ok((!expired && !gone).then_some("the backup is now pinned or retained by the policy"))

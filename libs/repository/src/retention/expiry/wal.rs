@@ -70,6 +70,7 @@ pub(super) async fn mark_and_sweep(
             due.push((key, still_expired));
         }
     }
+    // Mark the newly expired ranges. Without a grace period, they are due immediately.
     let unmarked: Vec<SegmentRange> = expired_ranges
         .iter()
         .flat_map(|span| span.without(&marked))
@@ -103,6 +104,7 @@ async fn write_mark(sweeper: &Sweeper<'_>, mark: &WalMark) -> Result<String, Err
     Ok(key)
 }
 
+/// Deletes the archived segments in `spans`, except those that an existing backup needs.
 async fn sweep(
     sweeper: &mut Sweeper<'_>,
     snapshot: &RetentionSnapshot,
@@ -115,20 +117,20 @@ async fn sweep(
         .iter()
         .flat_map(|entry| entry.required_wal(inventory))
         .collect();
-    let mut deleted: BTreeMap<TimelineId, BTreeSet<u64>> = BTreeMap::new();
+    let mut to_delete: BTreeMap<TimelineId, BTreeSet<u64>> = BTreeMap::new();
     for span in spans.iter().flat_map(|span| span.without(&needed)) {
         if let Some(archived) = inventory.segments.get(&span.timeline) {
             let numbers = archived.range(span.first..=span.last).copied();
-            deleted.entry(span.timeline).or_default().extend(numbers);
+            to_delete.entry(span.timeline).or_default().extend(numbers);
         }
     }
-    deleted.retain(|_, numbers| !numbers.is_empty());
-    if deleted.is_empty() {
+    to_delete.retain(|_, numbers| !numbers.is_empty());
+    if to_delete.is_empty() {
         return Ok(());
     }
-    record_deletion(sweeper, &deleted).await?;
+    record_deletion(sweeper, &to_delete).await?;
     let mut keys = Vec::new();
-    for (timeline, numbers) in &deleted {
+    for (timeline, numbers) in &to_delete {
         for number in numbers {
             keys.push(
                 sweeper
@@ -140,7 +142,7 @@ async fn sweep(
         }
     }
     sweeper.delete_all(keys).await?;
-    sweep_related_files(sweeper, snapshot, &deleted).await
+    sweep_related_files(sweeper, snapshot, &to_delete).await
 }
 
 /// Records the segments to delete, merged with all earlier records, and then removes those records.
@@ -205,6 +207,7 @@ async fn sweep_related_files(
 }
 
 impl RetentionSnapshot {
+    /// Returns whether the segment may still be in the archive after `deleted` is removed.
     fn still_has(
         &self,
         timeline: TimelineId,

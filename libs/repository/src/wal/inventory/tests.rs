@@ -31,11 +31,8 @@ pub(crate) fn inventory_with(
 }
 
 /// Returns the timeline and the number of missing segments of each gap.
-fn gap_sizes(holes: &[WalGap]) -> Vec<(u32, u64)> {
-    holes
-        .iter()
-        .map(|describe_gap| (describe_gap.timeline.0, describe_gap.segments))
-        .collect()
+fn gap_sizes(gaps: &[WalGap]) -> Vec<(u32, u64)> {
+    gaps.iter().map(|gap| (gap.timeline.0, gap.segments)).collect()
 }
 
 #[test]
@@ -98,9 +95,9 @@ fn expired_wal_is_not_a_gap() {
     };
     inventory.expired = vec![span(1, 1, 9), span(2, 10, 12), span(2, 14, 15), span(3, 1, 99)];
     assert_eq!(gap_sizes(&inventory.wal_gaps()), [(2, 1), (2, 2)]);
-    let own = span(2, 10, 22);
+    let second_timeline = span(2, 10, 22);
     assert_eq!(
-        inventory.gaps_in(own).len(),
+        inventory.gaps_in(second_timeline).len(),
         2,
         "a restore still lacks these segments"
     );
@@ -138,8 +135,8 @@ fn recovery_ranges_follow_timeline_history() {
         None
     );
     // A restore that targeted timeline 2, but ended before that timeline begins.
-    let back: &[(u32, u64)] = &[(1, 10 * MIB + 5), (2, 6 * MIB + 5)];
-    let restored = inventory_with(&[], &[(2, second), (3, back)]);
+    let after_restore: &[(u32, u64)] = &[(1, 10 * MIB + 5), (2, 6 * MIB + 5)];
+    let restored = inventory_with(&[], &[(2, second), (3, after_restore)]);
     assert_eq!(
         restored.recovery_ranges(TimelineId(1), Lsn(4 * MIB), TimelineId(3)),
         Some(vec![span(1, 4, 5), span(3, 6, u64::MAX)])

@@ -1,4 +1,9 @@
-//! Finds dependency cycles and classifies them as anomalies.
+//! Finds cycles in the dependency graph of a history of list-append transactions, and classifies them as isolation
+//! anomalies.
+//!
+//! An edge leads from a transaction to one that must follow it: `Ww` if the second wrote after the first one's write,
+//! `Wr` if it read that write, `Rw` if it wrote what the first did not yet see, and `RealTime` if it began after the
+//! first had finished. A cycle means that no serial order explains the history.
 
 use super::graph::{Dependency, Graph, History};
 use crate::checker::Finding;
@@ -11,7 +16,9 @@ struct Anomaly {
     other_edges: &'static [Dependency],
 }
 
-/// The anomalies under Adya's names, from most to least severe. Only the first kind found is reported.
+/// The anomalies under the names from Adya's thesis on isolation levels, from most to least severe: G0 is a write
+/// cycle, G1c a circular information flow, G-single read skew, and G2 a cycle of read-write dependencies, such as write
+/// skew. Only the first kind found is reported.
 const ANOMALIES: [Anomaly; 8] = [
     Anomaly {
         name: "G0",
@@ -66,12 +73,12 @@ const MAX_CYCLES_EXAMINED: usize = 50;
 /// Reports the most severe kind of cycle, with the shortest example found.
 pub fn find(history: &History, finding: &mut Finding) {
     let graph = Graph::new(history);
-    let edges = |dependency| {
+    let count_edges = |dependency| {
         graph
             .edges
             .iter()
             .flatten()
-            .filter(|(_, w)| *w == dependency)
+            .filter(|(_, kind)| *kind == dependency)
             .count() as u64
     };
     for (name, dependency) in [
@@ -79,7 +86,7 @@ pub fn find(history: &History, finding: &mut Finding) {
         ("wr", Dependency::Wr),
         ("rw", Dependency::Rw),
     ] {
-        finding.figures.insert(name, edges(dependency));
+        finding.figures.insert(name, count_edges(dependency));
     }
     for anomaly in &ANOMALIES {
         if let Some(cycle) = shortest_cycle(&graph, anomaly) {
@@ -89,6 +96,8 @@ pub fn find(history: &History, finding: &mut Finding) {
     }
 }
 
+/// Returns the shortest cycle found for `anomaly`. For each edge of the required kind, it searches for a path back that
+/// uses only the other allowed kinds.
 fn shortest_cycle(graph: &Graph, anomaly: &Anomaly) -> Option<Vec<(usize, Dependency)>> {
     let allowed =
         |dependency| dependency == anomaly.required_edge || anomaly.other_edges.contains(&dependency);

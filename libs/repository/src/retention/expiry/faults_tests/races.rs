@@ -1,4 +1,7 @@
-//! Tests expiration while pins, backups or another expiration run concurrently.
+//! Tests expiration while pins, backups or another expiration run concurrently. A pin exempts a backup from retention.
+//!
+//! The policy keeps only the newest backup, `f3`. A run on day 3 marks the others, including `f2`, and a run on day 5
+//! deletes (sweeps) them. `FaultyStore::shuffled` varies the interleaving of store calls according to its seed.
 
 use super::*;
 use crate::retention::pins::pins;
@@ -22,11 +25,11 @@ async fn concurrent_runs_equal_one_run() {
             .expect("open the repository");
         let two = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed + 77_777))
             .await
-            .expect("opens");
+            .expect("open the repository");
         for day in [3, 5] {
             let (a, b) = tokio::join!(run(&one, days_from_now(day)), run(&two, days_from_now(day)));
             a.expect("run retention concurrently");
-            b.expect("runs");
+            b.expect("run retention concurrently");
             assert_restorable(&one, &format!("seed {seed} day {day}")).await;
         }
         run(&one, days_from_now(7))
@@ -58,6 +61,7 @@ async fn accepted_pin_survives_concurrent_sweep() {
             reason: String::new(),
             at_ms: 0,
         };
+        // Start later with each seed, so that the pin both wins and loses the race.
         let pinning = async {
             for _ in 0..seed * 6 {
                 tokio::task::yield_now().await;
@@ -72,7 +76,9 @@ async fn accepted_pin_survives_concurrent_sweep() {
             granted += 1;
             assert!(remaining.contains("f2"), "{case}");
             run(&pinner, days_from_now(8)).await.expect("run retention");
-            run(&pinner, days_from_now(10)).await.expect("runs");
+            run(&pinner, days_from_now(10))
+                .await
+                .expect("run retention after the grace period");
             assert!(assert_restorable(&pinner, &case).await.contains("f2"), "{case}");
         } else {
             refused += 1;
