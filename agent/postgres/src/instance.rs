@@ -154,7 +154,8 @@ impl Instance {
         TreeKiller::new(Arc::clone(&self.inner.target))
     }
 
-    /// Makes this the new server of a major upgrade, which takes its configuration from `old`. Only the first call counts.
+    /// Makes this the new server of a major upgrade, which takes its configuration from `old`. Only the first call
+    /// counts.
     pub fn set_old_server(&self, old: crate::OldServer) {
         self.inner.old_server.get_or_init(|| old);
     }

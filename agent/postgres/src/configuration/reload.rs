@@ -167,8 +167,8 @@ impl Reloader<'_> {
         Ok(())
     }
 
-    /// Returns once the postmaster has handled the signals sent so far and passed them on, which it does before it accepts
-    /// another connection. An SSL request is answered without authentication or catalog access.
+    /// Returns once the postmaster has handled the signals sent so far and passed them on, which it does before it
+    /// accepts another connection. An SSL request is answered without authentication or catalog access.
     async fn wait_for_postmaster(self) -> Result<(), PgError> {
         let path = self
             .config

@@ -97,7 +97,8 @@ impl ConfigFiles<'_> {
         let mut digests = self.imported_digests();
         for (name, content) in files {
             digests.insert(name.to_string_lossy().into_owned(), digest(&content));
-            // A reload at any moment must find the agent's lines, which reject clients and set the synchronous standbys.
+            // A reload at any moment must find the agent's lines, which reject clients and set the synchronous
+            // standbys.
             let content = match name.to_str() {
                 Some("postgresql.conf") => with_include_last(&content),
                 Some(file) if AUTHENTICATION_FILES.contains(&file) => {

@@ -36,8 +36,8 @@ impl InstalledVersion {
 }
 
 impl Observer<'_> {
-    /// Describes the version that a server of version `running_version` would have after a restart. Returns `None` if it is the
-    /// same.
+    /// Describes the version that a server of version `running_version` would have after a restart. Returns `None` if
+    /// it is the same.
     pub(crate) fn pending_binary_version(self, running_version: u32) -> Option<String> {
         let instance = self.instance.clone();
         // Refresh in the background for the next observation, so that this one does not wait for a disk.

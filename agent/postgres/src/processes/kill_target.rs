@@ -81,8 +81,8 @@ impl KillTarget {
         self.known().servers.is_some()
     }
 
-    /// Records a running server durably, so that this agent and later ones search for it. `is_only_server` means that all
-    /// earlier servers have stopped.
+    /// Records a running server durably, so that this agent and later ones search for it. `is_only_server` means that
+    /// all earlier servers have stopped.
     ///
     /// # Errors
     ///

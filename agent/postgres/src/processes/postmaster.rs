@@ -128,7 +128,8 @@ impl ServerProcess {
         self.crashes.load(Ordering::SeqCst)
     }
 
-    /// Starts monitoring `pid`, if `is_same_process` confirms that it is still the expected process. Returns false otherwise.
+    /// Starts monitoring `pid`, if `is_same_process` confirms that it is still the expected process. Returns false
+    /// otherwise.
     fn monitor(
         self: &Arc<Self>,
         pid: i32,
@@ -298,7 +299,8 @@ impl Lifecycle<'_> {
             .cgroup()
             .and_then(crate::processes::cgroup::Cgroup::open_procs_file);
         let detach = |command: &mut Command| {
-            // SAFETY: between fork and exec this makes system calls on descriptors and constants, and allocates nothing.
+            // SAFETY: between fork and exec this makes system calls on descriptors and constants, and allocates
+            // nothing.
             unsafe {
                 command.pre_exec(move || {
                     nix::unistd::setsid()?;

@@ -59,8 +59,8 @@ impl Slots<'_> {
         }
     }
 
-    /// On a standby, creates and advances a copy of each of `primary_slots`, never beyond the original, and drops copies of
-    /// slots that no longer exist. Active slots are left alone.
+    /// On a standby, creates and advances a copy of each of `primary_slots`, never beyond the original, and drops
+    /// copies of slots that no longer exist. Active slots are left alone.
     pub(crate) async fn copy_external_slots(
         self,
         session: &Session,

@@ -15,8 +15,9 @@ use std::time::Duration;
 const ACTION: &str = "replay the received WAL";
 const POLL: Duration = Duration::from_millis(2);
 const SQL_TIMEOUT: Duration = crate::sql::observe::PLEDGE_QUERY_TIMEOUT;
-/// The startup process rereads `pg_wal` every 100 ms. After this many polls (two seconds at least) that found it waiting
-/// for WAL that is on disk, that WAL is unreadable. Counting polls keeps a frozen machine from reaching the limit.
+/// The startup process rereads `pg_wal` every 100 ms. After this many polls (two seconds at least) that found it
+/// waiting for WAL that is on disk, that WAL is unreadable. Counting polls keeps a frozen machine from reaching the
+/// limit.
 const UNREADABLE_AFTER_POLLS: u32 = 1_000;
 /// Terminates the sessions that the startup process waits for. Returns their process IDs.
 /// `pg_locks` shows every open transaction, even with `track_activities` off, and logins that wait for a catalog lock.

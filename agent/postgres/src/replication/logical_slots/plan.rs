@@ -36,8 +36,8 @@ pub struct SlotSyncPlan {
 
 /// Compares the standby's slots, `local`, with the primary's, `primary`.
 ///
-/// `syncs_natively` means that the standby synchronizes `failover` slots itself. `known` lists every slot that this primary
-/// was seen to have.
+/// `syncs_natively` means that the standby synchronizes `failover` slots itself. `known` lists every slot that this
+/// primary was seen to have.
 pub fn plan(
     local: &[LogicalSlot],
     primary: &[LogicalSlot],
