@@ -1,4 +1,15 @@
-//! Starts the agent's components, connects them and shuts them down.
+//! The agent's main routine: starts its components in order, connects them and shuts them down.
+//!
+//! The order is the lease and the fencing layers, the HTTP and gRPC servers, Raft, the WAL archive, the driver, and the
+//! background tasks. These terms are used below:
+//!
+//! * The *lease* is the time-limited permission to be primary. To *fence* a server is to stop it from accepting writes.
+//! * The *guard* is a separate process that kills the server when the lease expires. The *kernel lease* is a packet
+//!   filter that blocks the server's traffic instead.
+//! * The *driver* is the set of tasks that observe this node and act on it. `Node` is their shared state.
+//! * The *coordinator* makes cluster-wide decisions, such as a failover, while this node is the Raft leader.
+//! * An *epoch* is a numbered period in which at most one node may be primary.
+//! * A *clone* is a second agent that runs from a copy of this node's state directory. It can *displace* this one.
 
 mod fences;
 mod health;
@@ -93,6 +104,7 @@ pub fn run(file: &NodeFile) -> anyhow::Result<()> {
     outcome
 }
 
+/// What is known before the asynchronous runtime starts, and is needed throughout the startup.
 struct Agent<'a> {
     file: &'a NodeFile,
     stop_trigger: StopTrigger,
@@ -132,6 +144,7 @@ impl Agent<'_> {
         self.serve_peers(router, peer, tls_acceptor, &stop, &mut tasks)?;
         endpoints::publish(self.config);
         notify::ready(proto::STATUS_WAITING_FOR_CLUSTER);
+        // Wait until this node is a member of a cluster. The ports already answer meanwhile.
         let join = async {
             raft_startup.reject_if_clone(self.incarnation).await?;
             anyhow::Ok(raft_startup.join_or_bootstrap().await?)
@@ -328,6 +341,7 @@ impl Agent<'_> {
         }
     }
 
+    /// Creates the handle on the local PostgreSQL server, and starts the thread that kills it when it must be fenced.
     fn open_server(
         &self,
         postgres: &Postgres,
@@ -339,7 +353,7 @@ impl Agent<'_> {
             .file
             .predecessor
             .as_ref()
-            .and_then(|it| it.old_server.clone())
+            .and_then(|predecessor| predecessor.old_server.clone())
         {
             instance.set_old_server(old);
         }
@@ -360,6 +374,8 @@ impl Agent<'_> {
         Ok((instance, fencer))
     }
 
+    /// Returns the archive and restore commands through which PostgreSQL reaches the agent's archive. `None` without a
+    /// repository.
     fn wal_commands(&self, postgres: &Postgres) -> anyhow::Result<Option<WalCommands>> {
         if self.config.repositories.is_empty() {
             return Ok(None);
@@ -410,6 +426,8 @@ impl Agent<'_> {
         clippy::too_many_arguments,
         reason = "the driver connects all of the agent's components"
     )]
+    /// Creates the `Node`, and starts the tasks that report its state and act on its server. `restores` is the archive
+    /// from which backups are restored.
     fn start_driver(
         &self,
         clock: Clock,

@@ -42,6 +42,7 @@ pub fn supervise() -> io::Result<u8> {
             }
         }
         loop {
+            // Reap every child that has exited. Only the agent's own exit matters.
             let code = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
                 Ok(WaitStatus::Exited(pid, code)) if pid == agent => u8::try_from(code).unwrap_or(1),
                 Ok(WaitStatus::Signaled(pid, ..)) if pid == agent => 1,
@@ -51,6 +52,8 @@ pub fn supervise() -> io::Result<u8> {
                     continue;
                 }
             };
+            // These exit codes mean an invalid configuration, an agent that is too old for its cluster, or a second
+            // agent with this node's identity. A restart cannot fix them.
             if is_stopping
                 || [ConfigError::EXIT_CODE, TooOld::EXIT_CODE, CloneError::EXIT_CODE].contains(&code)
             {
@@ -62,6 +65,7 @@ pub fn supervise() -> io::Result<u8> {
     }
 }
 
+/// Starts this executable again as the agent, with the same arguments and no blocked signals.
 #[allow(unsafe_code)]
 fn start() -> io::Result<Pid> {
     let mut command = Command::new(std::env::current_exe()?);

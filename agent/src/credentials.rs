@@ -1,4 +1,5 @@
-//! Loads the agent's TLS credentials, and reloads them when their files change.
+//! Loads the TLS credentials with which agents and `pgctl` authenticate each other, and reloads them when their files
+//! change. They are either derived from the shared cluster secret, or issued by the operator's own CA (`pki`).
 
 use crate::config::Security;
 use anyhow::Context;

@@ -1,4 +1,5 @@
-//! Updates a whole table in batches, in primary key order.
+//! Executes a *backfill*: the step of a rollout (a multi-step schema change) that updates a whole table in batches, in
+//! primary key order. `number` is that step's index in the rollout's plan.
 //!
 //! Each batch commits its last key to the ledger (the progress table `pgctl.rollout_steps`) together with its changes.
 //! A resumed backfill continues exactly after that key, so no row is updated twice or skipped. Rows with a key above
@@ -56,8 +57,8 @@ impl PrimaryKey {
              JOIN pg_catalog.pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = k.attnum \
              WHERE i.indrelid = {oid} AND i.indisprimary AND k.place <= i.indnkeyatts ORDER BY k.place"
         );
-        let found = worker.rows(&sql).await?;
-        if found.is_empty() {
+        let key_columns = worker.rows(&sql).await?;
+        if key_columns.is_empty() {
             return Err(StepFailure::Rejected(format!(
                 "cannot update table {table} in batches: it has no primary key; run `pgctl ddl abort`, then put the statement \
                  between BEGIN and COMMIT to run it without batches"
@@ -67,8 +68,8 @@ impl PrimaryKey {
             format!("SELECT greatest(reltuples, 0)::bigint FROM pg_catalog.pg_class WHERE oid = {oid}");
         Ok(PrimaryKey {
             oid,
-            columns: found.iter().map(|row| name(field(row, 0))).collect(),
-            types: found.iter().map(|row| field(row, 1).to_owned()).collect(),
+            columns: key_columns.iter().map(|row| name(field(row, 0))).collect(),
+            types: key_columns.iter().map(|row| field(row, 1).to_owned()).collect(),
             estimated_rows: worker.query_number(&rows).await?,
         })
     }
@@ -139,7 +140,7 @@ pub(super) async fn execute(
         Some(entry) => entry,
         None => begin(job, number, &worker, &key, spec).await?,
     };
-    let first_rows = entry.rows;
+    let rows_at_start = entry.rows;
     let mut confirm_session = job.agent_session().await?;
     let mut size = INITIAL_BATCH_ROWS;
     let mut commit_ms = 0;
@@ -155,7 +156,7 @@ pub(super) async fn execute(
         let batch = run_batch(job, number, &worker, &key, spec, &entry, &bound, size);
         let (outcome, stall) = lock_monitor::measure_stall(agent, worker.pid, batch).await;
         report.stall_ms = report.stall_ms.max(stall);
-        let (update_ms, trip_ms);
+        let (update_ms, round_trip_ms);
         match outcome? {
             BatchOutcome::Locked => {
                 report.tries += 1;
@@ -175,24 +176,25 @@ pub(super) async fn execute(
             }
             BatchOutcome::Done(after, spent) => {
                 entry = after;
-                (update_ms, trip_ms) = spent;
+                (update_ms, round_trip_ms) = spent;
             }
         }
         report.held_ms = report.held_ms.max(elapsed_ms(started));
-        size = next_batch_size(size, update_ms, trip_ms, &job.rollout.plan.limits);
+        size = next_batch_size(size, update_ms, round_trip_ms, &job.rollout.plan.limits);
+        // The batch committed only locally. Now wait for the synchronous standbys, without holding its row locks.
         let confirm_started = Instant::now();
         ledger::confirm(&mut confirm_session, job, number).await?;
         commit_ms = elapsed_ms(confirm_started);
         let stall_ms = report.stall_ms;
-        job.update_status(|live| {
-            live.activity = "backfilling";
-            live.detail = format!("{size} rows per batch");
-            live.stall_ms = stall_ms;
-            live.rows = entry.rows;
-            live.rows_total = key.estimated_rows.max(entry.rows);
+        job.update_status(|status| {
+            status.activity = "backfilling";
+            status.detail = format!("{size} rows per batch");
+            status.stall_ms = stall_ms;
+            status.rows = entry.rows;
+            status.rows_total = key.estimated_rows.max(entry.rows);
             let seconds = backfill_started.elapsed().as_secs_f64().max(0.001);
-            live.rows_per_s = ((entry.rows - first_rows) as f64 / seconds) as u64;
-            live.eta_s = (live.rows_total - live.rows).checked_div(live.rows_per_s);
+            status.rows_per_s = ((entry.rows - rows_at_start) as f64 / seconds) as u64;
+            status.eta_s = (status.rows_total - status.rows).checked_div(status.rows_per_s);
         });
     }
     report.rows = entry.rows;
@@ -240,6 +242,7 @@ enum BatchOutcome {
     KeyChanged(u64),
 }
 
+/// Updates the next `size` rows after the position in `entry`, and saves the new position in the same transaction.
 #[expect(clippy::too_many_arguments, reason = "each is a part of the one statement")]
 async fn run_batch(
     job: &Job,
@@ -251,6 +254,7 @@ async fn run_batch(
     bound: &str,
     size: u64,
 ) -> Result<BatchOutcome, StepFailure> {
+    // This yields the outcome and the statement that ends the transaction, which is empty if it has already ended.
     let attempt = async {
         // The plan replaces `now()` with `pgctl.begun`, because `now()` would differ between batches.
         let begin = format!(
@@ -261,6 +265,7 @@ async fn run_batch(
         );
         worker.rows(&begin).await?;
         let after_key = entry.position.as_deref();
+        // Find the last key of this batch.
         let end = format!(
             "SELECT {} FROM (SELECT {list} FROM {} WHERE {} ORDER BY {list} LIMIT {size}) chunk ORDER BY {} LIMIT 1",
             key.as_texts(),
@@ -279,6 +284,7 @@ async fn run_batch(
         } else {
             format!(" AND ({})", spec.filter)
         };
+        // Update the batch, and count the rows whose new key lies in a later batch.
         let update = format!(
             "WITH changed AS (UPDATE {} SET {} WHERE {}{filter} RETURNING {} AS again) \
              SELECT count(*), count(*) FILTER (WHERE again) FROM changed",
@@ -341,9 +347,9 @@ async fn wait_for_low_load(job: &Job, agent: &Db, table: u32, mut commit_ms: u64
         let Some(why) = throttle_reason(&pressure, &job.rollout.plan.limits) else {
             return Ok(());
         };
-        job.update_status(|live| {
-            live.activity = "throttled";
-            live.detail = why;
+        job.update_status(|status| {
+            status.activity = "throttled";
+            status.detail = why;
         });
         // A slow commit causes a single pause. Waiting for a faster commit would never end.
         tokio::time::sleep(THROTTLE_POLL_INTERVAL.max(Duration::from_millis(commit_ms.min(5_000)))).await;

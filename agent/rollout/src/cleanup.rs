@@ -1,7 +1,8 @@
 //! Aborts and undoes rollouts (multi-step schema changes). An interrupted step is cleaned up or found to be complete.
 //! Completed steps are reverted in reverse order.
 //!
-//! The *ledger* is the table in the database that records the progress of each step.
+//! The *ledger* is the table in the database that records the progress of each step. `number` is a step's index in the
+//! plan. `worker` is the session that runs a step's SQL, and `agent` is the agent's monitoring session.
 
 use super::job::{Job, StepFailure};
 use super::ledger;
@@ -58,6 +59,7 @@ pub(super) async fn clean_up(job: &Job, number: u32) -> Result<(), StepFailure> 
 /// Returns the number of the statement's first step, or `None` if there are no earlier steps. Fails if one of them
 /// cannot be undone.
 pub(super) async fn revert_statement(job: &Job, rejected_step: u32) -> Result<Option<u32>, StepFailure> {
+    // One statement can be planned as several steps. `parts_before` counts those that precede this one.
     let first = rejected_step.saturating_sub(job.step(rejected_step)?.parts_before);
     if first == rejected_step {
         return Ok(None);
@@ -96,13 +98,14 @@ async fn revert_step(job: &Job, number: u32) -> Result<(), StepFailure> {
     let agent = job.agent_session().await?;
     job.terminate_stale_sessions(&agent).await?;
     let step = job.step(number)?;
-    job.update_status(|live| {
-        live.step = number;
-        live.activity = "undoing";
+    job.update_status(|status| {
+        status.step = number;
+        status.activity = "undoing";
     });
     if let Some(entry) = ledger::entry(&agent, job, number).await? {
         let worker = job.worker_session(step).await?;
         match &step.class {
+            // For an index, a position in the ledger marks that it existed before the rollout. It is therefore kept.
             StepClass::CreateIndex { .. } if entry.position.is_some() => {
                 worker.rows(&ledger::delete_sql(job, number)).await?;
             }

@@ -1,7 +1,10 @@
-//! Executes non-transactional steps, such as `CREATE INDEX CONCURRENTLY`.
+//! Executes the steps of a rollout (a multi-step schema change) that cannot run in a transaction, such as `CREATE INDEX
+//! CONCURRENTLY`.
 //!
-//! These steps are monitored while they run and can leave objects behind if interrupted. Most block no other session,
-//! so they run without a lock timeout (`RolloutStep::patient`).
+//! These steps are monitored while they run and can leave objects behind if interrupted. Each attempt therefore first
+//! inspects the system catalogs to see what remains to be done. Most block no other session, so they run without a lock
+//! timeout (`RolloutStep::may_wait_for_locks`). `StepClass::Outside` is any other statement that must run outside a
+//! transaction.
 //!
 //! `worker` is the session that runs the step, and `agent` is the agent's monitoring session. The *ledger* is the table
 //! that records the progress of each step.
@@ -69,9 +72,9 @@ pub(super) async fn execute(
                 }
                 report.tries += 1;
                 let tries = report.tries;
-                job.update_status(|live| {
-                    live.activity = "running";
-                    live.tries = tries;
+                job.update_status(|status| {
+                    status.activity = "running";
+                    status.tries = tries;
                 });
                 let (stall, result) = run_monitored(job, &worker, agent, &sql).await;
                 report.stall_ms = report.stall_ms.max(stall);
@@ -113,6 +116,7 @@ enum RemainingWork {
     Run(String),
 }
 
+/// Inspects the system catalogs to decide what the step still has to do.
 async fn remaining_work(worker: &Db, step: &RolloutStep) -> Result<RemainingWork, StepFailure> {
     let sql = step.sql.join("; ");
     Ok(match &step.class {
@@ -201,6 +205,7 @@ enum PartialEffect {
 
 /// Returns how far a step got, after `drop_leftover_indexes` has run. `None` means that it had no effect.
 async fn partial_effect(worker: &Db, step: &RolloutStep) -> Result<Option<PartialEffect>, StepFailure> {
+    // The argument is `None` if the index or partition is gone, and otherwise whether its removal has begun.
     let classify = |in_progress: Option<bool>| match in_progress {
         None => Some(PartialEffect::Done),
         Some(true) => Some(PartialEffect::MustComplete),
@@ -236,9 +241,9 @@ pub(super) async fn settle_aborted_step(
     if effect == Some(PartialEffect::MustComplete)
         && let RemainingWork::Run(sql) = remaining_work(worker, step).await?
     {
-        job.update_status(|live| {
-            live.activity = "cleaning-up";
-            live.detail = format!("completing an operation that cannot be canceled: {sql}");
+        job.update_status(|status| {
+            status.activity = "cleaning-up";
+            status.detail = format!("completing an operation that cannot be canceled: {sql}");
         });
         lock_monitor::measure_stall(agent, worker.pid, worker.run(&sql))
             .await
@@ -272,9 +277,9 @@ async fn drop_indexes(
     invalid_indexes: &[String],
 ) -> Result<(), StepFailure> {
     for index in invalid_indexes {
-        job.update_status(|live| {
-            live.activity = "cleaning-up";
-            live.detail.clone_from(index);
+        job.update_status(|status| {
+            status.activity = "cleaning-up";
+            status.detail.clone_from(index);
         });
         let drop = format!("DROP INDEX CONCURRENTLY IF EXISTS {index}");
         lock_monitor::run_index_statement(agent, worker, index, &drop)
@@ -348,5 +353,5 @@ async fn report_progress(job: &Job, agent: &Db, pid: i32) {
             field(row, 4)
         ));
     }
-    job.update_status(|live| live.detail = detail);
+    job.update_status(|status| status.detail = detail);
 }

@@ -1,4 +1,8 @@
-//! Converts between the gRPC messages and the core's rollout types.
+//! Converts rollouts (multi-step schema changes) between their gRPC messages (`wire`) and the types that are stored in
+//! the replicated cluster state. Text that may quote SQL is redacted on the way out.
+//!
+//! Some released names on the wire need a gloss: `patient` means that a step runs without a lock timeout, `doing` is
+//! the current activity, and the class `"outside"` is a statement that must run outside a transaction.
 
 use super::step_status::StepStatus;
 use agent_core::cluster::{
@@ -41,15 +45,16 @@ pub(super) fn plan(plan: wire::Plan) -> Result<RolloutPlan, InvalidPlan> {
     })
 }
 
+/// Converts the requested limits. Zero selects the default, except in `cancel_blockers_s`.
 fn limits(limits: &wire::Limits) -> RolloutLimits {
     let default = RolloutLimits::default();
-    let or = |given: u64, default: u64| if given == 0 { default } else { given };
+    let or_default = |given: u64, default: u64| if given == 0 { default } else { given };
     RolloutLimits {
-        lock_budget_s: or(limits.lock_budget_s, default.lock_budget_s),
+        lock_budget_s: or_default(limits.lock_budget_s, default.lock_budget_s),
         cancel_blockers_s: limits.cancel_blockers_s,
-        lag_bytes: or(limits.lag_bytes, default.lag_bytes),
-        lag_ms: or(limits.lag_ms, default.lag_ms),
-        batch_ms: or(limits.batch_ms, default.batch_ms),
+        lag_bytes: or_default(limits.lag_bytes, default.lag_bytes),
+        lag_ms: or_default(limits.lag_ms, default.lag_ms),
+        batch_ms: or_default(limits.batch_ms, default.batch_ms),
     }
 }
 
@@ -130,6 +135,7 @@ fn class_name(class: &StepClass) -> &'static str {
 pub(super) fn rollout(rollout: &Rollout) -> wire::RolloutState {
     let steps = rollout.plan.steps.iter().enumerate().map(|(number, step)| {
         let done = rollout.done.get(number);
+        // An intent is the record that the executor writes before it begins a step.
         let intent = rollout.intent.filter(|intent| intent.step as usize == number);
         let report = done.cloned().unwrap_or_default();
         let state = match (done, intent) {

@@ -1,7 +1,9 @@
-//! Drives the current rollout (a multi-step schema change) on the primary. `next_move` decides the next action from the
-//! replicated state, and this module executes it.
+//! Drives the current rollout (a multi-step schema change) on the primary. `next_move` decides the next *move*, a
+//! single `RolloutAction`, from the Raft-replicated cluster state, and this module executes it.
 //!
-//! The *ledger* is the table in the database that records which steps have taken effect.
+//! The *ledger* is the table in the database that records which steps have taken effect. After each change of primary,
+//! which starts a new *epoch*, the replicated progress is *verified* against the ledger, because the new primary's
+//! database is what counts.
 
 use super::job::{Job, StepFailure};
 use super::{Rollouts, backfill, cleanup, concurrent, fingerprint, ledger, transaction};
@@ -28,6 +30,7 @@ impl Rollouts {
     }
 }
 
+/// Adapts rollouts to `Runner`, the generic loop that executes and retries the steps of long operations.
 struct MoveExecutor<'a>(&'a Arc<Rollouts>);
 
 impl Executor for MoveExecutor<'_> {
@@ -37,6 +40,7 @@ impl Executor for MoveExecutor<'_> {
         let (Some(rollout), Some(_)) = (&state.rollouts.current, &self.0.server) else {
             return Next::Idle;
         };
+        // A finished rollout still needs attention until it has been verified in the current epoch.
         let settled = match rollout.phase {
             RolloutPhase::Done => rollout.verified == state.epoch,
             phase => phase.has_ended(),
@@ -78,13 +82,13 @@ impl Executor for MoveExecutor<'_> {
     }
 }
 
-async fn execute_move(job: &Job, next: RolloutAction) -> Result<(), StepFailure> {
+async fn execute_move(job: &Job, action: RolloutAction) -> Result<(), StepFailure> {
     let id = job.rollout.id.clone();
     let epoch = job.epoch;
-    match next {
+    match action {
         RolloutAction::Idle => Ok(()),
         RolloutAction::Verify => {
-            job.update_status(|live| live.activity = "verifying");
+            job.update_status(|status| status.activity = "verifying");
             let completed_steps = ledger::completed(&job.agent_session().await?, job).await?;
             let completed_steps = completed_steps.min(job.rollout.next_index());
             record_verified_steps(job, completed_steps, false).await
@@ -100,15 +104,15 @@ async fn execute_move(job: &Job, next: RolloutAction) -> Result<(), StepFailure>
             .await
         }
         RolloutAction::Execute(step) => {
-            job.update_status(|live| {
-                *live = super::step_status::StepStatus {
+            job.update_status(|status| {
+                *status = super::step_status::StepStatus {
                     step,
                     activity: "running",
                     ..Default::default()
                 };
             });
             let report = execute_step(job, step).await?;
-            job.update_status(|live| live.activity = "committing");
+            job.update_status(|status| status.activity = "committing");
             ledger::confirm(&mut job.agent_session().await?, job, step).await?;
             tracing::info!(rollout = %id, step, took_ms = report.took_ms, "rollout step completed");
             job.record_done(step, report).await
@@ -153,6 +157,8 @@ async fn execute_step(job: &Job, number: u32) -> Result<StepReport, StepFailure>
         });
     }
     let step = job.step(number)?;
+    // This step continues a statement that was split into several steps. If the ledger lacks the earlier ones, go back
+    // and repeat them.
     if step.parts_before > 0 {
         let completed_steps = ledger::completed(&agent, job).await?;
         if completed_steps < number {
@@ -186,17 +192,17 @@ async fn record_verified_steps(job: &Job, completed_steps: u32, reverted: bool) 
 
 /// Handles a failed action. A step that the server rejected is recorded as failed, and the rollout then waits for an
 /// operator. The runner retries other failures.
-async fn handle_failure(job: &Job, next: RolloutAction, failure: StepFailure) -> Result<Then, StepError> {
-    let (next, failure) = match (next, failure) {
+async fn handle_failure(job: &Job, action: RolloutAction, failure: StepFailure) -> Result<Then, StepError> {
+    let (action, failure) = match (action, failure) {
         (RolloutAction::Execute(step), StepFailure::Rejected(reason)) => {
             revert_rejected_statement(job, step, reason).await
         }
         other => other,
     };
-    match (next, failure) {
+    match (action, failure) {
         (RolloutAction::Execute(step), StepFailure::Rejected(reason) | StepFailure::Blocked(reason)) => {
             tracing::warn!(rollout = %job.rollout.id, step, why = reason, "rollout step failed");
-            job.update_status(|live| *live = Default::default());
+            job.update_status(|status| *status = Default::default());
             let failed = RolloutCommand::Failed {
                 id: job.rollout.id.clone(),
                 step,
@@ -206,12 +212,12 @@ async fn handle_failure(job: &Job, next: RolloutAction, failure: StepFailure) ->
             };
             job.propose(failed).await.map_err(StepError::retry)?;
         }
-        (_, StepFailure::Canceled) => job.update_status(|live| *live = Default::default()),
+        (_, StepFailure::Canceled) => job.update_status(|status| *status = Default::default()),
         (
             _,
             StepFailure::Rejected(reason) | StepFailure::Blocked(reason) | StepFailure::Indeterminate(reason),
         ) => {
-            job.update_status(|live| live.detail.clone_from(&reason));
+            job.update_status(|status| status.detail.clone_from(&reason));
             return Err(StepError::retry(reason));
         }
     }

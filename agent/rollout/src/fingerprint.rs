@@ -1,4 +1,5 @@
-//! Computes a hash of a database's schema.
+//! Computes a *fingerprint*, a hash of a database's schema. It is recorded when a rollout (a multi-step schema change)
+//! finishes, so that schemas can be compared later.
 //!
 //! Databases with the same fingerprint have the same tables, columns, constraints, indexes, types, views, functions and
 //! triggers, in the same state of validity. Rows, OIDs and pgctl's own tables are ignored.
@@ -6,6 +7,7 @@
 use super::job::StepFailure;
 use super::sql::Db;
 
+/// Describes each schema object in one line of text, and hashes the sorted lines.
 const FINGERPRINT_SQL: &str = "\
 WITH spaces AS (SELECT oid, nspname FROM pg_namespace \
     WHERE nspname !~ '^pg_' AND nspname NOT IN ('information_schema', 'pgctl')), \

@@ -1,5 +1,8 @@
-//! Finds and repairs leftovers of earlier schema changes: interrupted index builds, pending partition detachments and
-//! constraints that were never validated.
+//! The *janitor* finds and repairs leftovers of earlier schema changes: interrupted index builds, pending partition
+//! detachments and constraints that were never validated.
+//!
+//! Each `Leftover` has the SQL statement that repairs it, which is empty if an operator must decide. `agent` is the
+//! agent's superuser session, and `worker` is the session that runs the repairs.
 
 use super::lock_monitor;
 use super::sql::{Db, field};
@@ -17,8 +20,11 @@ const LOCK_NOT_AVAILABLE: &str = "55P03";
 
 const USER_SCHEMAS: &str = "n.nspname !~ '^pg_' AND n.nspname NOT IN ('information_schema', 'pgctl')";
 
+/// Lists the leftovers in the session's database, without changing anything.
 pub(super) async fn find_leftovers(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
     let mut found = Vec::new();
+    // Invalid indexes, except those that are still being built. The columns are the index, its table, whether `REINDEX
+    // CONCURRENTLY` left it behind, its size, and whether a constraint uses it.
     let building = "EXISTS (SELECT FROM pg_stat_progress_create_index p WHERE p.index_relid = i.indexrelid OR p.relid = i.indrelid)";
     // An index on a TOAST table is reported under the table that owns it.
     let indexes = format!(
@@ -55,6 +61,8 @@ pub(super) async fn find_leftovers(agent: &Db) -> Result<Vec<Leftover>, SqlError
         });
     }
     found.extend(incomplete_partitioned_indexes(agent).await?);
+    // Constraints that are not validated. The columns are the table or domain, the name, the definition, whether it is
+    // a table, and whether the constraint is `NOT ENFORCED`.
     let constraints = format!(
         "SELECT CASE WHEN k.conrelid <> 0 THEN k.conrelid::regclass::text ELSE k.contypid::regtype::text END, \
          quote_ident(k.conname), pg_get_constraintdef(k.oid), k.conrelid <> 0, \
@@ -140,7 +148,7 @@ async fn pending_detaches(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
 async fn migration_leftovers(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
     // Objects that an unfinished expand-and-contract migration still needs are not leftovers.
     let has_versions_table = "SELECT to_regclass('pgctl.versions') IS NOT NULL";
-    let needed = if agent.query_bool(has_versions_table).await? {
+    let is_needed_sql = if agent.query_bool(has_versions_table).await? {
         "EXISTS (SELECT FROM pgctl.versions v CROSS JOIN LATERAL jsonb_array_elements(v.expansion->'tables') e \
          WHERE v.state <> 'contracted' AND e->>'schema' = n.nspname AND e->>'name' = c.relname)"
     } else {
@@ -149,7 +157,7 @@ async fn migration_leftovers(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
     let triggers = format!(
         "SELECT quote_ident(t.tgname), t.tgrelid::regclass::text, t.tgenabled = 'D', p.proname FROM pg_trigger t \
          JOIN pg_class c ON c.oid = t.tgrelid JOIN pg_namespace n ON n.oid = c.relnamespace JOIN pg_proc p ON p.oid = t.tgfoid \
-         WHERE NOT t.tgisinternal AND {USER_SCHEMAS} AND (t.tgenabled = 'D' OR NOT {needed} \
+         WHERE NOT t.tgisinternal AND {USER_SCHEMAS} AND (t.tgenabled = 'D' OR NOT {is_needed_sql} \
          AND t.tgname ~ '^(_?pgroll_|[!~]?pgctl_|repack_|pg_osc_|reshape_)') \
          ORDER BY 2, 1"
     );
@@ -180,7 +188,7 @@ async fn migration_leftovers(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
     let columns = format!(
         "SELECT a.attrelid::regclass::text, quote_ident(a.attname) FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid \
          JOIN pg_namespace n ON n.oid = c.relnamespace WHERE a.attnum > 0 AND NOT a.attisdropped AND c.relkind IN ('r', 'p') \
-         AND {USER_SCHEMAS} AND NOT {needed} AND a.attname ~ '^(_pgroll_|pgctl_new_|__reshape_)' ORDER BY 1, 2"
+         AND {USER_SCHEMAS} AND NOT {is_needed_sql} AND a.attname ~ '^(_pgroll_|pgctl_new_|__reshape_)' ORDER BY 1, 2"
     );
     for row in agent.rows(&columns).await? {
         found.push(Leftover {
@@ -208,14 +216,16 @@ pub(super) async fn repair(worker: &Db, agent: &Db, found: &mut [Leftover]) -> R
     Ok(())
 }
 
+/// Runs one repair, and retries if it cannot get its locks. Returns the longest time that another session waited for
+/// it, in milliseconds.
 async fn run_repair(worker: &Db, agent: &Db, object: &str, sql: &str) -> Result<u64, SqlError> {
     let non_blocking = sql.contains("CONCURRENTLY") || sql.contains("VALIDATE");
     let mut longest = 0;
-    for number in 0..MAX_LOCK_ATTEMPTS {
+    for attempt in 0..MAX_LOCK_ATTEMPTS {
         let timeout = if non_blocking {
             STALL_MS
         } else {
-            lock_timeout_ms(number)
+            lock_timeout_ms(attempt)
         };
         // The agent's session repairs the indexes of TOAST tables.
         for session in [worker, agent] {
@@ -229,9 +239,9 @@ async fn run_repair(worker: &Db, agent: &Db, object: &str, sql: &str) -> Result<
             }
             Err(error)
                 if classify_sqlstate(error.code.as_deref()) == SqlErrorClass::LockUnavailable
-                    && number + 1 < MAX_LOCK_ATTEMPTS =>
+                    && attempt + 1 < MAX_LOCK_ATTEMPTS =>
             {
-                tokio::time::sleep(Duration::from_millis(retry_delay_ms(number, 500))).await;
+                tokio::time::sleep(Duration::from_millis(retry_delay_ms(attempt, 500))).await;
             }
             Err(error) => return Err(error),
             Ok(_) => break,

@@ -117,19 +117,21 @@ impl Job {
         Ok(())
     }
 
+    /// Changes the in-memory status of the running step, which clients can watch, and updates the progress metric.
     pub fn update_status(&self, change: impl FnOnce(&mut StepStatus)) {
         self.service.step_status.send_modify(change);
-        let live = self.service.step_status.borrow();
-        if live.rows_total > 0 {
+        let status = self.service.step_status.borrow();
+        if status.rows_total > 0 {
             self.service.meters.update(
                 ProcedureKind::Rollout,
                 WorkUnit::Rows,
-                live.rows,
-                Some(live.rows_total),
+                status.rows,
+                Some(status.rows_total),
             );
         }
     }
 
+    /// Appends `rollout_command` to the Raft log.
     pub async fn propose(&self, rollout_command: RolloutCommand) -> Result<(), StepFailure> {
         let command = Command::Rollout {
             request: None,
@@ -140,6 +142,7 @@ impl Job {
         Ok(())
     }
 
+    /// Records in the replicated state that `step` is complete. Tests can interrupt the agent at the two failpoints.
     pub async fn record_done(&self, step: u32, report: StepReport) -> Result<(), StepFailure> {
         agent_ports::failpoint::reach("rollout-step-executed");
         self.propose(RolloutCommand::Done {

@@ -3,11 +3,16 @@
 //! A step's row is committed in the same transaction as its effect, or afterward. Any server that has the row therefore
 //! has the effect too. A separate commit then confirms that both have reached the synchronous standbys. The step's own
 //! commit does not wait for them, because it would keep its locks meanwhile.
+//!
+//! A *rollout* is one such schema change, and a *backfill* is a step that updates a table in batches. `agent` is the
+//! agent's superuser session.
 
 use super::job::{Job, StepFailure};
 use super::sql::{Db, field, literal, name};
 use agent_core::ids::Epoch;
 
+/// Creates the ledger, and `pgctl.versions`, which lists the schema versions of expand-and-contract migrations. The
+/// column `epoch`, a number that increases with each change of primary, shows which primary wrote a row.
 const CREATE: &str = "BEGIN; CREATE SCHEMA IF NOT EXISTS pgctl; \
     CREATE TABLE IF NOT EXISTS pgctl.rollout_steps (rollout text NOT NULL, step int NOT NULL, epoch bigint NOT NULL, \
     at timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp(), complete boolean NOT NULL, position text[], \
@@ -15,6 +20,7 @@ const CREATE: &str = "BEGIN; CREATE SCHEMA IF NOT EXISTS pgctl; \
     CREATE TABLE IF NOT EXISTS pgctl.versions (version text PRIMARY KEY, state text NOT NULL, expansion jsonb NOT NULL, \
     begun timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp(), \
     changed timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp()); COMMIT";
+/// Creates the same two relations as views. See `NEEDS_VIEWS`.
 const CREATE_VIEWS: &str = include_str!("ledger_views.sql");
 /// Checks whether the ledger must be created as views instead of tables. A `FOR ALL TABLES` publication would include
 /// the tables, and a subscriber stops at a table that it lacks. Databases without such a publication use tables, which
@@ -45,7 +51,7 @@ pub(super) struct Entry {
 /// Creates the ledger if necessary and grants `role` access to it.
 pub(super) async fn prepare(agent: &Db, role: &str) -> Result<(), StepFailure> {
     let role_text = literal(role);
-    let usable = format!(
+    let has_access_sql = format!(
         "SELECT coalesce(has_schema_privilege({role_text}, to_regnamespace('pgctl')::oid, 'USAGE') AND \
          has_table_privilege({role_text}, to_regclass('pgctl.rollout_steps')::oid, 'INSERT') AND \
          has_table_privilege({role_text}, to_regclass('pgctl.versions')::oid, 'INSERT'), false)"
@@ -62,7 +68,7 @@ pub(super) async fn prepare(agent: &Db, role: &str) -> Result<(), StepFailure> {
             "schema \"pgctl\" or one of its tables is not owned by a superuser; rename the schema".to_owned(),
         ));
     }
-    if !agent.query_bool(&usable).await? {
+    if !agent.query_bool(&has_access_sql).await? {
         let role = name(role);
         let grants = format!(
             "GRANT USAGE ON SCHEMA pgctl TO {role}; \
@@ -116,8 +122,8 @@ pub(super) async fn completed(agent: &Db, job: &Job) -> Result<u32, StepFailure>
         literal(&job.rollout.id.0)
     );
     let rows = agent.rows(&sql).await?;
-    let found = rows.iter().map(|row| field(row, 0).parse::<u32>());
-    let completed = found
+    let step_numbers = rows.iter().map(|row| field(row, 0).parse::<u32>());
+    let completed = step_numbers
         .enumerate()
         .take_while(|(index, step)| step.as_ref().ok() == u32::try_from(*index).ok().as_ref());
     Ok(u32::try_from(completed.count()).unwrap_or(u32::MAX))

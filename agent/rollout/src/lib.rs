@@ -64,7 +64,7 @@ pub struct Rollouts {
     consensus: Arc<dyn Consensus>,
     /// The local PostgreSQL server. `None` on a witness, which runs no server.
     server: Option<Arc<dyn SchemaServer>>,
-    /// Returns the epoch in which this node's server currently accepts writes, if any.
+    /// Returns the current epoch (a numbered period with one primary) if this node's server accepts writes in it.
     writable_epoch: Box<dyn Fn() -> Option<Epoch> + Send + Sync>,
     step_status: watch::Sender<StepStatus>,
     meters: Meters,

@@ -1,17 +1,22 @@
-//! Measures the load that decides whether a backfill is throttled.
+//! Measures the load on the cluster during a *backfill*, the step of a schema change that updates a table in batches.
+//! The backfill takes a sample before each batch, and pauses while it exceeds the plan's limits.
 
 use super::job::{Job, StepFailure};
 use super::sql::{Db, field};
 use agent_core::rollout::ServerLoad;
 
 /// Samples the standbys, logical slots, archive queue, disk and the table with OID `table`. Standby lag is measured by
-/// replay position, because that affects queries on the standby.
+/// replay position, because that affects queries on the standby. `commit_ms` is how long the previous batch waited for
+/// the synchronous standbys, and is passed through.
 pub(super) async fn measure(
     job: &Job,
     agent: &Db,
     table: u32,
     commit_ms: u64,
 ) -> Result<ServerLoad, StepFailure> {
+    // The columns are the standby lag in bytes and in milliseconds, the lag of logical slots, the sessions that wait
+    // for a lock on the table, whether autovacuum is working on it, and its live and dead rows. Rows count only where
+    // autovacuum is enabled.
     let sql = format!(
         "SELECT \
          coalesce((SELECT max(pg_wal_lsn_diff(pg_current_wal_flush_lsn(), replay_lsn)) FROM pg_stat_replication \

@@ -1,4 +1,7 @@
-//! Finds the sessions that block a step, and measures how long the step blocks other sessions.
+//! Finds the sessions that block a step of a rollout (a multi-step schema change), and measures the *stall*: the
+//! longest time for which the step has blocked another session.
+//!
+//! `worker` is the session that runs the step, and `agent` is the agent's monitoring session.
 
 use super::job::StepFailure;
 use super::sql::{Db, field, literal, regclass_sql};
@@ -90,6 +93,8 @@ pub(super) async fn blocking_sessions(
          AND age.ms >= {min_age_ms} AND ({}) ORDER BY age.ms DESC",
         conditions.join(" OR ")
     );
+    // The columns are the PID, relation, transaction age, application, user, state and backend type, and whether the
+    // role has superuser or replication rights.
     let blockers = agent.rows(&sql).await?.into_iter().map(|row| {
         let (application, user) = (field(&row, 3), field(&row, 4));
         let client = field(&row, 6) == "client backend";
@@ -175,8 +180,8 @@ async fn sample_waits(agent: &Db, sql: &str, longest: &AtomicU64) -> Infallible 
     loop {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         // PostgreSQL 13 has no `waitstart`, so the query fails there and no wait is recorded.
-        if let Ok(seen) = agent.query_number::<u64>(sql).await {
-            longest.fetch_max(seen, Ordering::Relaxed);
+        if let Ok(wait_ms) = agent.query_number::<u64>(sql).await {
+            longest.fetch_max(wait_ms, Ordering::Relaxed);
         }
     }
 }

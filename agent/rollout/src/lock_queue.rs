@@ -1,8 +1,8 @@
 //! Acquires a schema change's locks without blocking other sessions for long.
 //!
 //! A waiting lock request blocks every request queued behind it. Each attempt therefore uses a short timeout, and
-//! starts only when no long transaction holds a conflicting lock. A step with `patient` set runs without a lock
-//! timeout, and skips this check.
+//! starts only when no long transaction holds a conflicting lock. A step with `may_wait_for_locks` set runs without a
+//! lock timeout, and skips this check.
 
 use super::job::{Job, StepFailure};
 use super::lock_monitor::{self, BlockingSession, LockTarget};
@@ -62,19 +62,21 @@ impl<'a> LockQueue<'a> {
                     self.budget.as_secs()
                 )));
             }
+            // If the plan allows it, cancel the blockers whose transactions have exceeded its age limit. Zero disables
+            // that.
             let plan = &self.job.rollout.plan;
-            let limit = plan.limits.cancel_blockers_s.saturating_mul(1000);
+            let cancel_after_ms = plan.limits.cancel_blockers_s.saturating_mul(1000);
             let should_cancel = |blocker: &&BlockingSession| {
-                limit > 0
-                    && blocker.age_ms >= limit
+                cancel_after_ms > 0
+                    && blocker.age_ms >= cancel_after_ms
                     && plan.cancel_only.allows(&blocker.role, &blocker.application)
             };
             for blocker in blockers.iter().filter(should_cancel) {
                 lock_monitor::cancel(self.agent, blocker).await?;
             }
-            self.job.update_status(|live| {
-                live.activity = "waiting-for-lock";
-                live.detail = format!(
+            self.job.update_status(|status| {
+                status.activity = "waiting-for-lock";
+                status.detail = format!(
                     "{} has held a lock on {} for {} ms",
                     oldest.description, oldest.relation, oldest.age_ms
                 );
@@ -93,9 +95,9 @@ impl<'a> LockQueue<'a> {
             )));
         }
         let pause = retry_delay_ms(tries.saturating_sub(1), rand::random_range(0..1000));
-        self.job.update_status(|live| {
-            live.activity = "waiting-for-lock";
-            live.detail = format!("{reason}; retrying in {pause} ms");
+        self.job.update_status(|status| {
+            status.activity = "waiting-for-lock";
+            status.detail = format!("{reason}; retrying in {pause} ms");
         });
         tokio::time::sleep(Duration::from_millis(pause)).await;
         Ok(())

@@ -1,4 +1,5 @@
-//! Collects the planner's input from the server: the schema and the table sizes.
+//! Collects what `pgctl ddl` needs from the server in order to plan a schema change: a dump of the schema, the table
+//! sizes, and `max_standby_streaming_delay`.
 
 use super::sql::{Db, field};
 use agent_ports::{SchemaServer, SqlError, SqlRole};
@@ -7,7 +8,7 @@ use proto::rollout as wire;
 /// The maximum number of tables to report, largest first.
 const MAX_TABLES: u32 = 2_000;
 
-/// Returns the schema and table sizes of a database on this node's server.
+/// Returns the schema and table sizes of a database on this node's server. `node` is this node's name for the reply.
 pub(super) async fn collect(
     server: &dyn SchemaServer,
     database: &str,

@@ -1,4 +1,11 @@
-//! The gRPC service behind `pgctl ddl`.
+//! The gRPC service behind `pgctl ddl`, which plans, starts and controls *rollouts* (multi-step schema changes).
+//!
+//! Commands are appended to the Raft log, so any node can accept them. The agent of the primary (`holder` in the
+//! cluster state) then executes the steps. The other methods inspect this node's server: `trace` tries steps on an
+//! empty copy of the schema, and `janitor` finds leftovers of earlier changes.
+//!
+//! The method name `direct`, its field `order`, and error IDs such as `"rollout-under-way"` are released names.
+//! `refuse` builds an error from a code, such an ID, a message and a hint.
 
 use super::sql::Db;
 use super::{convert, janitor, schema, trace, versions};
@@ -79,9 +86,9 @@ impl RolloutService {
     /// report the previous state.
     async fn wait_until_applied(&self, is_applied: impl Fn(&Rollouts) -> bool) {
         let mut states = self.rollouts.consensus.watch();
-        let seen = states.wait_for(|state| is_applied(&state.rollouts));
+        let applied = states.wait_for(|state| is_applied(&state.rollouts));
         // After the timeout, reply with the current local state.
-        let _ = tokio::time::timeout(LOCAL_APPLY_TIMEOUT, seen).await;
+        let _ = tokio::time::timeout(LOCAL_APPLY_TIMEOUT, applied).await;
     }
 
     fn status(&self) -> wire::Status {
@@ -150,8 +157,11 @@ impl Wire for RolloutService {
         self.propose(Some(request.clone()), RolloutCommand::Start { plan })
             .await?;
         let has_started = |rollouts: &Rollouts| {
-            rollouts.current.as_ref().is_some_and(|it| it.id == request)
-                || rollouts.past.iter().any(|it| it.id == request)
+            rollouts
+                .current
+                .as_ref()
+                .is_some_and(|rollout| rollout.id == request)
+                || rollouts.past.iter().any(|rollout| rollout.id == request)
         };
         self.wait_until_applied(has_started).await;
         Ok(Response::new(self.status()))
@@ -174,7 +184,7 @@ impl Wire for RolloutService {
             .rollouts
             .current
             .as_ref()
-            .map(|it| it.id.clone());
+            .map(|rollout| rollout.id.clone());
         let Some(id) = current else {
             return Err(refuse(
                 Code::FailedPrecondition,
@@ -192,8 +202,12 @@ impl Wire for RolloutService {
                 return Err(refuse(Code::InvalidArgument, "bad-order", message, ""));
             }
         };
+        // The command has been applied once the rollout is no longer in a phase that the command would change.
         let is_applied = |rollouts: &Rollouts| {
-            let now = rollouts.current.as_ref().map(|it| (it.id == id, it.phase));
+            let now = rollouts
+                .current
+                .as_ref()
+                .map(|rollout| (rollout.id == id, rollout.phase));
             !matches!(
                 (order.as_str(), now),
                 ("pause" | "abort", Some((true, RolloutPhase::Running)))
@@ -289,6 +303,7 @@ impl RolloutService {
 
 fn sql_error_status(error: SqlError) -> Status {
     match error.code.as_deref() {
+        // This SQLSTATE means that the database does not exist.
         Some("3D000") => refuse(
             Code::FailedPrecondition,
             "no-such-database",

@@ -1,4 +1,5 @@
-//! A database session with helpers for short queries.
+//! Defines `Db`, the database session through which a rollout (a multi-step schema change) runs its SQL, and helpers
+//! for quoting and for reading results. All values are exchanged as text.
 
 use agent_core::units::HumanDuration;
 use agent_ports::{SchemaServer, SqlError, SqlRole, SqlRows, SqlSession};

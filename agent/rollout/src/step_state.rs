@@ -1,5 +1,7 @@
-//! Determines from the system catalogs how far a non-transactional step got. An object's name alone is never taken as
-//! proof.
+//! Determines from the system catalogs how far a non-transactional step of a schema change got, such as `CREATE INDEX
+//! CONCURRENTLY`, so that an interrupted step can be resumed. An object's name alone is never taken as proof.
+//!
+//! `worker` is the session that runs the step.
 
 use super::job::StepFailure;
 use super::sql::{Db, field, first_value, literal, regclass_sql};
@@ -49,6 +51,7 @@ pub(super) async fn find_index_state(worker: &Db, spec: IndexSpec<'_>) -> Result
     if field(row, 1) != "t" {
         return Ok(IndexState::Invalid(field(row, 0).to_owned()));
     }
+    // Build the wanted index on a temporary *twin* of the table, read its definition, and roll back.
     let kind = if unique { "UNIQUE INDEX" } else { "INDEX" };
     let twin = format!(
         "BEGIN; CREATE TEMPORARY TABLE pgctl_twin ON COMMIT DROP AS SELECT * FROM {table} WITH NO DATA; \
@@ -113,7 +116,7 @@ pub(super) async fn index_is_valid(worker: &Db, index: &str) -> Result<Option<bo
         "SELECT indisvalid AND indisready AND indislive FROM pg_catalog.pg_index WHERE indexrelid = {}::oid",
         regclass_sql(index)
     );
-    Ok(worker.query_text(&sql).await?.map(|whole| whole == "t"))
+    Ok(worker.query_text(&sql).await?.map(|is_valid| is_valid == "t"))
 }
 
 /// Returns whether a relation with this name exists.

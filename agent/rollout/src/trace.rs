@@ -1,7 +1,8 @@
-//! Runs statements against an empty copy of the schema on a temporary server.
+//! *Traces* the steps of a planned schema change (a rollout): runs them against an empty copy of the schema on a
+//! temporary server, so that the operator sees their effects beforehand.
 //!
 //! The trace shows which locks a statement takes, which tables it rewrites and which it scans. None of this depends on
-//! the number of rows.
+//! the number of rows. The *rollout role* is the database role that executes schema changes.
 
 use super::sql::{Db, field, literal, name};
 use agent_core::cluster::{RolloutStep, StepClass};
@@ -89,6 +90,7 @@ async fn read_privileges(
     })
 }
 
+/// Creates `role` on the temporary server, with the privileges that it has in the cluster.
 async fn grant(session: &dyn SqlSession, role: &str, privileges: &RolePrivileges) -> Result<(), SqlError> {
     let quoted = name(role);
     let mut script = format!(
@@ -202,6 +204,7 @@ async fn trace_step(session: &mut dyn SqlSession, step: &RolloutStep) -> wire::T
     traced
 }
 
+/// Runs the step in a transaction, and records its locks, rewrites and scans in `traced`.
 async fn trace_transaction(
     session: &mut dyn SqlSession,
     step: &RolloutStep,
@@ -217,11 +220,13 @@ async fn trace_transaction(
     for sql in &step.sql {
         run_with_timeout(session, sql).await?;
     }
+    // `said` is the released name of the field for the server's notices.
     traced.said = session
         .take_notices()
         .into_iter()
         .filter_map(|notice| relevant_notice(&notice))
         .collect();
+    // Find the strongest lock on each relation that existed before the step.
     let mut locks: BTreeMap<String, String> = BTreeMap::new();
     let held = "SELECT relation, mode FROM pg_catalog.pg_locks WHERE pid = pg_catalog.pg_backend_pid() \
                 AND locktype = 'relation' AND granted";
@@ -271,7 +276,7 @@ fn relevant_notice(notice: &str) -> Option<String> {
     ];
     patterns
         .iter()
-        .any(|start| text.starts_with(start) || text.contains(start))
+        .any(|pattern| text.starts_with(pattern) || text.contains(pattern))
         .then(|| text.to_owned())
 }
 
@@ -296,6 +301,7 @@ struct Relation {
     file: String,
 }
 
+/// Returns the user relations, except sequences, by OID.
 async fn relations(session: &dyn SqlSession) -> Result<BTreeMap<String, Relation>, SqlError> {
     let sql = "SELECT c.oid, CASE WHEN n.nspname = 'public' THEN pg_catalog.quote_ident(c.relname) \
                ELSE pg_catalog.format('%I.%I', n.nspname, c.relname) END, c.relkind, c.relfilenode \
@@ -313,6 +319,7 @@ async fn relations(session: &dyn SqlSession) -> Result<BTreeMap<String, Relation
     Ok(relations.collect())
 }
 
+/// Returns the number of sequential scans of each table in this transaction, by OID.
 async fn scans(session: &dyn SqlSession) -> Result<BTreeMap<String, u64>, SqlError> {
     let sql = "SELECT relid, coalesce(seq_scan, 0) FROM pg_catalog.pg_stat_xact_user_tables";
     let rows = session.rows(sql).await?;

@@ -1,7 +1,10 @@
 //! Executes and reverts the steps of a schema change that run as a single transaction.
 //!
-//! A step is retried with short lock timeouts, unless its `patient` flag disables the timeout. Its completion is
-//! recorded in the ledger (the progress table) in the same transaction.
+//! A step is retried with short lock timeouts, unless its `may_wait_for_locks` flag disables the timeout. Its
+//! completion is recorded in the ledger (the progress table) in the same transaction.
+//!
+//! `number` is the step's index in the plan. `worker` is the session that runs the step, and `agent` is the agent's
+//! monitoring session.
 
 use super::job::{Job, StepFailure};
 use super::ledger;
@@ -12,6 +15,7 @@ use agent_core::cluster::{RolloutStep, StepReport};
 use agent_core::rollout::{SqlErrorClass, classify_sqlstate, lock_timeout_ms, retry_delay_ms};
 use std::time::{Duration, Instant};
 
+/// Runs the step until it commits, and reports how long it held its locks and blocked other sessions.
 pub(super) async fn execute(
     job: &Job,
     number: u32,
@@ -33,24 +37,24 @@ pub(super) async fn execute(
         };
         report.tries += 1;
         let tries = report.tries;
-        job.update_status(|live| {
-            live.activity = "running";
-            live.tries = tries;
-            live.detail.clear();
+        job.update_status(|status| {
+            status.activity = "running";
+            status.tries = tries;
+            status.detail.clear();
         });
         let started = Instant::now();
         let attempt = attempt(job, number, step, &worker, timeout);
         let (outcome, stall) = lock_monitor::measure_stall(agent, worker.pid, attempt).await;
         report.stall_ms = report.stall_ms.max(stall);
-        let held = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let held_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         if !step.may_wait_for_locks {
-            report.held_ms = report.held_ms.max(held);
+            report.held_ms = report.held_ms.max(held_ms);
         }
         let stall_ms = report.stall_ms;
-        job.update_status(|live| live.stall_ms = stall_ms);
+        job.update_status(|status| status.stall_ms = stall_ms);
         match outcome {
             Ok(()) => {
-                report.took_ms = held;
+                report.took_ms = held_ms;
                 return Ok(report);
             }
             Err(AttemptError::Locked(why)) => queue.back_off(report.tries, &why).await?,
@@ -60,6 +64,7 @@ pub(super) async fn execute(
 }
 
 enum AttemptError {
+    /// The attempt could not get its locks and was rolled back, so it can be repeated.
     Locked(String),
     Failed(StepFailure),
 }
@@ -70,6 +75,7 @@ impl From<StepFailure> for AttemptError {
     }
 }
 
+/// Runs the step's transaction once. A `lock_timeout_ms` of zero disables the timeout.
 async fn attempt(
     job: &Job,
     number: u32,
@@ -129,7 +135,7 @@ pub(super) async fn revert(
         if error_class != SqlErrorClass::LockUnavailable {
             return Err(error.into());
         }
-        job.update_status(|live| live.detail = error.message);
+        job.update_status(|status| status.detail = error.message);
         tokio::time::sleep(Duration::from_millis(retry_delay_ms(
             tries,
             rand::random_range(0..1000),

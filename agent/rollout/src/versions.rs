@@ -1,13 +1,15 @@
-//! Reads the state of expand-and-contract migrations: the schema versions that are still in use, and the objects that
-//! depend on the columns of given tables.
+//! Reads the state of expand-and-contract migrations, in which an old and a new schema version are served concurrently
+//! until the old one is removed.
 //!
-//! The queries belong to `ddl::expand`, which turns the results into steps. This module only runs them.
+//! The queries belong to `ddl::expand`, which turns their JSON results into steps. This module only runs them.
 
 use super::sql::{Db, literal};
 use agent_ports::{SchemaServer, SqlError, SqlRole};
 use proto::rollout as wire;
 
+/// Describes the given tables and the objects that depend on their columns. `:role` and `:tables` are placeholders.
 const FACTS: &str = include_str!("../../../libs/core/src/rollout/facts.sql");
+/// Lists the schema versions that are still in use.
 const VERSIONS: &str = include_str!("../../../libs/core/src/rollout/versions.sql");
 
 /// Runs the queries in a database on this node's server.

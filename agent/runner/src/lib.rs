@@ -1,7 +1,9 @@
-//! Executes the steps of procedures.
+//! Executes the steps of *procedures*: long cluster operations, such as a password rotation or a schema change, whose
+//! progress is stored in the Raft-replicated cluster state.
 //!
-//! A kind of procedure supplies a step function and the code of its steps ([`Executor`]). The [`Runner`] does the rest:
-//! it claims a step, retries it, enforces its deadline, interrupts it, and records its errors.
+//! Each kind of procedure implements `Executor`. That supplies the *step function*, which derives this node's next step
+//! from the state, and the code of the steps. The `Runner` does the rest: it executes a step, retries it, enforces its
+//! deadline, interrupts it, and records its errors.
 //!
 //! Invariants:
 //!
@@ -23,8 +25,8 @@ use std::time::Duration;
 
 /// The steps of one kind of procedure that run on this node.
 pub trait Executor: Send + Sync {
-    /// Identifies a step. Two equal steps of a procedure are the same `Claim`, so include the epoch if a step must
-    /// start over in a new epoch.
+    /// Identifies a step. Two equal steps of a procedure are the same `Claim`. If a step must start over after a change
+    /// of primary, include the epoch, which increases with each such change.
     type Step: Copy + Eq + Send + Sync + std::fmt::Debug;
 
     /// Returns this node's next action in `state`.

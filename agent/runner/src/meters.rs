@@ -1,4 +1,5 @@
-//! Measures progress within steps, for this node's reports.
+//! Measures the progress of long operations (*procedures*) on this node, such as the bytes copied or the rows updated
+//! so far. The agent's status reports derive a rate and a remaining time from these measurements.
 
 use agent_core::cluster::{ProcedureKind, WorkProgress, WorkUnit};
 use std::collections::BTreeMap;

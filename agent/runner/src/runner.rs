@@ -1,5 +1,10 @@
-//! The loop that asks a step function (`Executor::next`) for this node's next step, and executes, retries and
-//! interrupts it.
+//! The loop that drives one kind of *procedure*, a long cluster operation whose progress is stored in the
+//! Raft-replicated state.
+//!
+//! The loop asks the step function (`Executor::next`) for this node's next step, and executes, retries and interrupts
+//! it. The answer is a *claim*, which is *lost* as soon as the step function returns anything else. Errors are stored
+//! in the procedure's replicated *record*, where an operator can see them. Tests can interrupt the agent at the
+//! failpoints.
 
 use crate::{Claim, Executor, Meters, Next, Then};
 use agent_core::cluster::{
@@ -113,7 +118,7 @@ impl<E: Executor> Runner<'_, E> {
         std::future::pending().await
     }
 
-    /// Logs and records an error, and returns the delay before the next attempt.
+    /// Logs and records an error, and returns the delay before the next attempt. `None` waits for an operator.
     async fn fail(
         &self,
         claim: &Claim<E::Step>,
@@ -182,6 +187,7 @@ impl<E: Executor> Runner<'_, E> {
                 .procedures
                 .find(&claim.key)
                 .is_some_and(|record| record.error.is_some());
+            // An operator asks for a retry by clearing the recorded error.
             let resumed = std::mem::replace(&mut had_error, has_error) && !has_error;
             resumed || self.is_lost(claim, state)
         });

@@ -1,4 +1,5 @@
-//! Tests the runner with a scripted executor, in virtual time.
+//! Tests how the `Runner` retries, escalates and interrupts the steps of a procedure (a long cluster operation). One
+//! fixture plays both the executor, whose results are scripted, and the Raft log. The tests run in virtual time.
 
 use crate::{Claim, DEADLINE, Executor, Meters, Next, Runner, Then};
 use agent_core::cluster::{
@@ -74,6 +75,7 @@ impl Fixture {
         self.submit(ProcedureCommand::End { key, failure: None });
     }
 
+    /// Returns the procedure's state and the class of its recorded error.
     fn status(&self) -> (ProcedureState, Option<ErrorClass>) {
         let state = self.state();
         let record = &state.procedures.records[0];
@@ -171,19 +173,23 @@ async fn persistent_error_escalates_to_operator_then_clears() {
     let fixture = Fixture::new(Some(Err(StepError::retry("connection refused"))));
     fixture
         .run_with_runner(async {
+            // At first, the step is retried quickly and the error is not recorded.
             assert!(fixture.attempts_in(1).await > 1);
             assert_eq!(fixture.status(), (ProcedureState::Running, None));
+            // An error that persists is recorded.
             fixture.attempts_in(10).await;
             assert_eq!(
                 fixture.status(),
                 (ProcedureState::Running, Some(ErrorClass::Retry))
             );
+            // After the deadline, the procedure needs an operator, and retries slow down to two a minute.
             fixture.attempts_in(DEADLINE.as_secs()).await;
             assert_eq!(
                 fixture.status(),
                 (ProcedureState::NeedsOperator, Some(ErrorClass::NeedsOperator))
             );
             assert_eq!(fixture.attempts_in(60).await, 2);
+            // Once the cause is gone, the next retry succeeds and clears the error.
             *fixture.result.lock().unwrap() = Some(Ok(Then::Done));
             assert_eq!(fixture.attempts_in(600).await, 1);
             assert_eq!(fixture.status(), (ProcedureState::Running, None));
@@ -218,6 +224,7 @@ async fn a_fatal_error_is_redacted_and_retried_only_on_request() {
                 (ProcedureState::NeedsOperator, Some(ErrorClass::Fatal))
             );
             assert!(!format!("{:?}", fixture.state().procedures).contains("MARKER"));
+            // The operator's request causes exactly one more attempt, which fails in the same way.
             fixture.submit(ProcedureCommand::Control {
                 id: 1,
                 control: ProcedureControl::Resume,
@@ -240,6 +247,7 @@ async fn a_lost_claim_drops_only_an_interruptible_attempt() {
                 assert_eq!(fixture.attempts_in(5).await, 1);
                 fixture.end_procedure();
                 assert_eq!(fixture.attempts_in(5).await, 0);
+                // The hanging attempt and its meter are gone only if it was interruptible.
                 assert_eq!(Arc::strong_count(&fixture.in_flight) == 1, interruptible);
                 assert_eq!(fixture.meters.report().is_empty(), interruptible);
             })
@@ -250,15 +258,19 @@ async fn a_lost_claim_drops_only_an_interruptible_attempt() {
 #[tokio::test(start_paused = true)]
 async fn meters_report_rate_and_eta_only_when_known() {
     let (meters, kind) = (Meters::default(), ProcedureKind::Reinit);
+    // Returns the rate per second and the remaining time.
     let measured = || (meters.report()[0].per_second(), meters.report()[0].time_left());
     meters.update(kind, WorkUnit::Bytes, 100, Some(1_000));
     assert_eq!(measured(), (None, None));
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(measured(), (Some(0), None));
+    // 300 bytes in 2 s, with 600 bytes left.
     meters.update(kind, WorkUnit::Bytes, 400, Some(1_000));
     assert_eq!(measured(), (Some(150), Some(Duration::from_secs(4))));
+    // The remaining time is unknown once the total is exceeded.
     meters.update(kind, WorkUnit::Bytes, 1_100, Some(1_000));
     assert_eq!(measured(), (Some(500), None));
+    // A lower count restarts the measurement.
     meters.update(kind, WorkUnit::Bytes, 0, None);
     assert_eq!(measured(), (None, None));
 }

@@ -1,5 +1,11 @@
-//! Starts the lease, and the fencing layers that work even if the agent hangs: the guard, the kernel lease and the
-//! watchdog.
+//! Starts the *lease*, a primary's time-limited permission to accept writes, and the mechanisms that *fence* (stop) the
+//! server when it expires. Three of them work even if the agent hangs:
+//!
+//! * The *guard* is a separate process that kills the server.
+//! * The *kernel lease* is an nftables packet filter that blocks the server's traffic.
+//! * The *watchdog* is a device that resets the machine.
+//!
+//! `Stonith` powers off other nodes through fence devices. A *witness* is a node without PostgreSQL.
 
 use super::Agent;
 use crate::config::FencePolicy;
@@ -42,6 +48,7 @@ impl Agent<'_> {
             guard: self.start_guard()?,
             kernel: kernel_lease.handle().cloned(),
         };
+        // The promise is the time for which a voter supports no new primary after it has renewed a lease.
         let promise = self.config.bootstrap.timing.promise();
         let lease = lease::start(
             self.config.peer.listen,
@@ -98,16 +105,15 @@ impl Agent<'_> {
             return Ok(KernelLeaseSetup::Off);
         };
         let table_id = TableId::new(postgres.listen, &self.config.node.state_dir);
-        let leasing =
-            KernelLeaseSetup::start(self.config.fencing.kernel_lease, table_id, lease::clock::read)?;
-        let report = leasing.report();
+        let setup = KernelLeaseSetup::start(self.config.fencing.kernel_lease, table_id, lease::clock::read)?;
+        let report = setup.report();
         let state = match report.state {
             FenceLayerState::On => "on",
             FenceLayerState::Off => "off",
             FenceLayerState::Missing => "missing",
         };
         tracing::info!(state, detail = report.detail, "kernel lease");
-        Ok(leasing)
+        Ok(setup)
     }
 
     /// Opens the watchdog if one is configured. Fails if it is `required` but unavailable.
@@ -156,8 +162,8 @@ impl Agent<'_> {
 }
 
 /// Removes the kernel lease's nftables table before the agent exits, unless the table still fences a server.
-pub(super) async fn leave_kernel_lease(leasing: &KernelLeaseSetup) {
-    if let Some(lease) = leasing.handle() {
+pub(super) async fn leave_kernel_lease(setup: &KernelLeaseSetup) {
+    if let Some(lease) = setup.handle() {
         let removed = lease.wait_until_applied(lease.prepare_for_exit());
         // A leftover table is harmless, and must not delay the exit.
         let _ = tokio::time::timeout(std::time::Duration::from_millis(200), removed).await;

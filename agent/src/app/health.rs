@@ -1,4 +1,7 @@
-//! Starts the HTTP server for the health endpoints. It serves an empty snapshot until the node publishes its first one.
+//! Starts the HTTP server for the health endpoints, which load balancers and monitoring query.
+//!
+//! Requests are answered from a snapshot that the node publishes. Until the first one, the server uses an empty
+//! snapshot, in which this node is not the primary and accepts no writes (`client_gate_open`).
 
 use super::{Clock, HttpServer, OptionalTlsAcceptor};
 use crate::config::NodeConfig;
@@ -11,6 +14,7 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use tokio::sync::watch;
 
+/// Starts serving on `listener`. Returns the sender through which new snapshots are published, and the running server.
 pub(super) fn serve(
     config: &NodeConfig,
     listener: TcpListener,
@@ -37,6 +41,7 @@ pub(super) fn serve(
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
     };
     let (sender, receiver) = watch::channel(Arc::new(initial));
+    // Each request reads the current time, so that an outdated snapshot or an expired lease is noticed.
     let now = Arc::new(move || RequestTime {
         reading: lease::clock::read(),
         mono: clock.now(),

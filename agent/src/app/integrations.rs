@@ -1,4 +1,8 @@
-//! Starts the hooks, the virtual IP and the PgBouncer integration.
+//! Starts the tasks that tell the outside world about a change of primary: the operator's hook scripts, the virtual IP,
+//! and PgBouncer (the *poolers*).
+//!
+//! Each task reports its current error, or that it has none, as an `Effect` of the node, so that failures appear in the
+//! node's status.
 
 use super::{Agent, major_upgrade, run_task};
 use crate::driver::node::Node;
@@ -45,8 +49,9 @@ impl Agent<'_> {
         if !self.config.poolers.is_empty() && !self.config.is_witness() {
             let weak = Arc::downgrade(node);
             let on_pooler_event = move |event| match (weak.upgrade(), event) {
-                (Some(node), PoolerEvent::Resumed(after)) => {
-                    let text = format!("PgBouncer clients were paused for {} ms", after.as_millis());
+                (Some(node), PoolerEvent::Resumed(paused_for)) => {
+                    let text = format!("PgBouncer clients were paused for {} ms", paused_for.as_millis());
+                    // This released event ID means that PgBouncer has resumed.
                     record_event(&node, "pgbouncer-goes-on", text);
                 }
                 (Some(node), PoolerEvent::Health(error)) => node.report_effect(Effect::Poolers, error),

@@ -1,4 +1,8 @@
-//! The differences between the old cluster's agent and the new one that runs next to it during a major upgrade.
+//! Selects the startup behavior that differs between the two agents of a major upgrade.
+//!
+//! During the upgrade, a node runs a second agent for the new cluster, as a child process of the old cluster's agent.
+//! `NodeFile::predecessor` is set only in that new agent. The *cutover* is the moment at which clients move from the
+//! old cluster to the new one.
 
 use super::run_task;
 use crate::driver::node::Node;

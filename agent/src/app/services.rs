@@ -31,12 +31,17 @@ use tonic::transport::server::Router;
 
 /// The services that are installed once this node belongs to a cluster.
 pub(super) struct Services {
+    /// Calls between agents about the state of their nodes.
     supervision: DeferredService<SupervisionServer<SupervisionService>>,
+    /// The general commands of the `pgctl` client.
     control: DeferredService<ControlServer<ControlService>>,
     archive: DeferredService<ArchiveServer<ArchiveService>>,
+    /// Schema changes.
     rollout: DeferredService<RolloutServer<RolloutService>>,
     upgrade: DeferredService<UpgradeServer<UpgradeService>>,
+    /// Accepts or rejects clients during a major upgrade.
     admission: DeferredService<ClientsServer<UpgradeService>>,
+    /// The status and control of long operations.
     procedures: DeferredService<ProceduresServer<ProcedureService>>,
 }
 
@@ -91,7 +96,8 @@ impl Services {
         self.admission.install(admission);
     }
 
-    /// Installs the services that the driver backs: supervision, procedures and control.
+    /// Installs the services that need the driver, the part of the agent that observes this node and acts on it:
+    /// supervision, procedures and control.
     pub(super) fn install_driver(
         &self,
         node: &Arc<Node>,

@@ -1,12 +1,15 @@
-//! Supplies the observations that another agent needs for its clone check, which detects two agents running from copies
-//! of one state directory. See "Clone check" in `docs/safety.md`.
+//! Answers the *clone check* of another agent, which detects two agents running from copies of one state directory.
+//!
+//! A starting agent asks its peers for a *sighting*: what they last saw of its node. If that node is still active,
+//! another copy must be running. See "Clone check" in `docs/safety.md`.
 
 use crate::driver::node::Node;
 use agent_consensus::SightingSource;
 use proto::peer::{LastReport, Sighting};
 use std::sync::Arc;
 
-/// Returns a callback that reports a member's latest report and whether it is renewing the lease.
+/// Returns a callback that describes a member: the age of its latest status report, its start counter (`incarnation`)
+/// and applied Raft index in that report, and whether it is renewing the lease that lets it be primary.
 pub(super) fn source(node: &Arc<Node>) -> SightingSource {
     // A strong reference would form a cycle: the node owns the consensus handle, which owns this closure.
     let node = Arc::downgrade(node);
@@ -22,6 +25,8 @@ pub(super) fn source(node: &Arc<Node>) -> SightingSource {
             incarnation: report.incarnation,
             applied: report.applied,
         });
+        // A lease counts as held if this node has seen a renewal within the promise, the time for which a renewal binds
+        // it.
         let promise = state.settings.timing.promise();
         Sighting {
             report,

@@ -1,4 +1,5 @@
-//! Creates the state directory, for the agent's account only, and checks that it is complete.
+//! Creates and checks `node.state_dir` at startup. That directory holds the agent's own durable state, such as its
+//! identity and the Raft log, and only the agent's account may access it.
 
 use agent_consensus::IDENTITY_FILE;
 use anyhow::Context;
@@ -19,8 +20,8 @@ pub(super) fn create(path: &Path) -> anyhow::Result<()> {
 }
 
 /// Fails if a member has lost a file that every agent writes before it joins. Starting from the default values would
-/// revoke the node's commitment never to support an earlier epoch (`pledge`), or reuse a value of its start counter
-/// (`incarnation`).
+/// revoke the node's commitment never to support a replaced primary again (`pledge`), or reuse a value of its start
+/// counter (`incarnation`). A node without an identity file has not joined yet, and needs neither.
 pub(super) fn check_complete(path: &Path) -> anyhow::Result<()> {
     if !path.join(IDENTITY_FILE).exists() {
         return Ok(());

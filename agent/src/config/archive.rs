@@ -1,4 +1,5 @@
-//! Parses the `[archive]` section, which lists the repositories for WAL and backups.
+//! Parses the `[archive]` section of `node.toml`, which lists the *repositories*: the directories or buckets that store
+//! WAL and backups.
 
 use super::reader::Reader;
 use agent_core::redact;
@@ -7,8 +8,9 @@ use std::collections::BTreeSet;
 
 const REPOSITORIES: &str = "archive.repositories";
 
+/// Returns the valid entries, and records a problem in `reader` for each of the others.
 pub(super) fn repositories(reader: &mut Reader) -> Vec<RepositoryConfig> {
-    let mut found: Vec<RepositoryConfig> = Vec::new();
+    let mut valid_entries: Vec<RepositoryConfig> = Vec::new();
     let mut names = BTreeSet::new();
     for (index, entry) in reader.list(REPOSITORIES).into_iter().enumerate() {
         let parsed = entry
@@ -25,11 +27,11 @@ pub(super) fn repositories(reader: &mut Reader) -> Vec<RepositoryConfig> {
                 let text = format!("repository name \"{}\" is listed twice", repository.name);
                 reader.add_problem(REPOSITORIES, text);
             }
-            Ok(repository) => found.push(repository),
+            Ok(repository) => valid_entries.push(repository),
             Err(error) => reader.add_problem(REPOSITORIES, format!("entry {}: {error}", index + 1)),
         }
     }
-    found
+    valid_entries
 }
 
 /// Formats the repositories for `--dump-config`, without secrets.
@@ -93,6 +95,7 @@ key_file = "/etc/pgctl/repository.key"
 
     #[test]
     fn reports_errors_without_secrets() {
+        // Each case is an invalid section, and a word that its error message must contain.
         for (archive, word) in [
             (TWO_REPOSITORIES.replace("far", "near"), "twice"),
             (TWO_REPOSITORIES.replace("path = ", "paht = "), "paht"),

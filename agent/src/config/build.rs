@@ -1,4 +1,9 @@
-//! Builds a [`NodeConfig`] from raw values: validates each value, then the constraints between values.
+//! Builds a `NodeConfig` from the raw values of `node.toml` and the environment: validates each value, then the
+//! constraints between values.
+//!
+//! Most functions here read the section or key that they are named after. They record each problem in the `Reader` and
+//! continue, so that the operator sees all problems at once. `None` means that a value is absent, or that a problem was
+//! recorded. A *witness* is a member without PostgreSQL.
 
 use super::model::{Cluster, ClusterMember, Listener, Log, LogFormat, Node, NodeConfig, Postgres, Security};
 use super::reader::{Reader, scalar};
@@ -151,6 +156,7 @@ fn forward_port_offsets(reader: &mut Reader) -> Vec<u16> {
     })
 }
 
+/// Reads the source cluster from which this cluster replicates, if it is a standby cluster.
 fn follows(reader: &mut Reader) -> Option<SourceSite> {
     const KEY: &str = "cluster.follows";
     let slot = reader.text("cluster.follows_slot").unwrap_or_default();
@@ -235,6 +241,8 @@ fn check_members(reader: &mut Reader, members: &[ClusterMember]) {
     }
 }
 
+/// Reads the addresses for connections from other agents. `own_member` is this node's entry in `cluster.members`, and
+/// `is_unlisted` means that it is known to have none.
 fn peer(reader: &mut Reader, own_member: Option<&ClusterMember>, is_unlisted: bool) -> Option<Listener> {
     let listen = listen(reader, "peer.listen", "0.0.0.0:7432")?;
     let advertise = match (advertise(reader, "peer.advertise"), own_member) {
@@ -428,7 +436,7 @@ fn hba(reader: &mut Reader) -> Vec<String> {
             _ => "",
         };
         let kind = text.split_whitespace().next().unwrap_or_default();
-        let known = [
+        let is_known = [
             "local",
             "host",
             "hostssl",
@@ -438,7 +446,7 @@ fn hba(reader: &mut Reader) -> Vec<String> {
         ]
         .contains(&kind);
         let fields = text.split_whitespace().count();
-        if text.contains(['\n', '\r']) || !(known || text.starts_with('#')) || (known && fields < 4) {
+        if text.contains(['\n', '\r']) || !(is_known || text.starts_with('#')) || (is_known && fields < 4) {
             let position = index + 1;
             let text = agent_core::redact::text(text);
             reader.add_problem(
@@ -465,6 +473,7 @@ fn role(reader: &mut Reader, key: &str) -> Option<String> {
     role
 }
 
+/// Reads `[bootstrap]`, the cluster-wide settings with which a new cluster starts.
 fn bootstrap(reader: &mut Reader) -> Settings {
     let mut settings = Settings::default();
     for setting in SETTING_KEYS {
@@ -488,12 +497,12 @@ fn bootstrap(reader: &mut Reader) -> Settings {
             }
         }
     }
-    for broken in settings.timing.check().into_iter().filter(|check| !check.holds) {
+    for failed_check in settings.timing.check().into_iter().filter(|check| !check.holds) {
         reader.add_problem(
             "bootstrap.timing",
             format!(
                 "{}: {}; choose a profile (lan-fastest, lan-fast, default, wan) or raise promise_ms",
-                broken.rule, broken.arithmetic
+                failed_check.rule, failed_check.arithmetic
             ),
         );
     }

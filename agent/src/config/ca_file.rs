@@ -1,4 +1,6 @@
-//! Checks the `ca_file` of each HTTPS fence device.
+//! Checks the CA certificate files in the configuration of *fence devices*. Such a device, for example a server's
+//! management controller, lets the agent power off a failed primary. One that is reached over HTTPS can name a
+//! `ca_file` with which its certificate is verified.
 
 use super::{FenceDevice, FenceMethod, load_ca_file};
 

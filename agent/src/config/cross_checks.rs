@@ -1,4 +1,5 @@
-//! Checks the constraints between configuration values that are individually valid.
+//! Checks the constraints between values of `node.toml` that are individually valid, and warns about risky
+//! combinations.
 
 use super::FencePolicy;
 use super::model::{ClusterMember, NodeConfig, Security};
@@ -12,6 +13,7 @@ pub(super) fn check(reader: &mut Reader, config: &NodeConfig, own_member: Option
     check_ports(reader, config);
 }
 
+/// Checks that a node has a `[postgres]` section unless it is a witness, a member that only votes.
 fn check_witness(reader: &mut Reader, config: &NodeConfig, own_member: Option<&ClusterMember>) {
     let Some(own_member) = own_member else { return };
     if own_member.witness && config.postgres.is_some() {
@@ -136,6 +138,8 @@ pub(super) fn warnings(config: &NodeConfig) -> Vec<String> {
             postgres.listen.port()
         ));
     }
+    // The watchdog resets the machine of a hung primary, and its timeout must fit the timing of the primary's lease.
+    // `arithmetic` shows the inequality that does not hold.
     if config.fencing.watchdog != FencePolicy::Off {
         let checks = config
             .bootstrap

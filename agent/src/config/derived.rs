@@ -1,4 +1,5 @@
-//! Derives the configuration of the new cluster's agent in a major upgrade from this node's file.
+//! Derives a modified copy of this node's `node.toml`. A major upgrade uses it to configure the second agent that it
+//! starts for the new cluster.
 
 use super::ConfigError;
 use std::path::Path;
@@ -20,6 +21,8 @@ pub fn with_changes(
     let mut table: Table = text
         .parse()
         .map_err(|error: toml::de::Error| unreadable(std::io::Error::other(error.message().to_owned())))?;
+    // A variable such as `PGCTL_LOG__LEVEL` overrides `log.level`. Its value is read as TOML if possible, and otherwise
+    // as a string.
     for (name, value) in environment {
         let Some(key) = name.strip_prefix("PGCTL_").filter(|key| key.contains("__")) else {
             continue;
@@ -35,6 +38,7 @@ pub fn with_changes(
     Ok(table.to_string())
 }
 
+/// Sets the dotted `key`, and creates the tables that lead to it.
 fn set(table: &mut Table, key: &str, value: Value) {
     match key.split_once('.') {
         None => {

@@ -37,7 +37,8 @@ pub(super) fn dump(config: &NodeConfig, origins: &BTreeMap<String, String>) -> S
     text
 }
 
-/// Formats the source cluster's connection string without its password.
+/// Formats `cluster.follows` without its password. That is the connection string of the source cluster (`site`), from
+/// which a standby cluster replicates.
 fn source_conninfo(site: &SourceSite) -> String {
     let list =
         |part: fn(&(String, u16)) -> String| site.servers.iter().map(part).collect::<Vec<_>>().join(",");
@@ -53,7 +54,7 @@ fn source_conninfo(site: &SourceSite) -> String {
     )
 }
 
-/// Returns every key that has a value, in the order of the key table.
+/// Returns every key that has a value, as `section.key`, in the order in which the `keys` module lists them.
 fn effective(config: &NodeConfig) -> Vec<(String, toml::Value)> {
     let text = |text: &str| toml::Value::String(text.to_owned());
     let path = |path: &Path| toml::Value::String(path.display().to_string());
@@ -94,7 +95,7 @@ fn effective(config: &NodeConfig) -> Vec<(String, toml::Value)> {
                 .cluster
                 .forward_port_offsets
                 .iter()
-                .map(|it| i64::from(*it))
+                .map(|offset| i64::from(*offset))
                 .collect::<Vec<_>>()
                 .into(),
         ),

@@ -1,4 +1,5 @@
-//! Reads the fields of one entry in a list of tables, such as a fence device or a hook.
+//! Helpers for reading one entry of an array of tables in `node.toml`, such as a hook or a fence device (a means of
+//! powering off a node), and the errors for such entries.
 //!
 //! Invariant: an error never contains a value that could be a secret.
 
@@ -77,6 +78,7 @@ pub(super) fn reject_unknown_fields(fields: &Table, allowed: &[&'static str]) ->
     }
 }
 
+/// Reads an optional field that must be a nonempty string on one line.
 pub(super) fn text(fields: &Table, key: &str) -> Result<Option<String>, EntryError> {
     match fields.get(key).map(|value| &value.kind) {
         None => Ok(None),
@@ -104,6 +106,7 @@ pub(super) fn seconds(
     }
 }
 
+/// Returns `program` as a path, and fails unless it is absolute. `key` names the field in the error.
 pub(super) fn absolute(key: &'static str, program: &str) -> Result<PathBuf, EntryError> {
     let path = PathBuf::from(program);
     if path.is_absolute() {

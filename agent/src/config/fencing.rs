@@ -1,5 +1,11 @@
-//! Parses the `[fencing]` section: the packet filter (kernel lease), the watchdog, freezing the server instead of
-//! killing it (suspension), and the devices that power off other nodes (STONITH).
+//! Parses the `[fencing]` section of `node.toml`. *Fencing* stops a primary whose *lease*, its time-limited permission
+//! to accept writes, has expired. The section configures:
+//!
+//! * `kernel_lease`: a packet filter that blocks the server's traffic.
+//! * `watchdog`: a device that resets the machine if the agent hangs.
+//! * `suspend_s`: how long the server is frozen before it is killed.
+//! * `devices`: the means of powering off other nodes (STONITH). Each is a fence agent (a program such as
+//!   `fence_ipmilan`, unrelated to pgctl's agent), a command, or an HTTP call.
 
 use super::entry::{EntryError, Table, absolute, reject_unknown_fields, seconds, text};
 use super::reader::{Reader, scalar};
@@ -136,6 +142,8 @@ fn device(entry: &Value) -> Result<FenceDevice, EntryError> {
     })
 }
 
+/// Parses an HTTP device. `url` powers the node off, and `status_url` confirms that it is off. `expect` and
+/// `status_expect` are the HTTP status codes that mean success.
 fn http_call(value: &Value) -> Result<HttpCall, EntryError> {
     let ValueKind::Table(fields) = &value.kind else {
         return Err(EntryError::invalid(
@@ -189,9 +197,9 @@ fn url(fields: &Table, key: &'static str) -> Result<String, EntryError> {
         .strip_prefix("http://")
         .or_else(|| url.strip_prefix("https://"))
         .and_then(|rest| rest.split('/').next());
-    let plain = url.bytes().all(|byte| byte.is_ascii_graphic());
+    let is_printable_ascii = url.bytes().all(|byte| byte.is_ascii_graphic());
     match host {
-        Some(host) if plain && !host.is_empty() && !host.contains('@') => Ok(url),
+        Some(host) if is_printable_ascii && !host.is_empty() && !host.contains('@') => Ok(url),
         _ => Err(EntryError::invalid(
             format!("http.{key}"),
             "http://host[:port]/path or https://host[:port]/path; put credentials in headers",
@@ -205,12 +213,12 @@ fn string_table(fields: &Table, key: &str) -> Result<BTreeMap<String, String>, E
         Some(ValueKind::Table(table)) => table,
         Some(_) => return Err(EntryError::invalid(key, "a table of strings")),
     };
-    let mut found = BTreeMap::new();
+    let mut strings = BTreeMap::new();
     for (name, value) in table {
         // Each value must be a single line, because it is written as a `name=value` line or an HTTP header.
         match scalar(value).filter(|text| !text.contains(['\n', '\r', '\0'])) {
             Some(text) if !name.contains(['=', '\n', ' ']) && name != "action" => {
-                found.insert(name.clone(), text);
+                strings.insert(name.clone(), text);
             }
             _ => {
                 return Err(EntryError::invalid(
@@ -220,7 +228,7 @@ fn string_table(fields: &Table, key: &str) -> Result<BTreeMap<String, String>, E
             }
         }
     }
-    Ok(found)
+    Ok(strings)
 }
 
 /// Formats the devices for `--dump-config`, with possible secrets redacted.
@@ -298,6 +306,8 @@ listen = "10.0.0.1:5432"
         parse("node.toml", &format!("{BASE_CONFIG}{fencing}"), [])
     }
 
+    /// Asserts that the `fencing` section is rejected with an error that contains `word`, and not the password
+    /// `hunter2`.
     #[track_caller]
     fn assert_rejected(fencing: &str, word: &str) {
         let error = read(fencing).expect_err(fencing).to_string();
@@ -411,6 +421,7 @@ headers = { Authorization = "Bearer hunter2" }
                 "node = \"n2\"\nhttp = {{ url = \"{url}\", status_url = \"http://x/\" }}"
             ))
         };
+        // The next two arguments close the quoted URL, in order to add a `ca_file` field after it.
         assert_rejected(&http("https://x/off\", ca_file = \"ca.crt"), "absolute path");
         assert_rejected(&http("https://x/off\", ca_file = \"/ca.crt"), "requires https://");
         assert_rejected(&http("http://user:hunter@x/off"), "put credentials in headers");

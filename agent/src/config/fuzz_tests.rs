@@ -1,10 +1,14 @@
-//! Property tests: any input yields either a valid configuration or a list of problems.
+//! Property tests for the parser of `node.toml`: any input yields either a valid configuration or a list of problems,
+//! and never a panic.
+//!
+//! The inputs are random text, and random mutations (`mangled::text`) of two valid files: `FULL` and `DEVICES`.
 
 use super::tests::FULL;
 use super::{ConfigError, Loaded, parse};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+/// A valid configuration with fence devices and explicit timing values.
 const DEVICES: &str = r#"
 [node]
 name = "n1"
@@ -43,6 +47,7 @@ fn variable() -> impl Strategy<Value = (String, String)> {
     )
 }
 
+/// Parses the input. A valid result must survive a dump, and an error must name its source.
 fn check(text: &str, environment: &[(String, String)]) -> Result<(), TestCaseError> {
     match parse("node.toml", text, environment.iter().cloned()) {
         Ok(loaded) => assert_dump_round_trips(&loaded),
@@ -65,6 +70,7 @@ fn check(text: &str, environment: &[(String, String)]) -> Result<(), TestCaseErr
     }
 }
 
+/// Checks that the output of `--dump-config` parses to the same configuration.
 fn assert_dump_round_trips(loaded: &Loaded) -> Result<(), TestCaseError> {
     let dump = loaded.dump();
     let again = parse("dump.toml", &dump.replace(agent_core::redact::MASK, "x"), []);

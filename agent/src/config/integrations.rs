@@ -1,4 +1,5 @@
-//! Parses the sections for integrations: `[[hooks.run]]`, `[address]` and `[poolers]`.
+//! Parses the sections of `node.toml` that connect other systems to a change of primary, and formats them for
+//! `--dump-config`: `[[hooks.run]]` (the operator's scripts), `[address]` (virtual IPs) and `[poolers]` (PgBouncer).
 
 use super::closest_match;
 use super::entry::{EntryError, absolute, reject_unknown_fields, seconds, text};
@@ -17,6 +18,7 @@ const FIELDS: [&str; 5] = ["on", "command", "timeout_s", "tries", "wait"];
 /// A command that runs on certain events.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hook {
+    /// The events that trigger the hook.
     pub on: Vec<HookEvent>,
     /// An absolute path.
     pub program: PathBuf,
@@ -88,6 +90,7 @@ fn hook(entry: &Value) -> Result<Hook, EntryError> {
     })
 }
 
+/// Reads the virtual IPs and their network interface. Returns `None` if there are none, or if a problem was recorded.
 pub(super) fn addresses(reader: &mut Reader) -> Option<Addresses> {
     const ADDRESSES: &str = "address.primary";
     const INTERFACE: &str = "address.interface";
@@ -104,6 +107,7 @@ pub(super) fn addresses(reader: &mut Reader) -> Option<Addresses> {
     let interface = reader.text(INTERFACE);
     let is_valid_interface = |name: &String| {
         let plain = |c: char| c.is_ascii_graphic() && c != '/';
+        // Linux limits an interface name to 15 bytes.
         (1..16).contains(&name.len()) && name.chars().all(plain)
     };
     match interface {
@@ -125,9 +129,11 @@ pub(super) fn addresses(reader: &mut Reader) -> Option<Addresses> {
     }
 }
 
+/// Reads the connection strings of PgBouncer's admin consoles.
 pub(super) fn poolers(reader: &mut Reader) -> Vec<Target> {
     let mut consoles = Vec::new();
     for (index, entry) in reader.list(POOLERS).iter().enumerate() {
+        // Wrap the value in a table, in order to reuse the validation in `text`.
         let fields = BTreeMap::from([("entry".to_owned(), entry.clone())]);
         let given = text(&fields, "entry").ok().flatten().unwrap_or_default();
         match super::pooler::parse(&given) {
@@ -147,7 +153,7 @@ pub(super) fn hooks_to_toml(hooks: &[Hook]) -> toml::Value {
         let fields = [
             (
                 "on",
-                toml::Value::Array(hook.on.iter().map(|moment| text(moment.name())).collect()),
+                toml::Value::Array(hook.on.iter().map(|event| text(event.name())).collect()),
             ),
             ("command", toml::Value::Array(command.collect())),
             ("timeout_s", number(hook.timeout.as_secs())),

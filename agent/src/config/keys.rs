@@ -1,4 +1,9 @@
-//! The table of all configuration keys. It is used to reject unknown keys and to generate `docs/config.md`.
+//! The table of all keys in `node.toml`. It is used to reject unknown keys, to quote the valid values in error
+//! messages, and to generate `docs/config.md`.
+//!
+//! The descriptions are text for that manual page. In them, the *lease* is a primary's time-limited permission to
+//! accept writes, a *pledge* is a node's durable commitment not to support a replaced primary, and a *witness* is a
+//! member without PostgreSQL.
 
 use agent_core::cluster::{SETTING_KEYS, Settings};
 

@@ -70,10 +70,12 @@ impl Loaded {
     pub fn summary(&self) -> String {
         let mut lines = vec![format!("the configuration of {} is valid", self.config.node.name)];
         lines.extend(self.warnings.iter().map(|warning| format!("warning: {warning}")));
+        // The promise is how long the other nodes wait after the primary's last lease renewal before they replace it.
         let promise = HumanDuration(self.config.bootstrap.timing.promise());
         lines.push(format!("timing: OK; with the [bootstrap] settings, failover starts about {promise} after the primary is lost"));
         if self.config.fencing.watchdog != FencePolicy::Off {
             let timeout = self.config.fencing.watchdog_timeout_s;
+            // Show each constraint on the watchdog's timeout. `arithmetic` is the inequality with its actual values.
             for check in self.config.bootstrap.timing.watchdog_check(timeout) {
                 lines.push(format!("watchdog: {}: {}", check.rule, check.arithmetic));
             }
@@ -97,8 +99,8 @@ pub fn load(
         error,
     })?;
     let mut loaded = successor::parse(&file, &text, environment.into_iter().collect())?;
-    let readable = secrets::readable_files(path, &loaded);
-    loaded.warnings.extend(readable);
+    let permission_warnings = secrets::readable_files(path, &loaded);
+    loaded.warnings.extend(permission_warnings);
     loaded
         .warnings
         .extend(ca_file::warnings(&loaded.config.fencing.devices));

@@ -12,6 +12,7 @@ pub(super) enum InvalidPooler {
     Syntax,
     #[error("is invalid: {0}")]
     Value(#[from] ConninfoError),
+    /// libpq knows the option, but pgctl's client would ignore it.
     #[error("has the unsupported connection option \"{0}\"")]
     Ineffective(&'static str),
 }
@@ -44,16 +45,16 @@ fn options(text: &str) -> Result<Options, ConninfoError> {
         options.set("tcp_user_timeout", (seconds * 1_000).to_string())?;
     }
     // In `tokio-postgres`, repeated keywords form a list. In libpq, the last one counts.
-    if let Ok(old) = text.parse::<tokio_postgres::Config>()
-        && old.get_hosts().len() > 1
+    if let Ok(legacy_config) = text.parse::<tokio_postgres::Config>()
+        && legacy_config.get_hosts().len() > 1
     {
-        let hosts = old.get_hosts().iter().map(|host| match host {
+        let hosts = legacy_config.get_hosts().iter().map(|host| match host {
             Host::Tcp(name) => name.clone(),
             Host::Unix(directory) => directory.display().to_string(),
         });
         options.set("host", hosts.collect::<Vec<_>>().join(","))?;
-        if old.get_ports().len() == old.get_hosts().len() {
-            let ports: Vec<String> = old.get_ports().iter().map(u16::to_string).collect();
+        if legacy_config.get_ports().len() == legacy_config.get_hosts().len() {
+            let ports: Vec<String> = legacy_config.get_ports().iter().map(u16::to_string).collect();
             options.set("port", ports.join(","))?;
         }
     }
@@ -67,7 +68,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_console_that_requires_tls_gets_no_plaintext_login() {
-        // The second response has a plaintext password request ahead of the handshake.
+        // A fake server answers the request for TLS. `N` refuses it. `S` accepts it, but is followed by a plaintext
+        // password request ahead of the handshake. The client must not send its user or password in either case.
         for response in ["N", "SR\0\0\0\x08\0\0\0\x03"] {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
                 .await
@@ -92,6 +94,7 @@ mod tests {
 
     #[test]
     fn libpq_strings_and_released_strings_are_accepted() {
+        // Each case is a connection string, an option, and the value that the option must have.
         for (text, name, value) in [
             (
                 "host=a sslmode=verify-full sslrootcert=/ca",

@@ -1,4 +1,5 @@
-//! Configuration errors.
+//! The errors from loading `node.toml`. Validation does not stop at the first invalid value: each one becomes a
+//! `Problem`, and all are reported together.
 
 use std::fmt;
 
@@ -7,7 +8,7 @@ use std::fmt;
 pub struct Problem {
     /// The file or environment variable that supplied the value.
     pub origin: String,
-    /// Such as `postgres.listen`.
+    /// The key concerned, such as `postgres.listen`.
     pub key: String,
     /// The supplied value, if any.
     pub value: Option<String>,

@@ -1,4 +1,7 @@
-//! Reads typed values from the file and the environment, and collects all problems instead of stopping at the first.
+//! Reads typed values from `node.toml` and from `PGCTL_SECTION__KEY` environment variables, which override the file.
+//!
+//! A method that finds an invalid value records a problem and returns `None` or a default, so that all problems can be
+//! reported together. The `config` crate merges the two sources, and `keys` lists the valid keys.
 
 use super::keys::{self, Key};
 use super::{ConfigError, Problem, closest_match};
@@ -6,6 +9,7 @@ use ::config::{Config, Environment, File, FileFormat, Source, Value, ValueKind};
 use agent_core::redact;
 use std::collections::BTreeMap;
 
+/// The origin that the `config` crate gives to values from environment variables.
 const ENVIRONMENT: &str = "the environment";
 
 /// The supplied value of each known key, and the problems found so far.
@@ -85,6 +89,7 @@ impl Reader {
         overrides
     }
 
+    /// Stores the value of a known key, and descends into tables. Records a problem for an unknown key.
     fn insert_value(&mut self, key: String, value: Value) {
         if self.known.iter().any(|known| known.name == key) && !self.has_subkeys(&key, &value) {
             let redacted = has_placeholder(&value);
@@ -297,6 +302,7 @@ pub(super) fn scalar(value: &Value) -> Option<String> {
     }
 }
 
+/// Whether the value contains the mask that `--dump-config` prints in place of a secret.
 fn has_placeholder(value: &Value) -> bool {
     match &value.kind {
         ValueKind::String(text) => redact::has_placeholder(text),
@@ -306,7 +312,8 @@ fn has_placeholder(value: &Value) -> bool {
     }
 }
 
-/// The secret in an invalid connection string or command cannot be located, so these are hidden entirely.
+/// Removes secrets from a value that an error message quotes. The secret in an invalid connection string or command
+/// cannot be located, so those values are hidden entirely.
 fn redact_input(key: &str, text: &str) -> String {
     match key {
         "cluster.follows"

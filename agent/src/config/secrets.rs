@@ -6,7 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use toml::Value;
 
-/// Redacts every string in `value`, so that new keys are covered by default.
+/// Masks the secrets in `value`, the value of the key `name`. Every string is checked, so that new keys are covered by
+/// default. The four exempt keys have names that suggest a secret, but hold only a path, a variable name or an ID.
 pub(super) fn redact_value(name: &str, value: &mut Value) {
     match value {
         Value::String(text)
@@ -84,7 +85,8 @@ pub(super) fn readable_files(node_file: &Path, loaded: &Loaded) -> Vec<String> {
     files.sort();
     files.dedup();
     files.retain(|file| {
-        std::fs::metadata(file).is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o004 != 0)
+        std::fs::metadata(file)
+            .is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o004 != 0)
     });
     let warning = |file: &PathBuf| {
         format!(
@@ -100,6 +102,7 @@ mod tests {
     use super::*;
     use crate::config::{load, parse};
 
+    /// A configuration in which every secret is the word `MARKER`, so that a leak is easy to find.
     const CONFIG_WITH_SECRETS: &str = r#"
 [node]
 name = "n1"
@@ -142,6 +145,7 @@ key_file = "/keys/repository"
     fn neither_the_dump_nor_an_error_shows_a_secret() {
         let dump = parse("node.toml", CONFIG_WITH_SECRETS, []).unwrap().dump();
         assert!(!dump.contains("MARKER") && dump.contains("/keys/http"), "{dump}");
+        // Each replacement makes a value with a secret invalid, so that the error might quote it.
         for (from, to) in [
             ("MARKER\"", "MARKER"),
             ("password=MARKER", "password=a MARKER"),

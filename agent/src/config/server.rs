@@ -1,4 +1,5 @@
-//! Parses `postgres.names`, `postgres.initdb_options` and `postgres.log_max_bytes`.
+//! Parses three keys of the `[postgres]` section in `node.toml`: `names`, `initdb_options` and `log_max_bytes`. Invalid
+//! values are recorded as problems in the `Reader`.
 
 use super::reader::Reader;
 use agent_core::units::Unit;
@@ -15,7 +16,7 @@ const RESERVED_INITDB_OPTIONS: [&str; 8] = [
     "--show",
 ];
 
-/// Reads `postgres.names`, a list of host names and addresses.
+/// Reads `postgres.names`, the additional host names and addresses for the server's TLS certificate.
 pub(super) fn names(reader: &mut Reader) -> Vec<String> {
     let mut names = Vec::new();
     for value in reader.list("postgres.names") {
@@ -57,6 +58,7 @@ pub(super) fn initdb_options(reader: &mut Reader) -> Vec<String> {
     options
 }
 
+/// Reads the size limit of the server's log directory. The minimum is 1 MiB, and the default is 1 GiB.
 pub(super) fn log_max_bytes(reader: &mut Reader) -> u64 {
     const KEY: &str = "postgres.log_max_bytes";
     let given = reader

@@ -12,11 +12,11 @@ use std::path::{Path, PathBuf};
 /// The file name. `pgctl` also reads this file.
 pub const FILE: &str = "successor.toml";
 
-/// The content of [`FILE`].
+/// The content of [`FILE`]: the directories of the cluster that has replaced this one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Successor {
     pub state_dir: PathBuf,
-    /// `None` on a witness, like `bin_dir`.
+    /// `None` on a witness (a member without PostgreSQL), like `bin_dir`.
     pub data_dir: Option<PathBuf>,
     pub bin_dir: Option<PathBuf>,
 }
@@ -47,7 +47,8 @@ impl Successor {
     }
 }
 
-/// Parses a configuration, and follows the successors of its state directory.
+/// Parses a configuration, and follows the successors of its state directory. Each upgrade adds one, so they can form
+/// a chain. Their directories are applied as if they were environment variables.
 pub(super) fn parse(
     file: &str,
     text: &str,
@@ -55,10 +56,10 @@ pub(super) fn parse(
 ) -> Result<Loaded, ConfigError> {
     let mut loaded = super::parse(file, text, environment.clone())?;
     loop {
-        let old = loaded.config.node.state_dir.clone();
-        let path = old.join(FILE);
+        let old_state_dir = loaded.config.node.state_dir.clone();
+        let path = old_state_dir.join(FILE);
         let origin = path.display().to_string();
-        let successor = Successor::read(&path, &old).map_err(|error| ConfigError::Unreadable {
+        let successor = Successor::read(&path, &old_state_dir).map_err(|error| ConfigError::Unreadable {
             file: origin.clone(),
             error,
         })?;
@@ -83,7 +84,7 @@ pub(super) fn parse(
             .iter()
             .map(|(key, _)| ((*key).to_owned(), origin.clone()));
         loaded.origins.extend(origins);
-        loaded.replaced = Some(old);
+        loaded.replaced = Some(old_state_dir);
     }
 }
 

@@ -1,10 +1,12 @@
-//! Tests of configuration loading and validation.
+//! Tests how `node.toml` and its environment overrides are loaded and validated. Most tests start from the valid file
+//! `FULL`, change one thing, and check the resulting value or the reported problem.
 
 use super::*;
 use agent_core::cluster::SyncMode;
 use agent_core::timing::TimingProfile;
 use std::fmt::Write;
 
+/// A valid configuration for node `n1`, in a cluster of two data nodes and a witness (a member without PostgreSQL).
 pub(super) const FULL: &str = r#"
 [node]
 name = "n1"
@@ -60,14 +62,15 @@ fn full_with(from: &str, to: &str) -> String {
     FULL.replacen(from, to, 1)
 }
 
+/// Asserts that the file `text` is rejected with a problem for `key` whose message contains `word`.
 #[track_caller]
-fn assert_rejected(text: &str, key: &str, word: &str) {
+fn assert_rejected(text: &str, key: &str, expected_text: &str) {
     let problems = problems(read(text));
     assert!(
         problems
             .iter()
-            .any(|problem| problem.key == key && problem.text.contains(word)),
-        "no problem of {key} with {word:?} in {problems:#?}"
+            .any(|problem| problem.key == key && problem.text.contains(expected_text)),
+        "no problem of {key} with {expected_text:?} in {problems:#?}"
     );
 }
 
@@ -305,6 +308,8 @@ fn bootstrap_takes_a_profile_by_name_or_five_numbers() {
 
 #[test]
 fn reports_violated_timing_constraint_with_numbers() {
+    // The other nodes must wait (`promise_ms`) for longer than the primary's lease, which is 2000 ms by default. The
+    // message must show the wait after the allowance for clock error.
     let text = format!("{FULL}\n[bootstrap.timing]\npromise_ms = 2000\n");
     assert_rejected(&text, "bootstrap.timing", "1998.001 ms");
     assert_rejected(
@@ -429,6 +434,7 @@ fn a_dump_shows_every_key_that_is_declared() {
     assert_eq!(dumped, declared);
 }
 
+/// Checks that `docs/config.md` matches the table of keys. With `PGCTL_BLESS` set, it regenerates the file first.
 #[test]
 fn reference() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/config.md");

@@ -1,4 +1,7 @@
 //! Runs the actions of one decision in order, in a task outside the node loop.
+//!
+//! The *node loop* observes the local PostgreSQL server and decides what to do with it. It must stay responsive while a
+//! start or a promotion is in progress, so that it can still *fence* the server, that is, kill it to stop its writes.
 
 use super::actions::background::spawn_background;
 use super::actions::perform;
@@ -43,7 +46,8 @@ impl ActionTask {
         });
     }
 
-    /// Describes the running task for operators, or returns `None` if idle.
+    /// Describes the running task for operators, or returns `None` if idle. The text is a phrase for use within a
+    /// sentence.
     pub(super) fn describe(&self, node: &Node) -> Option<String> {
         let current = self.0.as_ref()?;
         let seconds = node.clock.now().since(current.since).as_secs();
@@ -98,6 +102,7 @@ async fn run_actions(node: Arc<Node>, rule: String, actions: Vec<NodeAction>) ->
             return PAUSE_AFTER_FAILURE;
         }
         let mut driver_state = node.lock_state();
+        // Keep the error of a failed job visible, because starting its retry is no proof of success.
         if driver_state.memory.job_failed_at.is_none() {
             driver_state.work.last_error = None;
         }

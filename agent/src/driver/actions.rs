@@ -1,8 +1,14 @@
-//! Executes the actions on the local PostgreSQL server that `decide::node` returns.
+//! Executes the actions on the local PostgreSQL server that the pure decision function `decide::node` returns.
 //!
-//! Two terms recur. A node *pledges* before a failover: it commits never to support the old epoch again, and
-//! disconnects its standby. The *lineage* of a data directory is the epoch whose primary's timeline history it is known
-//! to follow.
+//! These terms recur:
+//!
+//! * An *epoch* is a numbered period in which at most one node may be primary.
+//! * A node *pledges* before a failover: it commits never to support the old epoch again, and disconnects its standby.
+//! * The *lineage* of a data directory is the epoch whose primary's timeline history it is known to follow.
+//!   `set_data_state(lineage, broken)` stores it, and whether a rewind or copy is unfinished.
+//! * To *fence* a server is to kill it. The *client gate* is open while a primary accepts writes.
+//! * `applied.conf`, behind the operation lock, is the configuration known to be in effect. An operation clears it
+//!   first.
 
 pub(super) mod background;
 pub(super) mod proposals;
@@ -34,9 +40,10 @@ pub(super) async fn perform(
     server: &ManagedServer,
     action: NodeAction,
 ) -> Result<(), PerformError> {
-    let stops = action.stops_standby() || matches!(action, NodeAction::Restart | NodeAction::Shutdown { .. });
+    let stops_server =
+        action.stops_standby() || matches!(action, NodeAction::Restart | NodeAction::Shutdown { .. });
     let result = Box::pin(dispatch(node, server, action)).await;
-    if stops && server.instance.postmaster().borrow().is_none() {
+    if stops_server && server.instance.postmaster().borrow().is_none() {
         node.lock_state().memory.stopped_by_agent = true;
     }
     result
@@ -190,6 +197,7 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
                     ),
                 );
             }
+            // Match the stored flag again, so that the update below sees a change and clears it on disk too.
             node.lock_state().memory.rewind_incomplete = true;
             if report.rewound {
                 node.mark_rewound(epoch).await?;

@@ -1,4 +1,5 @@
-//! Keeps this node's member entry in the replicated state up to date.
+//! Keeps this node's entry in the Raft-replicated member list equal to its configuration. After an operator has changed
+//! something like an address in `node.toml` and restarted the agent, this is how the other nodes learn of it.
 
 use super::node::Node;
 use super::retry_log::{Failures, warn_if};
@@ -14,7 +15,11 @@ pub async fn announce(node: Arc<Node>, member: Member, mut stop: watch::Receiver
     loop {
         let state = states.borrow_and_update().clone();
         let id = node.id();
-        if state.members.get(&id).is_some_and(|known| *known != member) {
+        if state
+            .members
+            .get(&id)
+            .is_some_and(|replicated| *replicated != member)
+        {
             let command = Command::AnnounceMember {
                 node: id,
                 member: member.clone(),
@@ -24,6 +29,7 @@ pub async fn announce(node: Arc<Node>, member: Member, mut stop: watch::Receiver
                 let persistent = failures.record(started, node.clock.now());
                 warn_if!(persistent, %error, "could not announce this node's addresses; retrying");
                 tokio::time::sleep(Duration::from_secs(1)).await;
+                // Retry without waiting for the next change of the state.
                 states.mark_changed();
             }
         }

@@ -1,5 +1,5 @@
-//! During bootstrap, reports where this node's WAL ends, so that the coordinator can compare existing data directories
-//! to choose the first primary.
+//! Finds where this node's WAL ends during *bootstrap*, the first start of a cluster. If several nodes already have
+//! data directories, the Raft leader compares these positions to choose the first primary.
 
 use super::actions::background::spawn_background;
 use super::node::{ManagedServer, Node};
@@ -20,16 +20,19 @@ pub(super) fn wal_scan(
     state: &ClusterState,
     pg: &PgObservation,
 ) -> Option<WalScan> {
+    // There is nothing to choose if the cluster already has a primary (`holder`), or replicates from another cluster.
     if state.holder.is_some() || state.following.is_some() {
         return None;
     }
+    // A cached scan is valid only for the same database, checkpoint and server process.
     let key = pg
         .control
-        .map(|it| (it.system_id, it.checkpoint, pg.postmaster_pid))?;
+        .map(|control| (control.system_id, control.checkpoint, pg.postmaster_pid))?;
     let peers = node.peers(node.clock.now(), MAX_REPORT_AGE);
     let mut others = peers.iter().filter_map(|report| report.pg.as_ref());
+    // Return `None` unless another node reports a control file.
     others.find(|other| other.control.is_some())?;
-    let (scanning, instance) = (node.clone(), server.instance.clone());
+    let (task_node, instance) = (node.clone(), server.instance.clone());
     spawn_background(node, BackgroundTask::ScanWal, async move {
         let started = Instant::now();
         let scan = match instance.wal_files().scan_wal().await {
@@ -38,7 +41,7 @@ pub(super) fn wal_scan(
                 error: error.to_string(),
             },
         };
-        scanning.lock_state().wal_scan.record(key, scan);
+        task_node.lock_state().wal_scan.record(key, scan);
         // A blocked bootstrap must not keep the disk busy.
         tokio::time::sleep(RESCAN_AFTER.max(started.elapsed() * 4)).await;
         Ok(())

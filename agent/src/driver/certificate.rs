@@ -1,4 +1,5 @@
-//! Reissues the local server's certificate when the cluster secret changes. It is also issued at each agent start.
+//! Reissues the local PostgreSQL server's TLS certificate when the *cluster secret* changes. That is the shared key
+//! from which the cluster's certificate authority (CA) is derived. The certificate is also issued at each agent start.
 
 use super::node::Node;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ pub async fn renew_on_change(
 ) {
     let Some(server) = &node.server else { return };
     let mut installed_cas = credentials.server_ca_pem();
+    // Whether a new certificate has been issued, but the server has not loaded it yet.
     let mut pending = false;
     loop {
         tokio::select! {

@@ -1,6 +1,7 @@
 //! The cluster-wide control loop. It runs on every node, but makes decisions only on the Raft leader.
 //!
-//! A failover involves these terms (see "The lease" in `docs/safety.md`):
+//! An *epoch* is a numbered period in which at most one node, the *lease holder*, may be primary. A failover ends an
+//! epoch, and involves these terms (see "The lease" in `docs/safety.md`):
 //! * With each lease renewal, a voter *promises* to support no new primary for a fixed time. It is *bound* until that
 //!   time has passed.
 //! * A *fence receipt* confirms that the old primary has stopped, and ends the promise early.
@@ -91,6 +92,7 @@ impl Coordinator {
     pub async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
         let mut state = self.consensus().watch();
         let mut reports = self.node.reports.watch();
+        // `leader` is the last known Raft leader, which is needed when this node takes over from it.
         let (me, mut was_leader, mut leader) = (self.node.id(), false, None);
         loop {
             let current = state.borrow_and_update().clone();
@@ -105,7 +107,11 @@ impl Coordinator {
                 }
                 self.decide_and_execute(&current).await;
             } else {
-                leader = self.consensus().raft_leader().filter(|it| *it != me).or(leader);
+                leader = self
+                    .consensus()
+                    .raft_leader()
+                    .filter(|node| *node != me)
+                    .or(leader);
                 self.reset_round();
             }
             was_leader = leads;
@@ -138,6 +144,7 @@ impl Coordinator {
     fn update_memory(&self, state: &ClusterState) {
         let now = self.node.clock.now();
         let mut inner = self.lock_inner();
+        // A new epoch resets the memory, except for the count of failovers in quick succession.
         if inner.epoch != state.epoch || inner.memory.epoch_since.is_none() {
             let pause = Duration::from_millis(state.settings.failover_pause_ms);
             let lasted = inner.memory.epoch_since.map(|since| now.since(since));
@@ -178,6 +185,7 @@ impl Coordinator {
         if receipt.is_some() {
             inner.memory.receipt = receipt;
         }
+        // Track since when each scheduled job has been missing from its node's reports.
         for (kind, job) in &state.jobs.running {
             let report = view.fresh(job.node, now, REPORT_MAX_AGE);
             if is_reported(job, report.map(|report| &**report)) {
@@ -190,6 +198,7 @@ impl Coordinator {
             .memory
             .job_unreported_since
             .retain(|kind, _| state.jobs.running.contains_key(kind));
+        // A pledge is orphaned if it is for an epoch that has not begun, as after an interrupted failover.
         let has_orphaned_pledge = view
             .reports
             .values()
@@ -201,6 +210,7 @@ impl Coordinator {
         };
     }
 
+    /// Discards the progress of a failover, because this node is not the Raft leader.
     fn reset_round(&self) {
         let mut inner = self.lock_inner();
         inner.memory.round = None;
@@ -235,6 +245,7 @@ impl Coordinator {
             match action {
                 ClusterAction::Propose(command) => {
                     let json = serde_json::to_value(&command).unwrap_or_default();
+                    // `do` is the released name of the JSON field that holds the kind of command.
                     let command_name = json.get("do").and_then(serde_json::Value::as_str);
                     if let Err(error) = self.consensus().propose(command, PROPOSAL_TIMEOUT).await {
                         // The state changed after the decision, or the agent is stopping.
@@ -256,6 +267,7 @@ impl Coordinator {
         }
     }
 
+    /// Asks the voters how long their promises still keep them from supporting epoch `next`.
     async fn query_promises(
         self: &Arc<Self>,
         state: &ClusterState,

@@ -1,6 +1,8 @@
-//! Creates a standby's data directory from a base backup of a running server or from a repository.
+//! Creates a standby's data directory, either from a base backup of a running server or from a backup repository.
 //!
-//! A source that fails is added to `failed_copy_sources`, the set of copy sources to skip.
+//! The sources are the primary (the lease `holder`), another standby, and the repository, which `node.restores` reads.
+//! If one of the last two fails, it is added to `failed_copy_sources`, so that the next attempt skips it. The parameter
+//! `epoch` identifies the current primary, whose history the new copy follows.
 
 use super::actions::background::spawn_background;
 use super::actions::proposals::record_event;
@@ -28,6 +30,8 @@ pub(super) fn cached_backup(node: &Node, now: MonoTime) -> Option<Option<Restora
     node.lock_state().copy.cached_backup(now)
 }
 
+/// Searches the repositories in the background for the newest backup of this database and major version, and caches the
+/// result.
 pub(super) fn start_backup_search(node: &Arc<Node>, state: &ClusterState) {
     let (Some(system_id), Some(restores), Some(server)) =
         (state.system_id, node.restores.get().cloned(), &node.server)
@@ -61,6 +65,7 @@ pub(super) async fn copy(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Resul
     let server = server_of(&node)?;
     let mut applied = server.operation_lock.lock().await;
     applied.conf = None;
+    // The primary is represented by `None`, because it is never skipped.
     let copy_source = (!is_holder(&node.consensus.state(), &from)).then_some(CopySource::Standby);
     let progress = |bytes: u64, total: Option<u64>| {
         if total.is_some_and(|total| bytes > total / 2) {
@@ -124,6 +129,7 @@ pub(super) async fn restore(node: Arc<Node>, backup: String, epoch: Epoch) -> Re
     Ok(())
 }
 
+/// Durably records whose history the new data directory follows. A `copy_source` of `None` is the primary.
 async fn record_copy(node: &Node, epoch: Epoch, copy_source: Option<CopySource>) -> Result<(), PerformError> {
     match copy_source {
         // A backup contains no WAL, so its server could not start without an upstream.

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct DataState {
-    /// The data directory is known to follow the timeline history of this epoch's primary.
+    /// The epoch (a numbered period with one primary) whose timeline history the data directory is known to follow.
     pub lineage: Option<Epoch>,
     /// A rewind or copy was started and has not finished.
     pub broken: bool,
@@ -57,6 +57,7 @@ impl DataStateFile {
     }
 }
 
+/// The state that is assumed if the file cannot be trusted.
 const DAMAGED: DataState = DataState {
     lineage: None,
     broken: true,
@@ -116,8 +117,8 @@ mod tests {
             rewound: false,
         };
         let plain = serde_json::to_vec(&written).expect("plain data");
-        let sealed = checksummed::encode(std::str::from_utf8(&plain).expect("text")).into_bytes();
-        for intact in [plain, sealed] {
+        let with_checksum = checksummed::encode(std::str::from_utf8(&plain).expect("text")).into_bytes();
+        for intact in [plain, with_checksum] {
             for at in 0..intact.len() {
                 for bit in 0..8 {
                     let mut corrupted = intact.clone();
@@ -154,6 +155,7 @@ mod tests {
             }),
         ) {
             let found = parse(&found).unwrap_or(DAMAGED);
+            // The only other accepted outcome is the default state, and only if no unfinished rewind was recorded.
             prop_assert!(found.broken || found == written || (found == DataState::default() && !written.broken));
         }
 

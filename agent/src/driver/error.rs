@@ -1,7 +1,10 @@
-//! The errors of the driver's actions and background tasks.
+//! The errors of the *driver*, the part of the agent that executes decisions on the local PostgreSQL server.
 //!
-//! None of them is retried in place. The node loop observes the server again, and the next decision determines whether
-//! the work is repeated.
+//! None of them is retried in place. The driver's loop observes the server again, and the next decision determines
+//! whether the work is repeated.
+//!
+//! The *lease* is the time-limited permission to be the primary of one *epoch*, a numbered period. The *kernel lease*
+//! is the packet filter that enforces it. To *reinitialize* a standby is to replace its data directory with a new copy.
 
 use crate::lease::PacketFilterError;
 use agent_core::ids::Epoch;

@@ -1,4 +1,5 @@
-//! Monitors the local server and its disks, and releases the lease if they are unhealthy.
+//! Monitors the local server and its disks. If they are unhealthy on a primary, it stops renewing the *lease*, the
+//! permission to be primary, and has the server killed (*fenced*), so that another node can take over.
 //!
 //! Several times a second, a dedicated thread evaluates [`fence_if_unhealthy`] with the probe results and in-memory
 //! state. The node loop evaluates the same rule; whichever is first releases the lease.
@@ -24,9 +25,11 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Fails if a thread cannot be spawned.
 pub fn start(node: &Arc<Node>, stop: watch::Receiver<bool>) -> std::io::Result<()> {
     let Some(server) = &node.server else { return Ok(()) };
+    // The ballast is a file that reserves disk space, and is freed when the volume is full.
     let ballast_bytes = node.consensus.state().settings.disk_ballast_bytes;
     let probes = Probes::start(&server.instance, ballast_bytes)?;
     let node = node.clone();
+    // "watchman" is this thread's name in `ps` and `top`.
     std::thread::Builder::new()
         .name("watchman".to_owned())
         .spawn(move || {

@@ -1,7 +1,7 @@
 //! Host shutdown: switches over if this node is the primary, and then stops the server cleanly.
 //!
-//! Otherwise systemd would kill the server. The cluster would have to wait for the lease to expire, and the server
-//! would need crash recovery.
+//! Otherwise systemd would kill the server. The cluster would have to wait for the primary's *lease*, its time-limited
+//! permission to accept writes, to expire, and the server would need crash recovery. The primary is the lease *holder*.
 
 use super::actions::proposals::PROPOSAL_TIMEOUT;
 use super::actions::stop::stop_primary;
@@ -110,6 +110,7 @@ async fn switch_over(node: &Arc<Node>, server: &ManagedServer) -> Result<NodeId,
         to = state.name_of(to),
         "starting a switchover before system shutdown"
     );
+    // Wait until another node is the primary, or until it is clear that the switchover will not finish.
     let mut states = node.consensus.watch();
     let mut stopped_at: Option<Instant> = None;
     loop {
@@ -152,6 +153,8 @@ async fn switch_over(node: &Arc<Node>, server: &ManagedServer) -> Result<NodeId,
 async fn request_switchover(node: &Node, state: &ClusterState) -> Result<(RequestId, NodeId), NoSwitchover> {
     let age = |member| node.reports.age(member);
     let to = choose_target(state, &node.reports.view(), age).map_err(NoSwitchover::NoTarget)?;
+    // The prefix marks a switchover for a host shutdown. The rest makes the ID unique to this node, its current period
+    // as primary (epoch) and this start of the agent (incarnation).
     let request = RequestId(format!(
         "{}-{}-e{}-{}",
         Switchover::MACHINE_STOPS,

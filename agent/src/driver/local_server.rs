@@ -1,5 +1,9 @@
-//! Handles operator requests for the local server: reload, reinitialization, settings validation and source cluster
-//! probes. The node loop performs the resulting copies and starts.
+//! Implements the operator's requests that concern this node's PostgreSQL server, for the gRPC API: a reload, a
+//! *reinitialization* (replacing a standby's data directory with a new copy), validating settings, and probing the
+//! *source cluster* (`site`) from which a standby cluster replicates.
+//!
+//! A reinitialization is only checked and requested here. The node's main loop performs it. A *witness* is a node
+//! without PostgreSQL, and `state.holder` is the primary.
 
 use super::node::Node;
 use super::peers::{PeerError, Peers, call_with_timeout, envelope};
@@ -109,7 +113,8 @@ impl DriverServer {
     }
 }
 
-/// Validates the JSON-encoded `settings` with this node's PostgreSQL binaries.
+/// Validates the JSON-encoded `settings` with this node's PostgreSQL binaries, for another agent. `refused` in the
+/// reply lists the settings that PostgreSQL rejects.
 pub(super) async fn try_settings(instance: &Instance, settings: &[u8]) -> TrySettingsReply {
     let result = match serde_json::from_slice::<ServerSettings>(settings) {
         Ok(settings) => validate_locally(instance, settings).await,
@@ -145,6 +150,7 @@ async fn validate_locally(
 impl LocalServerControl for DriverServer {
     fn probe_site(&self, site: SourceSite) -> BoxFuture<'_, Vec<RemoteServer>> {
         Box::pin(async move {
+            // Probe from every data node, and combine the results of those that respond.
             let (state, site) = (&self.node.consensus.state(), &site);
             let probe_from = |node: NodeId| async move {
                 if node == self.node.id() {
@@ -193,6 +199,7 @@ impl LocalServerControl for DriverServer {
             if let Ok(Err(error)) = tokio::time::timeout(SPACE_CHECK_TIMEOUT, check).await {
                 return Err(RequestError::Postgres(error).into());
             }
+            // Check again, because the state may have changed while the space was measured.
             Ok(self.check_reinit_allowed()?)
         })
     }
@@ -214,6 +221,7 @@ impl LocalServerControl for DriverServer {
                 return Ok(validate_locally(&server.instance, settings).await?);
             }
             let state = self.node.consensus.state();
+            // A witness cannot validate settings, so it asks the data nodes in turn.
             let mut failures = Vec::new();
             for (node, member) in state.data_members() {
                 match self.validate_on_peer(node, &settings).await {

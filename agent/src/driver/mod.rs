@@ -1,5 +1,6 @@
-//! The loops that observe, decide and act: [`node_loop`] for the local server and, on the Raft leader, [`coordinator`]
-//! for the cluster.
+//! The *driver* connects the pure decision functions in `agent_core::decide` to the real world. Its loops observe, call
+//! those functions and execute the result: [`node_loop`] for the local server and, on the Raft leader, [`coordinator`]
+//! for the cluster. *Fencing* is killing a primary that may no longer accept writes.
 //!
 //! Invariants:
 //! * The driver makes no decisions. Every operation on a server is an action from `agent_core::decide`.

@@ -1,10 +1,16 @@
-//! The state of the local node that the driver's tasks share.
+//! The state of the local node that the driver's tasks share. The *driver* is the part of the agent that observes the
+//! node and executes decisions on it.
 //!
 //! Terms used here (see `docs/safety.md`):
+//!
+//! * An *epoch* is a numbered period in which at most one node may be primary. The *lease* is that node's time-limited
+//!   permission to accept writes.
 //! * The *write gate* is open while the node accepts writes as the primary.
 //! * A *grant* is the Raft log entry that starts an epoch and names its primary.
 //! * A *pledge* is a node's durable commitment, before a grant, never to support an earlier epoch again.
-//! * A *fence receipt* confirms that this node's server has stopped.
+//! * To *fence* a server is to stop it from accepting writes. The *fencer* is the thread that kills it, and a *fence
+//!   receipt* confirms that it has stopped.
+//! * A *witness* is a node without PostgreSQL.
 
 use super::data_state::{DataState, DataStateFile};
 use super::restore_marker::RestoreMarkerFile;
@@ -42,6 +48,7 @@ pub struct Node {
     pub connector: Connector,
     pub consensus: Arc<dyn Consensus>,
     pub lease: Lease,
+    /// The latest status report of each node.
     pub reports: Reports,
     /// The progress of the procedures that this node is executing.
     pub meters: agent_runner::Meters,
@@ -196,17 +203,17 @@ impl Node {
         self.driver_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs the hooks for `moment`. Waits only for those with `wait = true`.
-    pub(super) async fn run_hooks(&self, moment: HookEvent) {
+    /// Runs the hooks for `event`. Waits only for those with `wait = true`.
+    pub(super) async fn run_hooks(&self, event: HookEvent) {
         let state = self.consensus.state();
         // Promotion and demotion hooks route clients to this node, so skip them while the cluster rejects clients.
-        let concerns_clients = !matches!(moment, HookEvent::BeforeRestart | HookEvent::Restart);
+        let concerns_clients = !matches!(event, HookEvent::BeforeRestart | HookEvent::Restart);
         if let Some(hooks) = self
             .hooks
             .get()
             .filter(|_| !concerns_clients || state.clients.refused.is_none())
         {
-            hooks.notify(moment, state.epoch).await;
+            hooks.notify(event, state.epoch).await;
         }
     }
 
@@ -243,7 +250,7 @@ impl Node {
         self.gate_changed.notify_one();
     }
 
-    /// Raises or clears the alert for `effect`.
+    /// Raises or clears the alert for `effect`, a side task such as running hooks or setting the virtual IP.
     pub fn report_effect(&self, effect: Effect, error: Option<String>) {
         let before = match error.clone() {
             Some(error) => self.lock_state().memory.failing_effects.insert(effect, error),
@@ -302,9 +309,9 @@ impl Node {
 
     /// Records that the data is consistent, which a server proves by accepting sessions.
     pub(super) async fn mark_consistent(&self) -> std::io::Result<()> {
-        self.update_data_state(|data_state_file| DataState {
+        self.update_data_state(|current| DataState {
             rewound: false,
-            ..data_state_file
+            ..current
         })
         .await
     }

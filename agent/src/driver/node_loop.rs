@@ -1,6 +1,9 @@
-//! The control loop for the local server: observes it, decides, starts the actions, and sleeps until woken.
+//! The control loop for the local PostgreSQL server: observes it, calls the pure function `decide`, starts the
+//! resulting actions, and sleeps until woken.
 //!
-//! It also issues fence receipts, which confirm to the other agents that the server has stopped.
+//! An *epoch* is a numbered period in which at most one node, the lease *holder*, may be primary. To *fence* a server
+//! is to kill it so that it accepts no more writes. This module also issues *fence receipts*, which confirm to the
+//! other agents that the server has stopped.
 
 use super::action_task::{self, ActionTask};
 use super::actions::background::spawn_background;
@@ -30,8 +33,8 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 const SLOT_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a standby that is not streaming is polled at the short interval.
 const FAST_POLL_WINDOW: Duration = Duration::from_secs(10);
-/// PostgreSQL tries `restore_command` before it streams. For this long after a change of primary the command is interrupted,
-/// because the first commit waits for a standby.
+/// PostgreSQL tries `restore_command` before it streams. For this long after a change of primary the command is
+/// interrupted, because the first commit waits for a standby.
 const PREFER_STREAMING_WINDOW: Duration = Duration::from_secs(5);
 /// The maximum age of another node's report.
 pub(super) const MAX_REPORT_AGE: Duration = Duration::from_secs(3);
@@ -67,6 +70,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             .instance
             .standby()
             .set_granted(current.granted_at.filter(|_| current.holder == Some(node.id())));
+        // `doing` describes the actions that are still running from an earlier decision, if any.
         let doing = action_task.describe(&node);
         let pg = observe_server(&node, server, now, doing.is_some()).await;
         if current.epoch != last_epoch {
@@ -75,7 +79,10 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             node.lock_state().reset_epoch_memory();
         }
         let not_streaming = match &pg.server {
-            Server::Standby(standby) => !standby.receiver.as_ref().is_some_and(|it| it.streaming),
+            Server::Standby(standby) => !standby
+                .receiver
+                .as_ref()
+                .is_some_and(|receiver| receiver.streaming),
             _ => false,
         };
         if not_streaming && stream_first_until.is_some_and(|until| now < until) {
@@ -85,6 +92,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             node.lock_state().memory.stopped_by_agent = false;
         }
         update_memory(&node, &current, &pg);
+        // Catch up on a demotion hook that did not run when the server stopped being the primary.
         let is_not_primary = matches!(pg.server, Server::Down | Server::NoData | Server::Standby(_));
         if is_not_primary && node.hooks.get().is_some_and(|hooks| hooks.take_missed_demotion()) {
             let node = node.clone();
@@ -122,6 +130,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
                 server.instance.promotion().prepare_first_commit();
             }
         }
+        // Sleep until something changes. When the running actions finish, they set the remaining sleep time.
         let keep_running = loop {
             tokio::select! {
                 () = tokio::time::sleep(sleep) => break true,
@@ -146,8 +155,8 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
 
 /// Observes the server and publishes the result.
 ///
-/// If no postmaster runs while `action_running` is set, the server is being started or replaced. The last observation is then
-/// returned and left to age.
+/// If no postmaster runs while `action_running` is set, the server is being started or replaced. The last observation
+/// is then returned and left to age.
 async fn observe_server(
     node: &Arc<Node>,
     server: &ManagedServer,
@@ -279,6 +288,8 @@ fn decide_and_start(
     if !decision.actions.is_empty() {
         tracing::debug!(rule = decision.rule, actions = ?decision.actions, "deciding");
     }
+    // These released rule IDs mean that the decision waits for something that raises no event. "The mark" is the WAL
+    // position that standbys must confirm to complete a change of the synchronous standbys.
     let in_transition = matches!(
         decision.rule.as_str(),
         "server-starting" | "wait-for-the-mark" | "no-lease-yet" | "server-not-free"
@@ -329,6 +340,7 @@ fn record_progress(node: &Node, view: &NodeView<'_>, actions: &[NodeAction], ind
     }
 }
 
+/// Collects the input of a decision. `conf` is the configuration that the server is known to have in effect.
 fn view<'a>(node: &Node, state: &'a ClusterState, pg: PgObservation, conf: Option<Conf>) -> NodeView<'a> {
     let now = node.clock.now();
     let lease = node.lease.status();
@@ -380,6 +392,7 @@ fn update_memory(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
                 .memory
                 .track_standbys(state, primary, &reports, lease.left(), now);
             let has_lease = (lease.valid() || lease.suspended) && lease.epoch == state.epoch;
+            // Track how long this primary has been running without a lease, as it does after an agent restart.
             let since = driver_state.memory.adopting_since.get_or_insert(now);
             let since = *since;
             driver_state.memory.adopting_since = (!has_lease).then_some(since);
@@ -396,13 +409,15 @@ fn update_memory(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
     }
 }
 
+/// Starts the background tasks that maintain the members' physical slots and, on a standby, the copies of the primary's
+/// logical slots.
 fn maintain_slots(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState) {
-    let up = node
+    let is_running = node
         .observed
         .borrow()
         .as_ref()
         .is_some_and(|(_, pg)| matches!(pg.server, Server::Primary(_) | Server::Standby(_)));
-    if !up || state.system_id.is_none() {
+    if !is_running || state.system_id.is_none() {
         return;
     }
     let reports = node.reports.view();

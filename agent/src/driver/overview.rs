@@ -1,4 +1,8 @@
-//! The latest report of each node, and the reasons for the latest decisions.
+//! Keeps the latest status report that each node has sent, and serves the API's view of the cluster.
+//!
+//! That view includes the *reasons* that `pgctl explain` shows: the checks that the latest decision evaluated.
+//! Cluster-wide decisions are made by the *coordinator* on the Raft leader, so other nodes fetch those reasons from
+//! there.
 
 use super::Clock;
 use super::coordinator::Coordinator;
@@ -46,13 +50,15 @@ impl Reports {
         self.insert(own_report, Duration::ZERO);
     }
 
+    /// Stores `report` and returns true, unless the stored one is more recent or comes from a later start of that agent
+    /// (`incarnation`).
     fn insert(&self, report: NodeReport, age: Duration) -> bool {
         let now = self.clock.now();
         let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         let at = MonoTime(now.0.saturating_sub(age));
         let mut view = self.view.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = view.reports.get(&report.node);
-        if known.is_some_and(|(stored_at, old)| old.incarnation > report.incarnation || *stored_at > at) {
+        let stored = view.reports.get(&report.node);
+        if stored.is_some_and(|(stored_at, old)| old.incarnation > report.incarnation || *stored_at > at) {
             return false;
         }
         Arc::make_mut(&mut view)

@@ -26,6 +26,7 @@ pub(super) fn are_pending(node: &Node, view: &NodeView<'_>) -> bool {
 pub async fn apply_changes(node: Arc<Node>, mut current: Credentials, mut stop: watch::Receiver<bool>) {
     let Some(server) = &node.server else { return };
     let mut states = node.consensus.watch();
+    // Whether `current` has yet to be applied to the server.
     let mut pending = false;
     let mut failures = Failures::default();
     node.lock_state().applied.record_credentials(current.clone());
@@ -50,6 +51,7 @@ pub async fn apply_changes(node: Arc<Node>, mut current: Credentials, mut stop: 
                     tracing::info!("applied new passwords for connections between the cluster's servers");
                 }
                 Err(error) => {
+                    // Raise an alert only if the failure persists.
                     let persistent = failures.record(started, node.clock.now());
                     let error = format!("could not apply the new passwords: {error}");
                     node.report_effect(Effect::Passwords, persistent.then_some(error));

@@ -1,4 +1,5 @@
-//! Calls to the other agents, each with a deadline.
+//! Connects to the other agents' `Supervision` gRPC service, through which agents exchange status reports and prepare a
+//! failover. Connections are cached, and every call has a deadline.
 
 use agent_core::cluster::ClusterState;
 use agent_core::ids::NodeId;
@@ -33,6 +34,7 @@ pub(super) enum PeerError {
 /// A cache of one connection to each agent.
 pub(super) struct Peers {
     connector: Connector,
+    /// Each channel with the address it was opened for, so that it is replaced when the member's address changes.
     channels: Mutex<BTreeMap<NodeId, (String, Channel)>>,
 }
 

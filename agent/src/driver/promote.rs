@@ -1,7 +1,9 @@
 //! Promotes a standby, and starts accepting writes once the first commit of its epoch is acknowledged.
 //!
-//! A promotion requires a valid lease and a grant: the Raft log entry that starts the epoch, names its primary and
-//! reserves its timeline. The kernel lease is the packet filter that passes client traffic only while the lease lasts.
+//! An *epoch* is a numbered period in which at most one node may be primary. A promotion requires a valid *lease*, the
+//! time-limited permission to be that primary, and a *grant*: the Raft log entry that starts the epoch, names its
+//! primary and reserves its timeline. The *kernel lease* is the packet filter that passes client traffic only while the
+//! lease lasts.
 
 use super::actions::background::spawn_background;
 use super::actions::proposals::{propose_until_committed, record_event};
@@ -26,6 +28,8 @@ const FIRST_COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay before the passwords are set. That needs a login, which a normal promotion avoids.
 const SET_PASSWORDS_AFTER: Duration = Duration::from_millis(500);
 
+/// Promotes the local standby and applies `conf`. If the promotion fails, the lease is released and the server is
+/// killed.
 pub(super) async fn promote(
     node: &Arc<Node>,
     server: &ManagedServer,
@@ -48,11 +52,12 @@ pub(super) async fn promote(
     applied.conf = None;
     let primary_conf = server_conf(&conf);
     let promoting = async {
-        if let Some(pledged) = state.granted_at {
+        // First replay all the WAL that this node reported when it was chosen.
+        if let Some(reported_wal_end) = state.granted_at {
             server
                 .instance
                 .standby()
-                .replay_to(pledged, PROMOTION_STALL_TIMEOUT)
+                .replay_to(reported_wal_end, PROMOTION_STALL_TIMEOUT)
                 .await?;
         }
         reconcile_slots(node, server, &state).await;
@@ -110,6 +115,7 @@ pub(super) async fn promote(
 /// records the slots that this standby lacks.
 async fn reconcile_slots(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState) {
     let reports = node.reports.view();
+    // The previous primary's slot names, and the age of the report that lists them.
     let last_report = || {
         let previous = state.history.iter().nth_back(1)?;
         let rule = state.sync.iter().find(|rule| rule.epoch == previous.epoch)?;
@@ -136,7 +142,7 @@ async fn reconcile_slots(node: &Arc<Node>, server: &ManagedServer, state: &Clust
     let is_internal = |name: &String| {
         [SLOT_PREFIX, UPGRADE_SLOT_PREFIX, "pg_"]
             .iter()
-            .any(|it| name.starts_with(it))
+            .any(|prefix| name.starts_with(prefix))
     };
     let is_lost = |name: &&String| {
         !is_internal(name) && local_slots.is_some_and(|local_slots| !local_slots.contains(name))
@@ -157,6 +163,7 @@ pub(super) fn archive_history(node: &Arc<Node>, server: &ManagedServer, state: &
     if !node.gate_open(epoch) || node.lock_state().primary.history_archived == Some(epoch) {
         return;
     }
+    // The earliest timeline in the recorded history of primaries. Later timeline IDs were chosen by pgctl.
     let first = state.history.iter().find_map(|record| record.position);
     let first = first.map_or(current, |position| position.timeline);
     let (instance, task_node) = (server.instance.clone(), node.clone());
@@ -170,8 +177,8 @@ pub(super) fn archive_history(node: &Arc<Node>, server: &ManagedServer, state: &
     });
 }
 
-/// Sets the roles' passwords if the first commit is slow. This server may have missed a rotation, and the standbys that must
-/// confirm the commit could then never log in.
+/// Sets the roles' passwords if the first commit is slow. This server may have missed a rotation, and the standbys that
+/// must confirm the commit could then never log in.
 async fn set_passwords_if_slow(server: &ManagedServer) -> Infallible {
     tokio::time::sleep(SET_PASSWORDS_AFTER).await;
     if let Err(error) = server.instance.roles().ensure_roles().await {

@@ -103,6 +103,7 @@ pub fn upgrade_role_sql(password: &str) -> String {
     )
 }
 
+/// Creates or updates the login role `name`, with additional `attributes` in SQL syntax. Refuses to change a superuser.
 async fn ensure_role(
     session: &Session,
     name: &str,
@@ -110,17 +111,17 @@ async fn ensure_role(
     password: &str,
     superuser: &str,
 ) -> Result<(), PgError> {
-    let find = format!(
+    let is_superuser_sql = format!(
         "SELECT rolsuper FROM pg_roles WHERE rolname = {}",
         sql_literal(name)
     );
-    let found = session.text(ACTION, &find, SQL_TIMEOUT).await?;
-    if found.as_deref() == Some("t") || name == superuser {
+    let is_superuser = session.text(ACTION, &is_superuser_sql, SQL_TIMEOUT).await?;
+    if is_superuser.as_deref() == Some("t") || name == superuser {
         return Err(PgError::RoleIsSuperuser {
             role: name.to_owned(),
         });
     }
-    let verb = if found.is_some() { "ALTER" } else { "CREATE" };
+    let verb = if is_superuser.is_some() { "ALTER" } else { "CREATE" };
     let verifier = postgres_protocol::password::scram_sha_256(password.as_bytes());
     let (role, verifier) = (quote_name(name), sql_literal(&verifier));
     let sql = format!("{verb} ROLE {role} WITH LOGIN {attributes} PASSWORD {verifier}");

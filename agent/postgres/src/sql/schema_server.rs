@@ -1,4 +1,7 @@
-//! Implements [`SchemaServer`]: the sessions, schema dumps and temporary servers that schema changes need.
+//! Gives the executor of *rollouts* (schema changes that run in resumable steps) access to the local PostgreSQL server.
+//!
+//! It implements the `SchemaServer` trait for `Instance`: SQL sessions, schema dumps, an empty *scratch* server on
+//! which statements can be tried, and the archive backlog and free disk space, by which a rollout paces itself.
 
 use crate::sql::session::{Session, error_message};
 use crate::{Instance, PgError, while_program_works};
@@ -135,18 +138,18 @@ impl SchemaServer for Instance {
                 })
             };
             let child = command.kill_on_drop(true).spawn().map_err(failed)?;
-            let done = while_program_works(child.id(), DUMP_STALL_TIMEOUT, child.wait_with_output())
+            let dump_output = while_program_works(child.id(), DUMP_STALL_TIMEOUT, child.wait_with_output())
                 .await
                 .ok_or_else(|| PortError::retry(DumpError::Stalled))?
                 .map_err(failed)?;
-            if !done.status.success() {
-                let stderr = String::from_utf8_lossy(&done.stderr);
+            if !dump_output.status.success() {
+                let stderr = String::from_utf8_lossy(&dump_output.stderr);
                 return Err(PortError::retry(DumpError::Failed {
-                    status: done.status,
+                    status: dump_output.status,
                     output: stderr.trim().to_owned(),
                 }));
             }
-            String::from_utf8(done.stdout).map_err(|error| PortError::retry(DumpError::NotUtf8(error)))
+            String::from_utf8(dump_output.stdout).map_err(|error| PortError::retry(DumpError::NotUtf8(error)))
         })
     }
 
@@ -187,9 +190,9 @@ impl SchemaServer for Instance {
         [data.clone(), data.join("pg_wal")]
             .iter()
             .filter_map(|dir| nix::sys::statvfs::statvfs(dir).ok())
-            .map(|found| {
-                let unit = found.fragment_size();
-                (found.blocks_available() * unit, found.blocks() * unit)
+            .map(|volume| {
+                let unit = volume.fragment_size();
+                (volume.blocks_available() * unit, volume.blocks() * unit)
             })
             .min()
     }

@@ -1,4 +1,7 @@
-//! SQL sessions with a client-side timeout on every step, so that a hung server never hangs the agent.
+//! Opens and runs the agent's SQL sessions, with a client-side timeout on every step, so that a hung server never hangs
+//! the agent.
+//!
+//! Throughout, `deadline` is the time allowed for the step, and `action` completes the error message "could not ...".
 
 use crate::{PgError, ServerCause, Sessions};
 use pg_client::{Target, text_rows};
@@ -28,7 +31,9 @@ const MAX_PENDING_LOGINS: usize = 3;
 pub struct Session {
     client: Client,
     notices: mpsc::UnboundedReceiver<DbError>,
+    /// The task that drives the connection.
     connection: AbortHandle,
+    /// Describes the server in error messages, for example by its address or socket path.
     to: String,
 }
 
@@ -197,9 +202,9 @@ impl Session {
         &self,
         action: &'static str,
         deadline: Duration,
-        answer: impl Future<Output = Result<T, tokio_postgres::Error>>,
+        request: impl Future<Output = Result<T, tokio_postgres::Error>>,
     ) -> Result<T, PgError> {
-        match tokio::time::timeout(deadline, answer).await {
+        match tokio::time::timeout(deadline, request).await {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(error)) if error.is_closed() || error.code() == Some(&SqlState::ADMIN_SHUTDOWN) => {
                 Err(PgError::Connect {
@@ -332,6 +337,8 @@ impl Sessions<'_> {
         .await
     }
 
+    /// Returns the startup options of the agent's own sessions: `neutral_settings`, a safe `search_path`, and no
+    /// statement logging.
     fn startup_settings(self) -> Vec<&'static str> {
         let mut startup = vec![
             "role=none",

@@ -1,4 +1,6 @@
-//! The status query that each observation runs, and its result.
+//! The single SQL query with which the agent polls its PostgreSQL server, and the types of its JSON result.
+//!
+//! Most fields apply only to a primary or only to a standby, and are `None` on the other.
 
 use crate::configuration::conf_text::parse_conninfo;
 use crate::data_directory::control_file::StandbyLimits;
@@ -6,7 +8,8 @@ use agent_core::pg::{Lsn, TimelineId};
 use agent_core::view::{StandbyConnection, Upstream};
 use serde::Deserialize;
 
-/// The status query. Each function is called only in the server role that supports it.
+/// The status query. Each function is called only in the server role that supports it. `$1` selects whether to list the
+/// settings that wait for a restart, which is expensive.
 pub const STATUS_SQL: &str = "
 WITH me AS MATERIALIZED (SELECT pg_is_in_recovery() AS standby)
 SELECT json_build_object(
@@ -58,11 +61,13 @@ pub struct StatusRow {
     pub receive: Option<Lsn>,
     /// The age of the last replayed transaction, in milliseconds.
     pub replay_age_ms: Option<u64>,
+    /// Whether WAL replay is paused.
     pub paused: Option<bool>,
     /// The wait event of the startup process.
     pub startup_waits: Option<String>,
     /// Whether a standby has a `recovery_target*` setting.
     pub has_target: Option<bool>,
+    /// A standby's values of the parameters that must not be lower than the primary's.
     pub limits: Option<StandbyLimits>,
     /// The running server's `server_version_num`. Its binaries may be newer.
     pub version: u32,
@@ -124,6 +129,8 @@ impl From<SenderRow> for StandbyConnection {
 /// Parses the first upstream of a `primary_conninfo`. Returns `None` if it is empty.
 pub fn parse_upstream(conninfo: &str) -> Option<Upstream> {
     let mut pairs = parse_conninfo(conninfo);
+    // The agent sets `target_session_attrs` only for an upstream outside this cluster. `certified` below means that the
+    // upstream is a member whose TLS certificate is verified.
     let outside = pairs.contains_key("target_session_attrs");
     Some(Upstream {
         host: pairs.get("host")?.split(',').next()?.to_owned(),

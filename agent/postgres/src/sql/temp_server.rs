@@ -1,4 +1,5 @@
-//! A temporary, empty server of the same version, for testing statements.
+//! Starts a *scratch server*: a temporary, empty PostgreSQL server of the same version as the real one. The statements
+//! of a schema change can be tried on it without touching real data.
 //!
 //! It listens only on a socket in its own directory. Dropping it stops the server and removes the directory.
 
@@ -52,6 +53,7 @@ impl ScratchError {
 pub(crate) struct EmptyServer {
     server: TempServer,
     socket_dir: PathBuf,
+    /// The role that executes schema changes (rollouts), if one is configured.
     rollout_role: Option<String>,
 }
 

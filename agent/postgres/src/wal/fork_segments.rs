@@ -34,18 +34,20 @@ pub(crate) fn remove_incomplete(data_dir: &Path, control: &ControlData) -> Resul
             .ok()?;
         Some(u64::from_ne_bytes(address) == page)
     };
-    for (&(previous, _), &(start, timeline)) in segments.iter().zip(segments.iter().skip(1)) {
-        let Some(history) = (previous == start)
+    // Neighbors with the same start are the files of two timelines for one segment. The later one hides WAL if it lacks
+    // the last page before the switch, and the earlier one has that page.
+    for (&(previous_start, _), &(start, timeline)) in segments.iter().zip(segments.iter().skip(1)) {
+        let Some(history) = (previous_start == start)
             .then(|| history(data_dir, timeline).ok())
             .flatten()
         else {
             continue;
         };
-        let mut inside = history
+        let mut switches_in_segment = history
             .switches
             .iter()
             .filter(|switch| start < switch.end && switch.end.0 < start.0 + size);
-        let hides_wal = inside.any(|switch| {
+        let hides_wal = switches_in_segment.any(|switch| {
             let last_page = (switch.end.0 - 1) / control.page_size * control.page_size;
             (
                 has_page(timeline, last_page),

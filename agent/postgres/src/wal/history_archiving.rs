@@ -8,6 +8,9 @@
 //! The archive cannot be inspected, and many commands fail on a file that already exists, which would block archiving
 //! forever. Therefore the highest completed timeline is recorded in the database, where the next primary finds it. A
 //! rejected file is removed from the queue and retried later.
+//!
+//! A file is *queued* by creating its `.ready` status file. An *offer* is a history file that still has to be archived,
+//! with its state.
 
 use crate::configuration::conf_text::{quote_name, sql_literal};
 use crate::sql::session::Session;
@@ -71,6 +74,8 @@ impl HistoryFileState {
         archiver: ArchiverStats,
         now: Instant,
     ) -> ArchiveStep {
+        // The archiver is known to work if it has archived another file since it last rejected this one. Only then does
+        // a rejection count against this file, rather than indicate an outage.
         let archiver_works = self
             .rejected
             .is_none_or(|(_, archived)| archived != archiver.archived);
@@ -116,7 +121,7 @@ impl WalArchiver<'_> {
         {
             return Ok(());
         }
-        let system = self
+        let system_id = self
             .instance
             .run_blocking(|instance| instance.data_directory().existing_control())
             .await?
@@ -125,7 +130,7 @@ impl WalArchiver<'_> {
         let role = self.instance.credentials().replication_user;
         let sql = format!(
             "SELECT split_part(setting, '/', 2) FROM pg_roles, unnest(rolconfig) setting \
-             WHERE rolname = {} AND starts_with(setting, '{RECORD_PARAMETER}={system}/')",
+             WHERE rolname = {} AND starts_with(setting, '{RECORD_PARAMETER}={system_id}/')",
             sql_literal(&role)
         );
         let recorded = session.text(ACTION, &sql, SQL_TIMEOUT).await?;
@@ -145,7 +150,7 @@ impl WalArchiver<'_> {
                 .await?;
         }
         let sql = format!(
-            "ALTER ROLE {} SET {RECORD_PARAMETER} = '{system}/{current}'",
+            "ALTER ROLE {} SET {RECORD_PARAMETER} = '{system_id}/{current}'",
             quote_name(&role)
         );
         session.execute(ACTION, &sql, SQL_TIMEOUT).await
@@ -265,6 +270,7 @@ mod tests {
 
     const SIX: TimelineId = TimelineId(6);
 
+    /// Takes the history file of timeline 6 through one rejection. The boolean is whether its `.ready` file exists.
     fn reject(offer: &mut HistoryFileState, archiver: &mut ArchiverStats, now: Instant) {
         assert_eq!(offer.advance(SIX, false, *archiver, now), ArchiveStep::Queue);
         assert_eq!(offer.advance(SIX, true, *archiver, now), ArchiveStep::Wait);

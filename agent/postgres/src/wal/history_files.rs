@@ -1,8 +1,10 @@
-//! Placeholder history files for the timeline IDs that promotions skip. IDs are skipped because the cluster reserves a
-//! new one for each promotion attempt.
+//! Writes and cleans up *placeholder* history files: files in `pg_wal` that describe no timeline switch, and stand in
+//! for the timeline IDs that promotions skip. IDs are skipped because the cluster reserves a new one for each promotion
+//! attempt.
 //!
 //! PostgreSQL finds the latest timeline by asking for one history file after another until one is missing. So every ID
-//! below the current timeline needs a file, and the highest file must describe a real timeline.
+//! below the current timeline needs a file, and the highest file must describe a real timeline. For the same reason,
+//! this module keeps standbys from fetching foreign history files from the archive.
 
 use crate::{
     PgError, ServerConf, WalFiles, data_directory::control_file, data_directory::data_id,
@@ -43,8 +45,8 @@ fn latest_by_search(data_dir: &Path, current: TimelineId) -> Option<TimelineId> 
         .last()
 }
 
-/// Removes placeholders that no real timeline follows directly. An interrupted promotion or WAL receiver leaves them, and a
-/// starting server would choose the last one as its recovery target and never become consistent.
+/// Removes placeholders that no real timeline follows directly. An interrupted promotion or WAL receiver leaves them,
+/// and a starting server would choose the last one as its recovery target and never become consistent.
 ///
 /// Also renames trailing history files of unreachable timelines, which a server may have fetched from a shared archive.
 pub(crate) fn remove_trailing_placeholders(data_dir: &Path, current: TimelineId) -> Result<(), PgError> {
@@ -124,6 +126,7 @@ mod tests {
             TimelineHistory::PLACEHOLDER,
             TimelineHistory::PORTABLE_PLACEHOLDER,
         );
+        // Only timeline 5 is real. The others have one of the two placeholder formats, or are empty.
         for (id, content) in [
             (3, old),
             (4, new),

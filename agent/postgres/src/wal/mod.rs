@@ -1,4 +1,8 @@
-//! The files in `pg_wal`.
+//! Works directly on the files in the local server's `pg_wal`: reads WAL positions and timeline histories, archives
+//! what the server cannot archive itself, and frees space.
+//!
+//! The structs below are borrowed views of an `Instance`, the agent's handle on that server. Their methods are
+//! implemented in the submodules.
 
 pub(crate) mod fork_segments;
 pub(crate) mod history_archiving;

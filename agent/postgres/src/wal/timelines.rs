@@ -1,4 +1,6 @@
-//! Caches timeline histories, and remembers the highest timeline of diverged data.
+//! Keeps two things about timelines in memory: a cache of the parsed history files, and the highest timeline ID that
+//! this node had before its data diverged from the cluster's, for example through a manual promotion. That ID must not
+//! be used again.
 
 use crate::{PgError, WalFiles, lock};
 use agent_core::pg::{TimelineHistory, TimelineId};

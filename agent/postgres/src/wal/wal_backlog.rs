@@ -1,5 +1,8 @@
 //! Runs `archive_command` for WAL segments that the server will not archive itself, because it is stopped or because it
 //! is a former primary with `archive_mode = on`.
+//!
+//! These segments are the *backlog*. The *fork* is the position at which the new primary's timeline branched off. WAL
+//! after it is not part of the cluster's history, and must not reach the archive.
 
 use crate::configuration::conf::setting_lines;
 use crate::server::lifecycle::STANDBY_SIGNAL;
@@ -47,11 +50,11 @@ pub struct Backlog {
 impl Backlog {
     /// Returns whether the agent may archive the segment that ends at `end`. `always` means that `archive_mode` is
     /// `always`, so every running server archives every segment itself.
-    fn includes(&self, timeline: TimelineId, end: Lsn, always: bool) -> bool {
+    fn includes(&self, timeline: TimelineId, end: Lsn, mode_is_always: bool) -> bool {
         let frees_space = Some(end) <= self.removable_before;
         // Archive only segments that this node wrote. `pg_rewind` copies the new primary's status files, and archiving
         // one of its segments twice could block its archiver forever.
-        let responsible = if always {
+        let responsible = if mode_is_always {
             frees_space
         } else {
             self.own_timelines.contains(&timeline)
@@ -146,11 +149,11 @@ impl WalArchiver<'_> {
     pub async fn archive_backlog(self, backlog: &Backlog) -> Result<(), PgError> {
         let waiting = self
             .instance
-            .run_blocking(|this| {
+            .run_blocking(|instance| {
                 segments(
-                    this.data_dir(),
+                    instance.data_dir(),
                     ".ready",
-                    this.data_directory().existing_control()?.segment_size,
+                    instance.data_directory().existing_control()?.segment_size,
                 )
             })
             .await?;
@@ -159,10 +162,10 @@ impl WalArchiver<'_> {
         }
         let settings = self
             .instance
-            .run_blocking(|this| Ok(file_settings(this.data_dir())))
+            .run_blocking(|instance| Ok(file_settings(instance.data_dir())))
             .await?;
         let setting = |name: &str| settings.get(name).map_or("", |value| value.trim());
-        let always = match setting("archive_mode").to_ascii_lowercase().as_str() {
+        let mode_is_always = match setting("archive_mode").to_ascii_lowercase().as_str() {
             "always" => true,
             "on" | "true" | "yes" | "1" => false,
             _ => return Ok(()),
@@ -173,10 +176,10 @@ impl WalArchiver<'_> {
         }
         let mut failures = Vec::new();
         for segment in waiting {
-            if !backlog.includes(segment.timeline, segment.end, always) {
+            if !backlog.includes(segment.timeline, segment.end, mode_is_always) {
                 continue;
             }
-            match self.archive_segment(command, &segment, always).await {
+            match self.archive_segment(command, &segment, mode_is_always).await {
                 Ok(()) => {}
                 Err(error @ PgError::Deadline { .. }) => return Err(error),
                 Err(error) => failures.push(error),
@@ -188,18 +191,25 @@ impl WalArchiver<'_> {
         failures.into_iter().next().map_or(Ok(()), Err)
     }
 
-    async fn archive_segment(self, command: &str, segment: &Segment, always: bool) -> Result<(), PgError> {
+    async fn archive_segment(
+        self,
+        command: &str,
+        segment: &Segment,
+        mode_is_always: bool,
+    ) -> Result<(), PgError> {
         let [ready, done] =
             [".ready", ".done"].map(|suffix| segment.status_path(self.config.data_dir.as_path(), suffix));
         let required = [
             ready.clone(),
             wal_files::pg_wal_dir(self.config.data_dir.as_path()).join(&segment.name),
         ];
-        let due = self.instance.run_blocking(move |this| {
-            let has_archiver =
-                this.process().pid().is_some() && (always || !this.data_dir().join(STANDBY_SIGNAL).exists());
+        // Check again that no archiver is running, that no job is changing the data directory, and that the segment
+        // still waits.
+        let due = self.instance.run_blocking(move |instance| {
+            let has_archiver = instance.process().pid().is_some()
+                && (mode_is_always || !instance.data_dir().join(STANDBY_SIGNAL).exists());
             Ok(!has_archiver
-                && this.data_directory().job().is_none()
+                && instance.data_directory().job().is_none()
                 && required.iter().all(|path| path.exists()))
         });
         if !due.await? {
@@ -321,9 +331,9 @@ mod tests {
             "no segment may be archived while the fork is unknown"
         );
         backlog.removable_before = Some(Lsn(0x10));
-        for always in [false, true] {
-            assert!(backlog.includes(own, Lsn(0x10), always));
-            assert!(!backlog.includes(own, Lsn(0x20), always));
+        for mode_is_always in [false, true] {
+            assert!(backlog.includes(own, Lsn(0x10), mode_is_always));
+            assert!(!backlog.includes(own, Lsn(0x20), mode_is_always));
         }
     }
 }

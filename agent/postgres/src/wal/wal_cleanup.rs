@@ -1,5 +1,7 @@
 //! Frees disk space by removing the archived WAL that a checkpoint would remove. A server on a full volume cannot
-//! complete a checkpoint.
+//! complete a checkpoint, so the agent does this from the files alone.
+//!
+//! The *horizon* is the oldest WAL position that anything still needs. Only segments before it are removed.
 
 use crate::configuration::owned_settings::{RESTORE_COMMAND_RELOAD_VERSION, same_value};
 use crate::wal::wal_backlog::{file_names, file_settings, segments};
@@ -34,18 +36,18 @@ impl WalArchiver<'_> {
     /// Fails if the data directory is inaccessible.
     pub async fn archive_serves_standbys(self, was_primary: bool) -> Result<bool, PgError> {
         self.instance
-            .run_blocking(move |this| {
-                if this.config().wal_commands.is_some() {
-                    return Ok(this.major() >= RESTORE_COMMAND_RELOAD_VERSION);
+            .run_blocking(move |instance| {
+                if instance.config().wal_commands.is_some() {
+                    return Ok(instance.major() >= RESTORE_COMMAND_RELOAD_VERSION);
                 }
-                let archives = file_settings(this.data_dir())
+                let archives = file_settings(instance.data_dir())
                     .get("archive_mode")
                     .is_some_and(|mode| {
                         mode.eq_ignore_ascii_case("always") || (was_primary && same_value("on", mode))
                     });
-                let restore = match this.conf_state().last_conf() {
-                    Some(conf) => this.config_files().settings(&conf).remove("restore_command"),
-                    None => this
+                let restore = match instance.conf_state().last_conf() {
+                    Some(conf) => instance.config_files().settings(&conf).remove("restore_command"),
+                    None => instance
                         .user_settings()
                         .last_operator_settings()
                         .parameters
@@ -67,7 +69,7 @@ impl WalArchiver<'_> {
         ignored: Vec<String>,
     ) -> Result<Option<Lsn>, PgError> {
         self.instance
-            .run_blocking(move |this| this.wal_archiver().read_wal_horizon(&members, &ignored))
+            .run_blocking(move |instance| instance.wal_archiver().read_wal_horizon(&members, &ignored))
             .await
     }
 
@@ -89,6 +91,8 @@ impl WalArchiver<'_> {
             .and_then(|file| file.sync_all())
             .map_err(PgError::file("flush", &path))?;
 
+        // Start with what crash recovery and `wal_keep_size` need, then lower the horizon for the summarizer and each
+        // slot.
         let settings = file_settings(data_dir);
         let mut end = control.file.checkpoint;
         for suffix in [".ready", ".done"] {
@@ -121,6 +125,8 @@ impl WalArchiver<'_> {
             }
             let path = slots.join(&name).join("state");
             let restart = restart_lsn(&os_account::read(&path).map_err(PgError::file("read", &path))?);
+            // A member whose checkpoint is on this server's history needs no WAL before that checkpoint's redo
+            // position, even if its slot is older.
             let member = members.get(&name).filter(|member| {
                 let fork = history
                     .as_ref()
@@ -146,16 +152,16 @@ impl WalArchiver<'_> {
         ignored: Vec<String>,
     ) -> Result<usize, PgError> {
         self.instance
-            .run_blocking(move |this| {
-                let data_dir = this.data_dir();
-                let horizon = this.wal_archiver().read_wal_horizon(&members, &ignored)?;
+            .run_blocking(move |instance| {
+                let data_dir = instance.data_dir();
+                let horizon = instance.wal_archiver().read_wal_horizon(&members, &ignored)?;
                 let mut removed = 0;
                 for segment in segments(
                     data_dir,
                     ".done",
-                    this.data_directory().existing_control()?.segment_size,
+                    instance.data_directory().existing_control()?.segment_size,
                 )? {
-                    if this.data_directory().job().is_some() {
+                    if instance.data_directory().job().is_some() {
                         break;
                     }
                     // Strictly before: a reader that starts at a segment boundary may open the preceding segment.

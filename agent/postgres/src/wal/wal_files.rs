@@ -20,6 +20,7 @@ pub fn pg_wal_dir(data_dir: &Path) -> PathBuf {
 /// Returns the name of the segment file that contains the byte at `lsn`.
 pub fn segment_name(timeline: TimelineId, lsn: Lsn, segment_size: u64) -> String {
     let number = lsn.0 / segment_size;
+    // After the timeline, the name has the number of a 4 GiB "log" and the number of the segment within that log.
     let per_log = 0x1_0000_0000 / segment_size;
     format!(
         "{:08X}{:08X}{:08X}",
@@ -117,11 +118,13 @@ pub fn is_partial_record(
 ) -> bool {
     /// The offset of `xlp_rem_len` in a page header.
     const REMAINING_LENGTH: u64 = 16;
+    // The position of the first WAL byte at or after `at`, skipping a page header.
     let first_byte = |at: u64| match (at % segment_size, at % page_size) {
         (0, _) => Lsn(at + SEGMENT_HEADER),
         (_, 0) => Lsn(at + PAGE_HEADER),
         _ => Lsn(at),
     };
+    // Reads the length field at `length_at`, and returns where that many bytes end if they start at `from`.
     let end_by_length = |from: Lsn, length_at: u64| {
         let name = segment_name(end.timeline, Lsn(length_at), segment_size);
         let mut length = [0; 4];
@@ -194,6 +197,8 @@ mod tests {
         std::fs::create_dir(pg_wal_dir(dir.path())).unwrap();
         let (timeline, start) = (TimelineId(5), 8192 - 80);
         let file = File::create(pg_wal_dir(dir.path()).join(segment_name(timeline, Lsn(0), MIB_16))).unwrap();
+        // A record of `length` bytes starts 80 bytes before the end of the first page. The second page's header claims
+        // that `remaining` bytes of it are left, and the received WAL stops at `end`.
         let partial = |length: u32, remaining: u32, end: u64| {
             file.write_all_at(&length.to_ne_bytes(), start).unwrap();
             file.write_all_at(&remaining.to_ne_bytes(), 8192 + 16).unwrap();

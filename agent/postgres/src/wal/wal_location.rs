@@ -39,12 +39,12 @@ impl WalFiles<'_> {
 
     /// Moves the WAL of a new, unused data directory to the WAL location. Each data directory gets its own subdirectory
     /// there, so one that was set aside keeps its WAL.
-    pub(crate) fn relocate_wal(self, new: &Path) -> Result<(), PgError> {
+    pub(crate) fn relocate_wal(self, new_data_dir: &Path) -> Result<(), PgError> {
         let recorded = || recorded_wal_location(&self.config.state_dir);
         let Some(location) = self.config.wal_dir.clone().or_else(recorded) else {
             return Ok(());
         };
-        let wal = new.join("pg_wal");
+        let wal = new_data_dir.join("pg_wal");
         if wal.is_symlink() || !wal.is_dir() {
             return Ok(());
         }
@@ -59,6 +59,8 @@ impl WalFiles<'_> {
         let stamp = utc_stamp(agent_ports::wall_time::now());
         let wal_path = unused_path(&location.join(format!("{WAL_DIR_PREFIX}{stamp}")));
         let create = || os_account::managed::create_dir(&wal_path, 0o700);
+        // A location from the agent's configuration is trusted. One that was learned from a link in the data directory
+        // is not, because the server's OS user can change that link.
         let created = match self.config.wal_dir {
             Some(_) => create(),
             None => os_account::managed::at_untrusted_location(&wal_path, create),
@@ -87,6 +89,7 @@ impl WalFiles<'_> {
             let copied = os_account::open(&target).and_then(|file| file.sync_all());
             copied.map_err(PgError::file("flush", &target))?;
         }
+        // This fsyncs `to` itself. The file name is only a dummy.
         durable_file::sync_parent(&to.join("any"))
     }
 }

@@ -1,4 +1,7 @@
 //! Finds the end of WAL in a data directory without starting a server or changing a file.
+//!
+//! It reads records from the last checkpoint on, as crash recovery would, until one fails its checksum or does not link
+//! to its predecessor. The constants and byte offsets are those of PostgreSQL's `XLogPageHeaderData` and `XLogRecord`.
 
 use super::wal_files;
 use crate::data_directory::control_file::ControlData;
@@ -14,8 +17,10 @@ const SEGMENT_HEADER: u64 = 40;
 const RECORD_HEADER: usize = 24;
 /// The offset of `xl_crc`, which covers the record's data and then the header before it.
 const CRC_AT: usize = 20;
+/// Flags in a page's `xlp_info`: the page continues a record, or replaces a continuation that a crash has lost.
 const FIRST_IS_CONTRECORD: u16 = 1;
 const FIRST_IS_OVERWRITE_CONTRECORD: u16 = 8;
+/// The `xl_info` of a segment switch record, after which the rest of the segment is unused.
 const XLOG_SWITCH: u8 = 0x40;
 
 impl WalFiles<'_> {
@@ -25,12 +30,14 @@ impl WalFiles<'_> {
     /// Fails if a file cannot be read, or if the WAL ends before the data directory is consistent.
     pub async fn scan_wal(self) -> Result<WalEnd, PgError> {
         self.instance
-            .run_blocking(|this| {
+            .run_blocking(|instance| {
                 loop {
-                    let control = this.data_directory().existing_control()?;
-                    let end = scan(&this.config().data_dir, &control);
+                    let control = instance.data_directory().existing_control()?;
+                    let end = scan(&instance.config().data_dir, &control);
                     // A checkpoint recycles segments, which would look like the end of WAL.
-                    if this.data_directory().existing_control()?.file.checkpoint == control.file.checkpoint {
+                    if instance.data_directory().existing_control()?.file.checkpoint
+                        == control.file.checkpoint
+                    {
                         return end;
                     }
                 }
@@ -39,6 +46,7 @@ impl WalFiles<'_> {
     }
 }
 
+/// Reads along each possible timeline history, and returns the furthest end.
 fn scan(data_dir: &Path, control: &ControlData) -> Result<WalEnd, PgError> {
     let mut best: Option<WalEnd> = None;
     for history in histories(data_dir, control)? {
@@ -113,6 +121,7 @@ struct Reader<'a> {
 impl Reader<'_> {
     fn read_to_end(&mut self) -> Result<Option<WalEnd>, PgError> {
         let mut at = self.control.file.checkpoint.0;
+        // The start, end and checksum of the last valid record.
         let mut last = None;
         loop {
             match self.record(at)? {
@@ -140,12 +149,13 @@ impl Reader<'_> {
         }))
     }
 
+    /// Reads and verifies the record at position `at`, which may span pages.
     fn record(&mut self, mut at: u64) -> Result<Record, PgError> {
         let (page_size, segment_size) = (self.control.page_size, self.control.segment_size);
         let timeline = wal_files::timeline_of_end(self.history, Lsn(at + 1));
         let mut header = Vec::with_capacity(RECORD_HEADER);
-        let (mut start, mut left, mut crc) = (None, 0, 0);
-        while start.is_none() || left > 0 {
+        let (mut start, mut bytes_left, mut crc) = (None, 0, 0);
+        while start.is_none() || bytes_left > 0 {
             let page = at - at % page_size;
             if !self.load(page, timeline)? {
                 return Ok(Record::Invalid);
@@ -166,19 +176,21 @@ impl Reader<'_> {
             let rest = &self.page[(at - page) as usize..];
             if start.is_none() {
                 start = Some(at);
-                left = u32::from_ne_bytes(field(rest, 0)) as usize;
-                if left < RECORD_HEADER {
+                bytes_left = u32::from_ne_bytes(field(rest, 0)) as usize;
+                if bytes_left < RECORD_HEADER {
                     return Ok(Record::Invalid);
                 }
             }
-            let part = &rest[..left.min(rest.len())];
+            let part = &rest[..bytes_left.min(rest.len())];
             let (of_header, data) = part.split_at((RECORD_HEADER - header.len()).min(part.len()));
             header.extend_from_slice(of_header);
             crc = crc32c::crc32c_append(crc, data);
-            left -= part.len();
+            bytes_left -= part.len();
             at += part.len() as u64;
         }
         let crc = crc32c::crc32c_append(crc, &header[..CRC_AT]);
+        // Byte 17 is `xl_rmid`, in which 0 is the XLOG resource manager. Byte 16 is `xl_info`, and bytes 8 to 15 are
+        // `xl_prev`.
         let is_switch = header[17] == 0 && header[16] & 0xF0 == XLOG_SWITCH;
         Ok(match start {
             Some(start) if crc == u32::from_ne_bytes(field(&header, CRC_AT)) => Record::Valid {
@@ -244,6 +256,8 @@ mod tests {
     const PAGE: usize = 8192;
     const SEGMENT: usize = 1 << 20;
 
+    /// Builds WAL in memory, starting at position 0. `previous` is the start of the last record, and `flags` is added
+    /// to the next page header.
     #[derive(Clone, Default)]
     struct Wal {
         bytes: Vec<u8>,

@@ -1,4 +1,8 @@
-//! Starts work that runs outside the node loop: long jobs on the data directory, and background tasks.
+//! Starts work that must not block the *node loop*, which observes the local server and decides what to do with it.
+//!
+//! A *job* is a long operation on the data directory, such as a base backup, and only one runs at a time. A *background
+//! task* is anything else, and one of each kind can run. Both wake the loop when they finish. The loop requests them
+//! again if they are still needed.
 
 use crate::driver::error::{PerformError, TaskError};
 use crate::driver::node::Node;
@@ -53,6 +57,8 @@ where
         if let Err(error) = work.await {
             let now = node.clock.now();
             let persistent = node.lock_state().work.record_task_failure(kind, started, now);
+            // Warn only about failures that persist, or about a failure to kill a server that must stop writing (a
+            // fence).
             let urgent = persistent || kind == BackgroundTask::Fence;
             warn_if!(
                 urgent,

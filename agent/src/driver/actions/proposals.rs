@@ -1,4 +1,5 @@
-//! Proposes changes of the cluster state, and events for operators, on behalf of the local node.
+//! Submits commands to the Raft log on behalf of the local node: changes of the cluster state, and the events that
+//! operators see in `pgctl events`.
 
 use crate::driver::error::TaskError;
 use crate::driver::node::Node;
@@ -29,12 +30,14 @@ pub async fn propose_until_committed(node: &Arc<Node>, command: Command) -> Resu
     }
 }
 
+/// Proposes `command` once.
 pub(super) async fn propose(node: Arc<Node>, command: Command) -> Result<(), TaskError> {
     node.consensus.propose(command, PROPOSAL_TIMEOUT).await?;
     Ok(())
 }
 
-/// Records a cluster event for operators, in the background.
+/// Records a cluster event for operators, in the background. `kind` is its machine-readable ID, and `text` gets this
+/// node's name as a prefix.
 pub fn record_event(node: &Arc<Node>, kind: &str, text: String) {
     let text = format!("{}: {text}", node.consensus.state().name_of(node.id()));
     let command = Command::Note {

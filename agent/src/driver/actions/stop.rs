@@ -1,4 +1,8 @@
-//! Stops the local server, and kills it if its shutdown stalls.
+//! Stops the local PostgreSQL server, and kills it if its shutdown stalls.
+//!
+//! A primary is the primary of one *epoch*, a numbered period. The *fencer* is the thread that kills it if necessary,
+//! and confirms to the cluster that it has stopped (is *fenced*). The next primary then need not wait for this one's
+//! lease to expire.
 
 use super::proposals::record_event;
 use crate::driver::error::PerformError;
@@ -51,7 +55,8 @@ pub(super) fn report_kill(node: &Arc<Node>, error: &impl std::fmt::Display) {
     );
 }
 
-/// Waits for the processes that outlive the shutdown checkpoint. Terminates them if they stall, or once `urgent` resolves.
+/// Waits for the processes that outlive the shutdown checkpoint. Terminates them if they stall, or once `urgent`
+/// resolves.
 async fn finish_shutdown(
     server: &ManagedServer,
     urgent: impl Future<Output = ()>,
@@ -80,8 +85,9 @@ pub async fn stop_primary(
     node.set_write_gate(None);
     let deadline = Duration::from_millis(node.consensus.state().settings.switchover_deadline_ms);
     let applied = server.operation_lock.lock().await;
-    let data = server.instance.observer().data_id().await;
-    let switchover = node.consensus.state().switchover.is_some();
+    // The confirmation names the data directory, together with the position at which its WAL ends.
+    let data_dir_id = server.instance.observer().data_id().await;
+    let is_switchover = node.consensus.state().switchover.is_some();
     let changes_primary = node
         .consensus
         .state()
@@ -97,14 +103,18 @@ pub async fn stop_primary(
         Ok(stopped) => {
             let end = stopped.clean_end.map(|end| end.to_string());
             tracing::info!(%epoch, end = end.as_deref(), "shut down the primary");
-            let clean_end = stopped.clean_end.map(|at| CleanShutdown { at, data });
+            let clean_end = stopped.clean_end.map(|at| CleanShutdown {
+                at,
+                data: data_dir_id,
+            });
             let _ = tokio::time::timeout(FENCE_TIMEOUT, server.fencer.on_shutdown(epoch, clean_end)).await;
-            // The next primary's first commit may need this node as its standby.
+            // The next primary's first commit may need this node as its standby. So in a switchover, stop waiting for
+            // the remaining processes if the next primary is still not chosen or not yet promoted.
             let urgent = async {
                 loop {
                     tokio::time::sleep(URGENT_EXIT_TIMEOUT).await;
                     let state = node.consensus.state();
-                    if switchover && (state.epoch == epoch || state.promotion.is_none()) {
+                    if is_switchover && (state.epoch == epoch || state.promotion.is_none()) {
                         break;
                     }
                 }

@@ -1,4 +1,5 @@
-//! Converts the result of the status query into the state of a primary or a standby.
+//! Converts the row that the agent's periodic status query returns into a `Server` value: the state of a primary or a
+//! standby, with its WAL position and timeline. Failover decisions compare these positions.
 
 use crate::Observer;
 use crate::configuration::conf_state::ConfirmedConf;
@@ -9,9 +10,11 @@ use agent_core::view::{PrimaryView, Receiver, Server, StandbyConnection, Standby
 use std::sync::atomic::Ordering;
 
 impl Observer<'_> {
+    /// Converts `status`. This also reads timeline files, so a disk that does not respond makes the server
+    /// unresponsive.
     pub(super) async fn interpret(self, status: StatusRow) -> Server {
         let instance = self.instance.clone();
-        let unknown = Server::Unresponsive {
+        let unresponsive = Server::Unresponsive {
             why: "the disk of the data directory is not responding".to_owned(),
         };
         self.with_disk_timeout(move || {
@@ -22,7 +25,7 @@ impl Observer<'_> {
             }
         })
         .await
-        .unwrap_or(unknown)
+        .unwrap_or(unresponsive)
     }
 
     /// A standby whose end of WAL is not known yet counts as starting. Reporting too low a position could lose an
@@ -45,7 +48,7 @@ impl Observer<'_> {
     }
 
     fn as_primary(self, status: StatusRow) -> Server {
-        let changed = |confirmed: &ConfirmedConf| {
+        let sync_names_differ = |confirmed: &ConfirmedConf| {
             confirmed.conf.synchronous_standby_names != status.synchronous_standby_names
         };
         if self
@@ -53,7 +56,7 @@ impl Observer<'_> {
             .conf_state()
             .confirmed()
             .as_ref()
-            .is_some_and(changed)
+            .is_some_and(sync_names_differ)
         {
             // The setting was changed externally. Force a reload, although the agent has nothing new to write.
             self.instance.conf_state().set_confirmed(None);
@@ -99,8 +102,8 @@ impl Observer<'_> {
         }
         let lsn = status.receive.max(status.replay)?;
         let data_dir = &self.config.data_dir;
-        let received = status.receiver.as_ref().and_then(|receiver| receiver.timeline);
-        let timeline = match received {
+        let receiver_timeline = status.receiver.as_ref().and_then(|receiver| receiver.timeline);
+        let timeline = match receiver_timeline {
             Some(timeline) => timeline,
             None => {
                 let control = self.instance.data_directory().control_data().ok().flatten()?;
@@ -109,15 +112,14 @@ impl Observer<'_> {
             }
         };
         // A copy that was started on this timeline may lack its history file. All its WAL is then on this timeline.
-        let owner = self
+        let timeline_at_end = self
             .instance
             .wal_files()
             .history(timeline)
             .map_or(timeline, |history| wal_files::timeline_of_end(&history, lsn));
-        Some(
-            self.instance
-                .standby()
-                .with_partial_record(Position { timeline: owner, lsn }),
-        )
+        Some(self.instance.standby().with_partial_record(Position {
+            timeline: timeline_at_end,
+            lsn,
+        }))
     }
 }
