@@ -56,6 +56,7 @@ async fn cluster_for_adoption(lab: &Lab, name: &str) -> Result<Cluster> {
 
 /// The state that adoption must preserve: the servers' start times and an open session on the primary.
 struct Baseline {
+    /// Each data node's name and the start time of its server.
     started: Vec<(String, String)>,
     session: tokio_postgres::Client,
 }
@@ -134,6 +135,7 @@ async fn adopts_patroni_cluster_without_restart() -> Result<()> {
     };
     let lab = Lab::new()?;
     let mut cluster = cluster_for_adoption(&lab, "patroni").await?;
+    // Start Patroni on both data nodes, and let it create the servers.
     let address = |name: &str| -> Result<SocketAddr> {
         Ok(SocketAddr::new(
             cluster.node(name).host().ip().into(),
@@ -161,18 +163,18 @@ async fn adopts_patroni_cluster_without_restart() -> Result<()> {
         logs.map(|log| std::fs::read_to_string(log).unwrap_or_default())
             .join("\n---\n")
     };
-    let first = wait_for_patroni_primary(&cluster)
+    let first_primary = wait_for_patroni_primary(&cluster)
         .await
         .with_context(patroni_logs)?;
-    let before = Baseline::capture(&cluster, first).await?;
+    let before = Baseline::capture(&cluster, first_primary).await?;
 
     // Pause Patroni first, as its documentation recommends before leaving servers unmanaged.
     let url = format!("http://{}/config", rest[0].1);
-    let curl = |host: &lab::Host, settings: &str| {
+    let patch_config = |host: &lab::Host, settings: &str| {
         let patch = ["-sf", "-X", "PATCH", "-d", settings, &url];
         host.output(lab.servers_run_as(), Path::new("/usr/bin/curl"), &patch)
     };
-    curl(cluster.node("n1").host(), "{\"pause\": true}")?;
+    patch_config(cluster.node("n1").host(), "{\"pause\": true}")?;
     for (_, rest) in rest {
         let paused = wait_until("Patroni is paused", DEADLINE, || async {
             let response = http::get(rest, "/patroni", Duration::from_secs(2)).await?;
@@ -185,11 +187,13 @@ async fn adopts_patroni_cluster_without_restart() -> Result<()> {
         patroni.signal(Signal::SIGTERM)?;
         patroni.wait().await?;
     }
+    // The agents adopt the running servers and keep the primary.
     cluster.start().await?;
     let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await;
-    ensure!(primary.with_context(|| logs(&cluster))? == first);
+    ensure!(primary.with_context(|| logs(&cluster))? == first_primary);
     before.verify_unchanged(&cluster).await?;
 
+    // Roll back to Patroni. It must run the servers again, with the row that was written under pgctl.
     stop_agents_and_servers(&mut cluster).await?;
     let mut patronis = Vec::new();
     for name in ["n1", "n2"] {
@@ -197,7 +201,7 @@ async fn adopts_patroni_cluster_without_restart() -> Result<()> {
     }
     // Patroni's store replays its log at startup, and may reapply the pause after it was cleared, so retry.
     wait_until("Patroni has resumed", RECOVERY_TIMEOUT, || async {
-        curl(cluster.node("n1").host(), "{\"pause\": null}")?;
+        patch_config(cluster.node("n1").host(), "{\"pause\": null}")?;
         for (_, rest) in rest {
             let response = http::get(rest, "/patroni", Duration::from_secs(2)).await?;
             ensure!(!response.body.contains("\"pause\": true"), "{}", response.body);
@@ -206,10 +210,10 @@ async fn adopts_patroni_cluster_without_restart() -> Result<()> {
     })
     .await
     .with_context(patroni_logs)?;
-    let again = wait_for_patroni_primary(&cluster)
+    let primary_after_rollback = wait_for_patroni_primary(&cluster)
         .await
         .with_context(patroni_logs)?;
-    let address = cluster.node(again).pg_address()?;
+    let address = cluster.node(primary_after_rollback).pg_address()?;
     ensure!(
         sql::value(
             address,
@@ -243,7 +247,8 @@ async fn wait_for_patroni_primary(cluster: &Cluster) -> Result<&'static str> {
     .await
 }
 
-/// Performs the rollback procedure from `docs/existing-server.md`.
+/// Performs the rollback procedure from `docs/existing-server.md`: stops the agents and servers, and removes the line
+/// that includes pgctl's settings from `postgresql.conf`.
 async fn stop_agents_and_servers(cluster: &mut Cluster) -> Result<()> {
     let names: Vec<String> = cluster.names();
     for name in &names {
@@ -292,6 +297,7 @@ async fn adopts_primary_and_standby_without_restart() -> Result<()> {
         node.power_on().await?;
     }
     let (bin_dir, user) = (binaries::newest_postgres()?, lab.servers_run_as());
+    // Set up a primary and a streaming standby manually, before any agent runs.
     let [first, second] = ["n1", "n2"].map(|name| cluster.node(name));
     let data = first.data_dir()?.display().to_string();
     let initdb_args = [

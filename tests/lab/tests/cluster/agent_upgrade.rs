@@ -1,5 +1,8 @@
 //! Tests rolling upgrades of the agents from each released commit. `make test-full AREA=released` builds the releases
 //! and runs these tests.
+//!
+//! The cluster's feature level is the protocol version that all its agents understand. It rises after the last agent is
+//! upgraded, and older agents are rejected from then on. An epoch is a numbered period in which one node is primary.
 
 mod workload;
 
@@ -34,7 +37,7 @@ fn released_bin_dir(commit: &str) -> Option<PathBuf> {
 async fn replace_agent(fixture: &mut Fixture, name: &str, bin_dir: Option<&Path>) -> Result<()> {
     let is_standby = fixture.cluster.primary().await? != name;
     let node = fixture.cluster.node_mut(name);
-    let server = node.postmaster_pid();
+    let pid_before = node.postmaster_pid();
     node.signal_agent(Signal::SIGTERM)?;
     wait_until("the agent has exited", RECOVERY_TIMEOUT, || async {
         ensure!(node.agent_pid().is_none(), "the agent is still running");
@@ -46,10 +49,10 @@ async fn replace_agent(fixture: &mut Fixture, name: &str, bin_dir: Option<&Path>
     node.start().await?;
     // Wait until a failover is possible again before continuing.
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    let now = fixture.cluster.node(name).postmaster_pid();
+    let pid_after = fixture.cluster.node(name).postmaster_pid();
     ensure!(
-        !is_standby || now == server,
-        "the server of {name} was restarted: {server:?}, now {now:?}"
+        !is_standby || pid_after == pid_before,
+        "the server of {name} was restarted: {pid_before:?}, now {pid_after:?}"
     );
     Ok(())
 }
@@ -57,10 +60,10 @@ async fn replace_agent(fixture: &mut Fixture, name: &str, bin_dir: Option<&Path>
 /// Powers off the primary, waits for a failover, and restarts the node.
 async fn lose_the_primary(fixture: &mut Fixture) -> Result<()> {
     let primary = fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
-    let off = fixture.cluster.node_mut(&primary).power_off()?;
-    let next = fixture.writable_after(off).await?;
+    let powered_off_at = fixture.cluster.node_mut(&primary).power_off()?;
+    let new_primary = fixture.writable_after(powered_off_at).await?;
     ensure!(
-        next != primary,
+        new_primary != primary,
         "{primary} is powered off, but is reported as primary"
     );
     fixture.cluster.node_mut(&primary).start().await?;
@@ -132,6 +135,7 @@ fn released_pgctl(released_dir: &Path, cluster: &Cluster, args: &[&str]) -> Resu
     Ok(String::from_utf8(result.stdout)?)
 }
 
+/// Starts a cluster whose agents all run the released binaries, with clients that write continuously.
 async fn old_cluster(lab: &Lab, name: &str, released_dir: &Path) -> Result<Fixture> {
     let mut builder = Cluster::builder(lab, name).timing("default").sync_mode("strict");
     if released_dir.ends_with(FIRST_RELEASE) {
@@ -170,13 +174,13 @@ async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
     };
     let lab = Lab::new()?;
     let mut fixture = old_cluster(&lab, "upgrade", &released_dir).await?;
-    let (first, first_standby, second_standby) = (
+    let (first_primary, first_standby, second_standby) = (
         fixture.first_primary.clone(),
         fixture.standbys[0].clone(),
         fixture.standbys[1].clone(),
     );
     let workload = match supports_workload(&released_dir) {
-        true => Some(Workload::start(&fixture.cluster, &released_dir, &first).await?),
+        true => Some(Workload::start(&fixture.cluster, &released_dir, &first_primary).await?),
         false => None,
     };
 
@@ -186,25 +190,27 @@ async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
     }
     let level = feature_level(&fixture.cluster, &first_standby).await?;
     ensure!(level["level"] == released_level, "{level}");
+    // `newest` is the highest level that this agent supports. `held_back_by` lists the members that keep the cluster
+    // below it.
     let level_rises = level["newest"] != released_level;
     ensure!(level_rises || commit != FIRST_RELEASE, "{level}");
     ensure!(
-        !level_rises || level["held_back_by"].to_string().contains(&first),
+        !level_rises || level["held_back_by"].to_string().contains(&first_primary),
         "{level}"
     );
     if workload.is_some() {
         // Each version builds on a backup of the other.
         workload::back_up(&fixture.cluster, &first_standby).await?;
-        workload::back_up(&fixture.cluster, &first).await?;
+        workload::back_up(&fixture.cluster, &first_primary).await?;
     }
 
     lose_the_primary(&mut fixture).await?;
     replace_agent(&mut fixture, &second_standby, None).await?;
     lose_the_primary(&mut fixture).await?;
     // Upgrade the last agent, whatever its role is by now.
-    replace_agent(&mut fixture, &first, None).await?;
+    replace_agent(&mut fixture, &first_primary, None).await?;
     wait_until("the feature level is the newest", RECOVERY_TIMEOUT, || async {
-        let level = feature_level(&fixture.cluster, &first).await?;
+        let level = feature_level(&fixture.cluster, &first_primary).await?;
         ensure!(level["level"] == level["newest"], "{level}");
         Ok(())
     })
@@ -220,8 +226,8 @@ async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
     })
     .await?;
     ensure!(
-        released_pgctl(&released_dir, &fixture.cluster, &["list"])?.contains(&first),
-        "no {first}"
+        released_pgctl(&released_dir, &fixture.cluster, &["list"])?.contains(&first_primary),
+        "no {first_primary}"
     );
     released_pgctl(&released_dir, &fixture.cluster, &["switchover", "--yes"])?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
@@ -288,6 +294,7 @@ async fn generate_released_fixtures() -> Result<()> {
         let args: Vec<&str> = args.split(' ').collect();
         released_pgctl(&released_dir, &fixture.cluster, &args)
     };
+    // Run a variety of commands, so that the saved state contains many kinds of records.
     let to = fixture.standbys[0].clone();
     for args in [
         "pause --reason fixture",
@@ -323,6 +330,7 @@ async fn generate_released_fixtures() -> Result<()> {
     run(&fixture, &format!("fence {standby} --reason fixture --yes"))?;
     run(&fixture, &format!("unfence {standby}"))?;
     run(&fixture, &format!("member maintenance {standby} on"))?;
+    // Save the status and the primary's state directory.
     let status = run(&fixture, "status -o json")?;
     std::fs::create_dir_all(into.join("state"))?;
     let status = status.replace(&lab.dir().display().to_string(), "/lab");

@@ -166,6 +166,7 @@ impl RestoreHost {
         self.stop()
     }
 
+    /// Stops the restored server and deletes its data directory.
     pub(crate) fn stop(&self) -> Result<()> {
         let into = self.into.display().to_string();
         self.run(
@@ -240,9 +241,10 @@ async fn restores_dropped_table_from_repository_alone() -> Result<()> {
         backup["succeeded"] == true && backup["node"] != primary.as_str(),
         "{backup}"
     );
+    // Add 1,000 rows to the first 1,000, and record four kinds of recovery target between that insert and the drop.
     let more = "WITH added AS (INSERT INTO goods SELECT g FROM generate_series(1001, 2000) g) SELECT pg_current_xact_id()";
     let xid = sql::value(address, more).await?;
-    let before = sql::value(address, "SELECT now()::timestamptz(3) + '1 ms'").await?;
+    let time_before_drop = sql::value(address, "SELECT now()::timestamptz(3) + '1 ms'").await?;
     let lsn = sql::value(address, "SELECT pg_current_wal_lsn()").await?;
     sql::query(address, "SELECT pg_create_restore_point('before the drop')").await?;
     sql::query(address, "SELECT pg_sleep(0.1)").await?;
@@ -258,7 +260,7 @@ async fn restores_dropped_table_from_repository_alone() -> Result<()> {
     // With a time target, recovery may stop inside the transaction that drops the table, after it took its lock.
     // Promotion releases that lock.
     let targets: [&[&str]; 4] = [
-        &["--to-time", &before],
+        &["--to-time", &time_before_drop],
         &["--to-lsn", &lsn, "--action", "pause"],
         &["--to-name", "before the drop"],
         &["--to-xid", &xid],
@@ -283,6 +285,7 @@ async fn restores_dropped_table_from_repository_alone() -> Result<()> {
         })
         .await;
         reached.with_context(|| restore_host.log_tail())?;
+        // The count and the sum of the IDs 1 to 2000.
         let found = sql::value(
             restore_host.address,
             "SELECT count(*) || ' ' || sum(id) FROM goods",
@@ -321,6 +324,7 @@ async fn restores_dropped_table_from_repository_alone() -> Result<()> {
         "the server was promoted without its last WAL: {}",
         restore_host.log_tail()
     );
+    // After the segment is repaired, the same data directory recovers to the end.
     fs::write(&path, intact)?;
     restore_host.start().await?;
     let promoted = wait_until("all archived WAL is replayed", DEADLINE, || async {
@@ -347,12 +351,12 @@ async fn standby_archives_wal_of_lost_primary() -> Result<()> {
         .repository(&repository)
         .build()?;
     let mut fixture = Fixture::from_cluster(cluster).await?;
-    let first = fixture.first_primary.clone();
+    let first_primary = fixture.first_primary.clone();
     fixture.cluster.pgctl_ok(&["backup", "create"]).await?;
     // Removing the socket stops the primary from archiving.
     let postgres = fixture
         .cluster
-        .node(&first)
+        .node(&first_primary)
         .config
         .postgres
         .clone()
@@ -366,11 +370,15 @@ async fn standby_archives_wal_of_lost_primary() -> Result<()> {
         fixture.writer.wait_for_acks(20, DEADLINE).await?;
         sql::query(postgres.listen, "SELECT pg_switch_wal()").await?;
     }
-    let off: Mono = fixture.cluster.node_mut(&first).power_off()?;
-    let second = fixture.writable_after(off).await?;
-    ensure!(second != first, "a node without power cannot be the primary");
+    // The primary now holds several segments that are not archived. After the failover, they must come from a standby.
+    let powered_off_at: Mono = fixture.cluster.node_mut(&first_primary).power_off()?;
+    let new_primary = fixture.writable_after(powered_off_at).await?;
+    ensure!(
+        new_primary != first_primary,
+        "a node without power cannot be the primary"
+    );
     fixture.writer.wait_for_acks(50, DEADLINE).await?;
-    fixture.cluster.node_mut(&first).start().await?;
+    fixture.cluster.node_mut(&first_primary).start().await?;
     let primary = fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let history = stop_writer(fixture.writer).await?;
     check_history(&fixture.cluster, &primary, &history).await?;

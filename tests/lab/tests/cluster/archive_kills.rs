@@ -126,6 +126,7 @@ enum Victim {
     Command,
 }
 
+/// One round of the test. The cluster has two repositories: `main` in a local directory, and `far` in `remote_store`.
 struct Round<'a> {
     fixture: &'a mut Fixture,
     restore_host: &'a RestoreHost,
@@ -134,6 +135,7 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
+    /// Starts `job`, kills `victim` after a random pause, lets the cluster recover, and verifies the repositories.
     async fn run(&mut self, job: Job, victim: Victim) -> Result<()> {
         let primary = self.fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
         let names: Vec<String> = self
@@ -157,6 +159,7 @@ impl Round<'_> {
             ],
             Job::Restore => vec!["backup", "verify", "--config", &config],
         };
+        // Run the job for `pause`, then inject the failure.
         let at = Mono::now();
         {
             let cluster = &self.fixture.cluster;
@@ -167,7 +170,7 @@ impl Round<'_> {
                 }
             };
             let mut command_future = std::pin::pin!(command_future);
-            let early = tokio::time::timeout(pause, &mut command_future).await;
+            let finished_early = tokio::time::timeout(pause, &mut command_future).await;
             if let Victim::Store = victim {
                 let hangs = self.rng.below(2) == 0;
                 self.remote_store.script(move |_| {
@@ -182,7 +185,7 @@ impl Round<'_> {
                 kill_in(cluster, &node_name, victim).await?;
             }
             // Dropping the command kills it.
-            if early.is_err() && !matches!(victim, Victim::Command | Victim::Machine) {
+            if finished_early.is_err() && !matches!(victim, Victim::Command | Victim::Machine) {
                 // The command may fail or hang. Its effects are checked below.
                 let _ = tokio::time::timeout(Duration::from_secs(5), &mut command_future).await;
             }
@@ -190,6 +193,7 @@ impl Round<'_> {
         if let Victim::Machine = victim {
             self.fixture.cluster.node_mut(&node_name).power_off()?;
         }
+        // Undo the failure, and check that archiving catches up and both repositories are intact.
         self.fixture.writable_after(at).await?;
         self.remote_store.reset_script();
         for name in names {
@@ -225,6 +229,7 @@ async fn push(cluster: &Cluster, primary: &str) -> Result<Option<Output>> {
     Ok(None)
 }
 
+/// Sends `SIGKILL` to the victim process on a node.
 async fn kill_in(cluster: &Cluster, node_name: &str, victim: Victim) -> Result<()> {
     let node = cluster.node(node_name);
     match victim {
@@ -291,7 +296,9 @@ async fn archive_stays_intact_under_random_kills() -> Result<()> {
         };
         let result = current_round.run(job, victim).await;
         result.with_context(|| format!("seed {seed}, round {round}: {victim:?} killed during {job:?}"))?;
-        eprintln!("seed {seed}, round {round}: {victim:?} killed during {job:?}: whole");
+        eprintln!(
+            "seed {seed}, round {round}: {victim:?} killed during {job:?}: the repositories are intact"
+        );
     }
     fixture.finish().await?;
     Ok(())
@@ -317,9 +324,12 @@ async fn restore_is_complete_after_each_failover() -> Result<()> {
             // Leave one segment that is being archived and one that is still open.
             sql::query(address, "SELECT pg_switch_wal()").await?;
             tokio::time::sleep(Duration::from_millis(rng.below(400))).await;
-            let off = fixture.cluster.node_mut(&primary).power_off()?;
-            let second = fixture.writable_after(off).await?;
-            ensure!(second != primary, "a node without power cannot be the primary");
+            let powered_off_at = fixture.cluster.node_mut(&primary).power_off()?;
+            let new_primary = fixture.writable_after(powered_off_at).await?;
+            ensure!(
+                new_primary != primary,
+                "a node without power cannot be the primary"
+            );
             fixture.cluster.node_mut(&primary).start().await?;
             if round % 8 == 0 {
                 // Take a new backup to limit the WAL that a restore must replay.
@@ -331,7 +341,7 @@ async fn restore_is_complete_after_each_failover() -> Result<()> {
         };
         let result: Result<()> = result.await;
         result.with_context(|| format!("seed {seed}, failover {round}"))?;
-        eprintln!("seed {seed}, failover {round}: everything came back");
+        eprintln!("seed {seed}, failover {round}: the restore has every row");
     }
     fixture.finish().await?;
     Ok(())

@@ -38,6 +38,7 @@ async fn reports_occupied_port_and_binds_when_free() -> Result<()> {
         cluster.node("n1").http_address(),
     );
     let postgres = cluster.node("n1").pg_address()?;
+    // If one of the agent's own ports is occupied, the agent exits and names the setting.
     let taken = TcpListener::bind(peer)?;
     expect_startup_failure(&mut cluster, &["peer.listen", &peer.to_string()]).await?;
     drop(taken);
@@ -47,6 +48,7 @@ async fn reports_occupied_port_and_binds_when_free() -> Result<()> {
     let taken = UdpSocket::bind(peer)?;
     expect_startup_failure(&mut cluster, &["UDP", "peer.listen", &peer.to_string()]).await?;
     drop(taken);
+    // If the server's port is occupied, the agent keeps running and reports the problem until the port is free.
     let taken = TcpListener::bind(postgres)?;
     cluster.node_mut("n1").start().await?;
     let expected = [&postgres.port().to_string(), "in use"];
@@ -108,12 +110,14 @@ async fn unusable_data_directory_is_reported_and_untouched() -> Result<()> {
     cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
 
     cluster.node_mut("n1").power_off()?;
+    // The directory's permissions are too open.
     set_mode(&data, 0o777)?;
     cluster.node_mut("n1").start().await?;
     wait_for_explanation(&cluster, "n1", &[unusable, "chmod 0700"], RECOVERY_TIMEOUT).await?;
     set_mode(&data, 0o700)?;
     cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
 
+    // The directory belongs to the wrong user.
     if OsUser::current()?.uid.is_root() {
         cluster.node_mut("n1").power_off()?;
         chown(&data, Some(0), Some(0))?;

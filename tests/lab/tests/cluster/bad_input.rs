@@ -12,6 +12,7 @@ async fn garbage_on_every_port_changes_nothing() -> Result<()> {
     let mut cluster = Cluster::builder(&lab, "garbage").build()?;
     cluster.start().await?;
     let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    // Reproducible pseudo-random bytes, from a multiplicative hash.
     let noise: Vec<u8> = (0..20_000_u32)
         .map(|i| (i.wrapping_mul(2_654_435_761) >> 13) as u8)
         .collect();
@@ -46,6 +47,7 @@ async fn garbage_on_every_port_changes_nothing() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn foreign_data_directory_is_rejected_and_untouched() -> Result<()> {
     let lab = Lab::new()?;
+    // A separate cluster provides a data directory with another system identifier.
     let mut donor = Cluster::builder(&lab, "donor").data_nodes(1).build()?;
     donor.start().await?;
     donor.wait_for_primary(RECOVERY_TIMEOUT).await?;
@@ -61,6 +63,8 @@ async fn foreign_data_directory_is_rejected_and_untouched() -> Result<()> {
     cluster.node_mut(&victim).power_off()?;
     let data_dir = cluster.node(&victim).data_dir()?.to_owned();
     let foreign_dir = donor.node("n1").data_dir()?.to_owned();
+    // Swap it in for a standby's data directory. The check `data-is-of-this-cluster` must then block the server's
+    // start.
     std::fs::rename(&data_dir, data_dir.with_extension("kept"))?;
     std::fs::rename(&foreign_dir, &data_dir)?;
     let before = std::fs::read(data_dir.join("global/pg_control"))?;

@@ -48,7 +48,7 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
         .timing("wan")
         .repository(&repository)
         .build()?;
-    let (first, address) = start_in_sync(&mut cluster).await?;
+    let (first_primary, address) = start_in_sync(&mut cluster).await?;
     sql::query(address, TABLE).await?;
     for _ in 0..10 {
         sql::query(address, LOAD).await?;
@@ -58,26 +58,33 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
     sql::query(address, "CHECKPOINT").await?;
 
     // The machine loses power during a backup. The next backup resumes that one.
-    let slow = ["backup", "create", "--node", &first, "--max-rate-mb", "10"];
+    let slow = [
+        "backup",
+        "create",
+        "--node",
+        &first_primary,
+        "--max-rate-mb",
+        "10",
+    ];
     let indexed = wait_until("two parts are stored", RECOVERY_TIMEOUT, || async {
         backups_with_indexes(&repository, 2)?
             .pop()
             .context("no backup has two block indexes yet")
     });
-    let interrupted = tokio::select! {
+    let interrupted_id = tokio::select! {
         result = cluster.pgctl(&slow) => anyhow::bail!("the backup ended early: {result:?}"),
         id = indexed => id?,
     };
     let other = cluster
         .names()
         .into_iter()
-        .find(|name| *name != first)
+        .find(|name| *name != first_primary)
         .context("a standby")?;
-    cluster.node_mut(&first).power_off()?;
-    cluster.node_mut(&first).start().await?;
+    cluster.node_mut(&first_primary).power_off()?;
+    cluster.node_mut(&first_primary).start().await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    let full = back_up(&cluster, &["--node", &first]).await?;
-    ensure!(full["id"] == interrupted && full["parent"] == "", "{full}");
+    let full = back_up(&cluster, &["--node", &first_primary]).await?;
+    ensure!(full["id"] == interrupted_id && full["parent"] == "", "{full}");
 
     // One percent of the pages change after a change of primary, and another node takes the backup.
     cluster.pgctl_ok(&["switchover", "--yes"]).await?;
@@ -87,15 +94,17 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
                   FROM generate_series(0, pg_relation_size('goods') / 8192, 100) g))";
     sql::query(address, update).await?;
     sql::query(address, "CHECKPOINT").await?;
-    let next = back_up(&cluster, &["--incremental", "--node", &other]).await?;
+    // The incremental backup may store at most 3% as much as the full backup.
+    let incremental = back_up(&cluster, &["--incremental", "--node", &other]).await?;
     ensure!(
-        next["parent"] == full["id"] && next["timeline"] != full["timeline"],
-        "{next}"
+        incremental["parent"] == full["id"] && incremental["timeline"] != full["timeline"],
+        "{incremental}"
     );
     ensure!(
-        100 * number(&next, "stored_bytes")? <= 3 * number(&full, "stored_bytes")?,
-        "{next} after {full}"
+        100 * number(&incremental, "stored_bytes")? <= 3 * number(&full, "stored_bytes")?,
+        "{incremental} after {full}"
     );
+    // Archive more WAL, which the restore below must replay.
     let content = sql::value(address, CONTENT).await?;
     for _ in 0..3 {
         sql::query(
@@ -109,13 +118,15 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
         .pgctl_ok(&["backup", "verify", "--config", &cluster.config_path("n1")])
         .await?;
 
+    // Restore the full backup, then bring it up to date with `--delta`, which must keep at least 97% of the bytes.
     let restore_host = RestoreHost::new(&lab, &cluster, "rescue").await?;
-    restore_host.restore(&["--backup", &interrupted])?;
+    restore_host.restore(&["--backup", &interrupted_id])?;
     let delta: Value = serde_json::from_str(&restore_host.restore(&["--delta", "-o", "json"])?)?;
     ensure!(
         100 * number(&delta, "kept")? >= 97 * number(&delta, "bytes")?,
         "{delta}"
     );
+    // Remove the files that the restore added, and verify the rest against the backup's manifest.
     for name in ["recovery.signal", "pgctl.recovery.json"] {
         fs::remove_file(restore_host.into.join(name))?;
     }
@@ -133,13 +144,13 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
     restore_host.stop()?;
 
     // A reinitialized standby reuses the blocks of its old data directory.
-    if primary == first {
+    if primary == first_primary {
         cluster.pgctl_ok(&["switchover", "--yes"]).await?;
         cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     }
-    cluster.pgctl_ok(&["reinit", &first, "--yes"]).await?;
+    cluster.pgctl_ok(&["reinit", &first_primary, "--yes"]).await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    let log = fs::read_to_string(cluster.node(&first).host().dir().join("agent.log"))?;
+    let log = fs::read_to_string(cluster.node(&first_primary).host().dir().join("agent.log"))?;
     let reused = log.lines().rev().find_map(|line| {
         line.split_once("reused=")?
             .1
@@ -149,5 +160,5 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
             .ok()
     });
     ensure!(reused > Some(100_000_000), "{reused:?}");
-    wait_for_value(cluster.node(&first).pg_address()?, CONTENT, &content).await
+    wait_for_value(cluster.node(&first_primary).pg_address()?, CONTENT, &content).await
 }

@@ -68,11 +68,13 @@ async fn restores_from_bucket_after_failover() -> Result<()> {
     let mut fixture = Fixture::from_cluster(cluster).await?;
     fixture.cluster.pgctl_ok(&["backup", "create"]).await?;
     fixture.writer.wait_for_acks(50, DEADLINE).await?;
-    let first = fixture.first_primary.clone();
-    let off = fixture.cluster.node_mut(&first).power_off()?;
-    fixture.writable_after(off).await?;
+    // Fail over under load, so that the archive spans two timelines.
+    let first_primary = fixture.first_primary.clone();
+    let powered_off_at = fixture.cluster.node_mut(&first_primary).power_off()?;
+    fixture.writable_after(powered_off_at).await?;
     fixture.writer.wait_for_acks(50, DEADLINE).await?;
-    fixture.cluster.node_mut(&first).start().await?;
+    fixture.cluster.node_mut(&first_primary).start().await?;
+    // Stop the clients, and check that a restore from the bucket has the same rows as the primary.
     let primary = fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let history = stop_writer(fixture.writer).await?;
     check_history(&fixture.cluster, &primary, &history).await?;

@@ -32,6 +32,7 @@ async fn a_moved_node_rejoins_and_its_old_machine_is_refused() -> Result<()> {
     let mut fixture = Fixture::start(&lab, "moved", |cluster| cluster.sync_mode("quorum")).await?;
     let name = fixture.standbys[0].clone();
     fixture.cluster.node_mut(&name).power_off()?;
+    // Start a copy of the standby on a new machine. Its member list still has the old address, so it starts no server.
     let mut moved = clone_of(&fixture.cluster, &name).await?;
     let mut old = fixture.cluster.remove_node(&name);
     moved.start().await?;
@@ -47,6 +48,7 @@ async fn a_moved_node_rejoins_and_its_old_machine_is_refused() -> Result<()> {
     .await?;
     ensure!(moved.postmaster_pid().is_none());
     moved.power_off()?;
+    // With its own address corrected, the copy rejoins the cluster.
     for member in moved
         .config
         .cluster
@@ -60,6 +62,7 @@ async fn a_moved_node_rejoins_and_its_old_machine_is_refused() -> Result<()> {
     fixture.cluster.add_node(moved);
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
 
+    // The old machine must now be refused as a clone.
     expect_refusal(&mut old).await?;
     fixture.writer.wait_for_ack_after(Mono::now(), DEADLINE).await?;
     fixture.finish().await.map(drop)
@@ -74,6 +77,7 @@ async fn a_single_node_serves_its_copied_data_after_confirmation() -> Result<()>
     let name = cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     let create = "CREATE TABLE t AS SELECT generate_series(1, 1000) AS id";
     cluster.node(&name).sql(create).await?;
+    // This command confirms that a node's data may be used. It must fail while the primary is still serving.
     let confirm = ["failover", "--to", &name, "--accept-data-loss", "--yes"];
     ensure!(
         !cluster.pgctl(&confirm).await?.status.success(),
@@ -83,6 +87,7 @@ async fn a_single_node_serves_its_copied_data_after_confirmation() -> Result<()>
     cluster.node_mut(&name).power_off()?;
     let data = cluster.node(&name).data_dir()?.to_owned();
     let original = data.with_extension("original");
+    // Replace the data directory with a copy. The agent notices, and waits for the confirmation.
     std::fs::rename(&data, &original)?;
     copy(&original, &data).await?;
     cluster.node_mut(&name).start().await?;
@@ -118,6 +123,7 @@ async fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Starts the node's agent, and checks that it exits with `REFUSED` and leaves no server running.
 async fn expect_refusal(node: &mut Node) -> Result<()> {
     node.start().await?;
     wait_until("the agent has exited", RECOVERY_TIMEOUT, || async {

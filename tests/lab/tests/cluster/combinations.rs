@@ -54,6 +54,7 @@ async fn stall_standbys(primary: &Node, pattern: &str) -> Result<()> {
 async fn switchover_pauses_only_own_pools_and_always_resumes_them() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "pools").timing("default").build()?;
+    // The agents control two PgBouncers: one on `port`, and one on `closed`, where nothing listens.
     let (port, closed) = (lab::free_port()?, lab::free_port()?);
     let consoles = [port, closed].map(|port| format!("host=127.0.0.1 port={port} user=pgctl"));
     for name in cluster.names() {
@@ -76,6 +77,8 @@ async fn switchover_pauses_only_own_pools_and_always_resumes_them() -> Result<()
             to.port()
         )
     };
+    // PgBouncer gets two more databases: `foreign` leads to an unrelated server, and `held` is one that the operator
+    // pauses. The agents must neither pause the first nor resume the second.
     let databases = entry("foreign", other.address) + &entry("held", proxy.read_write);
     let generated = cluster.pgctl_ok(&["generate", "pgbouncer"]).await?;
     let generated = generated.replace("[databases]\n", &format!("[databases]\n{databases}"));
@@ -95,6 +98,7 @@ async fn switchover_pauses_only_own_pools_and_always_resumes_them() -> Result<()
         "status and the metrics show the pooler that is down",
         RECOVERY_TIMEOUT,
         || async {
+            // `ailments` is the released name for a member's health problems.
             let n1 = member(&cluster, "n1").await?.context("a member")?;
             ensure!(n1["ailments"].to_string().contains(&closed.to_string()), "{n1}");
             let metrics = lab::http::get(cluster.node("n1").http_address(), "/metrics", lab::DEADLINE)
@@ -118,8 +122,9 @@ async fn switchover_pauses_only_own_pools_and_always_resumes_them() -> Result<()
     ensure!(canceled.status.code() == Some(1), "{canceled:?}");
     until_paused(&console, &["held"]).await?;
 
+    // The primary loses power while it has the pool paused. The surviving agents must resume the pool.
     tokio::select! {
-        ended = cluster.pgctl(&switchover) => anyhow::bail!("nothing was paused: {ended:?}"),
+        output = cluster.pgctl(&switchover) => anyhow::bail!("nothing was paused: {output:?}"),
         paused = until_paused(&console, &["held", "postgres"]) => paused?,
     }
     cluster.node_mut("n2").power_off()?;
@@ -156,6 +161,8 @@ async fn strict_mode_survives_pause_and_failover_during_password_rotation() -> R
     let (_, primary) = start_with_goods(&mut cluster).await?;
     cluster.pgctl_ok(&["config", "set", "sync_mode=strict"]).await?;
     cluster.pgctl_ok(&["pause", "--reason", "maintenance"]).await?;
+    // Create a logical slot during the pause. `pgctl explain` must report both, and this session on a standby must stay
+    // open.
     let reader = connect(cluster.node("n2").pg_address()?, "postgres", "postgres").await?;
     sql::query(
         primary,
@@ -178,6 +185,8 @@ async fn strict_mode_survives_pause_and_failover_during_password_rotation() -> R
     assert_eq!(cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?, "n3");
     cluster.pgctl_ok(&["resume"]).await?;
 
+    // Rotate the passwords while no standby receives WAL, then lose the primary. The new primary must still accept
+    // writes.
     stall_standbys(cluster.node("n3"), "^n").await?;
     cluster.pgctl_ok(&["access", "passwords"]).await?;
     cluster.node_mut("n3").power_off()?;
@@ -190,7 +199,7 @@ async fn standby_cluster_without_rewind_follows_failover_and_reinitializes() -> 
     let lab = Lab::new()?;
     let builder = Cluster::builder(&lab, "source").data_nodes(2).witnesses(1);
     let mut source = builder.timing("default").build()?;
-    let mut copy = Cluster::builder(&lab, "copy").data_nodes(1).build()?;
+    let mut standby_cluster = Cluster::builder(&lab, "copy").data_nodes(1).build()?;
     for name in ["n1", "n2"] {
         let postgres = source
             .node_mut(name)
@@ -202,30 +211,36 @@ async fn standby_cluster_without_rewind_follows_failover_and_reinitializes() -> 
             .hba
             .push("host replication site all scram-sha-256".to_owned());
     }
-    let (_, first) = start_with_goods(&mut source).await?;
-    sql::query(first, "CREATE ROLE site REPLICATION LOGIN PASSWORD 'secret'").await?;
-    let second = source.node("n2").pg_address()?;
-    copy.node_mut("n1").config.cluster.follows = format!(
+    // The role `site` may replicate, but lacks the privileges that `pg_rewind` needs.
+    let (_, old_primary) = start_with_goods(&mut source).await?;
+    sql::query(
+        old_primary,
+        "CREATE ROLE site REPLICATION LOGIN PASSWORD 'secret'",
+    )
+    .await?;
+    let new_primary = source.node("n2").pg_address()?;
+    standby_cluster.node_mut("n1").config.cluster.follows = format!(
         "host={},{} port={},{} user=site password=secret",
-        first.ip(),
-        second.ip(),
-        first.port(),
-        second.port()
+        old_primary.ip(),
+        new_primary.ip(),
+        old_primary.port(),
+        new_primary.port()
     );
-    copy.start().await?;
-    let follower = copy.node("n1").pg_address()?;
+    standby_cluster.start().await?;
+    let follower = standby_cluster.node("n1").pg_address()?;
     wait_for_value(follower, COUNT, "1000").await?;
 
     // Only the standby cluster receives this commit.
     stall_standbys(source.node("n1"), "^n2").await?;
-    sql::query(first, &format!("SET synchronous_commit = local; {INSERT}")).await?;
+    sql::query(old_primary, &format!("SET synchronous_commit = local; {INSERT}")).await?;
     wait_for_value(follower, COUNT, "1001").await?;
+    // After the failover, the standby cluster has diverged from the new primary, and must follow it nevertheless.
     source.node_mut("n1").power_off()?;
     source.wait_for_primary(RECOVERY_TIMEOUT).await?;
-    sql::query(second, "DELETE FROM goods WHERE id > 10").await?;
+    sql::query(new_primary, "DELETE FROM goods WHERE id > 10").await?;
     wait_for_value(follower, COUNT, "10").await?;
 
-    copy.pgctl_ok(&["reinit", "n1", "--yes"]).await?;
-    sql::query(second, INSERT).await?;
+    standby_cluster.pgctl_ok(&["reinit", "n1", "--yes"]).await?;
+    sql::query(new_primary, INSERT).await?;
     wait_for_value(follower, COUNT, "11").await
 }

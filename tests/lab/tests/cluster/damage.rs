@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+/// Damages a file by overwriting eight bytes at the offset `at`.
 fn overwrite(path: &Path, at: u64) -> Result<()> {
     let file = std::fs::OpenOptions::new().write(true).open(path)?;
     Ok(file.write_all_at(b"bit rot!", at)?)
@@ -54,6 +55,7 @@ async fn prefers_intact_segment_and_stops_restore_at_damage() -> Result<()> {
     cluster.pgctl_ok(&["backup", "create"]).await?;
     let verify = ["backup", "verify", "--config", &cluster.config_path(&primary)];
 
+    // Only the primary's copy is damaged, so the archive must get a standby's copy. A restore then has all 2,000 rows.
     insert_and_damage(&cluster, address, std::slice::from_ref(&primary)).await?;
     wait_until_archived(&cluster, &primary).await?;
     until_event(&cluster, "wal-damaged").await?;
@@ -71,6 +73,7 @@ async fn prefers_intact_segment_and_stops_restore_at_damage() -> Result<()> {
     )
     .await?;
 
+    // Every copy is damaged. Verification must report that, and recovery must fail instead of ending early.
     insert_and_damage(&cluster, address, &cluster.names()).await?;
     wait_until_archived(&cluster, &primary).await?;
     let verified = cluster.pgctl(&verify).await?;
@@ -106,6 +109,7 @@ async fn damaged_page_is_reported_without_blocking_backup_or_reinit() -> Result<
     let file =
         "ALTER TABLE goods SET (autovacuum_enabled = off); CHECKPOINT; SELECT pg_relation_filepath('goods')";
     let file = sql::value(address, file).await?;
+    // Damage the table's block 1 (bytes 8,192 to 16,383) on every node, after each has written it to disk.
     let checkpoint = sql::value(address, "SELECT pg_current_wal_lsn()").await?;
     for node in cluster.data_nodes() {
         let replayed =

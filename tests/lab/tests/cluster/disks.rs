@@ -1,5 +1,8 @@
 //! Tests full and frozen disks, and the limit on retained WAL. The ballast file is reserved space that the agent frees
 //! when a volume is full.
+//!
+//! In JSON output, `trouble` is the released name for a member's current error. `disk-has-room` and `disk-takes-writes`
+//! are the IDs of the checks for free space and for a responsive disk.
 
 use crate::cli_helpers::{events, member, wait_for_explanation};
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
@@ -72,7 +75,7 @@ async fn agent_with_full_state_disk_exits_and_later_rejoins() -> Result<()> {
     );
     let filler = state.join("filler");
     let filler = filler.to_str().context("the path is not UTF-8")?;
-    let full = Mono::now();
+    let filled_at = Mono::now();
     // `dd` is expected to fail once the disk is full.
     let _ = run_on_host(
         fixture.cluster.node("n1"),
@@ -104,9 +107,9 @@ async fn agent_with_full_state_disk_exits_and_later_rejoins() -> Result<()> {
         .cluster
         .pgctl_ok(&["--endpoint", &other_endpoint, "resume"])
         .await?;
-    let second = fixture.writable_after(full).await?;
+    let new_primary = fixture.writable_after(filled_at).await?;
     ensure!(
-        second != "n1",
+        new_primary != "n1",
         "a node without an agent reports that it is primary"
     );
     run_on_host(fixture.cluster.node("n1"), "rm", &[filler])?;
@@ -136,6 +139,7 @@ async fn lost_standbys_slot_stays_within_budget() -> Result<()> {
     fixture.cluster.node_mut(&lost_standby).power_off()?;
     fixture.cluster.wait_in_sync(1, RECOVERY_TIMEOUT).await?;
     let primary = fixture.cluster.node(&fixture.first_primary);
+    // Write 24 segments (384 MiB), which is more than the budget and the retained minimum together.
     for _ in 0..24 {
         primary
             .sql("SELECT pg_logical_emit_message(false, 'filler', ''), pg_switch_wal()")
@@ -214,7 +218,7 @@ async fn full_wal_volume_triggers_switchover_and_frees_ballast() -> Result<()> {
     );
     let dir = disk.to_str().context("the path is not UTF-8")?;
     let ballast = disk.join("data.pgctl-ballast");
-    let ballast = ballast.to_str().context("a path of ours")?;
+    let ballast = ballast.to_str().context("the path is not UTF-8")?;
     run_on_host(fixture.cluster.node("n1"), "test", &["-s", ballast])
         .context("the ballast file was not created")?;
     // Leave less free space than the reserve, but enough for the server to keep running.
@@ -283,15 +287,15 @@ async fn primary_with_frozen_disk_loses_lease_and_rejoins() -> Result<()> {
     );
     let dir = disk.to_str().context("the path is not UTF-8")?;
     run_on_host(fixture.cluster.node("n1"), "fsfreeze", &["-f", dir])?;
-    let frozen = Mono::now();
+    let frozen_at = Mono::now();
     let outcome = async {
-        let second = wait_for_new_primary(&fixture.cluster, "n1").await?;
+        let new_primary = wait_for_new_primary(&fixture.cluster, "n1").await?;
         fixture
             .writer
-            .wait_for_ack_after(frozen, RECOVERY_TIMEOUT)
+            .wait_for_ack_after(frozen_at, RECOVERY_TIMEOUT)
             .await?;
         wait_for_explanation(&fixture.cluster, "n1", &["disk-takes-writes"], RECOVERY_TIMEOUT).await?;
-        anyhow::Ok(second)
+        anyhow::Ok(new_primary)
     }
     .await;
     // Unfreeze before checking the outcome, because a process that waits for a frozen file system cannot be killed.
@@ -312,7 +316,7 @@ pub async fn mount_ext4(node: &mut Node, dir: &Path, size: &str) -> Result<bool>
     let image = dir.with_extension("img");
     let (image, path) = (
         image.to_str().context("the path is not UTF-8")?,
-        dir.to_str().context("a path of ours")?,
+        dir.to_str().context("the path is not UTF-8")?,
     );
     let owner = OsUser::for_servers()?;
     let result = run_on_host(node, "truncate", &["-s", size, image])

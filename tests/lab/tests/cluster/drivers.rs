@@ -43,7 +43,8 @@ async fn connect(program: &Path, dsn: &str) -> Result<String> {
     .with_context(|| format!("{} {dsn}", program.display()))
 }
 
-/// Replaces the secrets, and waits until every server has the matching CA file.
+/// Replaces the contents of the cluster's secret file, and waits until every server has the matching CA file. The
+/// cluster derives its certificate authority (CA) from the secret, and the file holds two secrets during a rotation.
 async fn set_secrets(cluster: &Cluster, secrets: [&str; 2]) -> Result<()> {
     let file = cluster.secret.as_deref().context("a secret")?;
     fs::write(file, secrets.concat())?;
@@ -65,6 +66,7 @@ async fn drivers_find_primary_after_rotation_switchover_and_hang() -> Result<()>
     let mut cluster = Cluster::builder(&lab, "drivers").build()?;
     let (first, _) = start_in_sync(&mut cluster).await?;
     let ca_file = lab.dir().join("root.crt");
+    // The CA file starts with another cluster's CA, which `pgctl dsn` must keep when it adds this cluster's.
     let other_ca = trust::server_ca_pem(&new_secret(&lab, "other")?)?;
     fs::write(&ca_file, &other_ca)?;
 
@@ -79,6 +81,7 @@ async fn drivers_find_primary_after_rotation_switchover_and_hang() -> Result<()>
     }
     ensure!(fs::read_to_string(&ca_file)?.starts_with(&other_ca));
 
+    // Start a secret rotation and switch over. The connection strings from before must still find the primary.
     let old = fs::read_to_string(cluster.secret.as_deref().context("a secret")?)?;
     let new = fs::read_to_string(new_secret(&lab, "next")?)?;
     set_secrets(&cluster, [&old, &new]).await?;

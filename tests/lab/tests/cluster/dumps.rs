@@ -35,13 +35,14 @@ async fn a_dumped_table_is_loaded_into_another_database() -> Result<()> {
         })
         .await?;
     }
-    let taken: Value = serde_json::from_str(&cluster.pgctl_ok(&["dump", "create", "-o", "json"]).await?)?;
+    // Dump everything. That gives four dumps: one for each of the three databases, and one of the global objects.
+    let dumps: Value = serde_json::from_str(&cluster.pgctl_ok(&["dump", "create", "-o", "json"]).await?)?;
     let dump_id = |database: &str| -> Result<String> {
-        let all = taken.as_array().context("a list")?;
+        let all = dumps.as_array().context("a list")?;
         let found = all.iter().find(|dump| dump["database"] == database);
         let id = found.and_then(|dump| dump["id"].as_str());
         id.map(str::to_owned)
-            .with_context(|| format!("{database}: {taken}"))
+            .with_context(|| format!("{database}: {dumps}"))
     };
     dump_id("it's /x")?;
     let config = cluster.config_path("n1");
@@ -51,19 +52,20 @@ async fn a_dumped_table_is_loaded_into_another_database() -> Result<()> {
             .await?,
     )?;
     ensure!(listed.as_array().is_some_and(|all| all.len() == 4), "{listed}");
+    // Load only the table `goods` into the database `rescue`. The table `other` must not appear there.
     let target = format!(
         "host={} port={} user=postgres dbname=rescue",
         address.ip(),
         address.port()
     );
-    let goods = dump_id("postgres")?;
+    let postgres_dump_id = dump_id("postgres")?;
     let postgres = cluster.node("n1").config.postgres.clone().context("a server")?;
     let bin_dir = postgres.bin_dir.display().to_string();
     cluster
         .pgctl_ok(&[
             "dump",
             "restore",
-            &goods,
+            &postgres_dump_id,
             "--dbname",
             &target,
             "--table",
@@ -74,6 +76,7 @@ async fn a_dumped_table_is_loaded_into_another_database() -> Result<()> {
             &config,
         ])
         .await?;
+    // The dump with an empty database name holds the global objects, such as roles.
     let file = lab.dir().join("globals.sql");
     let globals = dump_id("")?;
     let path = file.display().to_string();

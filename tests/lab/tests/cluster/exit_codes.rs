@@ -1,4 +1,6 @@
-//! Tests how a real server reacts to the exit codes of `pgctl-wal`.
+//! Tests how a real server reacts to the exit codes of `pgctl-wal`, the helper that serves as `archive_command`
+//! (`push`) and `restore_command` (`get` or `get-or-stream`). The helper forwards each request to the agent, which
+//! these tests replace with a fake.
 //!
 //! If a segment is reported as absent, recovery ends and the server becomes writable. After any other failure, recovery
 //! must stop. An archive error must never stop a streaming standby. The archiver must survive a failed push and count
@@ -392,7 +394,7 @@ async fn check_exit_codes(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<()>
     reached("3000").await?;
     ensure!(
         fixture.server.value("SELECT pg_is_in_recovery()").await? == "t",
-        "it was promoted"
+        "the standby was promoted"
     );
 
     // Exit code 200 stops a standby, which is why `get-or-stream` never returns it.
@@ -443,7 +445,7 @@ async fn check_push_exit_codes(fixture: &RecoveryFixture) -> Result<()> {
     })
     .await?;
     let archiver = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'archiver'";
-    let before = server.value(archiver).await?;
+    let archiver_pid = server.value(archiver).await?;
     fixture.script(|script| script.accepts_pushes = true);
     wait_until(
         "all segments are archived once pushes succeed",
@@ -458,12 +460,12 @@ async fn check_push_exit_codes(fixture: &RecoveryFixture) -> Result<()> {
     .await
     .with_context(|| server.log())?;
     ensure!(
-        server.value(archiver).await? == before,
+        server.value(archiver).await? == archiver_pid,
         "the archiver exited after a failed push"
     );
     // A missing helper exits with 127, which `pg_stat_archiver` does not count. This is why pgctl monitors the waiting
     // files instead.
-    let counted = server.value("SELECT failed_count FROM pg_stat_archiver").await?;
+    let count_before = server.value("SELECT failed_count FROM pg_stat_archiver").await?;
     let missing = format!(
         "{}.gone {} push %p",
         fixture.helper.display(),
@@ -482,8 +484,11 @@ async fn check_push_exit_codes(fixture: &RecoveryFixture) -> Result<()> {
     })
     .await
     .with_context(|| server.log())?;
-    let now = server.value("SELECT failed_count FROM pg_stat_archiver").await?;
-    ensure!(now == counted, "failed_count changed from {counted} to {now}");
+    let count_after = server.value("SELECT failed_count FROM pg_stat_archiver").await?;
+    ensure!(
+        count_after == count_before,
+        "failed_count changed from {count_before} to {count_after}"
+    );
     Ok(())
 }
 

@@ -19,7 +19,9 @@ CREATE TABLE brake AS SELECT 0.02 AS seconds;
 CREATE FUNCTION slowly() RETURNS bool LANGUAGE sql AS 'SELECT count(pg_sleep(seconds)) >= 0 FROM public.brake';
 ANALYZE orders";
 const BACKFILL: &str = "UPDATE orders SET touched = touched + 1 WHERE slowly();";
+/// Counts the rows that the backfill updated exactly once, which must be all of them.
 const UPDATED_ONCE: &str = "SELECT count(*) FILTER (WHERE touched = 1) || ' of ' || count(*) FROM orders";
+/// Returns the count and a digest of the rows that the lab's clients wrote.
 const WRITES: &str =
     "SELECT count(*) || ' ' || md5(string_agg(w::text, ',' ORDER BY w::text)) FROM lab_writes w";
 
@@ -53,6 +55,7 @@ pub(super) async fn back_up(cluster: &Cluster, node: &str) -> Result<Value> {
     json(cluster, &["backup", "create", "--incremental", "--node", node]).await
 }
 
+/// The work that the released agents began.
 pub(super) struct Workload {
     /// The procedure ID of the rollout.
     rollout: String,
@@ -101,13 +104,13 @@ impl Workload {
     /// Lets the upgraded agents complete the rollout, and extend the backup chain.
     pub(super) async fn finish(&self, cluster: &Cluster) -> Result<()> {
         let show = ["procedure", "show", &self.rollout];
-        let shown = json(cluster, &show).await?;
-        ensure!(shown["state"] == "running", "{shown}");
+        let procedure = json(cluster, &show).await?;
+        ensure!(procedure["state"] == "running", "{procedure}");
         let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
         sql::query(cluster.node(&primary).pg_address()?, "DELETE FROM brake").await?;
         wait_until("the rollout succeeds", 3 * RECOVERY_TIMEOUT, || async {
-            let shown = json(cluster, &show).await?;
-            ensure!(shown["state"] == "succeeded", "{shown}");
+            let procedure = json(cluster, &show).await?;
+            ensure!(procedure["state"] == "succeeded", "{procedure}");
             Ok(())
         })
         .await?;
@@ -137,14 +140,14 @@ impl Workload {
         cluster
             .pgctl_ok(&["backup", "verify", "--config", &cluster.config_path("n1")])
             .await?;
-        let rescue = RestoreHost::new(cluster.lab(), cluster, "rescue").await?;
+        let restore_host = RestoreHost::new(cluster.lab(), cluster, "rescue").await?;
         // The first restore replays the WAL that agents of both versions archived. The second uses the newest backup.
         for options in [&["--backup", self.backup.as_str()][..], &[]] {
-            rescue.restore(options)?;
-            rescue.start().await?;
-            wait_for_value(rescue.address, "SELECT pg_is_in_recovery()", "f").await?;
-            compare(rescue.address, &format!("the restore with {options:?}")).await?;
-            rescue.stop()?;
+            restore_host.restore(options)?;
+            restore_host.start().await?;
+            wait_for_value(restore_host.address, "SELECT pg_is_in_recovery()", "f").await?;
+            compare(restore_host.address, &format!("the restore with {options:?}")).await?;
+            restore_host.stop()?;
         }
         Ok(())
     }
