@@ -19,6 +19,7 @@ use test_support::wait_until;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Well-formed request lines, some with paths outside `pg_wal`. They are sent as they are, or randomly corrupted.
 const REQUESTS: &[&str] = &[
     "push pg_wal/000000010000000000000001\n",
     "push pg_wal/000000010000000000000001.00000028.backup\n",
@@ -112,6 +113,7 @@ fn garbage_is_not_archived_and_causes_no_outage() {
         connector: Default::default(),
     };
     let socket = config.socket.clone();
+    // The node is the primary (the lease holder).
     let view = ArchiveView {
         is_holder: true,
         cluster_id: "c".to_owned(),
@@ -121,7 +123,7 @@ fn garbage_is_not_archived_and_causes_no_outage() {
         Archive::start(config, Arc::new(EmptySource), move || view.clone()).expect("start the archive");
     wait_until("the archive socket exists", || socket.exists());
     // Idle connections must not block other clients.
-    let silent: Vec<UnixStream> = (0..20)
+    let idle_connections: Vec<UnixStream> = (0..20)
         .map(|_| UnixStream::connect(&socket).expect("connect to the archive socket"))
         .collect();
     let config = mangled::cases(400);
@@ -144,5 +146,5 @@ fn garbage_is_not_archived_and_causes_no_outage() {
     }
     let answer = send_request(&socket, b"get 000000010000000000000001\n");
     assert!(!answer.is_empty(), "the agent no longer responds");
-    drop(silent);
+    drop(idle_connections);
 }

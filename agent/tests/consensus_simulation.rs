@@ -9,7 +9,7 @@
 //! `PGCTL_RAFT_SEEDS` sets the number of seeds. `PGCTL_RAFT_SEED` runs a single seed and prints its outcome.
 #![allow(
     clippy::print_stdout,
-    reason = "what a run was like is worth seeing with --nocapture"
+    reason = "the statistics of a run are useful with --nocapture"
 )]
 
 #[path = "consensus_sim/disk.rs"]
@@ -31,11 +31,11 @@ fn env_number(variable: &str) -> Option<u64> {
 
 /// Runs the seeds on two threads. Each seed gets its own runtime.
 fn run_all(seeds: std::ops::Range<u64>, plan: Plan) -> Vec<Outcome> {
-    let half = |rest: u64| {
+    let half = |parity: u64| {
         let seeds = seeds.clone();
         std::thread::spawn(move || {
             seeds
-                .filter(|seed| seed % 2 == rest)
+                .filter(|seed| seed % 2 == parity)
                 .map(|seed| run(seed, plan))
                 .collect::<Vec<_>>()
         })
@@ -87,17 +87,17 @@ fn all_seeds_are_safe_and_recover() {
         let total = |count: fn(&Outcome) -> usize| outcomes.iter().map(count).sum::<usize>();
         let (acknowledged, crashes) = (total(|o| o.acknowledged), total(|o| o.crashes));
         let (leaders, snapshots) = (total(|o| o.leaders), total(|o| o.snapshots));
-        let enough = usize::try_from(seeds).expect("small");
+        let seed_count = usize::try_from(seeds).expect("small");
         println!(
             "{nodes} nodes, {seeds} seeds: {acknowledged} acknowledged, {crashes} crashes, {leaders} leaders, \
              {snapshots} snapshots sent"
         );
         assert!(
-            acknowledged > 20 * enough,
+            acknowledged > 20 * seed_count,
             "only {acknowledged} proposals were acknowledged"
         );
-        assert!(crashes > enough, "only {crashes} crashes");
-        assert!(leaders > enough, "only {leaders} leaders");
+        assert!(crashes > seed_count, "only {crashes} crashes");
+        assert!(leaders > seed_count, "only {leaders} leaders");
         assert!(snapshots > 0, "no node was ever sent a snapshot");
     }
 }

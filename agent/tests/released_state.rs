@@ -1,4 +1,5 @@
-//! Tests that an agent can read the state directory of each release. `released/README.md` describes the fixtures.
+//! Tests that an agent can read the state directory of each earlier release. Releases are named by their commit hash.
+//! `released/README.md` describes the fixtures.
 
 use agent::incarnation;
 use agent::lease::PledgeFile;
@@ -71,6 +72,7 @@ fn assert_state_loads(fixture: &str) {
     ConsensusStartup::open(config)
         .map(drop)
         .expect("identity and log are read");
+    // The pledge file holds the node's durable commitments as a voter on the primary's lease.
     let pledge = PledgeFile::new(dir.path()).load().expect("read");
     assert!(!pledge.promise_limit.is_zero(), "{pledge:?}");
     assert!(incarnation::next(dir.path()).expect("increment the agent's start counter") > 1);

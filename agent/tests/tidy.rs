@@ -75,6 +75,7 @@ fn nothing_under_agent_is_linked_into_pgctl() {
         text.parse().expect("valid TOML")
     };
     let workspace = read(&root());
+    // Collect the workspace crates that `pgctl` depends on, directly or indirectly.
     let mut linked = vec!["ctl"];
     let mut next = 0;
     while let Some(dir) = linked.get(next) {
@@ -97,6 +98,7 @@ fn nothing_under_agent_is_linked_into_pgctl() {
 
 #[test]
 fn modules_of_the_agent_are_layered() {
+    // Each module is listed with the crates and modules that it must not use.
     let forbidden = [
         (
             "probes",

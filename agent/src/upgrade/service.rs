@@ -1,4 +1,8 @@
-//! The gRPC services for upgrades: one for `pgctl`, and one between the agents of the two clusters.
+//! The gRPC services for major upgrades: one for `pgctl`, and one between the agents of the old and the new cluster.
+//!
+//! Released protocol names: the RPC `Direct` passes an operator's request, such as a cutover, in the field `order`.
+//! `to` is the new major version. The feature level (`state.level`) is the protocol version that all agents understand.
+//! A witness is a node without PostgreSQL.
 
 mod clients;
 
@@ -81,6 +85,7 @@ impl UpgradeService {
         ))
     }
 
+    /// Runs the checks of `pgctl upgrade plan` against this node's server.
     async fn check(&self, request: wire::PlanRequest, is_admin: bool) -> Result<wire::PlanReply, Status> {
         let wire::PlanRequest {
             to,
@@ -191,6 +196,7 @@ impl UpgradeService {
         require_gate_level(state, "--preview-role")?;
         let invalid =
             |message: &str, hint: &str| Err(refuse(Code::InvalidArgument, "bad-preview-role", message, hint));
+        // A PostgreSQL name has at most 63 bytes.
         if role.len() > 63 || role.starts_with('/') || role.contains(|it: char| it.is_control() || it == '"')
         {
             return invalid(
@@ -231,7 +237,7 @@ impl UpgradeService {
     }
 
     fn to_proto(&self, state: &ClusterState, upgrade: &Upgrade) -> wire::UpgradeState {
-        let moved = |address: &String| with_port_offset(address, upgrade.port_offset).ok();
+        let in_new_cluster = |address: &String| with_port_offset(address, upgrade.port_offset).ok();
         let order = upgrade.pending_request.map_or("", |order| match order {
             UpgradeRequest::Cutover => "cutover",
             UpgradeRequest::Rollback => "rollback",
@@ -255,11 +261,11 @@ impl UpgradeService {
             agents: state
                 .members
                 .values()
-                .filter_map(|member| moved(&member.peer))
+                .filter_map(|member| in_new_cluster(&member.peer))
                 .collect(),
             servers: state
                 .data_members()
-                .filter_map(|(_, member)| moved(&member.postgres))
+                .filter_map(|(_, member)| in_new_cluster(&member.postgres))
                 .collect(),
             node_file: state_dir.join(new_agent::CONFIG_FILE).display().to_string(),
             pg_upgrade: upgrade.transfer.map_or("", TransferMode::name).to_owned(),
@@ -429,7 +435,11 @@ impl Wire for UpgradeService {
             ));
         }
         let accept: BTreeSet<String> = accept.into_iter().collect();
-        let is_repeated = state.requests.iter().any(|(seen, _)| *seen == request);
+        // Record the differences between the clusters that the operator accepts, unless this request is a retry.
+        let is_repeated = state
+            .requests
+            .iter()
+            .any(|(known_request, _)| *known_request == request);
         if let Some(upgrade) = state
             .upgrade
             .as_ref()
@@ -444,8 +454,13 @@ impl Wire for UpgradeService {
         }
         self.propose(request.clone(), UpgradeCommand::Request { action: order })
             .await?;
-        self.wait_until_applied(|state| state.requests.iter().any(|(seen, _)| *seen == request))
-            .await;
+        self.wait_until_applied(|state| {
+            state
+                .requests
+                .iter()
+                .any(|(known_request, _)| *known_request == request)
+        })
+        .await;
         Ok(Response::new(self.status()))
     }
 }
@@ -487,7 +502,7 @@ fn parse_port_offset(state: &ClusterState, requested: u32) -> Result<u16, Status
     Ok(offset)
 }
 
-/// Fails unless every agent supports `feature`, which needs the feature level of the upgrade gate.
+/// Fails unless the feature level is high enough for the options of an upgrade. `feature` is named in the error.
 #[allow(clippy::result_large_err, reason = "the RPC's own type")]
 fn require_gate_level(state: &ClusterState, feature: &str) -> Result<(), Status> {
     if state.level >= UPGRADE_OPTIONS_LEVEL {

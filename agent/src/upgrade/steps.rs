@@ -1,4 +1,5 @@
-//! Connects major upgrades to the procedure runner: chooses the next step from the cluster state, and executes it.
+//! Connects major upgrades to the procedure runner, the agent's loop for long operations: chooses the next step from
+//! the cluster state, and executes it.
 
 use super::error::UpgradeError;
 use super::executor::UpgradeExecutor;
@@ -34,8 +35,9 @@ impl Upgrades {
 }
 
 impl Executor for Upgrades {
-    /// The epoch, the sequence number of the client admission state, and the step. The number counts phase changes, so
-    /// that the runner treats a return to a phase as a new step.
+    /// The epoch (the numbered period of the current primary), the sequence number of the decision whether clients are
+    /// accepted, and the step. The number counts phase changes, so that the runner treats a return to a phase as a new
+    /// step.
     type Step = (Epoch, u64, UpgradeStep);
 
     fn next(&self, state: &ClusterState) -> Next<Self::Step> {
@@ -89,6 +91,7 @@ impl Executor for Upgrades {
     }
 }
 
+/// Whether clients may be waiting while `step` runs. Such a step has no deadline, and is retried without delay.
 fn may_block_clients(step: UpgradeStep) -> bool {
     use UpgradeStep::{BackUpAndFinish, Convert, CutOver, Enter, HandOver, Switched};
     matches!(
@@ -122,7 +125,7 @@ impl UpgradeExecutor<'_> {
             UpgradeStep::Hold => self.stay_paused().await?,
             UpgradeStep::Follow => self.follow().await?,
             UpgradeStep::CutOver => self.cut_over().await?,
-            UpgradeStep::Switched(order) => self.run_switched(order).await?,
+            UpgradeStep::Switched(request) => self.run_switched(request).await?,
             UpgradeStep::Abort => self.abort().await?,
             UpgradeStep::Finish => self.finish().await?,
             UpgradeStep::Prepare => self.prepare_pg_upgrade().await?,

@@ -26,6 +26,7 @@ fn env_number(variable: &str, default: u64) -> u64 {
     given.and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
+/// The body of the child process: runs the archive of a primary until it is killed.
 #[test]
 #[ignore = "a process that another test starts"]
 fn agent_that_is_killed() {
@@ -44,6 +45,7 @@ fn agent_that_is_killed() {
     std::thread::sleep(TIMEOUT);
 }
 
+/// Starts a child process that acts as the agent.
 fn start(node: &TestNode) -> Child {
     Command::new(std::env::current_exe().expect("this test's program"))
         .args([
@@ -68,20 +70,21 @@ fn push_and_disconnect(node: &TestNode, number: u64, after: Duration) {
     }
 }
 
-/// Pushes the next segment, and recycles it if the agent acknowledges it.
-fn archive_next(node: &TestNode, done: &mut u64) -> bool {
-    let next = *done + 1;
+/// Pushes the segment after number `last_archived`, and recycles it if the agent acknowledges it. Returns whether it
+/// did.
+fn archive_next(node: &TestNode, last_archived: &mut u64) -> bool {
+    let next = *last_archived + 1;
     if node.push(next) != "ok\n" {
         return false;
     }
     fs::rename(node.status(next, "ready"), node.status(next, "done")).expect("mark the segment as done");
     fs::remove_file(node.wal().join(name(next).to_string())).expect("recycled");
-    *done = next;
+    *last_archived = next;
     true
 }
 
 /// Asserts that every acknowledged segment is in both repositories.
-async fn assert_archived(node: &TestNode, done: u64, context: &str) {
+async fn assert_archived(node: &TestNode, last_archived: u64, context: &str) {
     let incarnation = IncarnationKey::new("alone", SYSTEM);
     for config in node.repositories() {
         let repository = Repository::open(&config)
@@ -89,10 +92,10 @@ async fn assert_archived(node: &TestNode, done: u64, context: &str) {
             .expect("open the initialized repository");
         let stored = inventory(&repository, &incarnation).await.expect("lists");
         // Later segments may be present in any order, because they are archived ahead.
-        let missing = (1..=done).find(|number| !stored.has(TimelineId(1), *number));
+        let missing = (1..=last_archived).find(|number| !stored.has(TimelineId(1), *number));
         assert_eq!(missing, None, "{context}, {}", config.name);
         // Read only the latest segments. Earlier rounds have read the others.
-        for number in done.saturating_sub(WAITING) + 1..=done {
+        for number in last_archived.saturating_sub(WAITING) + 1..=last_archived {
             let fetched = repository.get_wal(&incarnation, name(number)).await;
             let same = fetched.is_ok_and(|fetched| fetched.content == content(number, 0));
             assert!(
@@ -120,13 +123,13 @@ fn acknowledged_segments_survive_random_kills() {
     };
     node.create_dirs();
     let mut rng = Rng::new(seed);
-    let (mut written, mut done, mut failed_pushes) = (0, 0, 0);
+    let (mut written, mut last_archived, mut failed_pushes) = (0, 0, 0);
     let begun = Instant::now();
     for round in 1..=rounds {
         // Remove the previous agent's socket, so that its presence shows that the new agent listens.
         let _ = fs::remove_file(node.socket());
         let mut agent = start(&node);
-        while written < done + WAITING {
+        while written < last_archived + WAITING {
             written += 1;
             node.write(written, &content(written, 0));
         }
@@ -134,11 +137,11 @@ fn acknowledged_segments_survive_random_kills() {
         // Like the server, push the segments in order and retry each until it succeeds.
         for _ in 0..rng.below(WAITING) {
             let first_attempt = Instant::now();
-            while !archive_next(&node, &mut done) {
+            while !archive_next(&node, &mut last_archived) {
                 assert!(
                     first_attempt.elapsed() < TIMEOUT,
                     "segment {} is never archived",
-                    done + 1
+                    last_archived + 1
                 );
                 std::thread::sleep(Duration::from_millis(1));
             }
@@ -150,37 +153,37 @@ fn acknowledged_segments_survive_random_kills() {
             agent.kill().expect("kill the agent");
             agent.wait().expect("wait for the agent");
         });
-        while !killing.is_finished() && done < written {
+        while !killing.is_finished() && last_archived < written {
             if rng.below(4) == 0 {
-                push_and_disconnect(&node, done + 1, Duration::from_micros(rng.below(5_000)));
-            } else if !archive_next(&node, &mut done) {
+                push_and_disconnect(&node, last_archived + 1, Duration::from_micros(rng.below(5_000)));
+            } else if !archive_next(&node, &mut last_archived) {
                 failed_pushes += 1;
                 std::thread::sleep(Duration::from_millis(1));
             }
         }
         killing.join().expect("join the thread that kills the agent");
-        if done > 0 {
-            let context = format!("seed {seed}, round {round}, {done} archived");
-            runtime.block_on(assert_archived(&node, done, &context));
+        if last_archived > 0 {
+            let context = format!("seed {seed}, round {round}, {last_archived} archived");
+            runtime.block_on(assert_archived(&node, last_archived, &context));
         }
     }
     // The last agent is not killed. It must archive everything despite the leftovers of the others.
     let mut agent = start(&node);
     let started = Instant::now();
-    while done < written {
+    while last_archived < written {
         assert!(
             started.elapsed() < TIMEOUT,
             "segment {} is never archived",
-            done + 1
+            last_archived + 1
         );
-        if !archive_next(&node, &mut done) {
+        if !archive_next(&node, &mut last_archived) {
             std::thread::sleep(Duration::from_millis(5));
         }
     }
     agent.kill().expect("kill the agent");
     agent.wait().expect("wait for the agent");
     runtime.block_on(async {
-        assert_archived(&node, done, "in the end").await;
+        assert_archived(&node, last_archived, "in the end").await;
         for config in node.repositories() {
             let repository = Repository::open(&config).await.expect("opens");
             let read = verify(
@@ -200,11 +203,11 @@ fn acknowledged_segments_survive_random_kills() {
         }
     });
     assert!(
-        done > rounds && failed_pushes > rounds / 10,
-        "{done} archived, {failed_pushes} failed pushes: too few to exercise the kills"
+        last_archived > rounds && failed_pushes > rounds / 10,
+        "{last_archived} archived, {failed_pushes} failed pushes: too few to exercise the kills"
     );
     println!(
-        "seed {seed}: {rounds} agents killed in {:?}, {done} segments archived, {failed_pushes} questions in vain",
+        "seed {seed}: {rounds} agents killed in {:?}, {last_archived} segments archived, {failed_pushes} failed pushes",
         begun.elapsed()
     );
 }

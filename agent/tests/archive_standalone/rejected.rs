@@ -1,4 +1,7 @@
 //! Tests WAL files whose content does not match their name: which of them block the archiver, and that no WAL is lost.
+//!
+//! The node has two repositories, `near` and `far`. A damaged file is saved in their quarantine area. `content(n, 0)`
+//! is the valid content of segment `n`, so writing it under another number imitates a recycled segment.
 
 use crate::requests::{block_on, is_archived, node, primary_view, put};
 use crate::server::{MIB, SYSTEM, TestNode, content, name};
@@ -10,15 +13,16 @@ use std::sync::Arc;
 use test_support::wait_until;
 
 /// Writes a history file according to which timeline 2 begins in segment 5.
-fn fork(place: &TestNode) {
+fn fork(test_node: &TestNode) {
     let text = format!("1\t{}\tbefore\n", Lsn(5 * MIB + 100));
-    fs::write(place.wal().join("00000002.history"), text).expect("written");
+    fs::write(test_node.wal().join("00000002.history"), text).expect("written");
 }
 
 /// The number of quarantined files in each repository.
-fn quarantined(place: &TestNode) -> [usize; 2] {
+fn quarantined(test_node: &TestNode) -> [usize; 2] {
     let directory = format!("{}/quarantine/n1", IncarnationKey::new("alone", SYSTEM));
-    ["near", "far"].map(|name| fs::read_dir(place.dir.join(name).join(&directory)).map_or(0, Iterator::count))
+    ["near", "far"]
+        .map(|name| fs::read_dir(test_node.dir.join(name).join(&directory)).map_or(0, Iterator::count))
 }
 
 /// Returns a segment whose first page header is zeroed, but whose second page has the correct WAL address.
@@ -31,60 +35,67 @@ fn headless(number: u64) -> Vec<u8> {
 
 #[test]
 fn a_recycled_segment_past_the_fork_is_skipped() {
-    // In a standby cluster, the replicated state has no record of the source's timelines.
-    for is_granted in [true, false] {
-        let (_dir, place) = node();
+    // The archive learns where timeline 2 begins either from the replicated state (`grants`) or from the history file. A
+    // standby cluster has only the file, because its state has no record of the source's timelines.
+    for state_has_timeline in [true, false] {
+        let (_dir, test_node) = node();
         let view = move || ArchiveView {
-            grants: Vec::from_iter(is_granted.then_some((TimelineId(2), Lsn(5 * MIB)))),
+            grants: Vec::from_iter(state_has_timeline.then_some((TimelineId(2), Lsn(5 * MIB)))),
             ..primary_view()
         };
-        let archive = place.start(place.repositories(), Arc::default(), view);
-        place.wait_for_socket();
-        fork(&place);
+        let archive = test_node.start(test_node.repositories(), Arc::default(), view);
+        test_node.wait_for_socket();
+        fork(&test_node);
         wait_until("the history is archived", || {
-            place.request("push pg_wal/00000002.history") == b"ok\n"
+            test_node.request("push pg_wal/00000002.history") == b"ok\n"
         });
-        if is_granted {
-            fs::remove_file(place.wal().join("00000002.history")).expect("removed");
+        if state_has_timeline {
+            fs::remove_file(test_node.wal().join("00000002.history")).expect("removed");
         }
+        // A recycled, a zeroed and an empty segment are acknowledged, but not stored.
         for (number, content) in [(5, content(1, 0)), (6, vec![0; 1 << 20]), (7, Vec::new())] {
-            place.write(number, &content);
-            assert_eq!(place.push(number), "ok\n", "{number}");
-            assert!(!is_archived(&place, number));
+            test_node.write(number, &content);
+            assert_eq!(test_node.push(number), "ok\n", "{number}");
+            assert!(!is_archived(&test_node, number));
         }
-        assert_eq!(quarantined(&place), [0, 0]);
+        assert_eq!(quarantined(&test_node), [0, 0]);
 
         // WAL that only this node has is saved and reported.
-        place.write(8, &headless(8));
-        assert_eq!(place.push(8), "ok\n");
-        assert_eq!(quarantined(&place), [1, 1]);
-        assert!(!is_archived(&place, 8));
+        test_node.write(8, &headless(8));
+        assert_eq!(test_node.push(8), "ok\n");
+        assert_eq!(quarantined(&test_node), [1, 1]);
+        assert!(!is_archived(&test_node, 8));
         wait_until("the damage is reported", || archive.damage_found() == 1);
     }
 }
 
 #[test]
 fn a_needed_segment_blocks_with_an_alert_until_another_node_archives_it() {
-    let (_dir, place) = node();
-    let archive = place.start(place.repositories(), Arc::default(), primary_view);
-    place.wait_for_socket();
-    fork(&place);
-    place.write(1, &content(1, 0));
-    wait_until("the repositories are initialized", || place.push(1) == "ok\n");
+    let (_dir, test_node) = node();
+    let archive = test_node.start(test_node.repositories(), Arc::default(), primary_view);
+    test_node.wait_for_socket();
+    fork(&test_node);
+    test_node.write(1, &content(1, 0));
+    wait_until("the repositories are initialized", || test_node.push(1) == "ok\n");
     let truncated = content(4, 0)[..9000].to_vec();
-    for (done, (number, invalid)) in (0..).zip([(2, content(1, 0)), (3, headless(3)), (4, truncated)]) {
-        place.write(number, &invalid);
+    for (earlier_cases, (number, invalid)) in
+        (0..).zip([(2, content(1, 0)), (3, headless(3)), (4, truncated)])
+    {
+        test_node.write(number, &invalid);
         for _ in 0..3 {
-            let answer = place.push(number);
+            let answer = test_node.push(number);
             assert!(answer.contains("Rejected WAL files"), "{answer}");
         }
         wait_until("the file is reported once", || {
-            archive.damage_found() == 2 * done + 1
+            archive.damage_found() == 2 * earlier_cases + 1
         });
-        put(&place, number);
-        assert_eq!(place.push(number), "ok\n");
+        // Another node archives the valid segment, after which the push succeeds.
+        put(&test_node, number);
+        assert_eq!(test_node.push(number), "ok\n");
         let archived = block_on(async {
-            let repository = Repository::open(&place.repositories()[1]).await.expect("opens");
+            let repository = Repository::open(&test_node.repositories()[1])
+                .await
+                .expect("opens");
             repository
                 .get_wal(&IncarnationKey::new("alone", SYSTEM), name(number))
                 .await
@@ -92,21 +103,21 @@ fn a_needed_segment_blocks_with_an_alert_until_another_node_archives_it() {
         });
         assert!(archived.content == content(number, 0));
     }
-    assert_eq!(quarantined(&place), [3, 3]);
+    assert_eq!(quarantined(&test_node), [3, 3]);
 }
 
 #[test]
 fn an_invalid_partial_segment_blocks_nothing_and_an_invalid_history_file_does() {
-    let (_dir, place) = node();
-    let _archive = place.start(place.repositories(), Arc::default(), primary_view);
-    place.wait_for_socket();
+    let (_dir, test_node) = node();
+    let _archive = test_node.start(test_node.repositories(), Arc::default(), primary_view);
+    test_node.wait_for_socket();
     let partial = format!("{}.partial", name(3));
-    fs::write(place.wal().join(&partial), headless(3)).expect("written");
+    fs::write(test_node.wal().join(&partial), headless(3)).expect("written");
     wait_until("the file is acknowledged", || {
-        place.request(&format!("push pg_wal/{partial}")) == b"ok\n"
+        test_node.request(&format!("push pg_wal/{partial}")) == b"ok\n"
     });
-    assert_eq!(quarantined(&place), [1, 1]);
-    fs::write(place.wal().join("00000002.history"), "garbage\n").expect("written");
-    let answer = place.request("push pg_wal/00000002.history");
+    assert_eq!(quarantined(&test_node), [1, 1]);
+    fs::write(test_node.wal().join("00000002.history"), "garbage\n").expect("written");
+    let answer = test_node.request("push pg_wal/00000002.history");
     assert!(String::from_utf8_lossy(&answer).contains("Rejected WAL files"));
 }

@@ -1,4 +1,9 @@
-//! Tests which results the archive may cache between requests, and which files it serves.
+//! Tests which results the WAL archive may cache between requests, and which files it serves.
+//!
+//! The requests are those of `pgctl-wal`: `push` archives a file, while `get` and `follow` fetch one, the latter for a
+//! standby that follows the primary. An `ArchiveView` is the cluster state as the archive sees it. In it, `is_holder`
+//! means that this node is the primary, and `grants` lists the timelines that were reserved for new primaries.
+//! `content(n, 0)` is the valid content of segment `n`.
 
 use crate::server::{MIB, SYSTEM, TestNode, WalOnlySource, content, fast_tempdir, name};
 use agent_archive::ArchiveView;
@@ -74,7 +79,9 @@ fn archive_ahead_result_is_invalid_after_file_changes() {
     let _archive = node.start(node.repositories(), Arc::default(), primary_view);
     node.wait_for_socket();
     assert_eq!(node.push(1), "ok\n");
-    wait_until("the next one is archived ahead", || is_archived(&node, 2));
+    wait_until("segment 2 is archived before it is pushed", || {
+        is_archived(&node, 2)
+    });
     // The file has different content by the time the server pushes it.
     node.write(2, &content(2, 9));
     let reply = node.push(2);
@@ -105,7 +112,7 @@ fn misses_are_not_cached() {
     let _archive = node.start(node.repositories(), Arc::default(), view);
     node.wait_for_socket();
     // The first push initializes the repositories.
-    wait_until("it archives", || node.push(1) == "ok\n");
+    wait_until("segment 1 is archived", || node.push(1) == "ok\n");
     let get = |number| node.request(&format!("get {}", name(number)));
     for number in 5..8 {
         assert_eq!(get(number), b"absent\n", "neither repository has the segment");
@@ -171,17 +178,18 @@ fn serves_placeholders_for_unused_timelines() {
     let text = "1\t0/500000\tbefore\n5\t0/600000\tbefore\n";
     std::fs::write(&newest, text).expect("written");
     std::fs::write(node.wal().join("archive_status/0000000D.history.ready"), "").expect("written");
-    wait_until("it archives", || {
+    wait_until("the history file is archived", || {
         node.request("push pg_wal/0000000D.history") == b"ok\n"
     });
     std::fs::remove_file(&newest).expect("removed");
+    // A server searches for the latest timeline by counting upward, so every number below 13 must appear to exist.
     for number in 6..13 {
         let placeholder = format!(
             "content {}\n{}",
             TimelineHistory::PLACEHOLDER.len(),
             TimelineHistory::PLACEHOLDER
         );
-        wait_until("there is more after that number", || {
+        wait_until("a placeholder is served for the unused timeline", || {
             follow(number) == placeholder
         });
     }
@@ -207,14 +215,19 @@ fn wal_beyond_fork_is_neither_archived_nor_served() {
     for number in [4, 6] {
         node.write(number, &content(number, 0));
     }
-    wait_until("the old part of the line is archived", || node.push(4) == "ok\n");
+    wait_until("the segment before the fork is archived", || {
+        node.push(4) == "ok\n"
+    });
+    // Without the history file, the archive cannot tell yet whether segment 6 is beyond the fork.
     let early = node.push(6);
     assert!(early.contains("later timeline is reserved"), "{early}");
     std::fs::write(node.wal().join("00000002.history"), text).expect("written");
     std::fs::write(node.wal().join("archive_status/00000002.history.ready"), "").expect("written");
     let history = node.request("push pg_wal/00000002.history");
     assert_eq!(history, b"ok\n");
-    wait_until("it is put apart", || node.push(6) == "ok\n");
+    wait_until("the segment after the fork is acknowledged", || {
+        node.push(6) == "ok\n"
+    });
     assert!(!is_archived(&node, 6), "a segment after the fork was archived");
     // The segment is not served even if an older version has archived it.
     put(&node, 6);
@@ -251,7 +264,7 @@ fn a_standby_does_not_wait_for_an_unresponsive_store() {
     let _archive = node.start(vec![far], Arc::default(), view);
     node.wait_for_socket();
     for file in [name(5).to_string(), "00000002.history".to_owned()] {
-        wait_until("no fetch was started", || {
+        wait_until("a fetch is in progress", || {
             let answer = node.request(&format!("follow {file}"));
             let answer = String::from_utf8_lossy(&answer);
             // A request that waited for the store would report a timeout instead.

@@ -1,4 +1,5 @@
-//! A fake server that consists only of `pg_wal`, and a client for the archive's socket.
+//! Fixtures for the WAL archive tests: a fake server that consists only of `pg_wal`, and a client for the archive's
+//! socket. Segments are 1 MiB long and identified by their number on timeline 1.
 
 use agent_archive::{Archive, ArchiveConfig, ArchiveView};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
@@ -20,6 +21,7 @@ pub const SYSTEM: SystemId = SystemId(77);
 pub const MIB: u64 = 1 << 20;
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The archive's view of a server that has an identity and WAL files, but answers no query.
 #[derive(Default)]
 pub struct WalOnlySource {
     pub shutting_down: AtomicBool,
@@ -114,6 +116,7 @@ impl TestNode {
         self.dir.join("data/pg_wal")
     }
 
+    /// Returns the path of a segment's file in `archive_status`. `suffix` is "ready" or "done".
     pub fn status(&self, number: u64, suffix: &str) -> PathBuf {
         self.wal()
             .join(format!("archive_status/{}.{suffix}", name(number)))
@@ -152,6 +155,7 @@ impl TestNode {
         answer
     }
 
+    /// Asks the archive to archive segment `number`, and returns its reply.
     pub fn push(&self, number: u64) -> String {
         String::from_utf8_lossy(&self.request(&format!("push pg_wal/{}", name(number)))).into_owned()
     }
@@ -168,6 +172,7 @@ pub fn content(number: u64, fill: u8) -> Vec<u8> {
     for (at, line) in content.chunks_mut(64).enumerate() {
         line.fill((at as u8) ^ (number as u8) ^ fill);
     }
+    // The long page header: magic number, flags, timeline, page address, system identifier and segment size.
     content[0..2].copy_from_slice(&0xD110_u16.to_le_bytes());
     content[2..4].copy_from_slice(&2_u16.to_le_bytes());
     content[4..8].copy_from_slice(&1_u32.to_le_bytes());

@@ -1,5 +1,7 @@
-//! Tests a three-node Raft group over loopback: bootstrap, leader loss, restarts, and the durability of acknowledged
-//! entries.
+//! Tests a Raft group of one or three nodes over loopback: bootstrap, leader loss, restarts, and the durability of
+//! acknowledged entries.
+//!
+//! The tests write "notes": log entries that only append an arbitrary text to the cluster's event log.
 
 use crate::support::*;
 use agent_consensus::{ConsensusHandle, RaftHealth};
@@ -64,8 +66,8 @@ async fn bootstraps_one_cluster_in_any_start_order() {
         let mut nodes = test_nodes::<3>();
         let members = initial_members(&nodes);
         let mut agents: Vec<(usize, Agent)> = Vec::new();
-        for at in order {
-            agents.push((at, nodes[at].start(&members)));
+        for index in order {
+            agents.push((index, nodes[index].start(&members)));
             if agents.len() < 3 {
                 agents
                     .last_mut()
@@ -75,15 +77,15 @@ async fn bootstraps_one_cluster_in_any_start_order() {
                     .await;
             }
         }
-        agents.sort_by_key(|(at, _)| *at);
+        agents.sort_by_key(|(index, _)| *index);
         let agents: Vec<Agent> = agents.into_iter().map(|(_, agent)| agent).collect();
         let handles = wait_for_handles(&agents).await;
         let mut ids = BTreeSet::new();
-        for (at, handle) in handles.iter().enumerate() {
+        for (index, handle) in handles.iter().enumerate() {
             ids.insert(wait_for_bootstrap(handle).await);
             assert_eq!(
                 handle.node_id(),
-                NodeId(at as u64 + 1),
+                NodeId(index as u64 + 1),
                 "node IDs are assigned in name order"
             );
         }
@@ -95,7 +97,7 @@ async fn bootstraps_one_cluster_in_any_start_order() {
         assert_eq!(
             state.voters.all().len(),
             3,
-            "the voters of the lease are those of Raft"
+            "the nodes that renew the primary's lease must be Raft's voters"
         );
         for agent in agents {
             agent.kill().await;
@@ -170,15 +172,15 @@ async fn proposals_are_forwarded_to_the_leader() {
     let agents: Vec<Agent> = nodes.iter_mut().map(|node| node.start(&members)).collect();
     let handles = wait_for_handles(&agents).await;
     wait_for_bootstrap(&handles[2]).await;
-    for (at, handle) in handles.iter().enumerate() {
-        let text = format!("from {at}");
+    for (index, handle) in handles.iter().enumerate() {
+        let text = format!("from {index}");
         propose_note(handle, &text).await;
         for other in &handles {
             wait_for_note(other, &text).await;
         }
         // A rejection by the state machine is returned unchanged.
         let invalid = Command::ChangeSettings {
-            request: RequestId(format!("bad {at}")),
+            request: RequestId(format!("bad {index}")),
             settings: Box::new(Settings {
                 sync_standbys: 99,
                 ..Settings::default()
@@ -220,27 +222,28 @@ async fn acknowledged_entries_survive_leader_and_total_loss() {
         for agent in agents.iter().flatten() {
             handles.push(agent.handle().await);
         }
-        let leading = leader(&refs(&handles)).await.clone();
+        let old_leader = leader(&refs(&handles)).await.clone();
         let text = format!("before {round}");
-        propose_note(&leading, &text).await;
+        propose_note(&old_leader, &text).await;
         acknowledged.push(text);
-        let at = usize::try_from(leading.node_id().0 - 1).expect("fits in usize");
-        agents[at].take().expect("running").kill().await;
+        let index = usize::try_from(old_leader.node_id().0 - 1).expect("fits in usize");
+        agents[index].take().expect("running").kill().await;
         // The other two nodes continue without the leader.
         let rest: Vec<_> = handles
             .iter()
-            .filter(|handle| handle.node_id() != leading.node_id())
+            .filter(|handle| handle.node_id() != old_leader.node_id())
             .collect();
         let text = format!("during {round}");
         propose_note(rest[0], &text).await;
-        assert_ne!(leader(&rest).await.node_id(), leading.node_id());
+        assert_ne!(leader(&rest).await.node_id(), old_leader.node_id());
         acknowledged.push(text);
-        agents[at] = Some(nodes[at].start(&members));
-        let restarted = agents[at].as_ref().expect("started").handle().await;
+        agents[index] = Some(nodes[index].start(&members));
+        let restarted = agents[index].as_ref().expect("started").handle().await;
         for text in &acknowledged {
             wait_for_note(&restarted, text).await;
         }
     }
+    // Kill all nodes at once. After a restart, each must still have every acknowledged entry.
     for agent in &mut agents {
         agent.take().expect("running").kill().await;
     }
@@ -314,26 +317,31 @@ async fn planned_shutdown_transfers_leadership() {
     let agents: Vec<Agent> = nodes.iter_mut().map(|node| node.start(&members)).collect();
     let handles = wait_for_handles(&agents).await;
     wait_for_bootstrap(&handles[0]).await;
-    let leading = leader(&refs(&handles)).await.clone();
-    propose_note(&leading, "settled").await;
+    let old_leader = leader(&refs(&handles)).await.clone();
+    propose_note(&old_leader, "settled").await;
     for handle in &handles {
         wait_for_note(handle, "settled").await;
     }
-    leading.transfer_leadership().await;
+    old_leader.transfer_leadership().await;
     let next = eventually("another leader", || {
         handles
             .iter()
-            .find(|handle| handle.leads() && handle.node_id() != leading.node_id())
+            .find(|handle| handle.leads() && handle.node_id() != old_leader.node_id())
     })
     .await;
     // The old leader learns of the change with the next message.
-    eventually("the old leader to step down", || (!leading.leads()).then_some(())).await;
+    eventually("the old leader to step down", || {
+        (!old_leader.leads()).then_some(())
+    })
+    .await;
     propose_note(next, "after").await;
     for agent in agents {
         agent.kill().await;
     }
 }
 
+/// Switches a cluster of `N` nodes to the WAN timing profile, which makes each node restart Raft, and checks that no
+/// entry written meanwhile is lost.
 async fn change_timing_under_writes<const N: usize>() {
     let mut nodes = test_nodes::<N>();
     let members = initial_members(&nodes);
@@ -368,9 +376,9 @@ async fn change_timing_under_writes<const N: usize>() {
     }
     for handle in &handles {
         wait_for_note(handle, "note 69").await;
-        let mut seen = notes(handle);
-        seen.dedup();
-        assert_eq!(seen, written);
+        let mut applied_notes = notes(handle);
+        applied_notes.dedup();
+        assert_eq!(applied_notes, written);
         assert!(!matches!(*handle.health().borrow(), RaftHealth::Stopped { .. }));
     }
 }

@@ -1,4 +1,6 @@
-//! Tests nodes whose disks are slow or failing.
+//! Tests Raft nodes whose disks are slow or full.
+//!
+//! The tests write "notes": log entries that only append an arbitrary text to the cluster's event log.
 
 use crate::support::*;
 use agent_consensus::{ConsensusHandle, InitialMember, RaftHealth};
@@ -42,6 +44,7 @@ async fn three_nodes() -> Cluster {
 }
 
 impl Cluster {
+    /// Waits for a Raft leader, and returns its index.
     async fn leader(&self) -> usize {
         eventually("a Raft leader", || self.handles.iter().position(Consensus::leads)).await
     }
@@ -50,11 +53,11 @@ impl Cluster {
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_with_full_disk_stops_and_is_replaced() {
     let mut cluster = three_nodes().await;
-    let at = cluster.leader().await;
-    cluster.disks[at].set_full();
-    let other = (at + 1) % 3;
+    let leader_index = cluster.leader().await;
+    cluster.disks[leader_index].set_full();
+    let other = (leader_index + 1) % 3;
     propose_note(&cluster.handles[other], "without it").await;
-    let mut health = cluster.handles[at].health();
+    let mut health = cluster.handles[leader_index].health();
     let stopped = health.wait_for(|now| matches!(now, RaftHealth::Stopped { .. }));
     let state = tokio::time::timeout(TIMEOUT, stopped)
         .await
@@ -65,16 +68,16 @@ async fn leader_with_full_disk_stops_and_is_replaced() {
         matches!(&state, RaftHealth::Stopped { detail } if detail.contains("free space")),
         "{state:?}"
     );
-    assert!(!cluster.handles[at].leads());
-    let refused = cluster.handles[at]
+    assert!(!cluster.handles[leader_index].leads());
+    let refused = cluster.handles[leader_index]
         .propose(note("on it"), Duration::from_secs(5))
         .await;
     assert!(refused.expect_err("stopped").to_string().contains("free space"));
-    assert_ne!(cluster.leader().await, at);
+    assert_ne!(cluster.leader().await, leader_index);
 
     // Once the disk has space again, the agent restarts with all of its entries.
-    cluster.agents.remove(at).kill().await;
-    let agent = cluster.homes[at].start(&cluster.members);
+    cluster.agents.remove(leader_index).kill().await;
+    let agent = cluster.homes[leader_index].start(&cluster.members);
     wait_for_note(&agent.handle().await, "without it").await;
     agent.kill().await;
     for agent in cluster.agents {
@@ -85,27 +88,27 @@ async fn leader_with_full_disk_stops_and_is_replaced() {
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_with_slow_disk_transfers_leadership() {
     let cluster = three_nodes().await;
-    let at = cluster.leader().await;
-    cluster.disks[at].set_sync_delay(Duration::from_millis(2_500));
+    let leader_index = cluster.leader().await;
+    cluster.disks[leader_index].set_sync_delay(Duration::from_millis(2_500));
     // The others can commit without the slow disk, so only the leader's own disk monitoring makes it step down.
-    let slow = cluster.handles[at].clone();
+    let slow = cluster.handles[leader_index].clone();
     let writing = tokio::spawn(async move { slow.propose(note("slowly"), Duration::from_secs(20)).await });
-    let next = eventually("another Raft leader", || {
+    let new_leader_index = eventually("another Raft leader", || {
         cluster
             .handles
             .iter()
             .position(Consensus::leads)
-            .filter(|leader| *leader != at)
+            .filter(|leader| *leader != leader_index)
     })
     .await;
-    propose_note(&cluster.handles[next], "quickly").await;
+    propose_note(&cluster.handles[new_leader_index], "quickly").await;
     // The first proposal may or may not be acknowledged. If it was, it must have been applied.
     let outcome = writing.await.expect("no panic");
     if outcome.is_ok() {
-        wait_for_note(&cluster.handles[next], "slowly").await;
+        wait_for_note(&cluster.handles[new_leader_index], "slowly").await;
     }
-    cluster.disks[at].set_sync_delay(Duration::ZERO);
-    wait_for_note(&cluster.handles[at], "quickly").await;
+    cluster.disks[leader_index].set_sync_delay(Duration::ZERO);
+    wait_for_note(&cluster.handles[leader_index], "quickly").await;
     for agent in cluster.agents {
         agent.kill().await;
     }

@@ -1,4 +1,7 @@
-//! Tests membership changes: joining, rejection, wiped nodes and removal.
+//! Tests Raft membership changes: joining, rejection, wiped nodes and removal.
+//!
+//! The tests write "notes": log entries that only append an arbitrary text to the cluster's event log. Node IDs start
+//! at 1, so a node's initial index in the vectors of `Cluster` is its ID minus one.
 
 use crate::support::*;
 use agent_consensus::{ConsensusHandle, InitialMember};
@@ -88,25 +91,29 @@ async fn unknown_node_joins_once_added() {
     let mut fourth = node.start(&cluster.members);
     fourth.wait_for_reason("pgctl member add n4").await;
 
-    let number = cluster.handles[1]
+    let node_id = cluster.handles[1]
         .add_member(request("add n4"), announced(&node))
         .await
         .expect("added");
-    assert_eq!(number, NodeId(4));
+    assert_eq!(node_id, NodeId(4));
     let handle = fourth.handle().await;
     assert_eq!(handle.node_id(), NodeId(4));
     wait_for_voters(&cluster.handles[0], &[1, 2, 3, 4]).await;
     wait_for_voters(&handle, &[1, 2, 3, 4]).await;
     propose_note(&handle, "from the new one").await;
     wait_for_note(&cluster.handles[0], "from the new one").await;
-    let known = handle.state().members[&NodeId(4)].clone();
-    assert_eq!(known, node.member(), "its addresses are known now");
+    let recorded_member = handle.state().members[&NodeId(4)].clone();
+    assert_eq!(
+        recorded_member,
+        node.member(),
+        "the new member has announced its addresses"
+    );
     assert_eq!(
         cluster.handles[2]
             .add_member(request("add n4"), announced(&node))
             .await,
         Ok(NodeId(4)),
-        "the same request again gives the same number"
+        "a repeated request must return the same node ID"
     );
 
     // Like any other member, the new node survives a restart.
@@ -148,35 +155,35 @@ async fn rejects_second_agent_with_same_name() {
 #[tokio::test(flavor = "multi_thread")]
 async fn wiped_node_rejoins_with_new_id() {
     let mut cluster = cluster(3).await;
-    let leading = cluster.leader().await.node_id();
+    let leader_id = cluster.leader().await.node_id();
     // A follower first, then the Raft leader.
-    let follower = if leading == NodeId(1) { 1 } else { 0 };
-    let leader_at = usize::try_from(leading.0 - 1).expect("small");
+    let follower = if leader_id == NodeId(1) { 1 } else { 0 };
+    let leader_at = usize::try_from(leader_id.0 - 1).expect("small");
     let mut expected_voters: Vec<u64> = vec![1, 2, 3];
-    for (at, fresh) in [(follower, 4), (leader_at, 5)] {
-        let old = cluster.handles[at].node_id();
-        let agent = cluster.agents.remove(at);
+    for (index, new_id) in [(follower, 4), (leader_at, 5)] {
+        let old = cluster.handles[index].node_id();
+        let agent = cluster.agents.remove(index);
         agent.kill().await;
-        cluster.nodes[at].wipe();
-        let agent = cluster.nodes[at].start(&cluster.members);
+        cluster.nodes[index].wipe();
+        let agent = cluster.nodes[index].start(&cluster.members);
         let handle = agent.handle().await;
-        assert_eq!(handle.node_id(), NodeId(fresh));
-        cluster.agents.insert(at, agent);
-        cluster.handles[at] = handle;
+        assert_eq!(handle.node_id(), NodeId(new_id));
+        cluster.agents.insert(index, agent);
+        cluster.handles[index] = handle;
         expected_voters.retain(|number| *number != old.0);
-        expected_voters.push(fresh);
+        expected_voters.push(new_id);
         for handle in &cluster.handles {
             wait_for_voters(handle, &expected_voters).await;
         }
-        let state = cluster.handles[at].state();
+        let state = cluster.handles[index].state();
         assert!(!state.members.contains_key(&old));
         assert_eq!(
             state
-                .member_named(&cluster.nodes[at].name)
+                .member_named(&cluster.nodes[index].name)
                 .map(|(number, _)| number),
-            Some(NodeId(fresh))
+            Some(NodeId(new_id))
         );
-        propose_note(&cluster.handles[at], &format!("back as {fresh}")).await;
+        propose_note(&cluster.handles[index], &format!("back as {new_id}")).await;
     }
     for handle in &cluster.handles {
         wait_for_note(handle, "back as 5").await;
@@ -187,11 +194,11 @@ async fn wiped_node_rejoins_with_new_id() {
 #[tokio::test(flavor = "multi_thread")]
 async fn removes_any_member_except_the_last() {
     let mut cluster = cluster(3).await;
-    let leading = cluster.leader().await.node_id();
-    let leader_at = usize::try_from(leading.0 - 1).expect("small");
+    let leader_id = cluster.leader().await.node_id();
+    let leader_at = usize::try_from(leader_id.0 - 1).expect("small");
     // A leader that is asked to remove itself transfers leadership first.
     cluster.handles[leader_at]
-        .remove_member(request("remove leader"), leading)
+        .remove_member(request("remove leader"), leader_id)
         .await
         .expect("removed");
     cluster.agents.remove(leader_at).kill().await;
@@ -200,15 +207,15 @@ async fn removes_any_member_except_the_last() {
     wait_for_voters(&cluster.handles[0], &rest).await;
     assert_eq!(
         cluster.handles[1]
-            .remove_member(request("remove leader"), leading)
+            .remove_member(request("remove leader"), leader_id)
             .await,
         Ok(()),
-        "the same request again"
+        "a repeated request must succeed"
     );
 
-    let gone = cluster.handles[1].node_id();
+    let removed = cluster.handles[1].node_id();
     cluster.handles[1]
-        .remove_member(request("remove second"), gone)
+        .remove_member(request("remove second"), removed)
         .await
         .expect("removed");
     wait_for_voters(&cluster.handles[0], &rest[..1]).await;
@@ -227,54 +234,56 @@ async fn removes_any_member_except_the_last() {
 #[tokio::test(flavor = "multi_thread")]
 async fn removed_node_does_not_disrupt_cluster() {
     let mut cluster = cluster(3).await;
-    let leading = cluster.leader().await.node_id();
-    let at = if leading == NodeId(3) { 1 } else { 2 };
-    let gone = cluster.handles[at].node_id();
-    cluster.agents.remove(at).kill().await;
-    cluster.handles.remove(at);
+    let leader_id = cluster.leader().await.node_id();
+    let index = if leader_id == NodeId(3) { 1 } else { 2 };
+    let removed = cluster.handles[index].node_id();
+    cluster.agents.remove(index).kill().await;
+    cluster.handles.remove(index);
     cluster.handles[0]
-        .remove_member(request("remove"), gone)
+        .remove_member(request("remove"), removed)
         .await
         .expect("removed");
     let leader_before = cluster.leader().await.node_id();
-    let zombie = cluster.nodes[at].start(&cluster.members);
-    let handle = zombie.handle().await;
+    let removed_agent = cluster.nodes[index].start(&cluster.members);
+    let handle = removed_agent.handle().await;
     // Give the removed node time to start many elections.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(!handle.leads());
     assert_eq!(cluster.leader().await.node_id(), leader_before);
     propose_note(&cluster.handles[0], "undisturbed").await;
-    let knows = |handle: &ConsensusHandle| (handle.membership() == Membership::Removed).then_some(());
-    eventually("the node knows of its removal", || knows(&handle)).await;
-    let marker = cluster.nodes[at].state_dir().join("removed");
+    let knows_of_removal =
+        |handle: &ConsensusHandle| (handle.membership() == Membership::Removed).then_some(());
+    eventually("the node knows of its removal", || knows_of_removal(&handle)).await;
+    let marker = cluster.nodes[index].state_dir().join("removed");
     eventually("the removal is on disk", || marker.exists().then_some(())).await;
-    zombie.kill().await;
+    removed_agent.kill().await;
     for agent in cluster.agents.drain(..) {
         agent.kill().await;
     }
-    let alone = cluster.nodes[at].start(&cluster.members);
+    let alone = cluster.nodes[index].start(&cluster.members);
     let handle = alone.handle().await;
-    eventually("the node remembers its removal", || knows(&handle)).await;
+    eventually("the node remembers its removal", || knows_of_removal(&handle)).await;
     alone.kill().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_a_node_down_the_leader_leaves_but_the_majority_stays() {
     let mut cluster = cluster(4).await;
-    let leading = cluster.leader().await.node_id();
+    let leader_id = cluster.leader().await.node_id();
     // Among equally current voters, the highest ID would get the leadership.
-    let down = if leading == NodeId(4) { 2 } else { 3 };
+    let down = if leader_id == NodeId(4) { 2 } else { 3 };
     cluster.agents.remove(down).kill().await;
     let down = cluster.handles.remove(down).node_id();
     let rest: Vec<_> = cluster
         .handles
         .iter()
-        .filter(|it| it.node_id() != leading)
+        .filter(|it| it.node_id() != leader_id)
         .collect();
     rest[0]
-        .remove_member(request("leader"), leading)
+        .remove_member(request("leader"), leader_id)
         .await
         .expect("removed");
+    // Three members remain, one of them down. Removing a running one would leave no majority.
     let refused = rest[0].remove_member(request("third"), rest[1].node_id()).await;
     assert!(
         matches!(&refused, Err(ProposeError::Rejected(Rejected::Conflict { id, .. })) if id == "majority-needed"),
@@ -291,10 +300,10 @@ async fn with_a_node_down_the_leader_leaves_but_the_majority_stays() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lagging_node_receives_snapshot() {
     let mut cluster = cluster(3).await;
-    let leading = cluster.leader().await.node_id();
-    let at = if leading == NodeId(3) { 1 } else { 2 };
-    cluster.agents.remove(at).kill().await;
-    let gone = cluster.handles.remove(at);
+    let leader_id = cluster.leader().await.node_id();
+    let index = if leader_id == NodeId(3) { 1 } else { 2 };
+    cluster.agents.remove(index).kill().await;
+    let lagging = cluster.handles.remove(index);
     let leader = cluster.leader().await.clone();
     // Write enough entries to trigger a snapshot, concurrently so that they share disk writes.
     let writes = (0..3_000).map(|number| {
@@ -312,9 +321,9 @@ async fn lagging_node_receives_snapshot() {
         .state_dir()
         .join("raft.snapshot");
     eventually("a snapshot on disk", || snapshot.exists().then_some(())).await;
-    assert!(gone.applied_index() < 1_000);
+    assert!(lagging.applied_index() < 1_000);
 
-    let agent = cluster.nodes[at].start(&cluster.members);
+    let agent = cluster.nodes[index].start(&cluster.members);
     let handle = agent.handle().await;
     wait_for_note(&handle, "the last").await;
     eventually("the same state", || {
@@ -322,12 +331,12 @@ async fn lagging_node_receives_snapshot() {
     })
     .await;
     assert!(
-        cluster.nodes[at].state_dir().join("raft.snapshot").exists(),
+        cluster.nodes[index].state_dir().join("raft.snapshot").exists(),
         "the lagging node must receive a snapshot"
     );
     agent.kill().await;
     // The node also restarts from that snapshot.
-    let agent = cluster.nodes[at].start(&cluster.members);
+    let agent = cluster.nodes[index].start(&cluster.members);
     wait_for_note(&agent.handle().await, "the last").await;
     agent.kill().await;
     cluster.stop().await;
@@ -376,10 +385,10 @@ async fn unlisted_node_does_not_bootstrap() {
     let listed = vec![nodes[0].initial_member()];
     let mut outsider = nodes[1].start(&listed);
     outsider.wait_for_reason("does not respond").await;
-    let founder = nodes[0].start(&listed);
-    founder.handle().await;
+    let listed_agent = nodes[0].start(&listed);
+    listed_agent.handle().await;
     outsider.wait_for_reason("pgctl member add n2").await;
     assert!(!outsider.has_started());
     outsider.kill().await;
-    founder.kill().await;
+    listed_agent.kill().await;
 }

@@ -1,4 +1,7 @@
-//! Fuzzes the peer port with corrupted versions of valid requests, as a broken agent or network might send.
+//! Fuzzes the peer port, on which agents exchange Raft messages over gRPC, with corrupted versions of valid requests,
+//! as a broken agent or network might send.
+//!
+//! A "note" is a log entry that only appends a text to the cluster's event log. It shows that Raft still works.
 
 use crate::support::*;
 use agent_ports::Consensus;

@@ -1,4 +1,6 @@
-//! Tests that the peer port, on which agents talk to each other, rejects misaddressed messages and garbage.
+//! Tests that the peer port, on which agents exchange Raft messages, rejects misaddressed messages and garbage.
+//!
+//! A "note" is a log entry that only appends a text to the cluster's event log. It shows that Raft still works.
 
 use crate::support::*;
 use agent_ports::Consensus;
@@ -35,6 +37,7 @@ async fn rejects_messages_for_other_cluster_or_node() {
             agent_version: String::new(),
         })
     };
+    // A route is the cluster ID, the sender and the recipient. The agent under test is node 1.
     for (route, expected_error) in [
         (route("elsewhere", 2, 1), "for cluster elsewhere"),
         (route(&cluster, 2, 3), "the message is for node 3"),

@@ -16,6 +16,7 @@ fn raise_to(level: u64) -> serde_json::Value {
     serde_json::json!({ "do": "raise-level", "level": level, "at": 7, "unheard_of": 1 })
 }
 
+/// Builds the request with which a leader that runs pgctl 77.0.1 replicates `command` to node 1.
 fn append(cluster_id: &str, command: &serde_json::Value) -> peer::AppendRequest {
     let id = Some(peer::LogId {
         term: 1_000,
@@ -123,7 +124,7 @@ async fn join_of_outdated_agent_is_rejected() {
         member: serde_json::to_vec(&nodes[1].member()).expect("plain data"),
         start_id: 5,
         passed_on: false,
-        // Agents of commit 0b0d566 do not know this field, so it has its default.
+        // Agents of the oldest release do not send this field, so it has its default.
         feature_level: 0,
     };
     let mut join_answer = async |request| client.join(request).await.expect("answered").into_inner().answer;

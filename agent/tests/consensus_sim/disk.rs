@@ -1,4 +1,4 @@
-//! A simulated node's disk. It survives crashes, but may tear the last write.
+//! A node's disk in the deterministic Raft simulation. It survives crashes, but may tear the last write.
 
 use agent_consensus::store::{AppendFile, Directory, LOG_FILE};
 use std::collections::BTreeMap;

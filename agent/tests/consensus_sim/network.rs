@@ -1,4 +1,5 @@
-//! A simulated network with delays, message loss, and links that are cut in one or both directions.
+//! The network of the deterministic Raft simulation, with delays, message loss, and links that are cut in one or both
+//! directions.
 
 use super::runtime::{SimRaft, SimTypes};
 use agent_consensus::types::{RaftNode, Snapshot, Vote};
@@ -29,7 +30,7 @@ pub struct Links {
     pub lost_percent: u64,
     random: Rng,
     start: Instant,
-    /// A hash of every delivered message and its time.
+    /// An FNV-1a hash of every delivered message and its time. Two runs with the same seed must have the same one.
     pub trace: u64,
     /// The number of snapshots sent.
     pub snapshots: usize,
@@ -119,6 +120,7 @@ impl SimLink {
             let Some(answer) = handle(node).await else {
                 return Err(NetworkError::from_string("the node's Raft has stopped").into());
             };
+            // The offset distinguishes a reply from its request in `trace`.
             let Some(reply_delay) = self.network.draw_delay(self.target, self.me, kind + 16) else {
                 return std::future::pending().await;
             };

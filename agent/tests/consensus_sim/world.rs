@@ -1,4 +1,7 @@
 //! A simulated Raft group, the faults injected into it, and its invariants.
+//!
+//! A run bootstraps the group, submits proposals while it injects random faults, and then ends the faults and checks
+//! that every node has every acknowledged entry. Time is simulated, and all randomness comes from one seed.
 
 use super::disk::SimDisk;
 use super::network::{SimLink, SimNetwork};
@@ -215,6 +218,7 @@ impl World {
         }
     }
 
+    /// Injects or ends one random fault: a crash, a restart, a cut link, an isolated node, a slow disk or message loss.
     async fn fault(&mut self) {
         let node = 1 + self.random.below(self.plan.nodes);
         let other = 1 + self.random.below(self.plan.nodes);
@@ -283,23 +287,23 @@ impl World {
 
     /// Checks the invariants that must hold at all times.
     fn check_invariants(&mut self) {
-        let mut found = Vec::new();
+        let mut violations = Vec::new();
         for (node, running) in &self.running {
             let metrics = running.raft.metrics().borrow_watched().clone();
             if let Err(fatal) = &metrics.running_state {
-                found.push(format!("Raft has stopped on node {node}: {fatal}"));
+                violations.push(format!("Raft has stopped on node {node}: {fatal}"));
             }
             if metrics.state == ServerState::Leader {
                 let LeaderId { term, node_id } = metrics.vote.leader_id;
                 let leader = *self.leaders.entry((term, node_id)).or_insert(*node);
                 if leader != *node {
-                    found.push(format!("nodes {leader} and {node} both led as {term}.{node_id}"));
+                    violations.push(format!("nodes {leader} and {node} both led as {term}.{node_id}"));
                 }
             }
             let (index, state) = (running.view.applied_index(), running.view.state());
             match self.states.get(&index) {
                 Some((other, known)) if **known != *state => {
-                    found.push(format!(
+                    violations.push(format!(
                         "nodes {other} and {node} have different states after entry {index}"
                     ));
                 }
@@ -307,7 +311,7 @@ impl World {
                 None => drop(self.states.insert(index, (*node, state))),
             }
         }
-        for violation in found {
+        for violation in violations {
             self.violation(violation);
         }
     }
@@ -334,17 +338,17 @@ impl World {
             }
         }
         let end = Instant::now() + RECOVERY_TIMEOUT;
-        let mut missing = String::from("nothing was looked at");
+        let mut blocker = String::from("recovery was never checked");
         while Instant::now() < end && self.outcome.violations.is_empty() {
             sleep(Duration::from_millis(50)).await;
             self.check_invariants();
             self.propose();
             match self.recovery_blocker() {
                 None => return,
-                Some(what) => missing = what,
+                Some(reason) => blocker = reason,
             }
         }
-        self.violation(format!("the group has not come back: {missing}"));
+        self.violation(format!("the group has not recovered: {blocker}"));
     }
 
     /// Returns why the group has not recovered: it has no leader, or a node lacks an acknowledged entry.

@@ -1,5 +1,7 @@
 //! Fuzzes the supervision service, through which agents coordinate failover. A non-member sends corrupted node reports,
-//! fence requests and fence receipts (confirmations that a server has stopped).
+//! power-off (fence) requests and fence receipts (confirmations that a server has stopped).
+//!
+//! An envelope names the cluster, the sender and the recipient of a message. The `holder` is the primary's node.
 
 use crate::nodes::Nodes;
 use agent_core::ids::NodeId;
@@ -62,12 +64,12 @@ pub async fn assert_fuzzing_is_harmless(nodes: &Nodes) {
         )
             .boxed();
         for _ in 0..mangled::cases(CASES).cases / 3 {
-            let (envelope, bytes, number, which) = draw(&case);
+            let (envelope, bytes, number, rpc_index) = draw(&case);
             // A release request asks a voter to stop supporting an epoch (a primary's period in office). For a new
             // epoch, it would be honored whatever its sender, so use a past epoch.
             let past_epoch = number % before.epoch.0.max(1);
             let has_envelope = envelope.is_some();
-            let outcome = match which {
+            let outcome = match rpc_index {
                 0 => client
                     .report(ReportRequest {
                         envelope,

@@ -1,6 +1,9 @@
-//! Tests the driver, the agent's code that executes high-availability decisions, with real servers, a real lease and
-//! real calls between agents. Only Raft is replaced, by a log that all nodes share, so these tests cover the effects of
-//! decisions rather than consensus.
+//! Tests the driver, the agent's code that executes high-availability decisions, with real servers, real calls between
+//! agents and a real lease (the primary's time-limited permission to accept writes). Only Raft is replaced, by a log
+//! that all nodes share, so these tests cover the effects of decisions rather than consensus.
+//!
+//! In the cluster state, `holder` is the primary's node, and `epoch` increases with each new primary. `settled(2)`
+//! means that the primary accepts writes and has two standbys in its synchronous set.
 
 mod fuzz;
 mod nodes;

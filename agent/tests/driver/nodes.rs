@@ -1,4 +1,5 @@
-//! Runs several nodes in one process, each with its own PostgreSQL server.
+//! Runs several nodes in one process for the driver tests, each with its own PostgreSQL server. A shared in-memory log
+//! replaces Raft.
 
 use crate::shared_log::{SharedLog, SharedLogHandle};
 use agent::driver::coordinator::Coordinator;
@@ -195,6 +196,8 @@ struct NodeParams<'a> {
     secrets: &'a Secrets,
 }
 
+/// Starts one node's background tasks and its gRPC service. Returns the node, its server, and the task of its main
+/// loop.
 fn start_node(
     params: NodeParams<'_>,
     consensus: SharedLogHandle,
@@ -238,6 +241,7 @@ fn start_node(
         source_tls_options: std::collections::BTreeMap::new(),
     };
     let instance = Instance::open(config, credentials).expect("an instance");
+    // The fencer kills the server when its lease, the time-limited permission to be primary, expires.
     let (killer, observer) = (instance.killer(), instance.killer());
     let fencer = Fencer::start(ServerControl {
         kill: kill_callback(killer, Rule::Fence),

@@ -1,4 +1,5 @@
-//! A fake consensus in which all nodes share one state.
+//! A replacement for Raft in the driver tests: all nodes share one cluster state, a proposal is applied immediately,
+//! and the leader is fixed.
 
 use agent_core::cluster::{Applied, ClusterState, Command, Member};
 use agent_core::ids::{NodeId, RequestId};

@@ -1,5 +1,8 @@
-//! Tests the kernel lease's packet filter when the agent freezes or dies: no reply may leave the server after the last
-//! lease deadline.
+//! Tests the kernel lease when the agent freezes or dies: no reply may leave the server after the last lease deadline.
+//!
+//! The kernel lease is a packet filter that passes the server's traffic only until a deadline, which the agent keeps
+//! renewing. A `Renewer` is a process that does this in the agent's place. `Renewer::start` takes the length of the
+//! lease and the pause between renewals, and `from_now` a delay, all in milliseconds.
 
 use crate::network::{Client, attach_test_filter, echo, from_now, in_network_namespace, table_id};
 use crate::renewer::Renewer;
@@ -14,7 +17,7 @@ use test_support::wait_until;
 
 #[test]
 fn frozen_agent_blocks_replies_before_deadline() {
-    in_network_namespace("a_frozen_agent_s_server", || {
+    in_network_namespace("frozen_agent", || {
         let server = echo("127.0.0.1:0");
         let renewer = Renewer::start(server, 1_000, 50);
         wait_until("the filter to open", || Client::ping(server).is_ok());
@@ -23,9 +26,9 @@ fn frozen_agent_blocks_replies_before_deadline() {
             client.round_trip("busy").expect("renewed");
         }
         renewer.freeze();
-        let frozen = clock::read();
+        let frozen_at = clock::read();
         let deadline = renewer.last_deadline();
-        let last = loop {
+        let first_rejected_at = loop {
             let before = clock::read();
             match client.round_trip("busy") {
                 // The request was sent after `before`, so its reply is later too.
@@ -41,15 +44,15 @@ fn frozen_agent_blocks_replies_before_deadline() {
         };
         println!(
             "answers for {:?} after the agent froze, {:?} before its lease ended",
-            last.since_longest(frozen),
-            last.until_any(deadline)
+            first_rejected_at.since_longest(frozen_at),
+            first_rejected_at.until_any(deadline)
         );
-        assert!(!last.any_reached(deadline));
+        assert!(!first_rejected_at.any_reached(deadline));
         wait_until("the deadline", || clock::read().all_reached(deadline));
         assert_closed(server);
 
         renewer.thaw();
-        wait_until("the agent to see that its lease is over", || {
+        wait_until("the agent to notice that its lease has expired", || {
             renewer.has_expired()
         });
         assert_closed(server);
@@ -61,7 +64,7 @@ fn frozen_agent_blocks_replies_before_deadline() {
 /// would admit clients again when it resumes.
 #[test]
 fn agent_resumed_mid_renewal_does_not_open_filter() {
-    in_network_namespace("an_agent_that_wakes_up", || {
+    in_network_namespace("agent_resumed_mid_renewal", || {
         let server = echo("127.0.0.1:0");
         for round in 0..30_u64 {
             // Renew without a pause, so that the freeze nearly always interrupts a renewal.
@@ -100,7 +103,7 @@ fn clock_stalling_after(at: u32) -> Box<dyn Fn() -> ClockReading + Send> {
 
 #[test]
 fn renewal_stalled_before_timer_is_rejected() {
-    in_network_namespace("held_up_before_its_timer", || {
+    in_network_namespace("stall_before_timer", || {
         let server = echo("127.0.0.1:0");
         let mut filter = PacketFilter::attach(table_id(server), clock_stalling_after(0)).expect("a table");
         filter.close().expect("close the filter");
@@ -117,7 +120,7 @@ fn renewal_stalled_before_timer_is_rejected() {
 
 #[test]
 fn renewal_stalled_before_activation_has_expired() {
-    in_network_namespace("held_up_before_it_is_put_in_force", || {
+    in_network_namespace("stall_before_activation", || {
         let server = echo("127.0.0.1:0");
         let mut filter = PacketFilter::attach(table_id(server), clock_stalling_after(1)).expect("a table");
         filter.close().expect("close the filter");
@@ -170,7 +173,7 @@ fn new_agent_adopts_open_filter_without_disruption() {
 
 #[test]
 fn dead_agents_filter_closes_and_stays_armed() {
-    in_network_namespace("a_dead_agent_s_gate", || {
+    in_network_namespace("dead_agent", || {
         let server = echo("127.0.0.1:0");
         let mut old = Renewer::start(server, 300, 20);
         wait_until("the filter to open", || Client::ping(server).is_ok());

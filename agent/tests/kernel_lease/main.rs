@@ -1,8 +1,10 @@
 //! Tests the kernel lease against the real kernel. The kernel lease is an nftables packet filter that blocks
-//! PostgreSQL's TCP traffic before the primary's lease expires (section 8 of `docs/safety.md`).
+//! PostgreSQL's TCP traffic before the primary's lease, its time-limited permission to accept writes, expires (section
+//! 8 of `docs/safety.md`).
 //!
 //! The tests check what clients see when the agent freezes, dies or restarts, and in each state of the filter: unarmed
-//! (all traffic passes, as on a standby), open (traffic passes until a deadline) and closed.
+//! (all traffic passes, as on a standby), open (traffic passes until a deadline) and closed. An echo server stands in
+//! for PostgreSQL, and `from_now` takes milliseconds.
 
 mod freezes;
 mod network;
@@ -64,7 +66,7 @@ fn armed_filter_passes_clients_only_with_lease() {
 
 #[test]
 fn arming_and_opening_does_not_disturb_clients() {
-    in_network_namespace("to_arm_and_open_a_standby", || {
+    in_network_namespace("arming_and_opening", || {
         let server = echo("127.0.0.1:0");
         let mut filter = attach_test_filter(server);
         let mut reader = Client::connect(server).expect("unarmed");
@@ -79,7 +81,7 @@ fn arming_and_opening_does_not_disturb_clients() {
 
 #[test]
 fn expiry_resets_waiting_client_without_reply() {
-    in_network_namespace("a_client_that_waits", || {
+    in_network_namespace("waiting_client", || {
         let server = echo("0.0.0.0:0");
         let server = SocketAddr::from(([127, 0, 0, 1], server.port()));
         let mut filter = attach_test_filter(SocketAddr::from(([0, 0, 0, 0], server.port())));
@@ -105,15 +107,15 @@ fn renewals_keep_connections_until_last_expires() {
     in_network_namespace("renewals_keep_busy_connections", || {
         let server = echo("127.0.0.1:0");
         let mut filter = attach_test_filter(server);
-        let lease = 1_500;
-        let mut deadline = from_now(lease);
+        let lease_ms = 1_500;
+        let mut deadline = from_now(lease_ms);
         filter.open_until(deadline).expect("open");
         let mut client = Client::connect(server).expect("connect through the open filter");
         // Renew far more often than in production, to expose any gap between two timers.
-        let until = Instant::now() + Duration::from_millis(2 * lease);
+        let until = Instant::now() + Duration::from_millis(2 * lease_ms);
         let (mut answers, mut timers) = (0, 0);
         while Instant::now() < until {
-            let next = from_now(lease);
+            let next = from_now(lease_ms);
             match filter.open_until(next) {
                 Ok(()) => deadline = next,
                 // A renewal may fail on a busy machine. The previous timer then stays in effect.
@@ -128,7 +130,7 @@ fn renewals_keep_connections_until_last_expires() {
             }
         }
         println!("{answers} answers through {timers} timers");
-        let last = loop {
+        let first_rejected_at = loop {
             let sent_at = clock::read();
             if let Err(error) = client.round_trip("after the last renewal") {
                 assert_eq!(error.kind(), ErrorKind::ConnectionReset);
@@ -137,7 +139,7 @@ fn renewals_keep_connections_until_last_expires() {
             assert!(!clock::read().any_reached(deadline), "an answer after the lease");
         };
         assert!(
-            !last.any_reached(deadline),
+            !first_rejected_at.any_reached(deadline),
             "the connection must be reset before the lease expires"
         );
         assert_closed(server);
@@ -165,7 +167,7 @@ fn servers_on_one_host_do_not_disturb_each_other() {
         assert_closed(first);
         assert_open(same_port);
         assert_open(other_port);
-        open.close().expect("shut");
+        open.close().expect("close the filter");
         assert_closed(same_port);
         assert_open(other_port);
         closed.remove().expect("removed");
@@ -176,7 +178,7 @@ fn servers_on_one_host_do_not_disturb_each_other() {
 
 #[test]
 fn flushing_the_ruleset_does_not_open_filter() {
-    in_network_namespace("somebody_who_flushes", || {
+    in_network_namespace("ruleset_flush", || {
         let server = echo("127.0.0.1:0");
         let mut filter = attach_test_filter(server);
         filter.close().expect("close the filter");
@@ -214,7 +216,7 @@ fn flushing_the_ruleset_does_not_open_filter() {
 
 #[test]
 fn measures_renewal_latency() {
-    in_network_namespace("a_renewal_takes", || {
+    in_network_namespace("renewal_latency", || {
         let server = echo("127.0.0.1:0");
         let mut filter = attach_test_filter(server);
         let mut took: Vec<Duration> = (0..2_000)
@@ -226,7 +228,7 @@ fn measures_renewal_latency() {
             .collect();
         took.sort();
         println!(
-            "one renewal: median {:?}, 99 of 100 {:?}, longest {:?}",
+            "one renewal: median {:?}, 99th percentile {:?}, longest {:?}",
             took[1_000], took[1_980], took[1_999]
         );
     });
@@ -234,7 +236,7 @@ fn measures_renewal_latency() {
 
 #[test]
 fn imminent_deadline_does_not_open_filter() {
-    in_network_namespace("a_deadline_that_is_here", || {
+    in_network_namespace("imminent_deadline", || {
         let server = echo("127.0.0.1:0");
         let mut filter = attach_test_filter(server);
         filter.close().expect("close the filter");

@@ -1,4 +1,5 @@
-//! Gives each test its own network namespace, with a line echo server and clients.
+//! Fixtures for the tests of the kernel lease, the packet filter that passes a server's traffic only until a deadline.
+//! Each test gets its own network namespace, with a line echo server in place of PostgreSQL, and clients.
 
 use agent::lease::clock;
 use agent_core::time::ClockReading;
@@ -14,7 +15,7 @@ use std::time::Duration;
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs a test on a thread with its own network namespace, which disappears with the thread. Skips the test if
-/// namespaces are not permitted.
+/// namespaces are not permitted. `name` appears only in that message.
 pub fn in_network_namespace(name: &str, test: impl FnOnce() + Send) {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {

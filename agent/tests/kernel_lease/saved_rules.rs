@@ -1,5 +1,9 @@
 //! Tests what happens to pgctl's nftables tables when an administrator saves the firewall with `nft list ruleset`, and
 //! loads the file at boot or while the agent runs.
+//!
+//! pgctl has two kinds of tables. A packet filter is unarmed (all traffic passes), open until a deadline, or closed. A
+//! redirect table forwards ports after a major upgrade. The agent must remove the stale copies of both that a saved
+//! file brings back. A fresh network namespace simulates a boot.
 
 use crate::network::{Client, attach_test_filter, echo, from_now, in_network_namespace, table_id};
 use crate::{assert_closed, assert_open};
@@ -69,25 +73,27 @@ fn redirect(state_dir: &str, from: SocketAddr, to: u16) {
 fn every_table_can_be_listed_and_loaded() {
     in_network_namespace("every_table_can_be_listed", || {
         load(OWN_RULES);
-        let mut gates = Vec::new();
+        let mut filters = Vec::new();
         for listen in ["10.0.0.1:5432", "0.0.0.0:5432", "[fd00::1]:5432", "[::]:5432"] {
             redirect(listen, address(listen), 5433);
+            // Create a filter in every state. Renewals alternate between two timers, hence `turn-a` and `turn-b`.
             for state in ["unarmed", "closed", "turn-a", "turn-b", "suspended", "expired"] {
-                let place = TableId::new(address(listen), &Path::new(listen).join(state));
-                let mut gate = PacketFilter::attach(place, Box::new(clock::read)).expect("a table");
+                let table = TableId::new(address(listen), &Path::new(listen).join(state));
+                let mut filter = PacketFilter::attach(table, Box::new(clock::read)).expect("a table");
                 let minute = || from_now(60_000);
                 match state {
                     "unarmed" => Ok(()),
-                    "closed" => gate.close(),
-                    "turn-a" => gate.open_until(minute()),
-                    "turn-b" => gate.open_until(minute()).and(gate.open_until(minute())),
-                    "suspended" => gate.close().and(gate.keep_connections(minute())),
-                    _ => gate.open_until(from_now(1_000)),
+                    "closed" => filter.close(),
+                    "turn-a" => filter.open_until(minute()),
+                    "turn-b" => filter.open_until(minute()).and(filter.open_until(minute())),
+                    "suspended" => filter.close().and(filter.keep_connections(minute())),
+                    _ => filter.open_until(from_now(1_000)),
                 }
                 .expect(state);
-                gates.push(gate);
+                filters.push(filter);
             }
         }
+        // The timers of the "expired" filters last a little under a second, so nft lists them with a timeout of 8xx ms.
         wait_until("the short timers expire", || {
             !run("nft list ruleset", "").contains("timeout 8")
         });
@@ -103,6 +109,7 @@ fn every_table_can_be_listed_and_loaded() {
         let normalize = r"sed -E '/^\tflags /d; /^$/d; s/ # progname.*//; s/meta l4proto tcp //'";
         let rules = || run(&format!("nft --stateless --terse list ruleset | {normalize}"), "");
         let original = rules();
+        // Each of the four addresses has six filters and one redirect table.
         assert_eq!(original.matches("table inet pgctl_").count(), 28);
         in_network_namespace("boot", || {
             load(&saved);
@@ -119,12 +126,12 @@ fn copies_loaded_at_boot_neither_block_nor_redirect() {
         // No agent uses these two names after the boot, as after a major upgrade.
         redirect("/var/lib/pgctl/18", server, 5433);
         let former = TableId::new(server, Path::new("/var/lib/former"));
-        let mut gates = [
+        let mut filters = [
             attach_test_filter(server),
             PacketFilter::attach(former, Box::new(clock::read)).expect("a table"),
         ];
-        for gate in &mut gates {
-            gate.close().expect("closed");
+        for filter in &mut filters {
+            filter.close().expect("closed");
         }
         let saved = saved_without_owner();
         in_network_namespace("boot", || {
@@ -134,10 +141,10 @@ fn copies_loaded_at_boot_neither_block_nor_redirect() {
 
             remove_saved_copies().expect("a thread");
             assert_eq!(run("nft list tables", ""), "table inet mine\n");
-            let mut gate = attach_test_filter(server);
-            assert_eq!(gate.state(), PacketFilterState::Unarmed);
+            let mut filter = attach_test_filter(server);
+            assert_eq!(filter.state(), PacketFilterState::Unarmed);
             assert_open(server);
-            gate.close().expect("closed");
+            filter.close().expect("closed");
             assert_closed(server);
         });
     });
@@ -187,14 +194,14 @@ fn the_documented_command_saves_rules_that_reload_while_the_agent_runs() {
         let server = echo("127.0.0.1:5432");
         load(OWN_RULES);
         let expected = run("nft list ruleset", "");
-        let mut gate = attach_test_filter(server);
-        gate.open_until(from_now(60_000)).expect("open");
+        let mut filter = attach_test_filter(server);
+        filter.open_until(from_now(60_000)).expect("open");
         redirect("/var/lib/pgctl", address("127.0.0.1:5431"), 5432);
         let mut client = Client::connect(server).expect("accepted");
         let saved = run(command, "");
         assert_eq!(saved, format!("flush ruleset\n{expected}"));
 
-        if gate.is_protected() {
+        if filter.is_protected() {
             // The kernel rejects a file that names an owned table, and changes nothing.
             let complete = format!("flush ruleset\n{}", run("nft list ruleset", ""));
             assert!(!shell("nft -f -", &complete).status.success());

@@ -1,5 +1,7 @@
-//! Tests the setup of the kernel lease (the packet filter that blocks a primary without a lease), from the configured
-//! policy to the filter's worker thread.
+//! Tests the setup of the kernel lease, from the configured policy to the filter's worker thread.
+//!
+//! The kernel lease is a packet filter that is unarmed (all traffic passes, as on a standby), open until a deadline, or
+//! closed. Each request for a state names an epoch, the numbered period of one primary.
 
 use crate::network::{Client, attach_test_filter, echo, from_now, in_network_namespace, table_id};
 use crate::{assert_closed, assert_open, error_kind};
@@ -15,9 +17,9 @@ use std::net::SocketAddr;
 use std::process::Command;
 
 fn started(server: SocketAddr) -> KernelLease {
-    let leasing = KernelLeaseSetup::start(FencePolicy::Required, table_id(server), clock::read);
-    let leasing = leasing.expect("nf_tables is usable in a private network namespace");
-    leasing
+    let setup = KernelLeaseSetup::start(FencePolicy::Required, table_id(server), clock::read);
+    let setup = setup.expect("nf_tables is usable in a private network namespace");
+    setup
         .handle()
         .expect("a required kernel lease is enabled")
         .clone()
@@ -32,7 +34,7 @@ fn request_state(lease: &KernelLease, epoch: u64, desired: FilterState) -> Filte
 
 #[test]
 fn worker_applies_requested_states() {
-    in_network_namespace("the_thread_carries_out", || {
+    in_network_namespace("worker_applies_states", || {
         let server = echo("127.0.0.1:0");
         let lease = started(server);
         assert_eq!(lease.status().state, FilterState::Unarmed);
@@ -84,16 +86,16 @@ fn policy_off_removes_leftover_filter() {
         let server = echo("127.0.0.1:0");
         attach_test_filter(server).close().expect("close the filter");
         assert_closed(server);
-        let leasing = KernelLeaseSetup::start(FencePolicy::Off, table_id(server), clock::read).expect("off");
-        assert!(leasing.handle().is_none());
-        assert_eq!(leasing.report().state, FenceLayerState::Off);
+        let setup = KernelLeaseSetup::start(FencePolicy::Off, table_id(server), clock::read).expect("off");
+        assert!(setup.handle().is_none());
+        assert_eq!(setup.report().state, FenceLayerState::Off);
         assert_open(server);
     });
 }
 
 #[test]
 fn probe_leaves_no_table_and_blocks_nothing() {
-    in_network_namespace("a_trial", || {
+    in_network_namespace("probe_leaves_no_table", || {
         let server = echo("127.0.0.1:0");
         let mut client = Client::connect(server).expect("connect without a filter");
         probe(&table_id(server), Box::new(clock::read))

@@ -1,4 +1,8 @@
-//! Tests a server's archive settings, and base backups while archiving fails.
+//! Tests a real server's archive settings, and base backups while archiving fails. Each test runs on every installed
+//! PostgreSQL version.
+//!
+//! pgctl starts every server as a standby and then promotes it, even the first primary. `fixture.primary("n1", 2)` does
+//! that for a node named n1, on timeline 2.
 
 use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
 use agent_core::pg::TimelineId;
@@ -113,11 +117,11 @@ fn a_promotion_wakes_an_idle_wal_summarizer() {
             standby.value("SELECT pg_reload_conf()").await;
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let stall = Duration::from_secs(15);
+        let stall_timeout = Duration::from_secs(15);
         let position = standby
             .pg
             .promotion()
-            .promote(TimelineId(3), stall)
+            .promote(TimelineId(3), stall_timeout)
             .await
             .unwrap();
         assert_eq!(position.timeline, TimelineId(3));

@@ -1,4 +1,8 @@
-//! Tests which settings take effect: the agent's, the operator's or those in the server's own files.
+//! Tests which settings take effect on a real server: the agent's, the operator's or those in the server's own files.
+//! Each test runs on every installed PostgreSQL version.
+//!
+//! pgctl starts every server as a standby and then promotes it, even the first primary. `fixture.primary("n1", 2)` does
+//! that for a node named n1, on timeline 2. `conf(None)` is a configuration without an upstream server.
 
 use crate::fixture::{Node, TIMEOUT, conf, credentials, on_each_version};
 use agent_core::pg::TimelineId;
@@ -38,7 +42,11 @@ fn required_settings_override_and_are_reported() {
         assert_eq!(show("synchronous_standby_names").await, "");
         assert_eq!(show("primary_slot_name").await, "");
         assert_eq!(show("max_wal_senders").await, "16");
-        assert_eq!(show("wal_keep_size").await, "1GB", "a larger one is kept");
+        assert_eq!(
+            show("wal_keep_size").await,
+            "1GB",
+            "a value above the agent's minimum is kept"
+        );
         assert_eq!(show("work_mem").await, "3MB");
         assert_eq!(
             show("maintenance_work_mem").await,
@@ -217,11 +225,11 @@ fn a_new_password_takes_effect() {
     on_each_version(|fixture| async move {
         let primary = fixture.primary("n1", 2).await;
         let standby = fixture.standby_of(&primary, "n2").await;
-        let mut fresh = credentials();
-        fresh.replication_password = "a new one".into();
-        primary.pg.set_credentials(fresh.clone());
+        let mut new_credentials = credentials();
+        new_credentials.replication_password = "a new one".into();
+        primary.pg.set_credentials(new_credentials.clone());
         primary.pg.roles().ensure_roles().await.unwrap();
-        standby.pg.set_credentials(fresh);
+        standby.pg.set_credentials(new_credentials);
         standby
             .pg
             .reloader()
@@ -358,7 +366,9 @@ fn replaced_binaries_are_pending_restart() {
         let agent = Node::open(config);
         agent.pg.lifecycle().adopt().await.expect("the running server");
         agent
-            .until("a look", |observation| observation.pending_restart.is_empty())
+            .until("no restart is pending", |observation| {
+                observation.pending_restart.is_empty()
+            })
             .await;
         install_version(&format!("{major}.99"));
         let expected = [format!("PostgreSQL {major}.99")];

@@ -1,4 +1,8 @@
 //! Tests the handling of valid, empty and unusable data directories.
+//!
+//! Each test runs against real servers of every installed PostgreSQL version. `fixture.primary("n1", 2)` starts a
+//! primary named n1 on timeline 2. `conf(None)` is a configuration without an upstream server. pgctl starts every
+//! server as a standby, and promotes it if it is to be the primary.
 
 use crate::fixture::{Node, TIMEOUT, conf, make_world_readable, on_each_version};
 use agent_core::pg::{ControlState, Lsn, TimelineId};
@@ -26,14 +30,14 @@ fn control_file_matches_pg_controldata() {
 /// Asserts that the agent reads the same values from the control file as `pg_controldata`.
 fn compare(node: &Node) {
     let program = node.config.bin_dir.as_ref().unwrap().join("pg_controldata");
-    let mut ours = node
+    let mut agent_values = node
         .pg
         .data_directory()
         .control_file()
         .unwrap()
         .expect("a control file");
     // A running server may write between the two reads, so repeat until the file is unchanged.
-    let theirs = loop {
+    let controldata = loop {
         let output = Command::new(&program)
             .arg(&node.config.data_dir)
             .env("LC_ALL", "C")
@@ -45,34 +49,40 @@ fn compare(node: &Node) {
             .control_file()
             .unwrap()
             .expect("a control file");
-        if again == ours {
+        if again == agent_values {
             break String::from_utf8(output.stdout).unwrap();
         }
-        ours = again;
+        agent_values = again;
     };
-    let theirs: BTreeMap<&str, &str> = theirs
+    let controldata: BTreeMap<&str, &str> = controldata
         .lines()
         .filter_map(|line| line.split_once(':'))
         .map(|(name, value)| (name, value.trim()))
         .collect();
-    let lsn = |name: &str| theirs[name].parse::<Lsn>().unwrap();
-    let state = match theirs["Database cluster state"] {
+    let lsn = |name: &str| controldata[name].parse::<Lsn>().unwrap();
+    let state = match controldata["Database cluster state"] {
         "shut down" => ControlState::ShutDown,
         "shut down in recovery" => ControlState::ShutDownInRecovery,
         "in archive recovery" => ControlState::InArchiveRecovery,
         "in production" => ControlState::InProduction,
         other => panic!("{other}"),
     };
-    assert_eq!(ours.state, state);
-    assert_eq!(ours.system_id.to_string(), theirs["Database system identifier"]);
-    assert_eq!(ours.checkpoint, lsn("Latest checkpoint location"));
-    assert_eq!(ours.redo, lsn("Latest checkpoint's REDO location"));
+    assert_eq!(agent_values.state, state);
     assert_eq!(
-        ours.timeline.to_string(),
-        theirs["Latest checkpoint's TimeLineID"]
+        agent_values.system_id.to_string(),
+        controldata["Database system identifier"]
     );
-    assert_eq!(ours.min_recovery, lsn("Minimum recovery ending location"));
-    assert_eq!(ours.checksums, theirs["Data page checksum version"] != "0");
+    assert_eq!(agent_values.checkpoint, lsn("Latest checkpoint location"));
+    assert_eq!(agent_values.redo, lsn("Latest checkpoint's REDO location"));
+    assert_eq!(
+        agent_values.timeline.to_string(),
+        controldata["Latest checkpoint's TimeLineID"]
+    );
+    assert_eq!(agent_values.min_recovery, lsn("Minimum recovery ending location"));
+    assert_eq!(
+        agent_values.checksums,
+        controldata["Data page checksum version"] != "0"
+    );
 }
 
 #[test]
@@ -84,6 +94,7 @@ fn rejects_unusable_directories_with_hints() {
             Server::Unusable { why: unusable_reason } => unusable_reason,
             other => panic!("the directory was classified as {other:?}"),
         };
+        // An empty directory is usable. One with unrelated files is not, and they must stay untouched.
         std::fs::create_dir(data).unwrap();
         assert_eq!(node.pg.observer().observe().await.server, Server::NoData);
         std::fs::write(data.join("letters.txt"), "dear").unwrap();
@@ -105,6 +116,7 @@ fn rejects_unusable_directories_with_hints() {
         std::fs::remove_file(data.join("letters.txt")).unwrap();
         node.pg.data_directory().initdb().await.unwrap();
 
+        // Break a valid directory in one way at a time: its version, its permissions, its owner and its control file.
         let version = std::fs::read_to_string(data.join("PG_VERSION")).unwrap();
         std::fs::write(data.join("PG_VERSION"), "9\n").unwrap();
         assert!(unusable_reason().await.contains("PostgreSQL 9"));

@@ -1,4 +1,8 @@
 //! Tests changes that administrators make to the server outside of the agent.
+//!
+//! Each test runs against real servers of every installed PostgreSQL version. `fixture.primary("n1", 2)` starts a
+//! primary named n1 on timeline 2. `conf(None)` is a configuration without an upstream server. `write_epoch_row` is the
+//! first commit of a new primary, which records its epoch number in `pgctl.epoch`.
 
 use crate::fixture::{Node, TIMEOUT, conf, credentials, on_each_version};
 use agent_core::ids::Epoch;
@@ -72,10 +76,10 @@ fn invalid_settings_do_not_block_valid_ones() {
             "ANY 1 (a, b)"
         );
         assert_eq!(value(&agent, "SHOW work_mem").await, "5MB");
-        let refused = "SELECT count(*) FROM pg_hba_file_rules WHERE type IS NULL";
-        let kept = "SELECT count(*) FROM pg_hba_file_rules WHERE type = 'hostssl'";
-        assert_eq!(value(&agent, refused).await, "0");
-        assert_eq!(value(&agent, kept).await, "1");
+        let invalid_rules_sql = "SELECT count(*) FROM pg_hba_file_rules WHERE type IS NULL";
+        let hostssl_rules_sql = "SELECT count(*) FROM pg_hba_file_rules WHERE type = 'hostssl'";
+        assert_eq!(value(&agent, invalid_rules_sql).await, "0");
+        assert_eq!(value(&agent, hostssl_rules_sql).await, "1");
         let messages = agent.observer().observe().await.ineffective_settings.join("\n");
         for (what, why) in [
             ("wrok_mem", "did you mean work_mem?"),
@@ -102,7 +106,7 @@ fn invalid_settings_do_not_block_valid_ones() {
             messages.contains("log_statement") && messages.contains("hots all"),
             "{messages}"
         );
-        assert_eq!(value(&agent, kept).await, "1");
+        assert_eq!(value(&agent, hostssl_rules_sql).await, "1");
     });
 }
 
@@ -144,11 +148,12 @@ fn role_and_database_settings_do_not_affect_agent() {
         let (admin, connection) = libpq.connect(tokio_postgres::NoTls).await.unwrap();
         tokio::spawn(connection);
         let rename = "ALTER DATABASE postgres RENAME TO prod";
-        let others = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'postgres'";
-        admin.simple_query(others).await.unwrap();
+        let terminate_sql =
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'postgres'";
+        admin.simple_query(terminate_sql).await.unwrap();
         while let Err(error) = admin.simple_query(rename).await {
             assert!(error.to_string().contains("db error"), "{error}");
-            admin.simple_query(others).await.unwrap();
+            admin.simple_query(terminate_sql).await.unwrap();
         }
         let agent = restarted_agent(&node);
         agent.lifecycle().adopt().await.expect("the running server");
@@ -186,9 +191,9 @@ fn former_standbys_slot_releases_its_xmin() {
         };
         standby.pg.lifecycle().start(&following).await.unwrap();
         standby.until_streaming().await;
-        let held = "SELECT count(*) FROM pg_replication_slots WHERE xmin IS NOT NULL";
+        let slots_with_xmin_sql = "SELECT count(*) FROM pg_replication_slots WHERE xmin IS NOT NULL";
         let started = Instant::now();
-        while primary.value(held).await != "1" {
+        while primary.value(slots_with_xmin_sql).await != "1" {
             assert!(started.elapsed() < TIMEOUT, "no hot standby feedback arrived");
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
@@ -208,13 +213,13 @@ fn former_standbys_slot_releases_its_xmin() {
         primary.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
         primary.pg.lifecycle().start(&conf(None)).await.unwrap();
         primary.until_standby(|_| true).await;
-        assert_eq!(primary.value(held).await, "1");
-        let kept = "SELECT restart_lsn FROM pg_replication_slots";
-        let before = primary.value(kept).await;
+        assert_eq!(primary.value(slots_with_xmin_sql).await, "1");
+        let restart_lsn_sql = "SELECT restart_lsn FROM pg_replication_slots";
+        let before = primary.value(restart_lsn_sql).await;
         primary.pg.slots().ensure_slots(&slots).await.unwrap();
-        assert_eq!(primary.value(held).await, "0");
+        assert_eq!(primary.value(slots_with_xmin_sql).await, "0");
         assert_eq!(
-            primary.value(kept).await,
+            primary.value(restart_lsn_sql).await,
             before,
             "the slot must still retain its WAL"
         );

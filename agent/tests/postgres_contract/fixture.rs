@@ -1,4 +1,7 @@
-//! PostgreSQL servers for tests. Each has its own directory, port and cgroup, and is removed when the test ends.
+//! Real PostgreSQL servers for the contract tests. Each has its own directory, port and cgroup, and is removed when the
+//! test ends.
+//!
+//! As in production, every server is started as a standby, and a primary results from a promotion.
 
 use agent_core::pg::{Position, TimelineId};
 use agent_core::view::{PgObservation, PrimaryView, Server, StandbyView, Upstream};
@@ -169,6 +172,7 @@ impl Node {
         }
     }
 
+    /// Returns this node as the upstream of a standby that connects with `application_name`.
     pub fn upstream(&self, application_name: &str) -> Upstream {
         Upstream {
             host: "127.0.0.1".to_owned(),
@@ -185,6 +189,7 @@ impl Node {
         rows[0][0].clone().unwrap_or_default()
     }
 
+    /// Polls the server until `condition` holds. `what` describes it in the message after a timeout.
     pub async fn until(&self, what: &str, condition: impl Fn(&PgObservation) -> bool) -> PgObservation {
         let started = Instant::now();
         loop {
@@ -203,7 +208,7 @@ impl Node {
     pub async fn until_standby(&self, condition: impl Fn(&StandbyView) -> bool) -> StandbyView {
         let observation = self
             .until(
-                "such a standby",
+                "a standby that meets the condition",
                 |observation| matches!(&observation.server, Server::Standby(s) if condition(s)),
             )
             .await;
@@ -226,7 +231,7 @@ impl Node {
     pub async fn until_primary(&self, condition: impl Fn(&PrimaryView) -> bool) -> PrimaryView {
         let observation = self
             .until(
-                "such a primary",
+                "a primary that meets the condition",
                 |observation| matches!(&observation.server, Server::Primary(p) if condition(p)),
             )
             .await;

@@ -1,4 +1,7 @@
 //! Tests the health probes, which distinguish a hung server from one that is busy, full or locked.
+//!
+//! Each test runs against real servers of every installed PostgreSQL version. `fixture.primary("n1", 2)` starts a
+//! primary named n1 on timeline 2. The commit probe records the time in `pgctl.pulse`.
 
 use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
 use agent_core::view::Server;
@@ -60,10 +63,12 @@ fn a_stopped_postmaster_serves_old_sessions_and_no_new_ones() {
 fn commit_probe_is_local_and_not_published() {
     on_each_version(|fixture| async move {
         let node = fixture.primary("n1", 2).await;
-        let released = "CREATE SCHEMA pgctl; CREATE TABLE pgctl.pulse (at timestamptz NOT NULL); \
+        // Create the tables of an earlier pgctl release, and a publication that would include them.
+        let old_tables_sql = "CREATE SCHEMA pgctl; CREATE TABLE pgctl.pulse (at timestamptz NOT NULL); \
             CREATE TABLE pgctl.epochs (epoch bigint PRIMARY KEY, node text NOT NULL, at timestamptz NOT NULL); \
             CREATE PUBLICATION everything FOR ALL TABLES";
-        node.pg.sessions().run_sql(released).await.unwrap();
+        node.pg.sessions().run_sql(old_tables_sql).await.unwrap();
+        // Require a synchronous standby that does not exist. The probe must not wait for it.
         let strict = ServerConf {
             synchronous_standby_names: "ANY 1 (\"nobody\")".to_owned(),
             ..conf(None)
@@ -75,6 +80,7 @@ fn commit_probe_is_local_and_not_published() {
         }
         let recent = "SELECT max(at) BETWEEN pg_postmaster_start_time() AND now() FROM pgctl.pulse";
         assert_eq!(node.value(recent).await, "t");
+        // Only the fixture's own table, which is named `t`, is published.
         assert_eq!(
             node.value("SELECT string_agg(tablename, ',') FROM pg_publication_tables")
                 .await,

@@ -1,4 +1,10 @@
-//! Tests starting, stopping, adopting and killing a server.
+//! Tests starting, stopping, adopting and killing a server. To adopt a server is to take over one that an earlier agent
+//! started.
+//!
+//! Each test runs against real servers of every installed PostgreSQL version. `fixture.primary("n1", 2)` starts a
+//! primary named n1 on timeline 2. `conf(None)` is a configuration without an upstream server. pgctl starts every
+//! server as a standby, and promotes it if it is to be the primary. `write_epoch_row` is the first commit of a new
+//! primary.
 
 use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
 use agent_core::ids::Epoch;
@@ -88,6 +94,7 @@ fn fast_stop_reports_end_of_wal() {
 fn stop_timeout_names_blocking_process() {
     on_each_version(|fixture| async move {
         let node = fixture.primary("n1", 2).await;
+        // A frozen checkpointer blocks the shutdown.
         let pid: i32 = node
             .value("SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'")
             .await
@@ -159,9 +166,9 @@ fn nothing_commits_after_the_tree_was_killed() {
             .unwrap_err();
         assert!(error.to_string().contains("CALL"), "{error}");
         let wal = |node: &Node| wal_digest(&node.config.data_dir);
-        let orphaned = wal(&node);
+        let wal_at_postmaster_death = wal(&node);
         let started = Instant::now();
-        while wal(&node) == orphaned {
+        while wal(&node) == wal_at_postmaster_death {
             assert!(
                 started.elapsed() < TIMEOUT,
                 "the orphaned backend does not commit, so this test proves nothing"
@@ -173,7 +180,7 @@ fn nothing_commits_after_the_tree_was_killed() {
             .unwrap()
             .unwrap();
         assert!(!report.killed.is_empty());
-        let after = wal(&node);
+        let wal_after_kill = wal(&node);
         assert!(
             busy.await.unwrap().is_err(),
             "the procedure's client saw a success"
@@ -183,7 +190,7 @@ fn nothing_commits_after_the_tree_was_killed() {
             wait_for_exit(pid);
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
-        assert_eq!(wal(&node), after, "WAL was written after the kill");
+        assert_eq!(wal(&node), wal_after_kill, "WAL was written after the kill");
     });
 }
 
@@ -356,7 +363,7 @@ fn failed_start_reports_the_reason() {
             let why = observation.last_error.as_deref().unwrap_or_default();
             observation.server == Server::Down && why.contains("no_such_library")
         };
-        node.until("the server is down, and it is told why", condition)
+        node.until("the server to be down with the reason reported", condition)
             .await;
     });
 }
@@ -447,6 +454,7 @@ fn idle_connection_does_not_block_shutdown() {
             .stop(StopMode::Fast, Duration::from_millis(200))
             .await;
         assert!(matches!(stalled, Err(PgError::Deadline { .. })), "{stalled:?}");
+        // Open a connection that never sends anything. The shutdown must not wait for its authentication timeout.
         let _silent = std::net::TcpStream::connect(("127.0.0.1", node.config.port)).unwrap();
         // The postmaster accepts connections in order, so it has a child for the first once it has refused this one.
         let mut next = tokio_postgres::Config::new();

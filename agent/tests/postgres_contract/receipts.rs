@@ -1,6 +1,10 @@
 //! Tests when an agent may issue a fence receipt, its confirmation that the server has stopped. That requires the
 //! server identity recorded in `server-identity.json`, not just a data directory path. See "Fence receipt" in
 //! `docs/safety.md`.
+//!
+//! To fence a server is to kill its processes. The guard is a separate process that does so if the agent cannot.
+//! `is_only_finishing` means that no remaining process can serve a client. `fixture.primary("n1", 2)` starts a real
+//! primary named n1 on timeline 2.
 
 use crate::fixture::{Node, TIMEOUT};
 use agent_core::view::Server;
@@ -16,7 +20,7 @@ fn alive(pid: i32) -> bool {
 async fn fence(killer: TreeKiller) -> Result<usize, KillFailed> {
     tokio::task::spawn_blocking(move || killer.fence(TIMEOUT))
         .await
-        .expect("it does not panic")
+        .expect("the kill does not panic")
         .map(|report| report.killed.len())
 }
 
@@ -39,6 +43,7 @@ fn finds_server_after_data_directory_is_renamed() {
         std::fs::create_dir(data_dir).unwrap();
         assert_eq!(next.pg.lifecycle().adopt().await, None);
         let config = &node.config;
+        // The cluster and node names match no cgroup, so only the recorded identity can reveal the server.
         let guard = TreeKiller::for_server("no group", "of it", data_dir, &config.state_dir);
         assert!(
             guard.refresh_and_count() >= 5,
@@ -92,6 +97,7 @@ fn backend_surviving_shutdown_must_be_killed() {
             }
             assert!(started.elapsed() < TIMEOUT, "no session sleeps");
         };
+        // Freeze the backend, and kill the postmaster during the shutdown, so that the backend outlives it.
         let signal = |pid: i32, signal| nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal);
         signal(stuck, nix::sys::signal::Signal::SIGSTOP).unwrap();
         let postmaster = node.pg.postmaster().borrow().expect("a server");

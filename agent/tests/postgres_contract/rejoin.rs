@@ -1,4 +1,7 @@
 //! Tests how an old primary rejoins through a rewind, and when it cannot.
+//!
+//! Each test runs against real servers of every installed PostgreSQL version. `fixture.primary("n1", 2)` starts a
+//! primary named n1 on timeline 2. `conf(None)` is a configuration without an upstream server.
 
 use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
 use agent_core::pg::TimelineId;
@@ -28,17 +31,19 @@ async fn diverge(old: &Node, new: &Node) {
         .unwrap();
 }
 
+/// Rewinds `old` and starts it as a standby of `new`. Asserts that its diverged WAL is saved, that its node-specific
+/// files survive, and that it ends up with the rows of `new`.
 async fn assert_rewinds_and_streams(old: &Node, new: &Node) {
     let report = old.pg.rewinder().rewind(&new.upstream("n1")).await.unwrap();
     assert!(report.rewound);
     assert_eq!(report.fork.timeline, TimelineId(2));
-    let kept = report.diverged_wal.expect("the diverged WAL");
+    let saved_wal_dir = report.diverged_wal.expect("the diverged WAL");
     assert!(
-        kept.starts_with(old.config.data_dir.with_file_name("data.diverged")),
+        saved_wal_dir.starts_with(old.config.data_dir.with_file_name("data.diverged")),
         "{}",
-        kept.display()
+        saved_wal_dir.display()
     );
-    let segments = std::fs::read_dir(&kept).unwrap().flatten();
+    let segments = std::fs::read_dir(&saved_wal_dir).unwrap().flatten();
     assert!(segments.filter(|entry| entry.file_name().len() == 24).count() >= 1);
     let key = old.config.data_dir.join("server.key");
     assert_eq!(std::fs::read_to_string(key).unwrap(), "n1");
@@ -74,6 +79,7 @@ async fn assert_rewinds_and_streams(old: &Node, new: &Node) {
     assert_eq!(old.value("SHOW port").await, old.config.port.to_string());
 }
 
+/// Writes a key file and a configuration comment with the node's name, which a rewind or a new copy must preserve.
 fn write_node_specific_files(node: &Node) {
     let key = node.config.data_dir.join("server.key");
     std::fs::write(key, &node.config.node_name).unwrap();
@@ -249,6 +255,7 @@ fn node_files_survive_interrupted_reinit() {
             .source_is_replicated(&source, TimelineId(2), &slots);
         assert!(!replicated.await.unwrap());
 
+        // Simulate an agent that exits after it has moved the data directory aside, but before it has deleted it.
         let aside = standby.pg.data_directory().set_data_aside("a test").unwrap();
         standby.pg.data_directory().schedule_deletion(&aside).unwrap();
         let restarted = Node::open(standby.config.clone());

@@ -1,4 +1,8 @@
-//! Tests standbys: copying, streaming, disconnecting, promotion, slots and the synchronous set.
+//! Tests standbys: copying, streaming, disconnecting, promotion, slots and the synchronous standbys.
+//!
+//! Each test runs against real servers of every installed PostgreSQL version. `fixture.primary("n1", 2)` starts a
+//! primary named n1 on timeline 2. `conf(None)` is a configuration without an upstream server. `write_epoch_row` is a
+//! commit that waits for the synchronous standbys. `reconfigure` returns whether anything changed.
 
 use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
 use agent_core::ids::Epoch;
@@ -100,14 +104,17 @@ fn disconnected_standby_acknowledges_nothing() {
         let flushed = primary.pg.checkpoints().current_wal_flush().await.unwrap();
         standby.until_standby(|view| view.position.lsn >= flushed).await;
 
-        let cut = standby
+        let disconnected_at = standby
             .pg
             .standby()
             .disconnect_upstream(&conf(None))
             .await
             .unwrap();
-        assert!(cut.lsn >= flushed, "{cut} is before {flushed}");
-        assert_eq!(cut.timeline, TimelineId(2));
+        assert!(
+            disconnected_at.lsn >= flushed,
+            "{disconnected_at} is before {flushed}"
+        );
+        assert_eq!(disconnected_at.timeline, TimelineId(2));
         let error = primary
             .pg
             .promotion()
@@ -116,7 +123,10 @@ fn disconnected_standby_acknowledges_nothing() {
             .unwrap_err();
         assert!(matches!(error, PgError::Deadline { .. }), "{error}");
         let view = standby.until_standby(|_| true).await;
-        assert_eq!((view.position, view.upstream, view.receiver), (cut, None, None));
+        assert_eq!(
+            (view.position, view.upstream, view.receiver),
+            (disconnected_at, None, None)
+        );
         assert!(
             standby
                 .pg
@@ -161,13 +171,13 @@ fn a_paused_replay_does_not_keep_the_receiver_alive() {
             .until_standby(|view| view.position.lsn >= flushed && view.replay_paused)
             .await;
         assert!(view.replay < view.position.lsn);
-        let cut = standby
+        let disconnected_at = standby
             .pg
             .standby()
             .disconnect_upstream(&conf(None))
             .await
             .unwrap();
-        assert!(cut.lsn >= flushed);
+        assert!(disconnected_at.lsn >= flushed);
     });
 }
 
@@ -279,11 +289,12 @@ fn manages_own_slots_and_ignores_others() {
             .run_sql("SELECT pg_create_physical_replication_slot('somebody_else')")
             .await
             .unwrap();
+        // The agent's slots have the prefix `pgctl_`. Each maps to the position to advance it to, if any.
         let mut wanted: BTreeMap<String, Option<Lsn>> =
             [("pgctl_a".to_owned(), None), ("pgctl_b".to_owned(), None)].into();
         standby.pg.slots().ensure_slots(&wanted).await.unwrap();
         standby.pg.slots().ensure_slots(&wanted).await.unwrap();
-        let at = |slots: &[agent_postgres::SlotView], name: &str| {
+        let restart_lsn_of = |slots: &[agent_postgres::SlotView], name: &str| {
             slots
                 .iter()
                 .find(|slot| slot.name == name)
@@ -304,17 +315,17 @@ fn manages_own_slots_and_ignores_others() {
         wanted.insert("pgctl_b".to_owned(), Some(far));
         standby.pg.slots().ensure_slots(&wanted).await.unwrap();
         let moved = standby.pg.slots().list().await.unwrap();
-        assert_eq!(at(&moved, "pgctl_a"), Some(Some(target)));
-        let b = at(&moved, "pgctl_b").flatten().unwrap();
+        assert_eq!(restart_lsn_of(&moved, "pgctl_a"), Some(Some(target)));
+        let b = restart_lsn_of(&moved, "pgctl_b").flatten().unwrap();
         assert!(b >= target && b < far, "{b} was moved beyond what is replayed");
         // A slot never moves backward.
         wanted.insert("pgctl_a".to_owned(), Some(Lsn(1)));
         wanted.remove("pgctl_b");
         standby.pg.slots().ensure_slots(&wanted).await.unwrap();
         let after = standby.pg.slots().list().await.unwrap();
-        assert_eq!(at(&after, "pgctl_a"), Some(Some(target)));
-        assert_eq!(at(&after, "pgctl_b"), None);
-        assert!(at(&after, "somebody_else").is_some());
+        assert_eq!(restart_lsn_of(&after, "pgctl_a"), Some(Some(target)));
+        assert_eq!(restart_lsn_of(&after, "pgctl_b"), None);
+        assert!(restart_lsn_of(&after, "somebody_else").is_some());
         assert!(
             standby
                 .pg
@@ -421,11 +432,11 @@ fn a_standby_tries_its_other_upstreams() {
             .base_backup(&running, |_, _| {})
             .await
             .unwrap();
-        let any = ServerConf {
+        let with_fallback = ServerConf {
             other_upstreams: vec![(running.host, running.port)],
             ..conf(Some(stopped.upstream("n2")))
         };
-        standby.pg.lifecycle().start(&any).await.unwrap();
-        assert_eq!(standby.until_streaming().await.upstream, any.upstream);
+        standby.pg.lifecycle().start(&with_fallback).await.unwrap();
+        assert_eq!(standby.until_streaming().await.upstream, with_fallback.upstream);
     });
 }

@@ -1,4 +1,8 @@
-//! Tests the preparation of a standby's data directory before its server starts.
+//! Tests the preparation of a standby's data directory before its server starts, including its copies of logical
+//! replication slots.
+//!
+//! Each test runs against real servers of every installed PostgreSQL version. `fixture.primary("n1", 2)` starts a
+//! primary named n1 on timeline 2. `conf(None)` is a configuration without an upstream server.
 
 use crate::fixture::{Fixture, Node, TIMEOUT, conf, on_each_version};
 use agent_core::pg::TimelineId;
@@ -64,6 +68,7 @@ fn node_with_wal_level(fixture: &Fixture, name: &str, wal_level: &str) -> Node {
     Node::open(config)
 }
 
+/// Returns a primary that was restarted with `wal_level = logical`.
 async fn logical_primary(fixture: &Fixture) -> Node {
     stop(&fixture.primary("n1", 2).await).await;
     let primary = node_with_wal_level(fixture, "n1", "logical");
@@ -83,6 +88,7 @@ fn new_copy_gets_logical_slots_if_supported() {
     const SLOTS: &str = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc'";
     on_each_version(|fixture| async move {
         let primary = logical_primary(&fixture).await;
+        // Each standby comes with the number of slot copies that it must get.
         let standbys = [
             (node_with_wal_level(&fixture, "n2", "logical"), "1"),
             (node_with_wal_level(&fixture, "n3", "replica"), "0"),

@@ -1,4 +1,8 @@
-//! Tests resuming an interrupted copy of a running server.
+//! Tests resuming an interrupted base backup of a running server. The unfinished copy is kept in `data.pgctl-new`, and
+//! a later attempt reuses the data that is still equal.
+//!
+//! Each test runs against real servers of every installed PostgreSQL version. `fixture.primary("n1", 2)` starts a
+//! primary named n1 on timeline 2. `conf(None)` is a configuration without an upstream server.
 
 use crate::fixture::{Fixture, Node, TIMEOUT, conf, on_each_version};
 use agent_core::pg::TimelineId;
@@ -7,6 +11,8 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+/// Computes a checksum of the rows of two tables: `kept`, which hardly changes, and `busy`, which is updated
+/// constantly.
 const CONTENT: &str = "SELECT md5(string_agg(id || ':' || n, ',' ORDER BY id)) \
     FROM (TABLE public.kept UNION ALL TABLE public.busy) AS both_tables";
 
@@ -68,6 +74,8 @@ async fn interrupt_copy(node: &Node, from: &Node, relation: &str) -> PathBuf {
     }
 }
 
+/// Returns whether the copy has moved on to further databases: the `base` directory above `file` has more than two
+/// entries.
 fn has_two_databases(file: &Path) -> bool {
     let base = file.ancestors().nth(2).unwrap();
     std::fs::read_dir(base).unwrap().count() > 2
@@ -245,6 +253,7 @@ fn a_resumed_copy_reports_a_damaged_page_once() {
 fn new_copy_reuses_data_from_old_directory() {
     on_each_version(|fixture| async move {
         let (primary, location) = source(&fixture).await;
+        // A large table that hardly changes, so that most of the old directory can be reused.
         let large = "CREATE TABLE public.large WITH (fillfactor = 10) TABLESPACE fast AS SELECT generate_series(1, 150000) id";
         run(&primary, &[large, "VACUUM FREEZE public.large"]).await;
         let node = node_with_tablespace_map(&fixture, "n2", &[&location]);

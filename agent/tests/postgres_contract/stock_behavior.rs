@@ -1,4 +1,7 @@
 //! Tests that applications and other tools see stock PostgreSQL, apart from the differences that the manual lists.
+//!
+//! Each test runs against real servers of every installed PostgreSQL version. `fixture.primary("n1", 2)` starts a
+//! primary named n1 on timeline 2.
 
 use crate::fixture::{Fixture, Node, TIMEOUT, conf, on_each_version};
 use agent_core::pg::TimelineId;
@@ -56,6 +59,7 @@ fn plain_settings(fixture: &Fixture) -> BTreeMap<String, String> {
     found
 }
 
+/// Returns whether a table in the manual has a row that names the parameter and gives a reason in its third column.
 fn has_documented_reason(name: &str) -> bool {
     MANUAL.lines().any(|line| {
         let cells: Vec<&str> = line.split('|').map(str::trim).collect();

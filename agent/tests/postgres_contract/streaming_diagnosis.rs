@@ -1,4 +1,8 @@
-//! Tests the diagnosis of why a standby does not stream, against real servers.
+//! Tests the diagnosis of why a standby does not stream. It is reported as `not_streaming`, whose `answer` is the
+//! result of a test connection to the upstream server.
+//!
+//! Each test runs against real servers of every installed PostgreSQL version. `fixture.primary("n1", 2)` starts a
+//! primary named n1 on timeline 2. `conf(None)` is a configuration without an upstream server.
 
 use crate::fixture::{Fixture, Node, TIMEOUT, conf, on_each_version};
 use agent_core::ids::Epoch;
@@ -25,7 +29,7 @@ async fn wait_for_diagnosis(
 }
 
 fn refused_with(code: &str) -> impl Fn(&StreamingDiagnosis) -> bool {
-    move |found| matches!(&found.answer, Some(UpstreamAnswer::Refused { sqlstate, .. }) if sqlstate == code)
+    move |diagnosis| matches!(&diagnosis.answer, Some(UpstreamAnswer::Refused { sqlstate, .. }) if sqlstate == code)
 }
 
 /// Terminates all WAL senders. Standbys reconnect immediately if they can.
@@ -75,6 +79,7 @@ fn reports_rejected_login_by_sqlstate() {
     });
 }
 
+/// The standby's upstream first lacks its slot, then belongs to another cluster, and finally is down.
 #[test]
 fn reports_missing_slot_and_wrong_upstream() {
     on_each_version(|fixture| async move {
@@ -91,9 +96,10 @@ fn reports_missing_slot_and_wrong_upstream() {
             .reconfigure(&with_slot(&primary))
             .await
             .unwrap();
-        let found = wait_for_diagnosis(&standby, "a missing slot", |found| found.slot.is_some()).await;
+        let diagnosis =
+            wait_for_diagnosis(&standby, "a missing slot", |diagnosis| diagnosis.slot.is_some()).await;
         assert_eq!(
-            (found.answer, found.slot),
+            (diagnosis.answer, diagnosis.slot),
             (Some(UpstreamAnswer::Streams), Some(UpstreamSlotState::Missing))
         );
         let slots = [("pgctl_n2".to_owned(), None)].into();
@@ -110,14 +116,16 @@ fn reports_missing_slot_and_wrong_upstream() {
             .reconfigure(&with_slot(&other_cluster))
             .await
             .unwrap();
-        let foreign =
-            |found: &StreamingDiagnosis| matches!(found.answer, Some(UpstreamAnswer::OtherCluster { .. }));
-        wait_for_diagnosis(&standby, "a stranger", foreign).await;
+        let foreign = |diagnosis: &StreamingDiagnosis| {
+            matches!(diagnosis.answer, Some(UpstreamAnswer::OtherCluster { .. }))
+        };
+        wait_for_diagnosis(&standby, "a diagnosis of another cluster", foreign).await;
 
         other_cluster.pg.killer().kill(TIMEOUT).unwrap();
-        let is_unreachable =
-            |found: &StreamingDiagnosis| matches!(found.answer, Some(UpstreamAnswer::Unreachable { .. }));
-        wait_for_diagnosis(&standby, "nobody", is_unreachable).await;
+        let is_unreachable = |diagnosis: &StreamingDiagnosis| {
+            matches!(diagnosis.answer, Some(UpstreamAnswer::Unreachable { .. }))
+        };
+        wait_for_diagnosis(&standby, "a diagnosis of an unreachable upstream", is_unreachable).await;
     });
 }
 
@@ -163,7 +171,8 @@ fn reports_delayed_and_paused_replay() {
         }
         disconnect_standbys(&primary).await;
         for (node, event) in [(&delayed, "RecoveryApplyDelay"), (&paused, "RecoveryPause")] {
-            let waits = |found: &StreamingDiagnosis| found.replay_wait_event.as_deref() == Some(event);
+            let waits =
+                |diagnosis: &StreamingDiagnosis| diagnosis.replay_wait_event.as_deref() == Some(event);
             wait_for_diagnosis(node, event, waits).await;
         }
         paused
@@ -202,9 +211,12 @@ fn reports_low_limits_and_restart_fixes_them() {
             .promote(TimelineId(3), TIMEOUT)
             .await
             .unwrap();
-        let found = wait_for_diagnosis(&standby, "too low", |found| !found.too_low.is_empty()).await;
+        let diagnosis = wait_for_diagnosis(&standby, "a diagnosis of a limit that is too low", |diagnosis| {
+            !diagnosis.too_low.is_empty()
+        })
+        .await;
         assert_eq!(
-            found.too_low,
+            diagnosis.too_low,
             ["max_connections is 40 here and 77 on the primary"]
         );
         stop_server(&standby).await;
@@ -248,6 +260,7 @@ fn searches_archive_for_removed_wal() {
         let archive_dir = primary.config.state_dir.join("away");
         std::fs::create_dir(&archive_dir).unwrap();
         crate::fixture::make_world_readable(&archive_dir);
+        // Move the WAL that the stopped standby needs from the primary to the archive directory.
         let before = segments(&primary).len();
         for _ in 0..3 {
             let fill = "SELECT pg_logical_emit_message(false, 'fill', 'x'), pg_switch_wal()";
@@ -261,6 +274,8 @@ fn searches_archive_for_removed_wal() {
         let restores = standby.pg.version_num() >= 140_000;
         let mut config = standby.config.clone();
         drop(standby);
+        // Each case has the standby's WAL commands, and whether the diagnosis finds the removed WAL in the archive.
+        // `None` means that this is unknown.
         let cases = [
             (None, Some(false)),
             (Some(archive(&archive_dir, false)), Some(restores)),
@@ -274,10 +289,11 @@ fn searches_archive_for_removed_wal() {
             config.wal_commands = commands;
             let standby = Node::open(config.clone());
             standby.pg.lifecycle().start(&upstream).await.unwrap();
-            let removed =
-                |found: &StreamingDiagnosis| matches!(found.answer, Some(UpstreamAnswer::WalRemoved { .. }));
-            let found = wait_for_diagnosis(&standby, "removed WAL", removed).await;
-            let Some(UpstreamAnswer::WalRemoved { elsewhere, .. }) = found.answer else {
+            let removed = |diagnosis: &StreamingDiagnosis| {
+                matches!(diagnosis.answer, Some(UpstreamAnswer::WalRemoved { .. }))
+            };
+            let diagnosis = wait_for_diagnosis(&standby, "removed WAL", removed).await;
+            let Some(UpstreamAnswer::WalRemoved { elsewhere, .. }) = diagnosis.answer else {
                 unreachable!("just matched")
             };
             assert_eq!(elsewhere, expected);
@@ -292,13 +308,19 @@ fn searches_archive_for_removed_wal() {
         }
         standby.pg.lifecycle().start(&upstream).await.unwrap();
         let stuck = standby
-            .until("stuck", |observation| {
-                let found = observation.not_streaming.as_ref();
-                found.is_some_and(|found| matches!(found.answer, Some(UpstreamAnswer::WalRemoved { .. })))
+            .until("a diagnosis of removed WAL", |observation| {
+                let diagnosis = observation.not_streaming.as_ref();
+                diagnosis.is_some_and(|diagnosis| {
+                    matches!(diagnosis.answer, Some(UpstreamAnswer::WalRemoved { .. }))
+                })
             })
             .await;
         assert_eq!(stuck.server, Server::Starting);
-        assert!(stuck.not_streaming.is_some_and(|found| found.replays.is_some()));
+        assert!(
+            stuck
+                .not_streaming
+                .is_some_and(|diagnosis| diagnosis.replays.is_some())
+        );
     });
 }
 
@@ -307,6 +329,7 @@ fn concurrent_first_commits_do_not_conflict() {
     on_each_version(|fixture| async move {
         for round in 0..3 {
             let primary = fixture.primary(&format!("n{round}"), 2).await;
+            // `write_epoch_row` is the first commit of a new primary. It runs concurrently with the commit probes here.
             let rows = (1..=6).map(|epoch| {
                 let pg = primary.pg.clone();
                 tokio::spawn(async move {

@@ -1,5 +1,8 @@
-//! Tests tablespaces of nodes that share a machine. Each node copies, rewinds and sets aside its own locations, and
-//! never touches another node's.
+//! Tests tablespaces of nodes that share a machine. Each node copies, rewinds and sets aside (renames) its own
+//! locations, and never touches another node's.
+//!
+//! Each test runs against real servers of every installed PostgreSQL version. `fixture.primary("n1", 2)` starts a
+//! primary named n1 on timeline 2.
 
 use crate::fixture::{Fixture, Node, TIMEOUT, conf, on_each_version};
 use agent_core::pg::TimelineId;
@@ -85,8 +88,11 @@ fn nodes_keep_tablespaces_in_separate_locations() {
             .unwrap();
         second.until_streaming().await;
         assert_eq!(second.value(ROWS).await, "1000 500500");
-        let at = "SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'fast'";
-        assert_eq!(second.value(at).await, mapped_location.display().to_string());
+        let location_sql = "SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'fast'";
+        assert_eq!(
+            second.value(location_sql).await,
+            mapped_location.display().to_string()
+        );
         assert_eq!(
             sorted(&mapped_location),
             sorted(&fast),
@@ -137,7 +143,7 @@ fn nodes_keep_tablespaces_in_separate_locations() {
             .await
             .unwrap();
         wait_for_catch_up(&first, &second).await;
-        assert_eq!(first.value(at).await, fast.display().to_string());
+        assert_eq!(first.value(location_sql).await, fast.display().to_string());
         assert_eq!(first.value(ROWS).await, "10 55");
 
         // The first node's data is set aside and copied again to the same locations.

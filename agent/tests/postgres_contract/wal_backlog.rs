@@ -1,4 +1,8 @@
 //! Tests archiving and removing WAL while the server is stopped, and foreign timelines in an archive.
+//!
+//! The backlog is the WAL that is not archived yet. `wal_horizon` returns the position before which no replication slot
+//! needs WAL. It and `remove_archived_wal` take the control files of the other members by slot name, and the slots to
+//! ignore.
 
 use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
 use agent_core::pg::{Lsn, TimelineId};
@@ -41,7 +45,7 @@ fn removes_only_archived_and_unneeded_wal() {
                 .await;
         }
         node.pg.checkpoints().checkpoint().await.unwrap();
-        let slot: Lsn = node
+        let slot_lsn: Lsn = node
             .value("SELECT restart_lsn FROM pg_replication_slots")
             .await
             .parse()
@@ -54,8 +58,9 @@ fn removes_only_archived_and_unneeded_wal() {
                 .wal_horizon(BTreeMap::new(), Vec::new())
                 .await
                 .unwrap(),
-            Some(slot)
+            Some(slot_lsn)
         );
+        // If the slot's member reports a newer control file, the horizon moves beyond the slot.
         let members = BTreeMap::from([(
             "pgctl_n2".to_owned(),
             node.pg.data_directory().control_file().unwrap().unwrap(),
@@ -66,13 +71,14 @@ fn removes_only_archived_and_unneeded_wal() {
                 .wal_horizon(members, Vec::new())
                 .await
                 .unwrap()
-                > Some(slot)
+                > Some(slot_lsn)
         );
         let backlog = Backlog {
             history: None,
             own_timelines: vec![TimelineId(2)],
-            removable_before: Some(slot),
+            removable_before: Some(slot_lsn),
         };
+        // Archiving fails while the archive directory is missing, so nothing may be removed.
         node.pg
             .wal_archiver()
             .archive_backlog(&backlog)
@@ -87,6 +93,7 @@ fn removes_only_archived_and_unneeded_wal() {
             0
         );
 
+        // Once archiving works, exactly the archived segments are removed.
         std::fs::create_dir(&archive).unwrap();
         std::fs::set_permissions(&archive, std::fs::Permissions::from_mode(0o777)).unwrap();
         node.pg.wal_archiver().archive_backlog(&backlog).await.unwrap();
@@ -108,18 +115,19 @@ fn removes_only_archived_and_unneeded_wal() {
                 .unwrap(),
             "no restore_command"
         );
-        let dead = || vec!["pgctl_n2".to_owned()];
+        // Ignoring the slot, as for a member that is down, frees more WAL, but only after that has been archived too.
+        let ignored_slots = || vec!["pgctl_n2".to_owned()];
         let removable_before = node
             .pg
             .wal_archiver()
-            .wal_horizon(BTreeMap::new(), dead())
+            .wal_horizon(BTreeMap::new(), ignored_slots())
             .await
             .unwrap();
-        assert!(removable_before > Some(slot));
+        assert!(removable_before > Some(slot_lsn));
         let unarchived = node
             .pg
             .wal_archiver()
-            .remove_archived_wal(BTreeMap::new(), dead())
+            .remove_archived_wal(BTreeMap::new(), ignored_slots())
             .await;
         assert_eq!(unarchived.unwrap(), 0);
         let backlog = Backlog {
@@ -130,7 +138,7 @@ fn removes_only_archived_and_unneeded_wal() {
         assert!(
             node.pg
                 .wal_archiver()
-                .remove_archived_wal(BTreeMap::new(), dead())
+                .remove_archived_wal(BTreeMap::new(), ignored_slots())
                 .await
                 .unwrap()
                 > 0

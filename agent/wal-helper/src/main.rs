@@ -120,6 +120,7 @@ fn push(socket: &Path, path: &str) -> u8 {
     }
 }
 
+/// Fetches a file into `path`, and returns the exit code. `error_code` is the code for a failed request.
 fn get(socket: &Path, request: &str, path: &Path, timeout: Duration, error_code: u8) -> u8 {
     match fetch(socket, request, path, timeout) {
         Ok(true) => 0,

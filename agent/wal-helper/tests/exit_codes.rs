@@ -1,6 +1,9 @@
-//! Tests every exit code, because PostgreSQL's reaction to it can lose data. `push` exits with 0 only if the agent
-//! confirms, and never above 125. `get` exits with 1 only if the agent reports the file as absent, and with 200 in any
-//! doubt.
+//! Tests every exit code of `pgctl-wal`, the helper that PostgreSQL runs as `archive_command` (`push`) and
+//! `restore_command` (`get`), because PostgreSQL's reaction to it can lose data.
+//!
+//! `push` exits with 0 only if the agent confirms, and never above 125. `get` exits with 1 only if the agent reports
+//! the file as absent, and with 200, which stops recovery, in any doubt. `get-or-stream`, for a standby that can stream
+//! instead, exits with 1 in that case too.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixListener;
@@ -10,11 +13,11 @@ use std::process::Command;
 use std::thread;
 
 fn run_helper(arguments: &[&str]) -> Option<i32> {
-    let done = Command::new(env!("CARGO_BIN_EXE_pgctl-wal"))
+    let output = Command::new(env!("CARGO_BIN_EXE_pgctl-wal"))
         .args(arguments)
         .output()
         .expect("pgctl-wal can be run");
-    done.status.code()
+    output.status.code()
 }
 
 /// Starts a fake agent that answers one request with `reply`. Its thread returns the request.

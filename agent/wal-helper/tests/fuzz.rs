@@ -1,4 +1,7 @@
-//! Fuzzes the agent's replies. Without a valid reply, the helper must never report a file as archived or as absent.
+//! Fuzzes the agent's replies to `pgctl-wal`, the helper that PostgreSQL runs as `archive_command` and
+//! `restore_command`. Without a valid reply, the helper must never report a file as archived or as absent.
+//!
+//! `get` exits with 0 if it fetched the file, 1 if the file does not exist, and 200 after an error.
 
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
@@ -26,11 +29,11 @@ fn any_reply() -> impl Strategy<Value = Vec<u8>> {
 }
 
 fn run_helper(arguments: &[&str]) -> Option<i32> {
-    let done = Command::new(env!("CARGO_BIN_EXE_pgctl-wal"))
+    let output = Command::new(env!("CARGO_BIN_EXE_pgctl-wal"))
         .args(arguments)
         .output()
         .expect("pgctl-wal can be run");
-    done.status.code()
+    output.status.code()
 }
 
 /// Starts a fake agent that answers two requests with the same reply.
@@ -58,17 +61,21 @@ fn garbage_means_neither_archived_nor_absent() {
         let reply = any_reply().new_tree(&mut runner).expect("a case").current();
         let dir = tempfile::tempdir().expect("a temporary directory");
         let (socket, into) = (dir.path().join("s"), dir.path().join("RECOVERYXLOG"));
-        let running = fake_agent(&socket, reply.clone());
+        let agent_thread = fake_agent(&socket, reply.clone());
         let (socket, path) = (socket.display().to_string(), into.display().to_string());
         let (line, rest) = match reply.iter().position(|byte| *byte == b'\n') {
             Some(end) => (Some(reply[..end].trim_ascii_end()), &reply[end + 1..]),
             None => (None, &[][..]),
         };
-        let pushed = run_helper(&[&socket, "push", "pg_wal/000000010000000000000001"]);
-        assert_eq!(pushed, Some(if line == Some(b"ok") { 0 } else { 1 }), "{reply:?}");
-        let got = run_helper(&[&socket, "get", "000000010000000000000001", &path]);
+        let push_code = run_helper(&[&socket, "push", "pg_wal/000000010000000000000001"]);
+        assert_eq!(
+            push_code,
+            Some(if line == Some(b"ok") { 0 } else { 1 }),
+            "{reply:?}"
+        );
+        let get_code = run_helper(&[&socket, "get", "000000010000000000000001", &path]);
         let content = std::fs::read(&into).ok();
-        match got {
+        match get_code {
             Some(0) => {
                 let content = content.expect("a file");
                 let head = format!("content {}", content.len());
@@ -81,7 +88,9 @@ fn garbage_means_neither_archived_nor_absent() {
             Some(200) => assert_eq!(content, None, "{reply:?}"),
             other => panic!("exit code {other:?} for {reply:?}"),
         }
-        running.join().expect("the fake agent received both requests");
+        agent_thread
+            .join()
+            .expect("the fake agent received both requests");
         let file_count = std::fs::read_dir(dir.path())
             .expect("the directory is readable")
             .count();

@@ -1,4 +1,8 @@
-//! Runs the agent's archiving and backup code as a standalone process, against a server that no agent manages.
+//! The helper process of the backup benchmark: runs the agent's archiving and backup code on its own, against a server
+//! that no agent manages.
+//!
+//! It prints `ready` once it has started. It then takes a backup for each line of standard input, and answers with
+//! `done` or an error.
 
 use agent_archive::{Archive, ArchiveConfig, ArchiveView};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
@@ -72,6 +76,7 @@ pub fn run(args: &Args) -> Result<()> {
         repositories: vec![args.repository()],
         connector: Default::default(),
     };
+    // The archive acts as on a primary (the lease holder).
     let primary_view = ArchiveView {
         is_holder: true,
         cluster_id: CLUSTER.to_owned(),
@@ -101,6 +106,7 @@ pub fn run(args: &Args) -> Result<()> {
 /// Takes a backup as the agent does: streams the base backup into the repository, then waits until its WAL is archived.
 async fn back_up(repository: &RepositoryConfig, source: &Server, id: String) -> Result<()> {
     let facts = source.facts().await?;
+    // An incarnation is the part of a repository that belongs to one cluster name and system identifier.
     let incarnation = IncarnationKey::new(CLUSTER, facts.system_id);
     let repository = Repository::open(repository).await?;
     let facts = BackupIdentity {

@@ -1,5 +1,5 @@
-//! Runs Barman, backing up over the replication protocol. Barman has no archiver that compresses on the database host,
-//! so its WAL archiving is not measured.
+//! Barman as a contestant in the backup benchmark. It backs up over the replication protocol. Barman has no archiver
+//! that compresses on the database host, so its WAL archiving is not measured.
 
 use crate::measure::Samples;
 use crate::server::{Workspace, remove};

@@ -1,4 +1,8 @@
-//! Measures transaction latency and archiving delay while WAL is generated at a steady rate.
+//! The load test of the backup benchmark: measures transaction latency and archiving delay while WAL is generated at a
+//! steady rate.
+//!
+//! One pgbench process generates the WAL, and another runs the measured transactions. `without_backlog("true")` returns
+//! a copy of the server that has no WAL to archive, and whose `archive_command` is the no-op `true`.
 
 use crate::measure::Samples;
 use crate::scenarios;
@@ -42,7 +46,7 @@ impl Load {
         let rate = output.lines().find_map(|line| line.strip_prefix("tps = "));
         let rate: f64 = rate
             .and_then(|rest| rest.split(' ').next()?.parse().ok())
-            .with_context(|| format!("pgbench says {output}"))?;
+            .with_context(|| format!("no transaction rate in the output of pgbench: {output}"))?;
         Ok(Load {
             seconds,
             transactions_per_second: (rate * LOAD_FRACTION).round(),
@@ -182,10 +186,11 @@ fn transaction_latencies(logs: &Path) -> Result<Vec<f64>> {
     Ok(all)
 }
 
-fn p99(mut all: Vec<f64>) -> Result<f64> {
-    all.sort_by(f64::total_cmp);
-    let at = (all.len() * 99).div_ceil(100);
-    all.get(at.saturating_sub(1))
+fn p99(mut values: Vec<f64>) -> Result<f64> {
+    values.sort_by(f64::total_cmp);
+    let at = (values.len() * 99).div_ceil(100);
+    values
+        .get(at.saturating_sub(1))
         .copied()
         .context("nothing was measured under load")
 }

@@ -1,5 +1,5 @@
 //! `make bench-archive`: compares pgctl, pgBackRest, Barman and `pg_basebackup` on the same machine. Measures how fast
-//! they archive a WAL backlog, take a full backup and restore it. See `bench/README.md` for the method.
+//! they archive ("drain") a WAL backlog, take a full backup and restore it. See `bench/README.md` for the method.
 
 #![allow(
     clippy::print_stdout,
@@ -78,6 +78,8 @@ fn main() -> ExitCode {
     }
 }
 
+/// Runs all rounds, and prints the medians. Each round measures the baselines without a backup tool, and then each
+/// tool.
 fn compare(args: &Args) -> Result<()> {
     let postgres = match &args.postgres {
         Some(dir) => dir.clone(),

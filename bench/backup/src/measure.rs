@@ -1,4 +1,5 @@
-//! Measures the elapsed time, CPU time and memory of child processes.
+//! Measurements for the backup benchmark: the elapsed time, CPU time and memory of child processes, and the rate at
+//! which a WAL backlog is archived ("drained").
 
 use anyhow::Result;
 use nix::sys::resource::{UsageWho, getrusage};
@@ -78,22 +79,22 @@ pub fn ready_count(data: &Path) -> u64 {
     ready.count() as u64
 }
 
-/// Waits until the backlog of `all` files is archived, and returns the rate in segments per second. Timing starts at
+/// Waits until the backlog of `total` files is archived, and returns the rate in segments per second. Timing starts at
 /// the first observed progress, or at `started` if none was observed before the end.
-pub fn drain_rate(data: &Path, all: u64, started: Instant) -> Result<f64> {
-    let mut first = None;
+pub fn drain_rate(data: &Path, total: u64, started: Instant) -> Result<f64> {
+    let mut first_progress = None;
     loop {
         let remaining = ready_count(data);
         if remaining == 0 {
-            let (since, initial_count) = first.unwrap_or((started, all));
+            let (since, initial_count) = first_progress.unwrap_or((started, total));
             return Ok(initial_count as f64 / since.elapsed().as_secs_f64());
         }
-        if remaining < all && first.is_none() {
-            first = Some((Instant::now(), remaining));
+        if remaining < total && first_progress.is_none() {
+            first_progress = Some((Instant::now(), remaining));
         }
         anyhow::ensure!(
             started.elapsed() < DRAIN_TIMEOUT,
-            "{remaining} of {all} files are still not archived"
+            "{remaining} of {total} files are still not archived"
         );
         std::thread::sleep(POLL_INTERVAL);
     }

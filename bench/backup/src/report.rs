@@ -1,4 +1,8 @@
-//! Writes the results as JSON and prints them as a table.
+//! Writes the results of the backup benchmark as JSON, and prints them as a table.
+//!
+//! To "drain" is to archive a WAL backlog. There are two baselines: `NOTHING` has an `archive_command` that does
+//! nothing, and `FLOOR` runs `pgctl-wal` against a stub that replies immediately. In the JSON, a `contestant` is a tool
+//! or a baseline, and `backup_by_barman` means pgctl's backup rate divided by Barman's.
 
 use crate::measure::{Samples, load_average};
 use crate::server::{FLOOR, NOTHING, Workspace};
@@ -45,8 +49,8 @@ impl Conditions {
 
 fn version(program: &Path, argument: &str) -> String {
     let output = Command::new(program).arg(argument).output();
-    let said = output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
-    said.unwrap_or_else(|_| "unknown".to_owned())
+    let stdout = output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
+    stdout.unwrap_or_else(|_| "unknown".to_owned())
 }
 
 /// Returns pgctl's results divided by those of the other tools. Above 1 is better for throughput, and below 1 is better

@@ -1,4 +1,5 @@
-//! The measurements that every backup tool goes through: draining a WAL backlog, a backup and a restore.
+//! The measurements that every tool in the backup benchmark goes through: archiving ("draining") a WAL backlog, a
+//! backup and a restore.
 
 use crate::measure::{Samples, drain_rate, ready_count, user_seconds};
 use crate::server::{Workspace, dir_size, remove};
@@ -13,19 +14,19 @@ pub fn drain(workspace: &Workspace, tool: &dyn BackupTool, samples: &mut Samples
     nix::unistd::sync();
     let before = user_seconds()?;
     let helper = tool.start_helper(workspace, &data)?;
-    let (all, started) = (ready_count(&data), Instant::now());
+    let (backlog, started) = (ready_count(&data), Instant::now());
     workspace.start(&data)?;
-    let rate = drain_rate(&data, all, started);
+    let rate = drain_rate(&data, backlog, started);
     workspace.stop(&data)?;
     tool.stop_helper(workspace, helper, PEAK_MEMORY_DRAIN, samples)?;
     samples.add("drain, segments a second", tool.name(), rate?);
     let stored = dir_size(&workspace.path(tool.repository()))?;
     samples.add("archived WAL, MB", tool.name(), stored as f64 / 1e6);
-    let user = user_seconds()? - before;
+    let user_cpu_seconds = user_seconds()? - before;
     samples.add(
         "user time a segment, ms",
         tool.name(),
-        user * 1000.0 / workspace.segments as f64,
+        user_cpu_seconds * 1000.0 / workspace.segments as f64,
     );
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! The benchmark server. It is created once, and every tool starts from an identical copy.
+//! The PostgreSQL server of the backup benchmark. It is created once with a backlog of unarchived WAL, and every tool
+//! starts from an identical copy. To "drain" is to archive that backlog.
 
 use crate::archiver::socket;
 use crate::measure::{self, Samples, drain_rate, ready_count, user_seconds};
@@ -233,6 +234,7 @@ impl Workspace {
         remove(&path)
     }
 
+    /// Returns the `archive_command` that hands a file to pgctl's archiver through `pgctl-wal`.
     pub fn push_command(&self) -> Result<String> {
         let helper = lab::binaries::pgctl_binary("pgctl-wal")?;
         let socket = socket(&self.path("sockets"));
@@ -241,16 +243,16 @@ impl Workspace {
 
     fn measured_drain(&self, data: &Path, name: &'static str, samples: &mut Samples) -> Result<()> {
         let before = user_seconds()?;
-        let (all, started) = (ready_count(data), Instant::now());
+        let (backlog, started) = (ready_count(data), Instant::now());
         self.start(data)?;
-        let rate = drain_rate(data, all, started);
+        let rate = drain_rate(data, backlog, started);
         self.stop(data)?;
         samples.add("drain, segments a second", name, rate?);
-        let user = user_seconds()? - before;
+        let user_cpu_seconds = user_seconds()? - before;
         samples.add(
             "user time a segment, ms",
             name,
-            user * 1000.0 / self.segments as f64,
+            user_cpu_seconds * 1000.0 / self.segments as f64,
         );
         Ok(())
     }

@@ -1,4 +1,7 @@
-//! Proves that a subscriber has applied every earlier commit, by sending a marker through replication.
+//! Proves that the subscribing cluster of a major upgrade has applied every earlier commit, by sending a marker through
+//! logical replication.
+//!
+//! The marker is the value of column `turn` in a row of the table `pgctl_upgrade.mark`.
 
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::replication::database::Database;
@@ -30,6 +33,7 @@ pub(in crate::upgrade) async fn wait_for_marker(
     timeout: Duration,
 ) -> Result<(), UpgradeError> {
     let begun = tokio::time::Instant::now();
+    // Waits before the next poll, or fails once `timeout` has passed.
     let pause = || async move {
         if begun.elapsed() > timeout {
             return Err(UpgradeError::MarkerTimeout {
@@ -51,8 +55,8 @@ pub(in crate::upgrade) async fn wait_for_marker(
     let sent = format!("UPDATE pgctl_upgrade.mark SET turn = {number} WHERE id = {row} RETURNING 1");
     let sent = query_text(from, "write a replication marker", &sent).await?;
     sent.ok_or(UpgradeError::MarkerRowMissing)?;
-    let arrived = format!("SELECT 1 FROM pgctl_upgrade.mark WHERE id = {row} AND turn = {number}");
-    while query_text(to, "wait for a replication marker", &arrived)
+    let arrived_sql = format!("SELECT 1 FROM pgctl_upgrade.mark WHERE id = {row} AND turn = {number}");
+    while query_text(to, "wait for a replication marker", &arrived_sql)
         .await?
         .is_none()
     {

@@ -1,5 +1,9 @@
-//! Logical replication between the two clusters, in either direction. Each database has one publication, slot and
+//! Logical replication between the two clusters of a major upgrade. Each database has one publication, slot and
 //! subscription.
+//!
+//! At first the old cluster publishes. After the cutover, which switches clients to the new cluster, *reverse
+//! replication* runs from the new cluster to the old one, so that a rollback stays possible. The view
+//! `pgctl_upgrade.other_side` exists in the old cluster, and holds the new cluster's system identifier.
 
 pub(super) mod compare;
 pub(super) mod continuity;
@@ -124,7 +128,7 @@ pub(super) enum SubscriptionStart {
 impl ReplicationLink<'_> {
     /// Creates the subscription if necessary, and enables it.
     pub async fn subscribe(&self, start: SubscriptionStart) -> Result<(), UpgradeError> {
-        let copy = start == SubscriptionStart::CopyRows;
+        let copies_rows = start == SubscriptionStart::CopyRows;
         let action = "subscribe to the other cluster";
         let to = self.to.open(&self.database.name).await?;
         match subscription_column(&to, "subenabled").await?.as_deref() {
@@ -132,7 +136,7 @@ impl ReplicationLink<'_> {
             Some(_) => return self.enable(&to, start).await,
             None => {}
         }
-        if copy {
+        if copies_rows {
             let from = self.from.open(&self.database.name).await?;
             // After an interrupted rollback, reverse replication would send the `TRUNCATE` below to the cluster that
             // serves clients.
@@ -154,6 +158,8 @@ impl ReplicationLink<'_> {
             }
             super::cutover::not_valid_constraints::remove(&to).await?;
         }
+        // Record that the subscriber is complete so far (its "baseline"), so that changes that it misses in a later
+        // failover can be detected.
         match start {
             SubscriptionStart::CopyRows => continuity::record_baseline(&to, CommitMode::Asynchronous).await?,
             SubscriptionStart::AfterFileCopy => {
@@ -162,7 +168,7 @@ impl ReplicationLink<'_> {
             // The baseline (see `continuity`) was recorded before clients were switched.
             SubscriptionStart::AtCutover => {}
         }
-        let commits = continuity::commit_options(&to, if copy { "off" } else { "on" }).await?;
+        let commit_settings = continuity::commit_options(&to, if copies_rows { "off" } else { "on" }).await?;
         // Without `failover = true`, the subscription would clear the slot's failover flag.
         let is_failover_slot = start == SubscriptionStart::AtCutover
             && supports_failover_slots(&to).await?
@@ -170,18 +176,18 @@ impl ReplicationLink<'_> {
         // From version 16 on, workers act as each table's owner, and refuse a table whose policies apply to that role.
         let forces_policies = "SELECT 1 FROM pg_class WHERE relforcerowsecurity AND relrowsecurity \
                                AND current_setting('server_version_num')::int >= 160000 LIMIT 1";
-        let owner = query_text(&to, action, forces_policies)
+        let owner_option = query_text(&to, action, forces_policies)
             .await?
             .map_or("", |_| ", run_as_owner = true");
         let sql = format!(
             "CREATE SUBSCRIPTION {UPGRADE_OBJECT_NAME} CONNECTION {} PUBLICATION {UPGRADE_OBJECT_NAME} \
-             WITH (slot_name = '{}', create_slot = {copy}, copy_data = {copy}, enabled = {copy}, {commits}{owner}{})",
+             WITH (slot_name = '{}', create_slot = {copies_rows}, copy_data = {copies_rows}, enabled = {copies_rows}, {commit_settings}{owner_option}{})",
             sql_literal(&self.from.subscription_conninfo(&self.database.name)),
             slot_name(self.database),
             if is_failover_slot { ", failover = true" } else { "" },
         );
         self.to.run_long(&to, &sql).await?;
-        match copy {
+        match copies_rows {
             true => Ok(()),
             false => self.enable(&to, start).await,
         }
@@ -420,6 +426,7 @@ pub(super) async fn advance_slot_to(
 
 /// Creates the slot for reverse replication, as a failover slot if the version supports that.
 pub(super) async fn create_reverse_slot(session: &Session, database: &Database) -> Result<(), UpgradeError> {
+    // The extra arguments are `temporary`, `twophase` and `failover`.
     let failover_arguments = match supports_failover_slots(session).await? {
         true => ", false, false, true",
         false => "",

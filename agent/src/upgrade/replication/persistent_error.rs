@@ -1,5 +1,5 @@
-//! Recognizes a replication error that PostgreSQL would retry forever, so that the upgrade can pause. Each failed copy
-//! leaves dead rows.
+//! Recognizes a logical replication error that PostgreSQL would retry forever, so that a major upgrade can pause. Each
+//! failed copy of a table leaves dead rows.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};

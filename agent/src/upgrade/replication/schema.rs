@@ -1,4 +1,5 @@
-//! Copies roles, databases and schemas with the new version's `pg_dump`, `pg_dumpall` and `psql`.
+//! Copies roles, databases and schemas to the new cluster of a major upgrade with the new version's `pg_dump`,
+//! `pg_dumpall` and `psql`. Also creates the upgrade's own objects in each database.
 
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::plan::check_queries::CHECKS;
@@ -39,8 +40,12 @@ pub(in crate::upgrade) async fn databases(old: &Session) -> Result<Vec<Database>
     Ok(rows.into_iter().filter_map(read).collect())
 }
 
-/// Creates the upgrade's objects in a database: a marker that shows the subscriber's progress, and event triggers that
-/// reject schema changes, which logical replication does not copy.
+/// Creates the upgrade's objects in a database of the old cluster: a marker table or sequence, which is written to
+/// measure the subscriber's progress, and event triggers that reject schema changes, which logical replication does not
+/// copy.
+///
+/// `system_id` is the new cluster's system identifier, which is stored in the view `other_side`. `to` is the new major
+/// version, and `level` the protocol version that all agents understand.
 pub(in crate::upgrade) async fn prepare(
     session: &Session,
     system_id: &str,
@@ -97,7 +102,7 @@ const MARKER_TABLE: &str = "CREATE TABLE pgctl_upgrade.mark (id int PRIMARY KEY,
 const MARKER_SEQUENCE: &str = "CREATE SEQUENCE pgctl_upgrade.mark;";
 
 /// Creates the event triggers that reject schema changes. The agents' sessions are exempt, because they maintain their
-/// roles and tables at each promotion. Rollouts are not.
+/// roles and tables at each promotion. The schema changes that operators run through pgctl (rollouts) are not.
 const FREEZE_SCHEMA_SQL: &str = r"
 CREATE FUNCTION pgctl_upgrade.freeze() RETURNS event_trigger LANGUAGE plpgsql AS $$
 DECLARE
@@ -146,7 +151,7 @@ impl ClientPrograms<'_> {
             .filter(|line| !defines_agent_role(line))
             .flat_map(|line| [line, "\n"])
             .collect();
-        let done = self
+        let output = self
             .run(
                 "psql",
                 &["-X", "-q", "-v", "VERBOSITY=verbose"],
@@ -155,7 +160,7 @@ impl ClientPrograms<'_> {
                 Some(kept),
             )
             .await?;
-        let unexpected_error = done.stderr.lines().find(|line| {
+        let unexpected_error = output.stderr.lines().find(|line| {
             line.split_once("ERROR:  ")
                 .is_some_and(|(_, message)| !DUPLICATE_SQLSTATES.iter().any(|code| message.starts_with(code)))
         });
@@ -212,6 +217,7 @@ impl ClientPrograms<'_> {
             )
             .await?;
         }
+        // Adapt the dump to the new version, and load it together with the upgrade's own objects.
         let sql = "SELECT DISTINCT name FROM pg_available_extension_versions WHERE schema IS NOT NULL";
         let rows = admin_session.rows("list extensions", sql, SQL_TIMEOUT).await?;
         let fixed_schema_extensions: Vec<String> = rows
@@ -289,24 +295,24 @@ impl ClientPrograms<'_> {
             }
         };
         let finished = async { tokio::join!(write, child.wait_with_output()).1 };
-        let done = while_program_works(pid, PROGRAM_STALL_TIMEOUT, Box::pin(finished))
+        let output = while_program_works(pid, PROGRAM_STALL_TIMEOUT, Box::pin(finished))
             .await
             .ok_or(UpgradeError::ProgramStalled {
                 program,
                 after: PROGRAM_STALL_TIMEOUT,
             })?
             .map_err(|source| UpgradeError::ProgramIo { program, source })?;
-        let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
-        if !done.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        if !output.status.success() {
             return Err(UpgradeError::ProgramFailed {
                 program,
                 database: database.to_owned(),
-                status: done.status,
+                status: output.status,
                 stderr: stderr.trim().to_owned(),
             });
         }
         Ok(ProgramOutput {
-            stdout: done.stdout.into_iter().map(char::from).collect(),
+            stdout: output.stdout.into_iter().map(char::from).collect(),
             stderr,
         })
     }
@@ -400,15 +406,16 @@ fn tolerate_missing_functions(schema: &str) -> String {
     lines.collect()
 }
 
+/// Removes the statements that begin with one of `UPGRADE_STATEMENTS`. They can span several lines.
 fn without_upgrade_objects(schema: &str) -> String {
     let mut kept = String::with_capacity(schema.len());
-    let mut inside = false;
+    let mut in_removed_statement = false;
     for line in schema.split_inclusive('\n') {
-        inside |= UPGRADE_STATEMENTS.iter().any(|own| line.starts_with(own));
-        if !inside {
+        in_removed_statement |= UPGRADE_STATEMENTS.iter().any(|own| line.starts_with(own));
+        if !in_removed_statement {
             kept.push_str(line);
         }
-        inside &= !line.trim_end().ends_with(';');
+        in_removed_statement &= !line.trim_end().ends_with(';');
     }
     kept
 }

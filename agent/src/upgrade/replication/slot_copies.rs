@@ -1,7 +1,8 @@
-//! Waits for the target's standbys to synchronize the reverse replication slots before clients are switched.
+//! Before a major upgrade switches clients to the other cluster (the target), waits for that cluster's standbys to
+//! synchronize the slots for reverse replication, which keeps the cluster that loses the clients up to date.
 //!
 //! From PostgreSQL 17 on, standbys synchronize slots automatically, but poll rarely on an idle server. Without this
-//! wait, a failover just after the cutover would make rollback impossible.
+//! wait, a failover just after the switch would make rollback impossible.
 
 use crate::config::HostPort;
 use crate::upgrade::cutover::database_pair::DatabasePair;
@@ -73,6 +74,7 @@ async fn advance_slots(primary: &Session, names: &str) -> Result<(), UpgradeErro
     query_without_timeout(primary, &sql).await.map(drop)
 }
 
+/// Waits until `standby` has a permanent copy of all `count` slots. `names` lists them as SQL literals.
 async fn wait_for_slot_copies(
     standby: &Primary,
     names: &str,
@@ -80,11 +82,11 @@ async fn wait_for_slot_copies(
     deadline: Instant,
 ) -> Result<(), UpgradeError> {
     let session = standby.open("postgres").await?;
-    let copied = format!(
+    let copied_sql = format!(
         "SELECT count(*) FROM pg_replication_slots WHERE slot_name IN ({names}) AND synced AND NOT temporary \
          HAVING count(*) = {count}"
     );
-    while query_without_timeout(&session, &copied).await?.is_empty() {
+    while query_without_timeout(&session, &copied_sql).await?.is_empty() {
         if Instant::now() > deadline {
             return Err(UpgradeError::SlotSyncTimeout(SYNC_TIMEOUT));
         }

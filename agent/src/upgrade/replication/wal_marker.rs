@@ -1,5 +1,8 @@
-//! Proves that a subscriber has caught up without replicating a row, which a `FOR ALL TABLES` publication would also
-//! send to its own subscribers. `pgctl_upgrade.mark` is then a sequence. The proof is in `docs/safety.md`, "WAL marker".
+//! Proves that the subscribing cluster of a major upgrade has caught up, by comparing WAL positions.
+//!
+//! Normally a marker row is replicated for this, but a `FOR ALL TABLES` publication would also send that row to its own
+//! subscribers. In such a database `pgctl_upgrade.mark` is a sequence instead of a table, and the marker is a WAL
+//! position that the apply worker must pass. The proof is in "WAL marker" in `docs/safety.md`.
 
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::replication::database::Database;
@@ -7,7 +10,7 @@ use crate::upgrade::replication::{UPGRADE_OBJECT_NAME, query_text, slot_name, su
 use agent_core::pg::Lsn;
 use agent_postgres::Session;
 
-/// The feature level from which every agent can continue an upgrade that uses WAL markers.
+/// The feature level (protocol version) from which every agent can continue an upgrade that uses WAL markers.
 pub(in crate::upgrade) const MIN_FEATURE_LEVEL: u64 = 3;
 const ACTION: &str = "wait for a replication marker";
 
@@ -80,17 +83,18 @@ impl MarkerWait {
             }
             return Ok(false);
         };
-        let sent = format!(
+        let sent_sql = format!(
             "SELECT 1 FROM pg_replication_slots s JOIN pg_stat_replication r ON r.pid = s.active_pid \
              WHERE s.slot_name = '{slot}' AND r.sent_lsn > '{}'",
             marker.lsn
         );
-        if query_text(from, ACTION, &sent).await?.is_none() {
+        if query_text(from, ACTION, &sent_sql).await?.is_none() {
             return Ok(false);
         }
         let Some(worker) = Worker::read(to).await? else {
             return Ok(false);
         };
+        // The worker has restarted, so the next call writes a new marker.
         if worker.pid != marker.before.pid {
             self.marker = None;
         }

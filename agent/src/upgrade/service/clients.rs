@@ -27,22 +27,27 @@ impl Clients for UpgradeService {
         &self,
         request: Request<wire::InheritRequest>,
     ) -> Result<Response<wire::InheritReply>, Status> {
-        let from: Predecessor = serde_json::from_str(&request.into_inner().predecessor).map_err(|_| {
-            refuse(
-                Code::InvalidArgument,
-                "bad-request",
-                "invalid state of the old cluster",
-                "",
-            )
-        })?;
+        let predecessor_state: Predecessor = serde_json::from_str(&request.into_inner().predecessor)
+            .map_err(|_| {
+                refuse(
+                    Code::InvalidArgument,
+                    "bad-request",
+                    "invalid state of the old cluster",
+                    "",
+                )
+            })?;
         let state = self.upgrades.consensus.state();
+        // Every agent must be new enough to apply the log entry.
         require_gate_level(&state, "inheritance")?;
-        if state.predecessor.as_ref() != Some(&from) {
-            let (from, at) = (Box::new(from), stamp());
-            let proposed = self
-                .upgrades
-                .consensus
-                .propose(Command::Inherit { from, at }, PROPOSAL_TIMEOUT);
+        if state.predecessor.as_ref() != Some(&predecessor_state) {
+            let (predecessor_state, at) = (Box::new(predecessor_state), stamp());
+            let proposed = self.upgrades.consensus.propose(
+                Command::Inherit {
+                    from: predecessor_state,
+                    at,
+                },
+                PROPOSAL_TIMEOUT,
+            );
             proposed.await.map_err(propose_error_status)?;
         }
         let state = self.upgrades.consensus.state();

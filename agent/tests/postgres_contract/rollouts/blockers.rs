@@ -1,4 +1,7 @@
 //! Tests rollouts (schema changes executed in steps) while other sessions hold the locks that a step needs.
+//!
+//! `run_agent` executes the rollout without a simulated crash. The `observer` opens other sessions, each with an
+//! application name.
 
 use super::crashing_agent::CrashPlan;
 use super::fixture::{RolloutHarness, RunOutcome};
@@ -17,7 +20,7 @@ fn waiting_vacuum_full_does_not_block_readers() {
         let steps = harness.plan("VACUUM FULL orders").await;
         harness.start_rollout(&steps);
         let observer = harness.observer();
-        let slow = observer.open_transaction("report", READ).await;
+        let open_transaction = observer.open_transaction("report", READ).await;
         let reads = async {
             let mut longest = Duration::ZERO;
             for _ in 0..30 {
@@ -26,7 +29,7 @@ fn waiting_vacuum_full_does_not_block_readers() {
                 observer.query(READ).await;
                 longest = longest.max(started.elapsed());
             }
-            slow.rows("COMMIT").await.unwrap();
+            open_transaction.rows("COMMIT").await.unwrap();
             longest
         };
         let (outcome, longest) = join(harness.run_agent(&CrashPlan::none()), reads).await;
@@ -50,13 +53,13 @@ fn cancels_only_configured_blockers() {
             cancel_blockers_s: 1,
             ..RolloutLimits::default()
         };
-        let only = CancelFilter {
+        let filter = CancelFilter {
             roles: vec!["reporting".to_owned()],
             applications: vec!["metabase".to_owned()],
         };
-        harness.start_rollout_with(&steps, limits, only);
+        harness.start_rollout_with(&steps, limits, filter);
         let observer = harness.observer();
-        let named = observer.open_transaction("metabase", READ).await;
+        let matching_session = observer.open_transaction("metabase", READ).await;
         let other = observer.open_transaction("shop", READ).await;
         let verify = async {
             observer
@@ -76,7 +79,7 @@ fn cancels_only_configured_blockers() {
             harness.message()
         );
         assert!(
-            named.rows("COMMIT").await.is_err(),
+            matching_session.rows("COMMIT").await.is_err(),
             "the matching session must have been terminated"
         );
     });

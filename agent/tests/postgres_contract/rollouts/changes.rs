@@ -1,4 +1,5 @@
-//! Generates random, syntactically valid changes to the test schema.
+//! Generates random, syntactically valid changes to the test schema, for the tests of rollouts (schema changes that
+//! pgctl executes in steps). A test runs each script twice, without and with agent crashes, and compares the results.
 
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -38,6 +39,7 @@ pub fn random(rng: &mut StdRng) -> String {
     script
 }
 
+/// Returns a statement that may run inside a transaction block.
 fn transactional_statement(rng: &mut StdRng, remaining: &mut Remaining) -> String {
     remaining.name_counter += 1;
     let number = remaining.name_counter;
@@ -61,6 +63,7 @@ fn transactional_statement(rng: &mut StdRng, remaining: &mut Remaining) -> Strin
     }
 }
 
+/// Returns a statement that is used only outside a transaction block.
 fn standalone_statement(rng: &mut StdRng, remaining: &mut Remaining) -> String {
     remaining.name_counter += 1;
     let number = remaining.name_counter;

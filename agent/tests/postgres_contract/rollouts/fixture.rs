@@ -249,7 +249,8 @@ impl RolloutHarness {
             .unwrap_or_default()
     }
 
-    /// Runs an agent until it crashes, or the rollout finishes or fails.
+    /// Runs an agent until it crashes, or the rollout finishes or fails. If the crash includes the server, restarts the
+    /// server afterward.
     pub async fn run_agent(&mut self, crash_plan: &Arc<CrashPlan>) -> RunOutcome {
         let epoch = self.group.state.borrow().epoch;
         let server = CrashingServer {

@@ -1,5 +1,9 @@
-//! Tests steps of a rollout (a schema change) that are interrupted midway by a server error, a cancellation or an
-//! abort.
+//! Tests steps of a rollout (a schema change that pgctl executes in steps) that are interrupted midway by a server
+//! error, a cancellation or an abort.
+//!
+//! A backfill is an `UPDATE` that runs in batches. A failed rollout waits for an operator: `request_undo` aborts it and
+//! reverts its steps, while `abort(false)` aborts it and keeps them. `run_agent` executes the rollout until it ends or
+//! fails.
 
 use super::crashing_agent::CrashPlan;
 use super::fixture::{RolloutHarness, RunOutcome};
@@ -51,6 +55,7 @@ fn backfill_updates_only_selected_rows_once() {
         );
         assert_eq!(harness.run_agent(&CrashPlan::none()).await, ABORTED);
 
+        // `ONLY` must keep the backfill away from the child table.
         let steps = harness.plan("UPDATE ONLY base SET x = 1").await;
         harness.start_rollout(&steps);
         assert_eq!(
@@ -70,6 +75,7 @@ fn failed_backfill_reports_partial_effect() {
         let mut harness = RolloutHarness::new(&fixture).await;
         harness.reset().await;
         let steps = harness
+            // The update divides by zero at order 650, after earlier batches have been committed.
             .plan("ALTER TABLE orders ADD COLUMN extra int; UPDATE orders SET touched = 1 + 0 / (id - 650)")
             .await;
         harness.start_rollout(&steps);
@@ -105,6 +111,7 @@ fn failed_constraint_leaves_nothing_behind() {
         let with_note = harness.snapshot().await;
         harness.query("ALTER TABLE parts DROP COLUMN note").await;
         let before = harness.snapshot().await;
+        // Existing rows violate each of these constraints.
         for statement in [
             "ALTER TABLE orders ADD CONSTRAINT small CHECK (amount < 490)",
             "ALTER TABLE orders ADD FOREIGN KEY (touched) REFERENCES customers",
@@ -142,6 +149,7 @@ fn undo_keeps_preexisting_index() {
             .observer()
             .query_value("SELECT pg_get_indexdef(to_regclass('orders_state'))")
             .await;
+        // The first index exists already, the second is new, and the constraint fails. Undo must drop only the second.
         let change = format!(
             "{definition}; CREATE INDEX orders_new ON orders (touched); ALTER TABLE orders ADD CHECK (id < 0)"
         );
@@ -211,7 +219,7 @@ fn abort_completes_irreversible_step() {
                 assert_eq!(
                     harness.observer().query_value(is_finished).await,
                     "t",
-                    "{change}, cancelled: {canceled}"
+                    "{change}, canceled: {canceled}"
                 );
                 assert!(
                     harness.message().contains("1 step still applied"),

@@ -10,6 +10,7 @@ use proto::rollout::rollout_client::RolloutClient;
 use proto::rollout::{JanitorRequest, Leftover, SchemaRequest};
 use std::sync::Arc;
 
+/// Calls the janitor's RPC on the test database, and returns what it found. With `repair`, it also repairs what it can.
 async fn janitor(harness: &RolloutHarness, repair: bool) -> Vec<Leftover> {
     let observer = harness.observer();
     let consensus = CrashingConsensus {
@@ -38,8 +39,9 @@ fn janitor_finds_invalid_partitioned_and_toast_indexes() {
         let harness = RolloutHarness::new(&fixture).await;
         harness.reset().await;
         let observer = harness.observer();
+        // Create a partitioned index that stays invalid, because two partitions have no matching index.
         observer
-            .query("SET ROLE app; CREATE INDEX parts_x ON ONLY parts (x); CREATE INDEX parts_2_x ON parts_2 (x); \
+        .query("SET ROLE app; CREATE INDEX parts_x ON ONLY parts (x); CREATE INDEX parts_2_x ON parts_2 (x); \
                   ALTER INDEX parts_x ATTACH PARTITION parts_2_x")
             .await;
         // Terminate a concurrent reindex while it waits.
@@ -95,9 +97,9 @@ fn a_schema_dump_has_no_password() {
     on_each_version(|fixture| async move {
         let harness = RolloutHarness::new(&fixture).await;
         harness.reset().await;
-        let planted = "CREATE FOREIGN DATA WRAPPER w; CREATE SERVER s FOREIGN DATA WRAPPER w OPTIONS (host 'far'); \
+        let sql_with_password = "CREATE FOREIGN DATA WRAPPER w; CREATE SERVER s FOREIGN DATA WRAPPER w OPTIONS (host 'far'); \
                        CREATE USER MAPPING FOR app SERVER s OPTIONS (password 'it''s MARKER')";
-        harness.observer().query(planted).await;
+        harness.observer().query(sql_with_password).await;
         let observer = harness.observer();
         let consensus = CrashingConsensus {
             node: NodeId(1),

@@ -52,7 +52,7 @@ const SEEDS: u64 = 10;
 
 #[test]
 fn crash_at_any_point_gives_same_result() {
-    let all = std::env::var("PGCTL_ROLLOUT_DEATHS").is_ok_and(|which| which == "all");
+    let tries_all_crashes = std::env::var("PGCTL_ROLLOUT_DEATHS").is_ok_and(|which| which == "all");
     on_each_version(|fixture| async move {
         let mut harness = RolloutHarness::new(&fixture).await;
         harness.reset().await;
@@ -71,10 +71,13 @@ fn crash_at_any_point_gives_same_result() {
             "only {operations} operations for {} steps",
             steps.len()
         );
-        println!("an agent does {operations} things for {} steps", steps.len());
+        println!(
+            "an agent performs {operations} operations for {} steps",
+            steps.len()
+        );
         for number in 0..operations {
             let kinds = match number {
-                _ if all => vec![
+                _ if tries_all_crashes => vec![
                     CrashKind::Before,
                     CrashKind::During,
                     CrashKind::After,
@@ -90,6 +93,7 @@ fn crash_at_any_point_gives_same_result() {
                 harness.reset().await;
                 harness.start_rollout(&steps);
                 let first = harness.run_agent(&CrashPlan::at(number, crash)).await;
+                // In half of the cases, the next agent runs as if after a failover.
                 if number % 2 == 0 {
                     harness.begin_epoch();
                 }
@@ -97,7 +101,7 @@ fn crash_at_any_point_gives_same_result() {
                     RunOutcome::Crashed => harness.run_agent(&CrashPlan::none()).await,
                     stopped @ RunOutcome::Settled(_) => stopped,
                 };
-                let context = format!("death {crash:?} at {number}");
+                let context = format!("crash {crash:?} at operation {number}");
                 assert_eq!(
                     outcome,
                     RunOutcome::Settled(RolloutPhase::Done),
@@ -133,6 +137,7 @@ fn in_flight_commit_is_not_repeated() {
                 harness.reset().await;
                 harness.query(&slow_commit).await;
                 if crash_plan.kind != CrashKind::During {
+                    // Use up the slow commit, so that the reference run is not delayed.
                     harness.query("SELECT nextval('commits')").await;
                 }
                 let steps = harness.plan(change).await;
@@ -172,6 +177,8 @@ fn random_changes_survive_random_crashes() {
             let steps = harness.plan(&script).await;
             let crash_plan = CrashPlan::none();
             harness.start_rollout(&steps);
+            // An uninterrupted run gives the expected result. The second run has random crashes, failovers and undo
+            // requests.
             let (outcome, operations) = (harness.run_agent(&crash_plan).await, crash_plan.operations());
             let (message, baseline) = (harness.message(), harness.snapshot().await);
 
@@ -204,6 +211,6 @@ fn random_changes_survive_random_crashes() {
             assert_eq!(result, expected.0, "{context}\n{message} / {}", harness.message());
             assert_eq!(harness.snapshot().await, expected.1, "{context}");
         }
-        println!("{seeds} changes, {undone} of them undone half way");
+        println!("{seeds} changes, {undone} of them undone midway");
     });
 }

@@ -1,4 +1,5 @@
-//! Test cases for the linters. Each statement is labeled by running it on a real server.
+//! Test cases for comparing linters of schema changes. Each statement is labeled as hazardous or harmless by running it
+//! on a real server.
 
 use anyhow::{Context, Result};
 use ddl::rules::RULES;
@@ -104,6 +105,8 @@ pub async fn label_on_server(server: SocketAddr) -> Result<Vec<Case>> {
     Ok(cases)
 }
 
+/// Runs `sql` and rolls it back. Returns whether it rewrote a table, or scanned one while holding a lock that blocks
+/// writes.
 async fn is_hazard(client: &Client, sql: &str) -> Result<bool> {
     client
         .batch_execute("BEGIN; SET LOCAL timezone = 'Europe/Berlin'")

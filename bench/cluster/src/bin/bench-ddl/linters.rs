@@ -1,5 +1,6 @@
-//! Measures how well linters predict the server's behavior. pgctl's linter runs twice: with the schema, and with only
-//! the SQL text like other linters.
+//! Measures how well linters of schema changes predict that a statement rewrites a table, or scans one under a blocking
+//! lock (a "hazard"). pgctl's linter runs twice: with the schema, and with only the SQL text, like the third-party
+//! linter squawk.
 
 use crate::labeled_cases::Case;
 use anyhow::{Context, Result};
@@ -95,14 +96,14 @@ pub fn compare(cases: &[Case], squawk: Option<&Path>) -> Result<Comparison> {
 }
 
 fn score(name: &str, cases: &[Case], flags: impl Fn(&Case) -> Result<bool>) -> Result<Linter> {
-    let (mut missed, mut wrong, mut found, mut types_wrong) = (Vec::new(), Vec::new(), 0, 0);
+    let (mut missed, mut wrong, mut found, mut type_changes_flagged_count) = (Vec::new(), Vec::new(), 0, 0);
     for case in cases {
         let description = format!("{}: {}", case.name, case.sql);
         match (case.hazard, flags(case)?) {
             (true, true) => found += 1,
             (true, false) => missed.push(description),
             (false, true) => {
-                types_wrong += usize::from(case.type_change);
+                type_changes_flagged_count += usize::from(case.type_change);
                 wrong.push(description);
             }
             (false, false) => {}
@@ -115,7 +116,7 @@ fn score(name: &str, cases: &[Case], flags: impl Fn(&Case) -> Result<bool>) -> R
         hazards,
         harmless_flagged: wrong.len(),
         harmless: cases.len() - hazards,
-        type_changes_flagged: types_wrong,
+        type_changes_flagged: type_changes_flagged_count,
         type_changes: cases
             .iter()
             .filter(|case| case.type_change && !case.hazard)

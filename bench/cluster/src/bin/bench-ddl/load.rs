@@ -1,4 +1,5 @@
-//! Clients that read and write one table and record their highest latency.
+//! The load of the schema change benchmark: clients that read and write the table `big`, and record their highest
+//! latency.
 
 use anyhow::Result;
 use std::net::SocketAddr;
@@ -56,6 +57,7 @@ impl Load {
             });
             let stop = Arc::clone(&load.stop);
             load.clients.push(tokio::spawn(async move {
+                // Each client visits the rows in its own pseudorandom order.
                 let mut id = number.wrapping_mul(7919) % rows;
                 while !stop.load(Ordering::Relaxed) {
                     id = (id * 48_271 + 11) % rows;
@@ -85,6 +87,7 @@ impl Load {
                 Ok(())
             }));
         }
+        // Discard the latencies of the warm-up.
         tokio::time::sleep(Duration::from_millis(500)).await;
         load.worst_read.store(0, Ordering::Relaxed);
         load.worst_write.store(0, Ordering::Relaxed);

@@ -90,8 +90,8 @@ async fn measure(args: &Args) -> Result<()> {
     let primary = cluster.wait_all_in_sync(stalls::TIMEOUT).await?;
     let address = cluster.node(&primary).pg_address()?;
     let version = lab::sql::value(address, "SHOW server_version").await?;
-    let labelled = labeled_cases::label_on_server(address).await?;
-    let linters = linters::compare(&labelled, args.squawk.as_deref())?;
+    let cases = labeled_cases::label_on_server(address).await?;
+    let linters = linters::compare(&cases, args.squawk.as_deref())?;
     print!("{}", linters.table());
     let stalls = if args.linters_only {
         Vec::new()

@@ -1,5 +1,5 @@
-//! PostgreSQL without a manager: a scripted change of primary with no failure detection, consensus or fencing. This is
-//! the lower bound for any manager.
+//! The baseline of the failover benchmark, PostgreSQL without a manager: a scripted change of primary among three
+//! servers, with no failure detection, consensus or fencing. This is the lower bound for any manager.
 
 use std::fs;
 use std::net::SocketAddr;

@@ -1,4 +1,5 @@
-//! The additional clients of the busy scenario: a long report on each standby, and a logical replication consumer.
+//! The additional clients of the failover benchmark's busy scenario: a long-running query (a "report") on each standby,
+//! and a logical replication consumer.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -12,7 +13,8 @@ const PREPARE: &str = "CREATE TABLE IF NOT EXISTS bench_report AS SELECT generat
     DROP PUBLICATION IF EXISTS bench; CREATE PUBLICATION bench FOR TABLE pgbench_accounts";
 const REPORT: &str = "SELECT count(*), pg_sleep(600) FROM bench_report";
 
-/// Starts the clients and waits until all are active. Call [`clean_up`] after dropping them, or after an error.
+/// Starts the clients and waits until all are active. `settled` completes when the cluster is stable again after the
+/// new slot. Call [`clean_up`] after dropping the clients, or after an error.
 pub async fn start(
     postgres: &Path,
     servers: &[SocketAddr],
@@ -93,6 +95,7 @@ fn spawn(program: &Path, server: SocketAddr, options: &[&str]) -> Result<Child> 
         .with_context(|| format!("could not run \"{}\"", program.display()))
 }
 
+/// Waits until `SELECT 1 FROM {from}` returns a row.
 async fn wait_for_row(server: SocketAddr, from: &str) -> Result<()> {
     let query = format!("SELECT 1 FROM {from}");
     wait_until(&query, DEADLINE, || async {

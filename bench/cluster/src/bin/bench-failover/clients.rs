@@ -1,5 +1,5 @@
-//! The measuring clients. Each stays with one server and writes whenever that server is writable, so the result depends
-//! neither on client timeouts nor on the CPU time of reconnecting clients.
+//! The measuring clients of the failover benchmark. Each stays with one server and writes whenever that server is
+//! writable, so the result depends neither on client timeouts nor on the CPU time of reconnecting clients.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -46,6 +46,7 @@ impl Clients {
         .await
     }
 
+    /// Stops the clients, and merges their acknowledged writes and those with an unknown outcome into one history.
     pub async fn stop(self) -> Result<History> {
         let mut histories = futures::future::join_all(self.0.into_iter().map(Writer::stop)).await;
         let mut all = histories.pop().context("there are no servers")?;

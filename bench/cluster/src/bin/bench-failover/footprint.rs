@@ -1,4 +1,5 @@
-//! Measures the memory and CPU usage of idle agents.
+//! Measures the memory and CPU usage of idle agents for the failover benchmark. The "store" is a separate consensus
+//! service, such as Patroni's etcd.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,20 +30,23 @@ pub async fn measure<S: System>(system: &S, samples: &mut Samples) -> Result<()>
             .map(|pid| Ok((*pid, Footprint::read(*pid)?.cpu_ms)))
             .collect()
     };
-    let all: Vec<i32> = agents.iter().flatten().chain(&store).copied().collect();
-    let (started, before) = (Mono::now(), cpu(&all)?);
+    let all_pids: Vec<i32> = agents.iter().flatten().chain(&store).copied().collect();
+    let (started, before) = (Mono::now(), cpu(&all_pids)?);
     tokio::time::sleep(IDLE).await;
-    let (after, elapsed) = (cpu(&all)?, Mono::now().since(started).as_secs_f64() * 1000.0);
-    let used = |pids: &[i32]| -> f64 {
+    let (after, elapsed) = (cpu(&all_pids)?, Mono::now().since(started).as_secs_f64() * 1000.0);
+    // Returns the CPU usage of the processes, in percent of one core.
+    let cpu_percent = |pids: &[i32]| -> f64 {
         let ms = pids
             .iter()
             .map(|pid| after[pid].saturating_sub(before[pid]) as f64);
         100.0 * ms.sum::<f64>() / elapsed
     };
+    // Returns their resident (RSS) and proportional (PSS) memory, in MiB.
     let memory = |pids: &[i32]| -> Result<(f64, f64)> {
-        let each: Result<Vec<Footprint>> = pids.iter().map(|pid| Footprint::read(*pid)).collect();
-        let each = each?;
-        let sum = |field: fn(&Footprint) -> u64| each.iter().map(|f| field(f) as f64).sum::<f64>() / MIB;
+        let footprints: Result<Vec<Footprint>> = pids.iter().map(|pid| Footprint::read(*pid)).collect();
+        let footprints = footprints?;
+        let sum =
+            |field: fn(&Footprint) -> u64| footprints.iter().map(|f| field(f) as f64).sum::<f64>() / MIB;
         Ok((sum(|f| f.rss_bytes), sum(|f| f.pss_bytes)))
     };
     let per_node: Result<Vec<(f64, f64)>> = agents.iter().map(|pids| memory(pids)).collect();
@@ -61,13 +65,13 @@ pub async fn measure<S: System>(system: &S, samples: &mut Samples) -> Result<()>
     samples.add(
         "agent processor, idle",
         "% of a core",
-        median_of(agents.iter().map(|pids| used(pids)).collect()),
+        median_of(agents.iter().map(|pids| cpu_percent(pids)).collect()),
     );
     if !store.is_empty() {
         let (resident, proportional) = memory(&store)?;
         samples.add("store memory, resident", "MiB", resident);
         samples.add("store memory, proportional", "MiB", proportional);
-        samples.add("store processor, idle", "% of a core", used(&store));
+        samples.add("store processor, idle", "% of a core", cpu_percent(&store));
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Load-tests the primary's health endpoint.
+//! Load-tests the primary's HTTP health endpoint for the failover benchmark.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -69,6 +69,8 @@ async fn client(address: SocketAddr, path: &'static str, end: Instant) -> (Vec<D
     (latencies, failed)
 }
 
+/// Sends one GET request, reads the whole response, and returns its status code. Leaves the stream in `connection` if
+/// it can be reused.
 async fn exchange(
     connection: &mut Option<BufReader<TcpStream>>,
     address: SocketAddr,

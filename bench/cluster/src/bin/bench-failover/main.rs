@@ -171,6 +171,7 @@ async fn measure(
     samples: &mut Samples,
 ) -> Result<()> {
     let mut scenarios = args.scenarios.clone();
+    // The scenario of a silent standby needs two data nodes, and all others need three.
     scenarios.retain(|scenario| (*scenario == Scenario::SilentStandby) == (setup.data_nodes == 2));
     if kind == SystemKind::Bare {
         scenarios.retain(|scenario| matches!(scenario, Scenario::Switchover | Scenario::PostmasterKill));
@@ -217,7 +218,7 @@ async fn measure(
 async fn run_system<S: System>(system: S, kind: SystemKind, plan: &Plan, samples: &mut Samples) {
     samples.set_system(kind.label());
     if let Err(e) = scenarios::run(system, plan, samples).await {
-        eprintln!("   given up: {e:?}");
+        eprintln!("   aborted: {e:?}");
         samples.record_failure(&format!("{e:#}"));
     }
 }
