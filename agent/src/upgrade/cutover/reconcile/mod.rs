@@ -121,8 +121,8 @@ pub(in crate::upgrade) struct GateSnapshot {
 }
 
 impl UpgradeGate<'_> {
-    /// Reconciles the clusters, and fails on any difference that was not accepted. `all_differences` starts with those that the
-    /// caller already knows.
+    /// Reconciles the clusters, and fails on any difference that was not accepted. `all_differences` starts with those
+    /// that the caller already knows.
     pub async fn pass(&self, mut all_differences: Vec<Difference>) -> Result<GateSnapshot, UpgradeError> {
         let (from, to) = tokio::try_join!(self.from.open("postgres"), self.to.open("postgres"))?;
         // Apply the roles before the databases, whose objects need them. They are applied again below, because a role
