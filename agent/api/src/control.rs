@@ -220,7 +220,7 @@ impl Control for ControlService {
         &self,
         _: Request<wire::GetPastSettingsRequest>,
     ) -> Result<Response<wire::PastSettings>, Status> {
-        Ok(Response::new(settings::entry(&self.consensus.state())))
+        Ok(Response::new(settings::past_settings(&self.consensus.state())))
     }
 
     async fn change_settings(

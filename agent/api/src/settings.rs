@@ -40,7 +40,7 @@ pub(super) fn to_proto(state: &ClusterState, settings: &Settings) -> wire::Setti
 }
 
 /// Lists the retained versions of the settings, including the current one.
-pub(super) fn entry(state: &ClusterState) -> wire::PastSettings {
+pub(super) fn past_settings(state: &ClusterState) -> wire::PastSettings {
     let redacted = RedactedSettings::from_state(state);
     let version = |settings: &Settings| wire::SettingsVersion {
         version: settings.version,

@@ -126,8 +126,8 @@ pub struct Postgres {
     pub adopt_running: bool,
     /// Additional host names and addresses for the server certificate.
     pub names: Vec<String>,
-    /// The OS user that runs the server. `None` means the agent's user or, if the agent is root, the owner of the data
-    /// directory.
+    /// The OS user that runs the server. `None` means the agent's user or, if the agent is root, `postgres`, or
+    /// else the owner of the data directory.
     pub os_user: Option<String>,
     /// The superuser that the agent connects as.
     pub superuser: String,

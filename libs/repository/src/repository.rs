@@ -201,8 +201,8 @@ impl Repository {
     ///
     /// # Errors
     /// Fails if the store cannot be listed.
-    pub async fn all_lines(&self) -> Result<Vec<IncarnationKey>, Error> {
-        crate::format::rekey::all_lines(&self.store).await
+    pub async fn all_incarnations(&self) -> Result<Vec<IncarnationKey>, Error> {
+        crate::format::rekey::all_incarnations(&self.store).await
     }
 
     pub(crate) fn key_id(&self) -> Option<String> {

@@ -208,13 +208,12 @@ async fn damaged_segment_is_rejected_and_repaired_from_other_repository() {
                 .filter(|key| key.starts_with("b/") && key.ends_with(&name));
             keys.next().expect("the segment should be in the store").clone()
         };
-        let (second, third, last) = (key(&files[1]), key(&files[2]), key(&files[3]));
+        let (second, third) = (key(&files[1]), key(&files[2]));
         let mut bytes = objects[&second].to_vec();
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
         objects.insert(second, bytes.into());
         objects.remove(&third);
-        let _ = last;
     });
     let name = |file: &WalFileContent| match file.name {
         WalName::Segment(segment) => segment,

@@ -204,7 +204,7 @@ impl Shared {
         agent_ports::hardening::set_realtime_priority();
         let (mut applied, mut kept_until) = (0, None);
         loop {
-            let request = self.next_order(applied);
+            let request = self.next_filter_request(applied);
             let began = Instant::now();
             let outcome = apply_with_repair(&mut filter, request.desired);
             let took = began.elapsed();
@@ -253,7 +253,7 @@ impl Shared {
     }
 
     /// Waits for a request that is newer than number `applied`.
-    fn next_order(&self, applied: u64) -> FilterRequest {
+    fn next_filter_request(&self, applied: u64) -> FilterRequest {
         let mut request = self.lock();
         while request.number == applied {
             request = self.wake.wait(request).unwrap_or_else(PoisonError::into_inner);

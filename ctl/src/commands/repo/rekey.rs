@@ -83,7 +83,7 @@ async fn select(
         return Ok(None);
     }
     let repository = Repository::open(config).await.map_err(repository_failure)?;
-    let all_incarnations = repository.all_lines().await.map_err(repository_failure)?;
+    let all_incarnations = repository.all_incarnations().await.map_err(repository_failure)?;
     let named = all_incarnations.iter().filter(|archive| {
         cluster.is_none_or(|name| archive.cluster() == name)
             && repository_args

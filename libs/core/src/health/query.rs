@@ -201,6 +201,7 @@ mod tests {
                         "lag" => query.lag_bytes.is_some(),
                         "replication_state" => query.streaming,
                         "mode" => matches!(value.as_str(), "apply" | "write"),
+                        "compat" => matches!(value.as_str(), "patroni" | "pgctl"),
                         tag => query.tags.contains_key(tag.strip_prefix("tag_").unwrap_or_default()),
                     };
                     prop_assert!(applied, "{} is ignored in {:?}", name, text);

@@ -187,7 +187,8 @@ impl World {
         self.raft.election_timeout = 0;
         // A coordinator acts only after it has applied all entries committed before its term.
         let last = self.raft.last_index();
-        self.trace(|| format!("n{} leads term {}", leader + 1, 0));
+        let term = self.raft.term;
+        self.trace(|| format!("n{} leads term {term}", leader + 1));
         self.apply_up_to(leader, last);
         self.wake_node_loop(leader);
     }

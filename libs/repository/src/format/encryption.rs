@@ -207,7 +207,7 @@ impl Repository {
                 return Ok(true);
             }
             // The cluster is new, so check the incarnations of all clusters.
-            others = self.all_lines().await?;
+            others = self.all_incarnations().await?;
         }
         for other in &others {
             if self.is_encrypted(other).await? {

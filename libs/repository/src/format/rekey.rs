@@ -62,11 +62,11 @@ pub(crate) async fn rekey_in(
     old: &Secret,
     progress: impl FnMut(Rekeyed),
 ) -> Result<Rekeyed, Error> {
-    rotate(store, config, &all_lines(store).await?, old, progress).await
+    rotate(store, config, &all_incarnations(store).await?, old, progress).await
 }
 
 /// Lists the incarnations (each a cluster name and a system identifier) of all clusters in the store.
-pub(crate) async fn all_lines(store: &Store) -> Result<Vec<IncarnationKey>, Error> {
+pub(crate) async fn all_incarnations(store: &Store) -> Result<Vec<IncarnationKey>, Error> {
     let mut keys = Vec::new();
     for cluster in store.list_dirs("").await? {
         let incarnations = store.list_dirs(&cluster).await?;

@@ -62,7 +62,7 @@ impl RecoverySetup<'_> {
     }
 
     /// Returns the recovery plan.
-    fn order(&self) -> RecoveryPlan {
+    fn recovery_plan(&self) -> RecoveryPlan {
         RecoveryPlan {
             throw_away: self.is_temporary,
             ..RecoveryPlan::from_plan(self.plan, self.repository, self.incarnation, self.inventory)
@@ -94,7 +94,7 @@ impl RecoverySetup<'_> {
             let path = self.data.join(name);
             os_account::write(&path, content).map_err(Error::file("write", &path))
         };
-        let plan_json = serde_json::to_vec_pretty(&self.order()).map_err(io::Error::other);
+        let plan_json = serde_json::to_vec_pretty(&self.recovery_plan()).map_err(io::Error::other);
         write(
             RECOVERY_PLAN_FILE,
             &plan_json.map_err(Error::file("write", &self.data.join(RECOVERY_PLAN_FILE)))?,
@@ -194,7 +194,7 @@ impl RecoverySetup<'_> {
         let config = RepositoryConfig::directory(&self.config.name, readable.unwrap_or(&directory));
         let mut copied = 0;
         if readable.is_none() {
-            let (recovery_plan, target) = (self.order(), &self.plan.target);
+            let (recovery_plan, target) = (self.recovery_plan(), &self.plan.target);
             copied = Box::pin(recovery_plan.stage(
                 self.repository,
                 self.inventory,
