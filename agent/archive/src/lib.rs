@@ -90,13 +90,16 @@ pub struct ArchiveConfig {
 pub struct Archive {
     config: ArchiveConfig,
     source: Arc<dyn BackupSource>,
+    /// Stores the server's WAL files in the repositories.
     pusher: Arc<Pusher>,
+    /// Fetches WAL files for this node's standby.
     fetcher: Arc<Fetcher>,
     /// Limits concurrent transfers to other nodes, because each file is held in memory.
     peer_transfers: Arc<Semaphore>,
     repository_set: Arc<RepositorySet>,
     /// Returns the current view of the replicated state.
     view: Arc<dyn Fn() -> ArchiveView + Send + Sync>,
+    /// The running or most recent base backup of this node.
     backups: backup::backups::BackupTracker,
     /// Allows one parallel dump at a time.
     parallel_dump_lock: tokio::sync::Mutex<()>,

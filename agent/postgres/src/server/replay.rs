@@ -15,8 +15,9 @@ use std::time::Duration;
 const ACTION: &str = "replay the received WAL";
 const POLL: Duration = Duration::from_millis(2);
 const SQL_TIMEOUT: Duration = crate::sql::observe::PLEDGE_QUERY_TIMEOUT;
-/// The startup process rereads `pg_wal` every 100 ms. After this many polls (two seconds at least) that found it waiting
-/// for WAL that is on disk, that WAL is unreadable. Counting polls keeps a frozen machine from reaching the limit.
+/// The startup process rereads `pg_wal` every 100 ms. After this many polls (two seconds at least) that found it
+/// waiting for WAL that is on disk, that WAL is unreadable. Counting polls keeps a frozen machine from reaching the
+/// limit.
 const UNREADABLE_AFTER_POLLS: u32 = 1_000;
 /// Terminates the sessions that the startup process waits for. Returns their process IDs.
 /// `pg_locks` shows every open transaction, even with `track_activities` off, and logins that wait for a catalog lock.
@@ -54,10 +55,11 @@ impl Standby<'_> {
                     (replayed, polls_without_wal) = (status.replay, 0);
                     progress.advance();
                 }
+                // Only an incomplete record remains, so every complete one has been replayed.
                 Ok(StatusRow { replay: Some(at), .. })
                     if self
                         .instance
-                        .run_blocking(move |this| Ok(this.standby().is_partial_record(at, end)))
+                        .run_blocking(move |instance| Ok(instance.standby().is_partial_record(at, end)))
                         .await? =>
                 {
                     return Ok(());
@@ -99,6 +101,7 @@ impl Standby<'_> {
         }
     }
 
+    /// Whether the WAL from `start` to `end` is only the beginning of a record, which can never be replayed.
     fn is_partial_record(self, start: Lsn, end: Position) -> bool {
         self.instance
             .data_directory()
@@ -114,8 +117,8 @@ impl Standby<'_> {
             })
     }
 
-    /// Records this node's WAL position at the time when it was granted the primary role. `None` if another node has
-    /// the role.
+    /// Records the WAL position that this node had when the cluster chose it as the next primary. `None` if another
+    /// node was chosen.
     pub fn set_granted(self, granted: Option<Position>) {
         *self
             .instance
