@@ -34,7 +34,7 @@ async fn power_cut_kills_processes_and_keeps_acknowledged_rows() -> Result<()> {
         .context("a postmaster")?;
     assert_eq!(node.server.as_ref().and_then(Program::pid), Some(postmaster));
 
-    let cut = node.host.power_off()?;
+    let power_cut_at = node.host.power_off()?;
     for process in processes {
         assert!(
             !exists(Path::new(&format!("/proc/{}", process.pid))),
@@ -48,10 +48,10 @@ async fn power_cut_kills_processes_and_keeps_acknowledged_rows() -> Result<()> {
     );
 
     node.start().await?;
-    let first_ack = writer.wait_for_ack_after(cut, DEADLINE).await?;
+    let first_ack = writer.wait_for_ack_after(power_cut_at, DEADLINE).await?;
     assert_eq!(first_ack.server, node.address);
     let history = writer.stop().await;
-    let gap = history.longest_gap(cut);
+    let gap = history.longest_gap(power_cut_at);
     assert!(
         gap.to == first_ack.acked && gap.length() > first_ack.acked.since(first_ack.sent),
         "{gap:?} should end with {first_ack:?}"
@@ -77,6 +77,7 @@ async fn a_row_that_vanishes_is_reported_as_lost() -> Result<()> {
     );
     writer.wait_for_acks(10, DEADLINE).await?;
     let history = writer.stop().await;
+    // Rows are (client, sequence number). Remove one, duplicate one, and add one from a client that does not exist.
     sql::query(node.address, "DELETE FROM lab_writes WHERE seq = 7").await?;
     sql::query(node.address, "INSERT INTO lab_writes VALUES (1, 8), (77, 1)").await?;
     let verdict = verify(node.address, &history).await?;
@@ -195,8 +196,11 @@ async fn signals_reach_the_program_itself() -> Result<()> {
     })
     .await?;
     program.signal(Signal::SIGSTOP)?;
-    wait_until("it is stopped", DEADLINE, || async {
-        (state() == Some('T')).then_some(()).context("awake")
+    // A stopped program can be killed too.
+    wait_until("the program is stopped again", DEADLINE, || async {
+        (state() == Some('T'))
+            .then_some(())
+            .context("the program is not stopped")
     })
     .await?;
     program.signal(Signal::SIGKILL)?;
@@ -281,7 +285,8 @@ async fn packet_loss_and_rate_limit_apply_until_healed() -> Result<()> {
         lab.client_address(),
         listener.local_addr()?.port()
     );
-    let received = |last: &str| -> Result<usize> {
+    // Sends `SENT` datagrams from the host, and returns how many arrived.
+    let received = |label: &str| -> Result<usize> {
         let script = format!("for i in $(seq {SENT}); do echo -n x > {to}; done");
         let bash = Path::new("/bin/bash");
         a.host.output(&lab::OsUser::current()?, bash, &["-c", &script])?;
@@ -290,7 +295,7 @@ async fn packet_loss_and_rate_limit_apply_until_healed() -> Result<()> {
         while listener.recv(&mut buffer).is_ok() {
             count += 1;
         }
-        eprintln!("{last}: {count} of {SENT}");
+        eprintln!("{label}: {count} of {SENT}");
         Ok(count)
     };
     network.drop_randomly(a.host.endpoint()?, lab::NetworkEndpoint::Any, 50)?;

@@ -165,6 +165,7 @@ impl<T: Item> Fault<T> {
     }
 }
 
+/// Generates `valid` with a number of faults in the range `faults`.
 fn corrupted<T: Item>(valid: Vec<T>, faults: std::ops::Range<usize>) -> impl Strategy<Value = Vec<T>> {
     vec(fault::<T>(), faults).prop_map(move |faults| {
         let mut input = valid.clone();
@@ -200,6 +201,7 @@ pub fn any_text(length: std::ops::Range<usize>) -> impl Strategy<Value = String>
 #[must_use]
 pub fn cases(default_cases: u32) -> ProptestConfig {
     let config = ProptestConfig::default();
+    // Proptest's default is 256 cases, so the ratio to that number is the scale that the user requested.
     let cases = u64::from(config.cases) * u64::from(default_cases) / 256;
     ProptestConfig {
         cases: u32::try_from(cases.max(1)).unwrap_or(u32::MAX),

@@ -1,4 +1,7 @@
-//! Handles one HTTP request.
+//! Handles one HTTP request to the scripted store, an in-memory imitation of S3 and Google Cloud Storage for tests.
+//!
+//! The handler classifies the request, asks the test's script for a `Behavior`, and then serves the request correctly
+//! or with that fault. Objects are keyed as `bucket/key`.
 
 use crate::{Behavior, Inner, Operation};
 use bytes::Bytes;
@@ -41,6 +44,7 @@ pub(crate) async fn handle_request(
         Behavior::Hang => std::future::pending::<()>().await,
         _ => {}
     }
+    // A put that must not overwrite an object, in the syntax of S3 or of Google Cloud Storage.
     let if_absent = head.headers.get("if-none-match").is_some_and(|it| it == "*")
         || head
             .headers
@@ -85,7 +89,13 @@ fn put(inner: &Inner, key: &str, body: Bytes, if_absent: bool, behavior: Behavio
     with_object_headers(Response::builder()).or_500(Bytes::new())
 }
 
-fn get(inner: &Inner, key: &str, range: Option<&str>, head: bool, behavior: Behavior) -> HttpResponse {
+fn get(
+    inner: &Inner,
+    key: &str,
+    range: Option<&str>,
+    is_head_request: bool,
+    behavior: Behavior,
+) -> HttpResponse {
     let Some(object) = inner.objects().get(key).cloned() else {
         return error(404);
     };
@@ -100,7 +110,7 @@ fn get(inner: &Inner, key: &str, range: Option<&str>, head: bool, behavior: Beha
     let bounds = range.and_then(|range| range.strip_prefix("bytes=")?.split_once('-'));
     let Some((first, last)) = bounds else {
         let length = with_object_headers(Response::builder()).header("content-length", size);
-        return length.or_500(if head { Bytes::new() } else { object });
+        return length.or_500(if is_head_request { Bytes::new() } else { object });
     };
     let first: usize = first.parse().unwrap_or(0);
     let last = last.parse().unwrap_or(usize::MAX).min(size.saturating_sub(1));
@@ -123,6 +133,8 @@ fn delete_many(inner: &Inner, bucket: &str, body: &str) -> HttpResponse {
     xml(document + "</DeleteResult>")
 }
 
+/// Lists the objects below `prefix`, which includes the bucket. If `delimited` is set, keys with a further slash are
+/// grouped into common prefixes, like directories.
 fn list(inner: &Inner, bucket: &str, prefix: &str, delimited: bool) -> HttpResponse {
     let mut document = String::from("<ListBucketResult><IsTruncated>false</IsTruncated>");
     let mut common_prefixes = BTreeSet::new();
@@ -179,6 +191,7 @@ fn with_object_headers(builder: Builder) -> Builder {
         .header("last-modified", MODIFIED.0)
 }
 
+/// Completes a response with `body`, or returns an empty 500 response if the builder holds an error.
 trait Or500 {
     fn or_500(self, body: Bytes) -> HttpResponse;
 }
@@ -193,6 +206,7 @@ impl Or500 for Builder {
     }
 }
 
+/// Returns the decoded value of a query parameter.
 fn parameter(query: &str, name: &str) -> Option<String> {
     let value = query
         .split('&')

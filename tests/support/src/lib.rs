@@ -93,6 +93,7 @@ fn append(path: &Path, line: &str) {
 
 /// Makes the first record of a synthetic WAL segment a valid `XLOG_SWITCH`, so that readers ignore the rest.
 pub fn end_wal_segment(segment: &mut [u8]) {
+    // In the page header, clear `xlp_rem_len` and set the WAL block size. The first record follows at byte 40.
     segment[16..24].fill(0);
     segment[36..40].copy_from_slice(&8192_u32.to_le_bytes());
     // Derive the record's transaction ID from the rest of the segment, so that segments with different contents also
@@ -100,6 +101,7 @@ pub fn end_wal_segment(segment: &mut [u8]) {
     let xid = crc32c::crc32c(&segment[64..]);
     let record = &mut segment[40..64];
     record.fill(0);
+    // Set the record's length (`xl_tot_len`) and its type (`xl_info`), which is `XLOG_SWITCH`.
     (record[0], record[16]) = (24, 0x40);
     record[4..8].copy_from_slice(&xid.to_le_bytes());
     let checksum = crc32c::crc32c(&record[..20]);

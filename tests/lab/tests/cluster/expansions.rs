@@ -1,5 +1,9 @@
 //! Tests an expand and contract migration, which serves the old and the new schema concurrently, during a failover. The
 //! old application keeps writing throughout.
+//!
+//! The same migration runs in two databases: undisturbed in `straight`, and interrupted by a failover in `broken`. Both
+//! must end with the same schema. The new schema version is `open` after the expand step, and `contracted` after the
+//! old one is removed.
 
 use crate::fixture::RECOVERY_TIMEOUT;
 use crate::rollouts::{OWNER, RolloutFixture, connect, value};
@@ -12,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// A migration whose backfill is slow enough to be interrupted.
+/// A migration that converts `amount` from cents to whole units. Its backfill is slow enough to be interrupted.
 const CHANGE: &str = "
 -- pgctl:down amount = round(amount * 100)
 ALTER TABLE orders ALTER COLUMN amount TYPE numeric(12,2) USING amount / 100.0 + length(pg_sleep(0.0005)::text);
@@ -88,6 +92,7 @@ async fn expand_and_contract_survive_failover_during_backfill() -> Result<()> {
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
         rollout_fixture.fixture.cluster.pgctl_ok(&args).await
     };
+    // Expand without any fault, as the reference.
     run(&rollout_fixture, expand("straight")).await?;
     let straight = rollout_fixture.wait_for_phase("done").await?;
 
@@ -97,14 +102,19 @@ async fn expand_and_contract_survive_failover_during_backfill() -> Result<()> {
             servers.push(server);
         }
     }
+    // Expand the other database under load, and power off the primary in the middle of the backfill.
     let stop = Arc::new(AtomicBool::new(false));
     let application = tokio::spawn(old_application(servers, Arc::clone(&stop)));
     let mut detached = expand("broken");
     detached.push("--detach".to_owned());
     run(&rollout_fixture, detached).await?;
-    let first = rollout_fixture.fixture.first_primary.clone();
+    let first_primary = rollout_fixture.fixture.first_primary.clone();
     let watcher = connect(
-        rollout_fixture.fixture.cluster.node(&first).pg_address()?,
+        rollout_fixture
+            .fixture
+            .cluster
+            .node(&first_primary)
+            .pg_address()?,
         OWNER,
         "broken",
     )
@@ -120,11 +130,23 @@ async fn expand_and_contract_survive_failover_during_backfill() -> Result<()> {
         Ok(())
     })
     .await?;
-    let off = rollout_fixture.fixture.cluster.node_mut(&first).power_off()?;
+    let powered_off_at = rollout_fixture
+        .fixture
+        .cluster
+        .node_mut(&first_primary)
+        .power_off()?;
     drop(watcher);
-    let second = rollout_fixture.fixture.writable_after(off).await?;
-    ensure!(second != first, "a node without power cannot be the primary");
-    rollout_fixture.fixture.cluster.node_mut(&first).start().await?;
+    let new_primary = rollout_fixture.fixture.writable_after(powered_off_at).await?;
+    ensure!(
+        new_primary != first_primary,
+        "a node without power cannot be the primary"
+    );
+    rollout_fixture
+        .fixture
+        .cluster
+        .node_mut(&first_primary)
+        .start()
+        .await?;
     let broken = rollout_fixture.wait_for_phase("done").await?;
     let fingerprint = |status: &Value| status["rollout"]["fingerprint"].as_str().map(str::to_owned);
     ensure!(
@@ -132,7 +154,7 @@ async fn expand_and_contract_survive_failover_during_backfill() -> Result<()> {
         "the schemas differ: {broken} and {straight}"
     );
     ensure!(versions(&rollout_fixture, "broken").await?[0]["state"] == "open");
-    // Objects that an open version needs are not leftovers.
+    // The janitor lists leftovers of schema changes. Objects that an open version needs must not be among them.
     let args = ["ddl", "janitor", "--database", "broken", "-o", "json"];
     let janitor: Value = serde_json::from_str(&rollout_fixture.fixture.cluster.pgctl_ok(&args).await?)?;
     ensure!(janitor["leftovers"] == serde_json::json!([]), "{janitor}");
@@ -167,25 +189,28 @@ async fn expand_and_contract_survive_failover_during_backfill() -> Result<()> {
         .await?;
     rollout_fixture.wait_for_phase("aborted").await?;
 
+    // A write through the new version must show in the old one: row 10 has 10 cents, and gains 50.
     let client = rollout_fixture.primary("broken").await?;
     client
         .batch_execute("UPDATE app_v2.orders SET amount = amount + 0.5 WHERE id <= 10")
         .await?;
     stop.store(true, Ordering::Relaxed);
-    let (acknowledged, last) = application.await?;
+    let (acknowledged, last_id) = application.await?;
     ensure!(acknowledged.len() > 50, "only {} rows", acknowledged.len());
-    let seen = value(&client, "SELECT amount FROM orders WHERE id = 10").await?;
-    ensure!(seen == "60", "the old application sees {seen}");
+    let old_amount = value(&client, "SELECT amount FROM orders WHERE id = 10").await?;
+    ensure!(old_amount == "60", "the old application sees {old_amount}");
+    // Once the old version has been unused for longer than `--unused-for`, the contract step succeeds.
     tokio::time::sleep(Duration::from_secs(4)).await;
     rollout_fixture.fixture.cluster.pgctl_ok(&contract).await?;
     rollout_fixture.wait_for_phase("done").await?;
     ensure!(versions(&rollout_fixture, "broken").await?[0]["state"] == "contracted");
 
-    let sums = format!(
-        "SELECT id, round(amount * 100) FROM public.orders WHERE id BETWEEN 10001 AND {last} ORDER BY id"
+    // Check every acknowledged row, the original rows, and the new column types.
+    let amounts_query = format!(
+        "SELECT id, round(amount * 100) FROM public.orders WHERE id BETWEEN 10001 AND {last_id} ORDER BY id"
     );
     let mut found = BTreeMap::new();
-    for message in client.simple_query(&sums).await? {
+    for message in client.simple_query(&amounts_query).await? {
         if let tokio_postgres::SimpleQueryMessage::Row(row) = message {
             let number = |at| row.get(at).unwrap_or_default().parse::<u64>();
             found.insert(number(0)?, number(1)?);

@@ -1,4 +1,7 @@
 //! Tests failover after the loss of a node or a server.
+//!
+//! The `Fixture` is a three-node cluster with clients that write continuously. Its `finish` method checks that no
+//! acknowledged row was lost and that two servers never acknowledged writes at the same time.
 
 use crate::disks::wait_for_new_primary;
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
@@ -15,11 +18,14 @@ async fn primary_loses_power_and_rejoins() -> Result<()> {
             cluster.postgres(bin_dir).timing("lan-fast")
         })
         .await?;
-        let first = fixture.first_primary.clone();
-        let off = fixture.cluster.node_mut(&first).power_off()?;
-        let second = fixture.writable_after(off).await?;
-        ensure!(second != first, "a node without power cannot be the primary");
-        fixture.cluster.node_mut(&first).start().await?;
+        let first_primary = fixture.first_primary.clone();
+        let powered_off_at = fixture.cluster.node_mut(&first_primary).power_off()?;
+        let new_primary = fixture.writable_after(powered_off_at).await?;
+        ensure!(
+            new_primary != first_primary,
+            "a node without power cannot be the primary"
+        );
+        fixture.cluster.node_mut(&first_primary).start().await?;
         fixture.finish().await?;
     }
     Ok(())
@@ -47,10 +53,10 @@ async fn killed_postmaster_triggers_failover() -> Result<()> {
 async fn synchronous_set_shrinks_and_grows_with_standby_loss() -> Result<()> {
     let lab = Lab::new()?;
     let mut fixture = Fixture::start(&lab, "shrink", |cluster| cluster.timing("default")).await?;
-    let lost = fixture.standbys[0].clone();
-    let off = fixture.cluster.node_mut(&lost).power_off()?;
+    let lost_standby = fixture.standbys[0].clone();
+    let powered_off_at = fixture.cluster.node_mut(&lost_standby).power_off()?;
     fixture.cluster.wait_in_sync(1, RECOVERY_TIMEOUT).await?;
-    let primary = fixture.writable_after(off).await?;
+    let primary = fixture.writable_after(powered_off_at).await?;
     ensure!(
         primary == fixture.first_primary,
         "the loss of a standby must not move the primary"
@@ -63,13 +69,15 @@ async fn synchronous_set_shrinks_and_grows_with_standby_loss() -> Result<()> {
             .sql("SHOW synchronous_standby_names")
             .await?;
         let names = names.concat().concat_names();
-        ensure!(!names.contains(&format!("{lost}_e")), "{names}");
+        // A standby's entry is its node name, followed by `_e` and the number of the primary's term of office (the
+        // epoch).
+        ensure!(!names.contains(&format!("{lost_standby}_e")), "{names}");
         Ok(())
     })
     .await?;
-    let off = fixture.cluster.node_mut(&primary).power_off()?;
-    fixture.cluster.node_mut(&lost).start().await?;
-    fixture.writable_after(off).await?;
+    let powered_off_at = fixture.cluster.node_mut(&primary).power_off()?;
+    fixture.cluster.node_mut(&lost_standby).start().await?;
+    fixture.writable_after(powered_off_at).await?;
     fixture.cluster.node_mut(&primary).start().await?;
     fixture.finish().await?;
     Ok(())
@@ -83,11 +91,11 @@ async fn cluster_recovers_from_power_loss_in_any_order() -> Result<()> {
         for name in ["n1", "n2", "n3"] {
             fixture.cluster.node_mut(name).power_off()?;
         }
-        let off = Mono::now();
+        let powered_off_at = Mono::now();
         for name in order {
             fixture.cluster.node_mut(name).start().await?;
         }
-        fixture.writable_after(off).await?;
+        fixture.writable_after(powered_off_at).await?;
         fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     }
     fixture.finish().await?;
@@ -102,13 +110,17 @@ async fn no_automatic_failover_without_synchronous_standby() -> Result<()> {
         fixture.cluster.node_mut(&name).power_off()?;
     }
     // A majority of the agents is down, so the primary must stop accepting writes.
-    let first = fixture.first_primary.clone();
+    let first_primary = fixture.first_primary.clone();
     wait_until(
         "the primary has stopped acknowledging",
         RECOVERY_TIMEOUT,
         || async {
             ensure!(
-                !fixture.cluster.node(&first).endpoint_is_ok("/primary").await,
+                !fixture
+                    .cluster
+                    .node(&first_primary)
+                    .endpoint_is_ok("/primary")
+                    .await,
                 "/primary still answers 200"
             );
             Ok(())
@@ -116,11 +128,11 @@ async fn no_automatic_failover_without_synchronous_standby() -> Result<()> {
     )
     .await?;
     // With the primary down too, a single standby must not be promoted, because it may lack rows.
-    fixture.cluster.node_mut(&first).power_off()?;
+    fixture.cluster.node_mut(&first_primary).power_off()?;
     let first_standby = fixture.standbys[0].clone();
     fixture.cluster.node_mut(&first_standby).start().await?;
     let restarted = Mono::now();
-    fixture.cluster.node_mut(&first).start().await?;
+    fixture.cluster.node_mut(&first_primary).start().await?;
     fixture.writable_after(restarted).await?;
     let second_standby = fixture.standbys[1].clone();
     fixture.cluster.node_mut(&second_standby).start().await?;

@@ -1,6 +1,10 @@
 //! Tests STONITH (powering off a failed primary's machine): if it is required, a lost primary's machine must be off
 //! before another node is promoted. The fence device is a script that implements the ClusterLabs fence agent protocol,
 //! and the test controls its power state.
+//!
+//! Each promotion starts a new epoch, whose `proof` in `pgctl history` lists the checks that allowed it. `pgctl explain
+//! --shut` lists the checks that block a promotion, with the detail in `found`. In the released IDs, `holder` is the
+//! primary and `by-hand` means manually.
 
 use crate::cli_helpers::{epoch, expect_error_id, json, member, wait_for_explanation};
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
@@ -11,6 +15,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 /// A simulated power distribution unit. Agents request a power-off, and the test performs it.
+///
+/// Its state is a set of files in `dir`. The script creates `pressed-NODE` for a request. The test creates `off-NODE`
+/// to confirm the power-off, and `broken` to make every call fail.
 struct Pdu {
     dir: PathBuf,
 }
@@ -102,15 +109,15 @@ async fn promotion_waits_for_confirmed_power_off() -> Result<()> {
     let pdu = Pdu::new(dir)?;
     pdu.configure_nodes(&mut cluster)?;
     let mut fixture = Fixture::from_cluster(cluster).await?;
-    let first = fixture.first_primary.clone();
+    let old_primary = fixture.first_primary.clone();
     let set = ["config", "set", "stonith=required", "stonith_pause_ms=300"];
     fixture.cluster.pgctl_ok(&set).await?;
     check_fence_test_command(&fixture, &pdu).await?;
 
     // While the device is broken, no node is promoted and `explain` reports why.
-    let before = epoch(&fixture.cluster).await?;
+    let old_epoch = epoch(&fixture.cluster).await?;
     fs::write(pdu.file("broken"), "")?;
-    fixture.cluster.isolate(&first)?;
+    fixture.cluster.isolate(&old_primary)?;
     wait_until("explain names the broken device", RECOVERY_TIMEOUT, || async {
         let checks = json(&fixture.cluster, &["explain", "--shut"]).await?;
         let checks = checks["cluster"].as_array().cloned().unwrap_or_default();
@@ -121,7 +128,7 @@ async fn promotion_waits_for_confirmed_power_off() -> Result<()> {
                 .unwrap_or_default()
                 .to_owned()
         };
-        ensure!(found("old-holder-is-off").contains(&first), "{checks:?}");
+        ensure!(found("old-holder-is-off").contains(&old_primary), "{checks:?}");
         let device = found("fence-device-works");
         ensure!(device.contains("does not answer"), "{checks:?}");
         let attempts = device
@@ -135,31 +142,36 @@ async fn promotion_waits_for_confirmed_power_off() -> Result<()> {
         Ok(())
     })
     .await?;
-    ensure!(epoch(&fixture.cluster).await? == before, "an epoch was granted");
+    ensure!(
+        epoch(&fixture.cluster).await? == old_epoch,
+        "an epoch was granted"
+    );
     ensure_no_primary(&fixture.cluster).await?;
 
     // Once the device works, the power-off is requested, but no node is promoted until the machine is off.
     fs::remove_file(pdu.file("broken"))?;
-    pdu.wait_for_power_off_request(&first).await?;
+    pdu.wait_for_power_off_request(&old_primary).await?;
     ensure!(
-        epoch(&fixture.cluster).await? == before,
+        epoch(&fixture.cluster).await? == old_epoch,
         "an epoch was granted too early"
     );
     ensure_no_primary(&fixture.cluster).await?;
-    let at = fixture.cluster.node_mut(&first).power_off()?;
-    fs::write(pdu.file(&format!("off-{first}")), "")?;
+    let at = fixture.cluster.node_mut(&old_primary).power_off()?;
+    fs::write(pdu.file(&format!("off-{old_primary}")), "")?;
     fixture.writable_after(at).await?;
-    check_history_has_proof(&fixture, &first, before).await?;
+    check_history_has_proof(&fixture, &old_primary, old_epoch).await?;
 
-    fs::remove_file(pdu.file(&format!("off-{first}")))?;
+    fs::remove_file(pdu.file(&format!("off-{old_primary}")))?;
     fixture.cluster.heal()?;
-    fixture.cluster.node_mut(&first).start().await?;
+    fixture.cluster.node_mut(&old_primary).start().await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     check_manual_fence(&fixture).await?;
     fixture.finish().await?;
     Ok(())
 }
 
+/// Checks that `pgctl fence test` only queries the device, hides its password, refuses to power off the primary, and
+/// reports a broken device.
 async fn check_fence_test_command(fixture: &Fixture, pdu: &Pdu) -> Result<()> {
     let target = &fixture.standbys[0];
     let test = json(&fixture.cluster, &["fence", "test", target]).await?;
@@ -177,8 +189,8 @@ async fn check_fence_test_command(fixture: &Fixture, pdu: &Pdu) -> Result<()> {
         !pdu.file(&format!("pressed-{target}")).exists(),
         "a status query requested a power-off"
     );
-    let first = ["fence", "test", fixture.first_primary.as_str(), "--off", "--yes"];
-    expect_error_id(&fixture.cluster, &first, "is-the-primary", &[]).await?;
+    let power_off_primary = ["fence", "test", fixture.first_primary.as_str(), "--off", "--yes"];
+    expect_error_id(&fixture.cluster, &power_off_primary, "is-the-primary", &[]).await?;
     fs::write(pdu.file("broken"), "")?;
     let output = crate::cli_helpers::run_pgctl(&fixture.cluster, &["fence", "test", target]).await?;
     ensure!(
@@ -189,12 +201,13 @@ async fn check_fence_test_command(fixture: &Fixture, pdu: &Pdu) -> Result<()> {
     Ok(())
 }
 
-async fn check_history_has_proof(fixture: &Fixture, first: &str, before: u64) -> Result<()> {
+/// Checks that the history records the power-off of `old_primary`, both in `old_epoch` and in the newest epoch.
+async fn check_history_has_proof(fixture: &Fixture, old_primary: &str, old_epoch: u64) -> Result<()> {
     let history = json(&fixture.cluster, &["history"]).await?;
     let history = history.as_array().context("a list of epochs")?;
-    let ended = history.iter().find(|record| record["epoch"] == before);
+    let ended = history.iter().find(|record| record["epoch"] == old_epoch);
     let proof = &ended.context("the epoch that ended")?["stonith"][0];
-    ensure!(proof["node"] == first && proof["exit_code"] == 2, "{proof}");
+    ensure!(proof["node"] == old_primary && proof["exit_code"] == 2, "{proof}");
     ensure!(proof["output"] == "Status: OFF", "{proof}");
     let output = fixture.cluster.pgctl_ok(&["history"]).await?;
     ensure!(output.contains("was turned off by"), "{output}");

@@ -18,6 +18,7 @@ async fn run(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
+/// Issues a credential with `role`, and returns the path of its file.
 async fn grant(cluster: &Cluster, role: &str) -> Result<PathBuf> {
     let file = cluster.lab().dir().join(role);
     std::fs::write(
@@ -68,11 +69,13 @@ async fn other_clients_discover_the_api_and_drive_procedures() -> Result<()> {
         .await
     };
 
+    // Reflection lists the public services, but not those that the agents use among themselves.
     let services = grpcurl(&viewer, "{}", "list").await?;
     ensure!(
         services.contains("pgctl.procedure.v1.Procedures") && !services.contains("peer"),
         "{services}"
     );
+    // The role and the mode also come as enum fields for such clients. The JSON output of `pgctl` omits those fields.
     let cluster_status: Value =
         serde_json::from_str(&grpcurl(&viewer, "{}", "pgctl.control.v1.Control/GetCluster").await?)?;
     for member in cluster_status["members"].as_array().context("members")? {
@@ -90,7 +93,8 @@ async fn other_clients_discover_the_api_and_drive_procedures() -> Result<()> {
             .contains("_enum")
     );
 
-    // The request's enum field selects the action. The agent, not the client, runs the checks of an upgrade.
+    // `Direct` controls an upgrade in progress, and `order_enum` selects the action. The agent, not the client, runs the
+    // checks of an upgrade.
     let cutover = r#"{"request": "a", "order_enum": "ACTION_CUTOVER"}"#;
     let error = grpcurl(&admin, cutover, "pgctl.upgrade.v1.Upgrade/Direct")
         .await
@@ -104,6 +108,7 @@ async fn other_clients_discover_the_api_and_drive_procedures() -> Result<()> {
         .context("a downgrade was accepted")?;
     ensure!(error.to_string().contains("block the upgrade"), "{error}");
 
+    // The Node.js example runs a rolling restart, which an operator may do and a viewer may not.
     let example = async |credential: &Path| {
         run(Command::new(programs.join("restart")).arg(&agent).arg(credential)).await
     };

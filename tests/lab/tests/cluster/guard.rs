@@ -29,14 +29,20 @@ async fn wait_for_server_exit(node: &Node) -> Result<()> {
 async fn guard_kills_server_of_frozen_agent() -> Result<()> {
     let lab = Lab::new()?;
     let fixture = Fixture::start(&lab, "guardfrozen", |cluster| cluster.timing("lan-fast")).await?;
-    let first = fixture.first_primary.clone();
-    let frozen = fixture.cluster.node(&first).signal_agent(Signal::SIGSTOP)?;
-    wait_for_server_exit(fixture.cluster.node(&first)).await?;
+    let first_primary = fixture.first_primary.clone();
+    let frozen_at = fixture
+        .cluster
+        .node(&first_primary)
+        .signal_agent(Signal::SIGSTOP)?;
+    wait_for_server_exit(fixture.cluster.node(&first_primary)).await?;
     fixture
         .writer
-        .wait_for_ack_after(frozen, RECOVERY_TIMEOUT)
+        .wait_for_ack_after(frozen_at, RECOVERY_TIMEOUT)
         .await?;
-    fixture.cluster.node(&first).signal_agent(Signal::SIGCONT)?;
+    fixture
+        .cluster
+        .node(&first_primary)
+        .signal_agent(Signal::SIGCONT)?;
     fixture.finish().await?;
     Ok(())
 }
@@ -45,14 +51,17 @@ async fn guard_kills_server_of_frozen_agent() -> Result<()> {
 async fn guard_kills_server_of_dead_agent() -> Result<()> {
     let lab = Lab::new()?;
     let mut fixture = Fixture::start(&lab, "guarddead", |cluster| cluster.timing("lan-fast")).await?;
-    let first = fixture.first_primary.clone();
-    let killed = fixture.cluster.node(&first).signal_agent(Signal::SIGKILL)?;
-    wait_for_server_exit(fixture.cluster.node(&first)).await?;
+    let first_primary = fixture.first_primary.clone();
+    let killed_at = fixture
+        .cluster
+        .node(&first_primary)
+        .signal_agent(Signal::SIGKILL)?;
+    wait_for_server_exit(fixture.cluster.node(&first_primary)).await?;
     fixture
         .writer
-        .wait_for_ack_after(killed, RECOVERY_TIMEOUT)
+        .wait_for_ack_after(killed_at, RECOVERY_TIMEOUT)
         .await?;
-    fixture.cluster.node_mut(&first).start().await?;
+    fixture.cluster.node_mut(&first_primary).start().await?;
     fixture.finish().await?;
     Ok(())
 }
@@ -62,14 +71,14 @@ async fn check_guard_replacement(name: &str, signal: Signal) -> Result<()> {
     let lab = Lab::new()?;
     // Use a lease that is long compared with the time that a busy machine needs to start a process.
     let fixture = Fixture::start(&lab, name, |cluster| cluster.timing("default")).await?;
-    let first = fixture.first_primary.clone();
-    let node = fixture.cluster.node(&first);
+    let first_primary = fixture.first_primary.clone();
+    let node = fixture.cluster.node(&first_primary);
     let guard = node.guard_pid().context("the primary has no guard")?;
     let server = node.postmaster_pid().context("a running server")?;
     lab::processes::signal(guard, signal)?;
     wait_until("a new guard is running", RECOVERY_TIMEOUT, || async {
-        let now = node.guard_pid().context("no guard runs")?;
-        ensure!(now != guard, "the guard has not been replaced");
+        let current_guard = node.guard_pid().context("no guard runs")?;
+        ensure!(current_guard != guard, "the guard has not been replaced");
         Ok(())
     })
     .await?;
@@ -98,15 +107,15 @@ async fn kernel_lease_blocks_clients_if_agent_and_guard_freeze() -> Result<()> {
         return Ok(());
     };
     let fixture = Fixture::start(&lab, "kernel", |cluster| cluster.timing("lan-fast")).await?;
-    let first = fixture.first_primary.clone();
-    let node = fixture.cluster.node(&first);
+    let first_primary = fixture.first_primary.clone();
+    let node = fixture.cluster.node(&first_primary);
     node.sql("SELECT 1")
         .await
         .context("the primary does not serve its clients")?;
     let server = node.postmaster_pid().context("a running server")?;
     let guard = node.guard_pid().context("a guard")?;
     lab::processes::signal(guard, Signal::SIGSTOP)?;
-    let frozen = node.signal_agent(Signal::SIGSTOP)?;
+    let frozen_at = node.signal_agent(Signal::SIGSTOP)?;
     wait_until("the old primary is unreachable", RECOVERY_TIMEOUT, || async {
         ensure!(
             node.sql("SELECT 1").await.is_err(),
@@ -121,10 +130,13 @@ async fn kernel_lease_blocks_clients_if_agent_and_guard_freeze() -> Result<()> {
     );
     fixture
         .writer
-        .wait_for_ack_after(frozen, RECOVERY_TIMEOUT)
+        .wait_for_ack_after(frozen_at, RECOVERY_TIMEOUT)
         .await?;
     lab::processes::signal(guard, Signal::SIGCONT)?;
-    fixture.cluster.node(&first).signal_agent(Signal::SIGCONT)?;
+    fixture
+        .cluster
+        .node(&first_primary)
+        .signal_agent(Signal::SIGCONT)?;
     fixture.finish().await?;
     Ok(())
 }

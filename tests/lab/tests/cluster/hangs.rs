@@ -1,4 +1,7 @@
 //! Tests servers that are running but hung, out of connections, or crashing repeatedly.
+//!
+//! `pgctl explain --node` names a node's failing checks by the condition that should hold, such as `server-works`. The
+//! epoch rises with each promotion, so an unchanged epoch means that there was no failover.
 
 use crate::cli_helpers::{epoch, wait_for_explanation};
 use crate::disks::wait_for_new_primary;
@@ -14,13 +17,16 @@ use tokio_postgres::NoTls;
 async fn hung_postmaster_is_replaced_after_sessions_close() -> Result<()> {
     let lab = Lab::new()?;
     let fixture = Fixture::start(&lab, "hang", |cluster| cluster.timing("lan-fast")).await?;
-    let (first, before) = (fixture.first_primary.clone(), epoch(&fixture.cluster).await?);
-    fixture.cluster.node(&first).signal_postmaster(Signal::SIGSTOP)?;
+    let (first_primary, epoch_before) = (fixture.first_primary.clone(), epoch(&fixture.cluster).await?);
+    fixture
+        .cluster
+        .node(&first_primary)
+        .signal_postmaster(Signal::SIGSTOP)?;
     // Existing sessions keep committing. Only new connections notice the hang.
     fixture.writer.wait_for_acks(20, DEADLINE).await?;
     wait_for_explanation(
         &fixture.cluster,
-        &first,
+        &first_primary,
         &["server-works", "a new session"],
         RECOVERY_TIMEOUT,
     )
@@ -28,13 +34,14 @@ async fn hung_postmaster_is_replaced_after_sessions_close() -> Result<()> {
     // Wait longer than `hang_after_ms`.
     tokio::time::sleep(Duration::from_secs(7)).await;
     ensure!(
-        epoch(&fixture.cluster).await? == before,
+        epoch(&fixture.cluster).await? == epoch_before,
         "a primary that commits was replaced"
     );
+    // Once the clients' sessions are closed, nothing shows that the server works, and it must be replaced.
     let history = stop_writer(fixture.writer).await?;
-    wait_for_new_primary(&fixture.cluster, &first).await?;
-    let second = fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    check_history(&fixture.cluster, &second, &history).await
+    wait_for_new_primary(&fixture.cluster, &first_primary).await?;
+    let new_primary = fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    check_history(&fixture.cluster, &new_primary, &history).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -48,7 +55,7 @@ async fn connection_exhaustion_causes_no_failover() -> Result<()> {
         .cluster
         .pgctl_ok(&["config", "set", "hang_after_ms=1000"])
         .await?;
-    let before = epoch(&fixture.cluster).await?;
+    let epoch_before = epoch(&fixture.cluster).await?;
     let address = fixture.cluster.node(&fixture.first_primary).pg_address()?;
     let mut connections = Vec::new();
     // These superuser connections also use up the reserved slots.
@@ -74,7 +81,7 @@ async fn connection_exhaustion_causes_no_failover() -> Result<()> {
         "the primary moved"
     );
     ensure!(
-        epoch(&fixture.cluster).await? == before,
+        epoch(&fixture.cluster).await? == epoch_before,
         "connection exhaustion caused a new epoch"
     );
     let explanation = fixture
@@ -103,13 +110,13 @@ async fn connection_exhaustion_causes_no_failover() -> Result<()> {
 async fn killed_backend_loses_no_commit() -> Result<()> {
     let lab = Lab::new()?;
     let fixture = Fixture::start(&lab, "backend", |cluster| cluster.timing("lan-fast")).await?;
-    let first = fixture.cluster.node(&fixture.first_primary);
+    let primary = fixture.cluster.node(&fixture.first_primary);
     let clients = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid() \
                    AND application_name NOT LIKE 'pgctl%'";
-    let rows = first.sql(clients).await?;
+    let rows = primary.sql(clients).await?;
     let backend = rows.into_iter().flatten().flatten().next();
     let backend: i32 = backend.context("no client is connected")?.parse()?;
-    let backend = first
+    let backend = primary
         .host()
         .outer_pid(backend)
         .context("the backend is not running")?;

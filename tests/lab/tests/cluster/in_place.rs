@@ -1,5 +1,9 @@
 //! Tests in-place point-in-time recovery of a whole cluster: inspecting, stepping, aborting and committing, including
 //! agent crashes.
+//!
+//! An in-place restore stops all servers and recovers one node to a target. In the phase `inspecting`, that node is
+//! read-only. The operator can then step to another target, abort to get the original data back, or commit to make the
+//! restored node the primary.
 
 use crate::archive::{RestoreHost, create_repository_dir, wait_until_archived};
 use crate::cli_helpers::events;
@@ -10,7 +14,8 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::path::Path;
 
-/// Three synchronized nodes with a backup, and rows written before and after it.
+/// Three synchronized nodes with a backup of the table `goods` at 1000 rows. The table then grew to 2000 and 2500 rows,
+/// and was finally dropped.
 pub(crate) struct RestoreFixture {
     pub(crate) cluster: Cluster,
     primary: String,
@@ -117,6 +122,7 @@ impl RestoreFixture {
         Ok(())
     }
 
+    /// Waits until `CONTENT` returns `content` on every data node.
     async fn all_have(&self, content: &str) -> Result<()> {
         for node in self.cluster.data_nodes() {
             wait_until("every node has the restored rows", RECOVERY_TIMEOUT, || async {
@@ -130,6 +136,7 @@ impl RestoreFixture {
         Ok(())
     }
 
+    /// Kills a node's agent and starts it again.
     async fn kill_agent(&mut self, name: &str) -> Result<()> {
         self.cluster.node(name).signal_agent(Signal::SIGKILL)?;
         wait_until("the agent is gone", RECOVERY_TIMEOUT, || async {
@@ -174,6 +181,7 @@ async fn restore_steps_both_ways_and_survives_agent_kills() -> Result<()> {
         fixture.lsn_at_2500_rows.clone(),
         fixture.primary.clone(),
     );
+    // Neither a preview nor a rejected target starts a restore.
     let preview = fixture
         .restore(&["--in-place", "--preview", "--to-lsn", &lsn_at_2000_rows])
         .await?;
@@ -215,6 +223,7 @@ async fn restore_steps_both_ways_and_survives_agent_kills() -> Result<()> {
         .spawn()?;
     wait_until("the step has started", RECOVERY_TIMEOUT, || async {
         let status = fixture.restore(&["--status"]).await?;
+        // `round` counts the targets so far, and this is the third.
         ensure!(status["round"] == 3, "{status}");
         Ok(())
     })
@@ -227,6 +236,7 @@ async fn restore_steps_both_ways_and_survives_agent_kills() -> Result<()> {
     // The command may have lost its connection to the agents, so ignore its exit status.
     step.wait()?;
     fixture.expect_read_only_rows(&node, DIGEST_2000_ROWS).await?;
+    // The restore also survives a restart of every agent.
     let names: Vec<String> = fixture.cluster.names();
     for name in &names {
         fixture.kill_agent(name).await?;
@@ -234,8 +244,9 @@ async fn restore_steps_both_ways_and_survives_agent_kills() -> Result<()> {
     fixture.wait_for_inspecting().await?;
     fixture.expect_read_only_rows(&node, DIGEST_2000_ROWS).await?;
 
-    let served = fixture.commit().await?;
-    ensure!(served["holder"] == node.as_str(), "{served}");
+    // The commit makes the restored node the primary, which the JSON output calls `holder`.
+    let committed = fixture.commit().await?;
+    ensure!(committed["holder"] == node.as_str(), "{committed}");
     let primary = fixture
         .cluster
         .wait_all_in_sync(RECOVERY_TIMEOUT)
@@ -363,6 +374,8 @@ async fn restore_to_before_failover(name: &str, segments: u32) -> Result<()> {
         .await
         .with_context(|| fixture.logs())?;
     fixture.all_have(DIGEST_2500_ROWS).await?;
+    // The restored timeline must branch off before the failover, so its history must not include the failover's
+    // timeline.
     let newest = "(SELECT max(name) FROM pg_ls_waldir() WHERE name LIKE '%.history')";
     let history = sql::value(address, &format!("SELECT pg_read_file('pg_wal/' || {newest})")).await?;
     ensure!(
@@ -387,12 +400,12 @@ async fn aborted_restore_leaves_data_unchanged() -> Result<()> {
     let lab = Lab::new()?;
     let repository = create_repository_dir(&lab)?;
     let mut fixture = RestoreFixture::start_for_failovers(&lab, "givenup", &repository).await?;
-    let (lsn_at_2000_rows, before) = (fixture.lsn_at_2000_rows.clone(), fixture.primary.clone());
+    let (lsn_at_2000_rows, old_primary) = (fixture.lsn_at_2000_rows.clone(), fixture.primary.clone());
     let node = fixture
         .cluster
         .data_nodes()
         .map(|node| node.name().to_owned())
-        .find(|name| *name != before)
+        .find(|name| *name != old_primary)
         .context("a standby")?;
     let reached = fixture
         .restore(&[
@@ -447,6 +460,7 @@ async fn extracts_table_and_blocks_copy_from_archiving() -> Result<()> {
         address.ip(),
         address.port()
     );
+    // Extract the dropped table through a temporary server, and load it into the running cluster.
     let scratch = [
         "restore",
         "--config",
@@ -505,6 +519,8 @@ async fn extracts_table_and_blocks_copy_from_archiving() -> Result<()> {
         .with_context(|| restore_host.log_tail())?;
     ensure!(rows == DIGEST_2000_ROWS, "{rows}");
     restore_host.run(&restore_host.bin_dir.join("pg_ctl"), &stop)?;
+    // The copy has the original's cluster name and system identifier, so its WAL would mix with the original's in the
+    // repository. Its archiving must be refused, and the original's must continue.
     let mut copy = Cluster::builder(&lab, "copy")
         .data_nodes(1)
         .repository(&repository)

@@ -1,4 +1,8 @@
-//! Tests in-place restores with each kind of recovery target.
+//! Tests in-place restores (point-in-time recovery of the running cluster) with each kind of recovery target.
+//!
+//! At a target, the restore is in the phase `inspecting`: the restored server is read-only, and `--step` moves it to
+//! another target. The fixture's table has 1000 rows in the backup, 2000 after the transaction `xid` and at the restore
+//! point, and 2500 later. In the status, `trouble` is the released name for the current error.
 
 use crate::archive::create_repository_dir;
 use crate::fixture::RECOVERY_TIMEOUT;

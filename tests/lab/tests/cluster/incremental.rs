@@ -12,6 +12,7 @@ use std::time::Duration;
 /// The timeout for scheduled backups. It is long because each one waits for the next full minute.
 const SCHEDULE_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// A cluster whose backups the test chains, and the path of a `node.toml` that names its repository.
 struct Chain {
     cluster: Cluster,
     config: String,
@@ -125,6 +126,7 @@ async fn incremental_chain_restores_and_expires_as_a_unit() -> Result<()> {
     let preview = chain
         .repository_command(&["backup", "expire", "--preview", "--last", "1"])
         .await?;
+    // `going` is the released name for the backups that would be deleted.
     let expiring = preview[0]["going"].as_array().context("a list")?.len();
     ensure!(expiring == 3, "{preview}");
     chain
@@ -144,6 +146,8 @@ async fn incremental_chain_restores_and_expires_as_a_unit() -> Result<()> {
     chain
         .repository_command(&["backup", "expire", "--last", "1", "--grace", "0s"])
         .await?;
+    // Without the pin, the whole first chain is gone. What remains must be intact and have no gaps (`holes`) in its
+    // WAL.
     let remaining = chain.repository_command(&["backup", "list"]).await?;
     ensure!(
         remaining

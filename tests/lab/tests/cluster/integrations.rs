@@ -35,6 +35,7 @@ async fn pooled_clients_see_no_error_during_switchover() -> Result<()> {
     let generated = fixture.cluster.pgctl_ok(&["generate", "pgbouncer"]).await?;
     let pooler = Pgbouncer::start(&lab, lab.host("pooler")?, port, proxy.read_write, &generated).await?;
 
+    // Four clients write through PgBouncer during two switchovers. None of them may see an error.
     let clients = PooledClients::start(&pooler, 4).await?;
     for _ in 0..2 {
         fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
@@ -71,6 +72,7 @@ fn recording_hooks(dir: &Path, hook_log: &Path) -> Result<toml::Table> {
     Ok(text.parse()?)
 }
 
+/// Checks that each node's hooks ran in the cycle of promotion and demotion, each preceded by its `before-` event.
 async fn check_hook_order(fixture: &Fixture, hook_log: &Path) -> Result<()> {
     // Expect the events of the first promotion and of two switchovers.
     let text = wait_until("all hooks have run", RECOVERY_TIMEOUT, || async {
@@ -106,6 +108,7 @@ fn non_loopback_interface() -> Result<String> {
         .context("this machine has no network interface but lo")
 }
 
+/// Validates the generated keepalived configuration with keepalived's own check.
 async fn check_keepalived_config(fixture: &Fixture) -> Result<()> {
     let interface = non_loopback_interface()?;
     let keepalived = [
@@ -181,15 +184,16 @@ fn check_status_page(fixture: &Fixture) -> Result<()> {
         .nodes()
         .iter()
         .map(|node| format!("<td>{}</td>", node.name()));
-    let all = names.clone().all(|name| page.contains(&name));
+    let lists_all_nodes = names.clone().all(|name| page.contains(&name));
     ensure!(
-        all && [
-            " is the primary of epoch ",
-            "<rect x=",
-            "</td><td class=\"good\">survives"
-        ]
-        .iter()
-        .all(|text| page.contains(text)),
+        lists_all_nodes
+            && [
+                " is the primary of epoch ",
+                "<rect x=",
+                "</td><td class=\"good\">survives"
+            ]
+            .iter()
+            .all(|text| page.contains(text)),
         "{}: {page}\n{}",
         output.status,
         String::from_utf8_lossy(&output.stderr)
@@ -260,6 +264,8 @@ async fn missed_demotion_hook_runs_on_restart_and_reports_failure() -> Result<()
             "[[run]]\non = [\"demotion\"]\ncommand = [\"/bin/false\"]\n".parse()?;
     }
     cluster.start().await?;
+    // A primary that loses power cannot run its demotion hook, so it must run it after the restart. The hook always
+    // fails, which `pgctl explain` reports as the failing check `hooks-succeed`.
     let first = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     cluster.node_mut(&first).power_off()?;
     cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;

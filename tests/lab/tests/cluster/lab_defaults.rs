@@ -11,6 +11,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 async fn default_cluster_is_secured_and_detects_failovers() -> Result<()> {
     let lab = Lab::new()?;
     let mut fixture = Fixture::start(&lab, "defaults", |cluster| cluster).await?;
+    // Taking the secret away from the test's `pgctl` must lock it out. The secret and `node.toml` must not be
+    // world-readable.
     let secret = fixture
         .cluster
         .secret
@@ -24,6 +26,8 @@ async fn default_cluster_is_secured_and_detects_failovers() -> Result<()> {
     let encrypted = "SELECT bool_and(ssl) FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) WHERE query LIKE 'INSERT%lab_writes%'";
     ensure!(sql::value(primary.pg_address()?, encrypted).await? == "t");
 
+    // Cause a failover that the test has not declared. Dropping the cluster must then panic, which is how the lab
+    // catches unexpected failovers in other tests.
     primary.signal_postmaster(Signal::SIGKILL)?;
     lab::wait_until("another node is primary", lab::DEADLINE, || async {
         ensure!(fixture.cluster.primary().await? != fixture.first_primary);

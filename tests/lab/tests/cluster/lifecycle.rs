@@ -1,5 +1,5 @@
-//! Tests one cluster's lifecycle on each supported major version: bootstrap, backup, failover, rewind, rollout and
-//! PITR.
+//! Tests one cluster's lifecycle on each supported major version: bootstrap, backup, failover, rewind, rollout (an
+//! online schema change), point-in-time recovery (PITR), and a restore drill (a test restore).
 
 use crate::archive::{RestoreHost, create_repository_dir, wait_until_archived};
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT, check_history, stop_writer};
@@ -23,6 +23,7 @@ UPDATE orders SET doubled = 2 * amount;
 CREATE INDEX orders_doubled ON orders (doubled);
 ALTER TABLE orders ADD CONSTRAINT positive CHECK (doubled > 0);";
 const CONTENT: &str = "SELECT count(*) || ' ' || sum(doubled) FROM orders";
+/// The result of `CONTENT` for the amounts 1 to 2000, each doubled.
 const EXPECTED_CONTENT: &str = "2000 4002000";
 
 macro_rules! lifecycle_tests {
@@ -84,7 +85,8 @@ async fn lifecycle(major: u32) -> Result<()> {
     Ok(())
 }
 
-/// Returns the new primary.
+/// Fails over so that the old primary has diverged, and checks that it rejoins through `pg_rewind`. Returns the new
+/// primary.
 async fn fail_over_and_rewind(fixture: &mut Fixture) -> Result<String> {
     let old = fixture.first_primary.clone();
     // pg_rewind changes relation files in place, whereas a new copy replaces them. The open file reserves its inode.

@@ -31,12 +31,13 @@ async fn logical_slot_survives_two_switchovers() -> Result<()> {
         "SELECT pg_create_logical_replication_slot('reader', 'test_decoding', false, false, true)";
     sql::query(address(&fixture.first_primary)?, create_slot).await?;
 
-    let read = "SELECT data FROM pg_logical_slot_get_changes('reader', NULL, NULL) \
+    let read_changes = "SELECT data FROM pg_logical_slot_get_changes('reader', NULL, NULL) \
                 WHERE data LIKE 'table public.noted:%'";
-    let kept = "SELECT count(*) FROM pg_replication_slots \
+    let count_synced_slots = "SELECT count(*) FROM pg_replication_slots \
                 WHERE slot_name = 'reader' AND synced AND NOT temporary";
-    let mut seen = Vec::new();
+    let mut changes = Vec::new();
     let mut primary = fixture.first_primary.clone();
+    // Insert one row before, between and after two switchovers. The consumer must receive each row exactly once.
     for round in 0..3 {
         if round > 0 {
             let standby = fixture.cluster.data_nodes().map(lab::Node::name);
@@ -46,7 +47,11 @@ async fn logical_slot_survives_two_switchovers() -> Result<()> {
                 .context("two nodes")?;
             let started = Instant::now();
             // The standby restarts to get its copy of an inactive slot.
-            while sql::value(address(standby)?, kept).await.unwrap_or_default() != "1" {
+            while sql::value(address(standby)?, count_synced_slots)
+                .await
+                .unwrap_or_default()
+                != "1"
+            {
                 ensure!(
                     started.elapsed() < RECOVERY_TIMEOUT,
                     "{standby} does not keep the slot"
@@ -54,7 +59,7 @@ async fn logical_slot_survives_two_switchovers() -> Result<()> {
                 // A synchronized slot becomes persistent only after the consumer has advanced past the copy's starting
                 // position.
                 sql::query(address(&primary)?, "SELECT pg_log_standby_snapshot()").await?;
-                seen.extend(sql::query(address(&primary)?, read).await?);
+                changes.extend(sql::query(address(&primary)?, read_changes).await?);
                 tokio::time::sleep(Duration::from_millis(300)).await;
             }
             fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
@@ -64,12 +69,12 @@ async fn logical_slot_survives_two_switchovers() -> Result<()> {
         let write = format!("INSERT INTO noted VALUES ({round})");
         sql::query(address(&primary)?, &write).await?;
     }
-    seen.extend(sql::query(address(&primary)?, read).await?);
-    let seen: Vec<String> = seen.into_iter().flatten().flatten().collect();
+    changes.extend(sql::query(address(&primary)?, read_changes).await?);
+    let changes: Vec<String> = changes.into_iter().flatten().flatten().collect();
     let written: Vec<String> = (0..3)
         .map(|round| format!("table public.noted: INSERT: id[integer]:{round}"))
         .collect();
-    ensure!(seen == written, "{seen:?}");
+    ensure!(changes == written, "{changes:?}");
     fixture.finish().await?;
     Ok(())
 }
@@ -87,28 +92,29 @@ async fn logical_slot_survives_failover_on_every_version() -> Result<()> {
         })
         .await?;
         let address = |name: &str| fixture.cluster.node(name).pg_address();
-        let first = address(&fixture.first_primary)?;
-        sql::query(first, "CREATE TABLE noted (id int)").await?;
+        let old_primary = address(&fixture.first_primary)?;
+        sql::query(old_primary, "CREATE TABLE noted (id int)").await?;
         sql::query(
-            first,
+            old_primary,
             "SELECT pg_create_logical_replication_slot('reader', 'test_decoding')",
         )
         .await?;
-        sql::query(first, "INSERT INTO noted VALUES (0)").await?;
-        let read = "SELECT data FROM pg_logical_slot_get_changes('reader', NULL, NULL) \
+        sql::query(old_primary, "INSERT INTO noted VALUES (0)").await?;
+        let read_changes = "SELECT data FROM pg_logical_slot_get_changes('reader', NULL, NULL) \
                     WHERE data LIKE 'table public.noted:%'";
-        let copied = |lsn: String| {
+        let count_copies_at = |lsn: String| {
             format!(
                 "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'reader' \
                  AND confirmed_flush_lsn >= '{lsn}'"
             )
         };
         let confirmed = "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = 'reader'";
-        let mut seen = sql::query(first, read).await?;
-        let lsn = sql::value(first, confirmed).await?;
+        // Consume the first row, and wait until each standby's copy of the slot has reached that position.
+        let mut changes = sql::query(old_primary, read_changes).await?;
+        let lsn = sql::value(old_primary, confirmed).await?;
         for standby in &fixture.standbys {
             let started = Instant::now();
-            while sql::value(address(standby)?, &copied(lsn.clone()))
+            while sql::value(address(standby)?, &count_copies_at(lsn.clone()))
                 .await
                 .unwrap_or_default()
                 != "1"
@@ -121,36 +127,39 @@ async fn logical_slot_survives_failover_on_every_version() -> Result<()> {
             }
         }
         fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-        sql::query(first, "INSERT INTO noted VALUES (1)").await?;
+        // Leave a row unconsumed and fail over. On the new primary, the slot must deliver it and the next row exactly
+        // once.
+        sql::query(old_primary, "INSERT INTO noted VALUES (1)").await?;
 
         let mut fixture = fixture;
-        let killed = fixture
+        let powered_off_at = fixture
             .cluster
             .node_mut(&fixture.first_primary.clone())
             .power_off()?;
-        let second = fixture.writable_after(killed).await?;
+        let new_primary = fixture.writable_after(powered_off_at).await?;
         let address = |name: &str| fixture.cluster.node(name).pg_address();
-        sql::query(address(&second)?, "INSERT INTO noted VALUES (2)").await?;
-        seen.extend(sql::query(address(&second)?, read).await?);
-        let seen: Vec<String> = seen.into_iter().flatten().flatten().collect();
+        sql::query(address(&new_primary)?, "INSERT INTO noted VALUES (2)").await?;
+        changes.extend(sql::query(address(&new_primary)?, read_changes).await?);
+        let changes: Vec<String> = changes.into_iter().flatten().flatten().collect();
         let written: Vec<String> = (0..3)
             .map(|id| format!("table public.noted: INSERT: id[integer]:{id}"))
             .collect();
-        ensure!(seen == written, "{}: {seen:?}", server.display());
+        ensure!(changes == written, "{}: {changes:?}", server.display());
         fixture
             .cluster
             .node_mut(&fixture.first_primary.clone())
             .start()
             .await?;
         sql::query(
-            address_of(&fixture, &second)?,
+            address_of(&fixture, &new_primary)?,
             "SELECT pg_drop_replication_slot('reader')",
         )
         .await?;
+        // The copy on a standby must disappear with the slot, and return when the slot is created again.
         let other = fixture
             .standbys
             .iter()
-            .find(|other| **other != second)
+            .find(|other| **other != new_primary)
             .context("three nodes")?;
         let copies = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'reader'";
         wait_until(
@@ -166,7 +175,7 @@ async fn logical_slot_survives_failover_on_every_version() -> Result<()> {
         )
         .await?;
         let create = "SELECT pg_create_logical_replication_slot('reader', 'test_decoding')";
-        sql::query(address_of(&fixture, &second)?, create).await?;
+        sql::query(address_of(&fixture, &new_primary)?, create).await?;
         wait_until(
             "a new slot with the same name is copied",
             RECOVERY_TIMEOUT,
@@ -194,17 +203,17 @@ async fn external_physical_slot_survives_switchover() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "outside").build()?;
     cluster.start().await?;
-    let first = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    let on = |name: &str| cluster.node(name).pg_address();
+    let old_primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    let server_of = |name: &str| cluster.node(name).pg_address();
     let create_slot = "SELECT restart_lsn FROM pg_create_physical_replication_slot('barman', true), pg_replication_slots LIMIT 1";
-    sql::query(on(&first)?, create_slot).await?;
+    sql::query(server_of(&old_primary)?, create_slot).await?;
     let restart_lsn_query = "SELECT coalesce(min(restart_lsn)::text, 'none') FROM pg_replication_slots WHERE slot_name = 'barman'";
-    let kept = sql::value(on(&first)?, restart_lsn_query).await?;
+    let restart_lsn = sql::value(server_of(&old_primary)?, restart_lsn_query).await?;
     for node in cluster.data_nodes() {
         let address = node.pg_address()?;
         let copied = wait_until("every node has the slot", RECOVERY_TIMEOUT, || async {
             let ahead = format!(
-                "SELECT '{kept}'::pg_lsn >= restart_lsn FROM pg_replication_slots WHERE slot_name = 'barman'"
+                "SELECT '{restart_lsn}'::pg_lsn >= restart_lsn FROM pg_replication_slots WHERE slot_name = 'barman'"
             );
             ensure!(
                 sql::value(address, &ahead).await? == "t",
@@ -216,10 +225,17 @@ async fn external_physical_slot_survives_switchover() -> Result<()> {
         copied.await.with_context(|| node.log_tail(30))?;
     }
     cluster.pgctl_ok(&["switchover", "--yes"]).await?;
-    let second = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    ensure!(second != first && sql::value(on(&second)?, restart_lsn_query).await? != "none");
+    let new_primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    ensure!(
+        new_primary != old_primary
+            && sql::value(server_of(&new_primary)?, restart_lsn_query).await? != "none"
+    );
     // Dropping the slot removes it from every node, including the one where it was created.
-    sql::query(on(&second)?, "SELECT pg_drop_replication_slot('barman')").await?;
+    sql::query(
+        server_of(&new_primary)?,
+        "SELECT pg_drop_replication_slot('barman')",
+    )
+    .await?;
     for node in cluster.data_nodes() {
         let address = node.pg_address()?;
         let gone = wait_until("the slot is dropped on every node", RECOVERY_TIMEOUT, || async {

@@ -15,6 +15,7 @@ async fn standby_with_outdated_data_is_not_promoted() -> Result<()> {
     .await?;
     let (primary, standby) = (fixture.first_primary.clone(), fixture.standbys[0].clone());
     let data = fixture.cluster.node(&standby).data_dir()?.to_owned();
+    // Save a copy of the standby's data directory, then let the standby confirm more commits.
     let older = data.with_extension("older");
     fixture.cluster.node_mut(&standby).power_off()?;
     copy(&data, &older).await?;
@@ -25,6 +26,8 @@ async fn standby_with_outdated_data_is_not_promoted() -> Result<()> {
 
     fixture.cluster.node_mut(&standby).power_off()?;
     fixture.cluster.node_mut(&primary).power_off()?;
+    // With both data nodes down, put the outdated copy back. `explain --shut` lists the checks that block a promotion,
+    // and must name the primary as the node that has the missing commits.
     std::fs::remove_dir_all(&data)?;
     std::fs::rename(&older, &data)?;
     fixture.cluster.node_mut(&standby).start().await?;

@@ -1,5 +1,8 @@
 //! Tests a major upgrade under write load: cutover (switching clients to the new cluster), rollback, a second cutover,
 //! and removal of the old cluster.
+//!
+//! The upgrade builds a new cluster on the same machines through logical replication. Its phase is `copying` during the
+//! initial copy, `following` while the new cluster replicates from the old one, and `switched` after a cutover.
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::upgrade_fixture::{
@@ -55,11 +58,12 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
     let mut fixture = Fixture::start(&lab, "major", |cluster| upgradable_cluster(cluster, old)).await?;
     let old_servers = fixture.cluster.pg_addresses();
     let new_addresses = new_servers(&old_servers);
-    let first = fixture.cluster.node(&fixture.first_primary).pg_address()?;
-    sql::query(first, SCHEMA).await?;
+    let old_primary = fixture.cluster.node(&fixture.first_primary).pg_address()?;
+    sql::query(old_primary, SCHEMA).await?;
     let bin_dir = new.display().to_string();
     let version = ["--to", &to, "--bin-dir", &bin_dir];
 
+    // Plan the upgrade, abort a first attempt, and start again.
     let plan = fixture
         .cluster
         .pgctl_ok(&[&["upgrade", "plan"], &version[..]].concat())
@@ -71,45 +75,51 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
     wait_for_phase(&fixture, "following").await?;
 
     // The first writer has only the old servers' addresses.
-    let before = switch_writer(
+    let early_history = switch_writer(
         &mut fixture,
         &[old_servers.clone(), new_addresses.clone()].concat(),
     )
     .await?;
-    let frozen = sql::query(first, "CREATE TABLE shop.late (x int)").await;
+    // The schema is frozen during the upgrade, except for temporary tables.
+    let frozen = sql::query(old_primary, "CREATE TABLE shop.late (x int)").await;
     ensure!(frozen.is_err(), "the schema was changed during the upgrade");
-    sql::query(first, "CREATE TEMP TABLE passing (x int)").await?;
+    sql::query(old_primary, "CREATE TEMP TABLE passing (x int)").await?;
 
-    ensure!(writable_server(&[old_servers.clone(), new_addresses.clone()].concat()).await? == first);
-    let first = fail_over_both_clusters(&mut fixture, &old_servers).await?;
-    sql::query(first, MAKE_EXTENSION_TABLE).await?;
-    let consumer = LogicalConsumer::start(&fixture, old, first).await?;
+    ensure!(writable_server(&[old_servers.clone(), new_addresses.clone()].concat()).await? == old_primary);
+    let old_primary = fail_over_both_clusters(&mut fixture, &old_servers).await?;
+    sql::query(old_primary, MAKE_EXTENSION_TABLE).await?;
+    let consumer = LogicalConsumer::start(&fixture, old, old_primary).await?;
+    // Cut over. The logical consumer must miss no row, and the extension's table must be copied.
     let output = switch_clusters(&fixture, "cutover", "switched").await?;
-    eprintln!("there: {output}");
+    eprintln!("cutover: {output}");
     fixture
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    let second = writable_server(&[old_servers.clone(), new_addresses.clone()].concat()).await?;
-    ensure!(new_addresses.contains(&second), "clients are still at {second}");
-    consumer.verify_no_missed_rows(&fixture, second).await?;
+    let new_primary = writable_server(&[old_servers.clone(), new_addresses.clone()].concat()).await?;
+    ensure!(
+        new_addresses.contains(&new_primary),
+        "clients are still at {new_primary}"
+    );
+    consumer.verify_no_missed_rows(&fixture, new_primary).await?;
     let jobs = "SELECT string_agg(job, ', ' ORDER BY id) FROM shop.jobs";
-    ensure!(sql::value(second, jobs).await? == "its own, nightly, hourly");
+    ensure!(sql::value(new_primary, jobs).await? == "its own, nightly, hourly");
     sql::query(
-        second,
+        new_primary,
         "INSERT INTO shop.orders (item) VALUES ('on the new side')",
     )
     .await?;
 
+    // Roll back. The row that was written to the new cluster must reach the old one.
     let output = switch_clusters(&fixture, "rollback", "following").await?;
-    eprintln!("back: {output}");
+    eprintln!("rollback: {output}");
     fixture
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    ensure!(writable_server(&[old_servers.clone(), new_addresses.clone()].concat()).await? == first);
+    ensure!(writable_server(&[old_servers.clone(), new_addresses.clone()].concat()).await? == old_primary);
     let rows = sql::query(
-        first,
+        old_primary,
         "SELECT count(*) FROM shop.orders WHERE item = 'on the new side'",
     )
     .await?;
@@ -117,8 +127,13 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
         rows[0][0].as_deref() == Some("1"),
         "a row written to the new cluster was lost in the rollback: {rows:?}"
     );
-    sql::query(first, "INSERT INTO shop.orders (item) VALUES ('on the old side')").await?;
-    sql::query(first, DROP_CONSUMER_SLOT).await?;
+    sql::query(
+        old_primary,
+        "INSERT INTO shop.orders (item) VALUES ('on the old side')",
+    )
+    .await?;
+    sql::query(old_primary, DROP_CONSUMER_SLOT).await?;
+    // A cutover that crashes before it is recorded must be undone, and one that crashes afterward must complete.
     crash_agent_during_cutover(&mut fixture, "cutover-clients-closed", "following", &old_servers).await?;
     let compared = fixture.cluster.pgctl_ok(&["upgrade", "compare"]).await?;
     ensure!(compared.contains("postgres: shop.orders, "), "{compared}");
@@ -129,11 +144,12 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    let last = writable_server(&[old_servers.clone(), new_addresses.clone()].concat()).await?;
+    let final_primary = writable_server(&[old_servers.clone(), new_addresses.clone()].concat()).await?;
     ensure!(
-        sql::query(last, CONTENT).await? == content,
+        sql::query(final_primary, CONTENT).await? == content,
         "the old and the new cluster differ"
     );
+    // Finishing removes the upgrade's objects and unfreezes the schema.
     fixture.cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await?;
     let leftovers = "SELECT 'slot', slot_name::text FROM pg_replication_slots WHERE slot_type = 'logical'
         UNION ALL SELECT 'publication', pubname FROM pg_publication
@@ -143,18 +159,18 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
         "the upgrade's database objects are removed",
         RECOVERY_TIMEOUT,
         || async {
-            let leftovers = sql::query(last, leftovers).await?;
+            let leftovers = sql::query(final_primary, leftovers).await?;
             ensure!(leftovers.is_empty(), "{leftovers:?}");
             Ok(())
         },
     );
     gone.await.with_context(|| logs(&fixture))?;
-    sql::query(last, "CREATE TABLE shop.late (x int)").await?;
+    sql::query(final_primary, "CREATE TABLE shop.late (x int)").await?;
 
     let writer = fixture.writer;
     let history = writer.stop().await;
-    for history in [&before, &history] {
-        let verdict = verify(last, history).await?;
+    for history in [&early_history, &history] {
+        let verdict = verify(final_primary, history).await?;
         // The table also has the other writer's rows, so `never_sent` is not checked.
         let intact = verdict.lost.is_empty() && verdict.duplicates.is_empty();
         ensure!(
@@ -164,6 +180,7 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
             verdict.duplicates
         );
     }
+    // Each cutover moves the clients once, and each but the last can be followed by one rollback.
     let changes = count_cluster_switches(&history, &old_servers);
     let output = fixture.cluster.pgctl_ok(&["events"]).await?;
     let cutovers = output.matches(": switched").count();
@@ -274,18 +291,18 @@ impl LogicalConsumer {
         ended.context("the logical consumer is still connected to the old cluster")??;
         let present = rows(primary).await?;
         let changes = "SELECT data FROM pg_logical_slot_get_changes('reader', NULL, NULL)";
-        let mut seen = std::fs::read_to_string(&self.file)?;
+        let mut decoded = std::fs::read_to_string(&self.file)?;
         for row in sql::query(primary, changes).await? {
-            seen.extend(row.into_iter().flatten().chain(["\n".to_owned()]));
+            decoded.extend(row.into_iter().flatten().chain(["\n".to_owned()]));
         }
-        let seen: HashSet<&str> = seen
+        let decoded: HashSet<&str> = decoded
             .lines()
             .filter_map(|line| line.split_once("INSERT: "))
             .map(|(_, row)| row)
             .collect();
         let missed = present
             .difference(&self.before)
-            .filter(|row| !seen.contains(row.trim_end()));
+            .filter(|row| !decoded.contains(row.trim_end()));
         let missed: Vec<&String> = missed.collect();
         ensure!(
             missed.is_empty(),
@@ -343,6 +360,7 @@ async fn crash_agent_during_cutover(
             if phase == "following" {
                 ensure!(subscription_is_synchronous(fixture, server)?);
             }
+            // `order` is the released name for the pending request, such as a cutover.
             ensure!(upgrade["phase"] == phase && upgrade["order"] == "", "{upgrade}");
             Ok(())
         },

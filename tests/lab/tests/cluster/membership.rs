@@ -43,12 +43,14 @@ async fn adds_and_removes_fourth_node() -> Result<()> {
     })
     .await?;
 
-    let first = fixture.first_primary.clone();
+    // Three removals must be refused with a hint: of the primary (`holder-stays`), of a misspelled name, and of a
+    // synchronous standby.
+    let primary = fixture.first_primary.clone();
     expect_error_id(
         &fixture.cluster,
-        &["member", "remove", &first, "--yes"],
+        &["member", "remove", &primary, "--yes"],
         "holder-stays",
-        &[&first, "pgctl switchover"],
+        &[&primary, "pgctl switchover"],
     )
     .await?;
     expect_error_id(
@@ -83,7 +85,7 @@ async fn adds_and_removes_fourth_node() -> Result<()> {
     wait_until("the slot of n4 is gone", RECOVERY_TIMEOUT, || async {
         let slots = fixture
             .cluster
-            .node(&first)
+            .node(&primary)
             .sql("SELECT slot_name FROM pg_replication_slots")
             .await?;
         ensure!(slots.len() == 2, "{slots:?}");
@@ -126,6 +128,7 @@ async fn wiped_node_gets_new_id_and_duplicate_is_rejected() -> Result<()> {
     }
     let after = member(&fixture.cluster, &wiped).await?.context("a member")?;
 
+    // A second machine with the same node name must not replace a member that is running.
     let mut impostor = fixture.cluster.new_spare_node("impostor")?;
     impostor.config.node.name.clone_from(&wiped);
     impostor.start().await?;
@@ -169,14 +172,15 @@ async fn last_node_bootstraps_new_cluster_from_its_data() -> Result<()> {
     fixture.cluster.pgctl_ok(&sync_to_all).await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     fixture.writer.wait_for_acks(100, RECOVERY_TIMEOUT).await?;
-    let last = fixture.standbys[0].clone();
+    let survivor = fixture.standbys[0].clone();
     let lost = [fixture.first_primary.clone(), fixture.standbys[1].clone()];
     for name in &lost {
         fixture.cluster.node_mut(name).power_off()?;
     }
-    let all_members = fixture.cluster.node(&last).config.cluster.members.clone();
+    // Discard the survivor's Raft state and make it the only member, so that it bootstraps from its data directory.
+    let all_members = fixture.cluster.node(&survivor).config.cluster.members.clone();
 
-    let node = fixture.cluster.node_mut(&last);
+    let node = fixture.cluster.node_mut(&survivor);
     node.signal_agent(Signal::SIGTERM)?;
     wait_until("the agent has exited", RECOVERY_TIMEOUT, || async {
         ensure!(node.agent_pid().is_none(), "the agent is still running");
@@ -185,11 +189,14 @@ async fn last_node_bootstraps_new_cluster_from_its_data() -> Result<()> {
     .await?;
     let state = node.config.node.state_dir.clone();
     std::fs::rename(&state, state.with_extension("of-the-lost-cluster"))?;
-    node.config.cluster.members.retain(|member| member.name == last);
+    node.config
+        .cluster
+        .members
+        .retain(|member| member.name == survivor);
     let bootstrapped = Mono::now();
     node.start().await?;
     let primary = fixture.writable_after(bootstrapped).await?;
-    ensure!(primary == last, "{primary} is not the surviving node");
+    ensure!(primary == survivor, "{primary} is not the surviving node");
 
     for name in &lost {
         let node = fixture.cluster.node_mut(name);
@@ -223,27 +230,32 @@ async fn four_nodes_shrink_to_one_with_a_node_down() -> Result<()> {
     let lab = Lab::new()?;
     let mut fixture =
         Fixture::start(&lab, "shrink", |cluster| cluster.data_nodes(4).timing("default")).await?;
-    let [down, third, second] = &fixture.standbys.clone()[..] else {
+    let [down, first_to_leave, last_to_leave] = &fixture.standbys.clone()[..] else {
         anyhow::bail!("expected three standbys");
     };
     fixture.cluster.node_mut(down).power_off()?;
     let mut down = fixture.cluster.remove_node(down);
 
     // The old voters have no majority without the leaving node.
-    remove(&fixture.cluster, third).await?;
+    remove(&fixture.cluster, first_to_leave).await?;
     ensure!(
-        !fixture.cluster.node(third).endpoint_is_ok("/replica").await,
-        "{third} still passes the /replica check"
+        !fixture
+            .cluster
+            .node(first_to_leave)
+            .endpoint_is_ok("/replica")
+            .await,
+        "{first_to_leave} still passes the /replica check"
     );
-    drop(fixture.cluster.remove_node(third));
+    drop(fixture.cluster.remove_node(first_to_leave));
+    // Removing this node would leave two voters, one of which is down, and so no majority.
     fixture
         .cluster
-        .pgctl_ok(&["member", "maintenance", second, "on"])
+        .pgctl_ok(&["member", "maintenance", last_to_leave, "on"])
         .await?;
     wait_until("the removal is refused", RECOVERY_TIMEOUT, || async {
         expect_error_id(
             &fixture.cluster,
-            &["member", "remove", second, "--yes"],
+            &["member", "remove", last_to_leave, "--yes"],
             "majority-needed",
             &[],
         )
@@ -251,8 +263,8 @@ async fn four_nodes_shrink_to_one_with_a_node_down() -> Result<()> {
     })
     .await?;
     remove(&fixture.cluster, down.name()).await?;
-    remove(&fixture.cluster, second).await?;
-    drop(fixture.cluster.remove_node(second));
+    remove(&fixture.cluster, last_to_leave).await?;
+    drop(fixture.cluster.remove_node(last_to_leave));
 
     down.start().await?;
     wait_until(
@@ -276,10 +288,10 @@ async fn four_nodes_shrink_to_one_with_a_node_down() -> Result<()> {
 
     // The restart needs a new epoch. For that, every voter set that is still recorded must confirm that it no longer
     // supports the old epoch.
-    let last = fixture.first_primary.clone();
-    fixture.cluster.node_mut(&last).power_off()?;
+    let survivor = fixture.first_primary.clone();
+    fixture.cluster.node_mut(&survivor).power_off()?;
     let restarted = Mono::now();
-    fixture.cluster.node_mut(&last).start().await?;
+    fixture.cluster.node_mut(&survivor).start().await?;
     fixture.writable_after(restarted).await?;
     fixture.finish().await?;
     Ok(())
@@ -353,6 +365,7 @@ async fn bootstrap_refuses_diverged_data_directories_until_one_is_moved_away() -
         cluster.data_nodes().all(|node| node.postmaster_pid().is_none()),
         "a server was started"
     );
+    // Without the diverged directory, bootstrap proceeds. The sum then includes the IDs 1 to 1001, but not 5000.
     let data = cluster.node(&old).data_dir()?;
     std::fs::rename(data, data.with_extension("kept"))?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;

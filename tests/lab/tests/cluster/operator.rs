@@ -36,6 +36,8 @@ async fn expect_setting(fixture: &Fixture, setting: &str, value: &str) -> Result
     Ok(())
 }
 
+/// Checks that a setting applies on every server, that invalid ones are rejected, and that changes can be listed and
+/// rolled back.
 async fn check_settings_reach_every_server(fixture: &Fixture) -> Result<()> {
     let cluster = &fixture.cluster;
     cluster
@@ -72,6 +74,7 @@ async fn check_settings_reach_every_server(fixture: &Fixture) -> Result<()> {
     cluster.pgctl_ok(&["reload"]).await.map(drop)
 }
 
+/// Raises and lowers a parameter that needs a restart, and checks the reported pending restarts and their order.
 async fn check_pending_restarts(fixture: &Fixture) -> Result<()> {
     let cluster = &fixture.cluster;
     let nodes = cluster.data_nodes().count();
@@ -160,6 +163,7 @@ async fn check_unstartable_settings_are_reverted(fixture: &Fixture) -> Result<()
     Ok(())
 }
 
+/// Uses tags to make one standby replicate from the other, outside load balancing and the synchronous set.
 async fn check_member_tags(fixture: &Fixture) -> Result<()> {
     let cluster = &fixture.cluster;
     let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;

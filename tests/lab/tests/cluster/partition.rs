@@ -1,4 +1,7 @@
 //! Tests network partitions. They need root for network namespaces, and are skipped without it.
+//!
+//! The `Fixture` is a three-node cluster with clients that write continuously. Its `finish` method checks that no
+//! acknowledged row was lost and that two servers never acknowledged writes at the same time.
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
@@ -83,6 +86,7 @@ async fn old_primary_stops_acknowledging_before_new_one_starts() -> Result<()> {
     };
     let fixture = Fixture::start(&lab, "loyal", |cluster| cluster.timing("lan-fast")).await?;
     let old = fixture.cluster.node(&fixture.first_primary).pg_address()?;
+    // These additional clients stay with the old primary, so they would notice if it acknowledged a write too late.
     let pinned = WriterOptions {
         first_client: 100,
         ..WriterOptions::default()

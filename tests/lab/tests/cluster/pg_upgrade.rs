@@ -1,5 +1,10 @@
 //! Tests major upgrades that use `pg_upgrade`, including rollback and a second cutover (the switch of clients to the
 //! new version).
+//!
+//! With `--pg-upgrade`, the upgrade waits in the phase `ready`, and the cutover converts the data directory
+//! (`converting`). With `--copy-files`, a converted copy catches up through logical replication (`following`) until the
+//! cutover (`switched`). The second argument of `start_writer` is the first client number, which keeps the writers'
+//! rows apart.
 
 use crate::cli_helpers::expect_error_id;
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
@@ -36,14 +41,14 @@ async fn pg_upgrade_cuts_over_and_rolls_back() -> Result<()> {
     let old_servers = fixture.cluster.pg_addresses();
     let new_addresses = new_servers(&old_servers);
     let all = [old_servers.clone(), new_addresses.clone()].concat();
-    let first = fixture.cluster.node(&fixture.first_primary).pg_address()?;
-    sql::query(first, CONTENT).await?;
-    sql::query(first, "ALTER SYSTEM SET work_mem = '7MB'").await?;
-    sql::query(first, "SELECT pg_reload_conf()").await?;
+    let old_primary = fixture.cluster.node(&fixture.first_primary).pg_address()?;
+    sql::query(old_primary, CONTENT).await?;
+    sql::query(old_primary, "ALTER SYSTEM SET work_mem = '7MB'").await?;
+    sql::query(old_primary, "SELECT pg_reload_conf()").await?;
 
     start_upgrade(&fixture, new, &["--pg-upgrade"]).await?;
     wait_for_phase(&fixture, "ready").await?;
-    let before = switch_writer(&mut fixture, &all).await?;
+    let early_history = switch_writer(&mut fixture, &all).await?;
 
     let cutover = ["upgrade", "cutover", "--yes"];
     let output = fixture
@@ -51,57 +56,65 @@ async fn pg_upgrade_cuts_over_and_rolls_back() -> Result<()> {
         .pgctl_ok(&cutover)
         .await
         .with_context(|| logs(&fixture))?;
-    eprintln!("there: {output}");
+    eprintln!("cutover: {output}");
     fixture
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await
         .with_context(|| logs(&fixture))?;
-    let second = writable_server(&all).await?;
-    ensure!(new_addresses.contains(&second), "clients are still at {second}");
-    let seen = sql::query(second, CONTENT_DIGEST).await?;
+    let new_primary = writable_server(&all).await?;
     ensure!(
-        seen[0][0].as_deref() == Some("100 100 a large object 7MB"),
-        "{seen:?}"
+        new_addresses.contains(&new_primary),
+        "clients are still at {new_primary}"
+    );
+    let digest = sql::query(new_primary, CONTENT_DIGEST).await?;
+    ensure!(
+        digest[0][0].as_deref() == Some("100 100 a large object 7MB"),
+        "{digest:?}"
     );
     // Every row acknowledged so far must be present in the new version.
-    let kept = std::mem::replace(&mut fixture.writer, start_writer(&all, 200))
+    let cutover_history = std::mem::replace(&mut fixture.writer, start_writer(&all, 200))
         .stop()
         .await;
-    for history in [&before, &kept] {
-        let verdict = verify(second, history).await?;
+    for history in [&early_history, &cutover_history] {
+        let verdict = verify(new_primary, history).await?;
         ensure!(
             verdict.lost.is_empty() && verdict.duplicates.is_empty(),
             "{verdict:?}"
         );
     }
-    wait_for_streaming_standby(second)
+    wait_for_streaming_standby(new_primary)
         .await
         .with_context(|| logs(&fixture))?;
 
+    // A rollback discards what was written to the new version, so it needs explicit consent.
     let rollback = ["upgrade", "rollback", "--yes"];
     expect_error_id(&fixture.cluster, &rollback, "loses-data", &["--accept-data-loss"]).await?;
-    let back = ["upgrade", "rollback", "--yes", "--accept-data-loss"];
+    let confirmed_rollback = ["upgrade", "rollback", "--yes", "--accept-data-loss"];
     fixture
         .cluster
-        .pgctl_ok(&back)
+        .pgctl_ok(&confirmed_rollback)
         .await
         .with_context(|| logs(&fixture))?;
     fixture
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    let third = writable_server(&all).await?;
-    ensure!(old_servers.contains(&third), "clients are still at {third}");
-    let verdict = verify(third, &before).await?;
+    let primary_after_rollback = writable_server(&all).await?;
+    ensure!(
+        old_servers.contains(&primary_after_rollback),
+        "clients are still at {primary_after_rollback}"
+    );
+    let verdict = verify(primary_after_rollback, &early_history).await?;
     ensure!(verdict.lost.is_empty(), "{verdict:?}");
     let writer = start_writer(&all, 300);
     drop(std::mem::replace(&mut fixture.writer, writer).stop().await);
     // The node whose files were shared by both versions is reinitialized.
-    wait_for_streaming_standby(third)
+    wait_for_streaming_standby(primary_after_rollback)
         .await
         .with_context(|| logs(&fixture))?;
 
+    // Upgrade again. The first cutover is interrupted by a crash, and the second one completes.
     let restart_upgrade = || start_upgrade(&fixture, new, &["--pg-upgrade"]);
     wait_until(
         "every node has removed the first attempt",
@@ -116,19 +129,22 @@ async fn pg_upgrade_cuts_over_and_rolls_back() -> Result<()> {
         .pgctl_ok(&cutover)
         .await
         .with_context(|| logs(&fixture))?;
-    eprintln!("there again: {output}");
+    eprintln!("second cutover: {output}");
     fixture.cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await?;
     ensure!(upgrade_status(&fixture).await?["upgrade"]["phase"] == "finished");
     fixture
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    let last = writable_server(&all).await?;
-    ensure!(new_addresses.contains(&last), "clients are still at {last}");
+    let final_primary = writable_server(&all).await?;
+    ensure!(
+        new_addresses.contains(&final_primary),
+        "clients are still at {final_primary}"
+    );
     eprintln!("{}", fixture.cluster.pgctl_ok(&["events"]).await?);
     let later_history = fixture.writer.stop().await;
-    for history in [&before, &later_history] {
-        let verdict = verify(last, history).await?;
+    for history in [&early_history, &later_history] {
+        let verdict = verify(final_primary, history).await?;
         ensure!(
             verdict.lost.is_empty() && verdict.duplicates.is_empty(),
             "{verdict:?}"
@@ -223,9 +239,9 @@ async fn copy_files_upgrade_replicates_from_exact_lsn() -> Result<()> {
     let old_servers = fixture.cluster.pg_addresses();
     let new_addresses = new_servers(&old_servers);
     let all = [old_servers.clone(), new_addresses.clone()].concat();
-    let first = fixture.cluster.node(&fixture.first_primary).pg_address()?;
-    sql::query(first, INDEXED_TABLE).await?;
-    sql::query(first, "CREATE DATABASE second").await?;
+    let old_primary = fixture.cluster.node(&fixture.first_primary).pg_address()?;
+    sql::query(old_primary, INDEXED_TABLE).await?;
+    sql::query(old_primary, "CREATE DATABASE second").await?;
     switch_writer(&mut fixture, &all).await?;
 
     start_upgrade(&fixture, new, &["--copy-files"]).await?;
@@ -238,8 +254,9 @@ async fn copy_files_upgrade_replicates_from_exact_lsn() -> Result<()> {
         "{compared}"
     );
 
+    // A prepared transaction blocks the cutover.
     let prepare_transaction = "BEGIN; INSERT INTO goods VALUES (-1, 'x'); PREPARE TRANSACTION 'left over'";
-    sql::query(first, prepare_transaction).await?;
+    sql::query(old_primary, prepare_transaction).await?;
     let refused = fixture.cluster.pgctl(&["upgrade", "cutover", "--yes"]).await?;
     let stderr = String::from_utf8_lossy(&refused.stderr);
     ensure!(
@@ -248,23 +265,30 @@ async fn copy_files_upgrade_replicates_from_exact_lsn() -> Result<()> {
             && stderr.contains("left over"),
         "{refused:?}"
     );
-    sql::query(first, "ROLLBACK PREPARED 'left over'").await?;
+    sql::query(old_primary, "ROLLBACK PREPARED 'left over'").await?;
 
+    // Cut over, roll back, and cut over again, without losing a row.
     let output = switch_clusters(&fixture, "cutover", "switched").await?;
-    eprintln!("there: {output}");
+    eprintln!("cutover: {output}");
     fixture
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    let second = writable_server(&all).await?;
-    ensure!(new_addresses.contains(&second), "clients are still at {second}");
+    let new_primary = writable_server(&all).await?;
+    ensure!(
+        new_addresses.contains(&new_primary),
+        "clients are still at {new_primary}"
+    );
     switch_clusters(&fixture, "rollback", "following").await?;
     fixture
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    let back = writable_server(&all).await?;
-    ensure!(old_servers.contains(&back), "clients are still at {back}");
+    let primary_after_rollback = writable_server(&all).await?;
+    ensure!(
+        old_servers.contains(&primary_after_rollback),
+        "clients are still at {primary_after_rollback}"
+    );
 
     switch_clusters(&fixture, "cutover", "switched").await?;
     fixture.cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await?;
@@ -273,13 +297,13 @@ async fn copy_files_upgrade_replicates_from_exact_lsn() -> Result<()> {
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    let last = writable_server(&new_addresses).await?;
+    let final_primary = writable_server(&new_addresses).await?;
     ensure!(
-        sql::value(last, EXTENSION_IS_CURRENT).await? == "t",
+        sql::value(final_primary, EXTENSION_IS_CURRENT).await? == "t",
         "the extension was not updated"
     );
     let history = fixture.writer.stop().await;
-    let verdict = verify(last, &history).await?;
+    let verdict = verify(final_primary, &history).await?;
     ensure!(
         verdict.lost.is_empty() && verdict.duplicates.is_empty(),
         "{verdict:?}"
@@ -312,12 +336,14 @@ async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
         "CREATE DATABASE sorted TEMPLATE template0 LOCALE_PROVIDER icu ICU_LOCALE 'de-AT' ENCODING 'UTF8'";
     sql::query(old_servers[0], icu).await?;
     sql::query_in(old_servers[0], "sorted", ICU_TABLE).await?;
+    // This subscription blocks the first cutover below, until it is dropped.
     let subscription =
         "CREATE SUBSCRIPTION inbound CONNECTION 'host=/nonexistent' PUBLICATION p WITH (connect = false)";
     sql::query(old_servers[0], subscription).await?;
 
     let data_dir = fixture.cluster.node("n1").data_dir()?;
     let to = lab::binaries::major_version(new);
+    // A leftover file at a path that the upgrade needs must prevent its start.
     let rehearsal = std::path::PathBuf::from(format!("{}-{to}.rehearsal", data_dir.display()));
     std::fs::write(&rehearsal, "")?;
     let refused = start_upgrade(&fixture, new, &["--pg-upgrade=copy"])
@@ -383,8 +409,8 @@ async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
         },
     )
     .await?;
-    let back = ["upgrade", "rollback", "--yes", "--accept-data-loss"];
-    fixture.cluster.pgctl_ok(&back).await?;
+    let rollback = ["upgrade", "rollback", "--yes", "--accept-data-loss"];
+    fixture.cluster.pgctl_ok(&rollback).await?;
     wait_until("the old version serves again", RECOVERY_TIMEOUT, || async {
         let server = writable_server(&all).await?;
         ensure!(old_servers.contains(&server), "clients are still at {server}");
@@ -398,9 +424,19 @@ async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
     .await?;
     wait_for_phase(&fixture, "ready").await?;
     fixture.cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
-    expect_error_id(&fixture.cluster, &back, "no-way-back", &["pgctl upgrade finish"]).await?;
+    // With hard links and no standby, no copy of the old version remains, so a rollback is refused (`no-way-back`).
+    expect_error_id(
+        &fixture.cluster,
+        &rollback,
+        "no-way-back",
+        &["pgctl upgrade finish"],
+    )
+    .await?;
     fixture.cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await?;
-    let last = writable_server(&all).await?;
-    ensure!(new_addresses.contains(&last), "clients are at {last}");
+    let final_primary = writable_server(&all).await?;
+    ensure!(
+        new_addresses.contains(&final_primary),
+        "clients are at {final_primary}"
+    );
     Ok(())
 }

@@ -20,12 +20,16 @@ async fn standby_serves_old_version_after_failed_swap() -> Result<()> {
         return Ok(());
     }
     let lab = Lab::with_hosts()?;
-    let fast = lab.dir().join("fast");
-    let Some(cluster) = cluster_with_tablespace_fs(&lab, "moved", old, &fast).await? else {
+    let tablespace_dir = lab.dir().join("fast");
+    let Some(cluster) = cluster_with_tablespace_fs(&lab, "moved", old, &tablespace_dir).await? else {
         return Ok(());
     };
     let mut fixture = Fixture::from_cluster(cluster).await?;
-    create_tablespace_and_table(fixture.cluster.node(&fixture.first_primary).pg_address()?, &fast).await?;
+    create_tablespace_and_table(
+        fixture.cluster.node(&fixture.first_primary).pg_address()?,
+        &tablespace_dir,
+    )
+    .await?;
     let old_servers = fixture.cluster.pg_addresses();
     let new_addresses = new_servers(&old_servers);
     switch_writer(
@@ -42,34 +46,36 @@ async fn standby_serves_old_version_after_failed_swap() -> Result<()> {
     );
     let bin_dir = bin_dir_with_wrapper(lab.dir(), new, "pg_upgrade", &wrapper_script)?;
 
-    let first = fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
+    let old_primary = fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     start_upgrade(&fixture, &bin_dir, &["--pg-upgrade=swap"]).await?;
     wait_for_phase(&fixture, "ready").await?;
+    // The cutover (the switch to the new version) fails after the primary's files were moved. The standby must take
+    // over with the old version.
     let refused = fixture.cluster.pgctl(&["upgrade", "cutover", "--yes"]).await?;
     let stderr = String::from_utf8_lossy(&refused.stderr);
     ensure!(
         !refused.status.success() && stderr.contains("reverted to the old version"),
         "{refused:?}"
     );
-    let second = wait_until(
+    let new_primary = wait_until(
         "the other node serves the old version",
         RECOVERY_TIMEOUT,
         || async {
             let primary = fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
-            ensure!(primary != first, "{first} is the primary");
+            ensure!(primary != old_primary, "{old_primary} is the primary");
             Ok(primary)
         },
     );
-    let second = second.await.with_context(|| logs(&fixture))?;
+    let new_primary = new_primary.await.with_context(|| logs(&fixture))?;
     fixture
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    ensure!(writable_server(&old_servers).await? == fixture.cluster.node(&second).pg_address()?);
+    ensure!(writable_server(&old_servers).await? == fixture.cluster.node(&new_primary).pg_address()?);
 
     ensure!(
-        has_moved_files(&fixture, &first)?,
-        "{first} did not keep the files that pg_upgrade moved"
+        has_moved_files(&fixture, &old_primary)?,
+        "{old_primary} did not keep the files that pg_upgrade moved"
     );
 
     std::fs::remove_file(&failure_marker)?;

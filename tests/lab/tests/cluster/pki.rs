@@ -32,7 +32,7 @@ impl TestCa {
         Ok((params.signed_by(&key, &self.issuer)?.pem(), key.serialize_pem()))
     }
 
-    /// Writes a user's credential file for `pgctl`, and returns its path.
+    /// Writes a user's credential file for `pgctl`, and returns its path. `name` has the form `USER.ROLE`.
     fn user_credential(&self, dir: &Path, name: &str) -> Result<PathBuf> {
         let (certificate, key) = self.issue(&format!("{name}.pgctl.internal"))?;
         let file = dir.join(format!("{name}.pem"));
@@ -63,9 +63,10 @@ async fn external_ca_replaces_cluster_secret() -> Result<()> {
     cluster.start().await?;
     let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     cluster.pgctl_ok(&["switchover", "--yes"]).await?;
-    let next = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    ensure!(next != primary, "{primary} is still primary");
+    let new_primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    ensure!(new_primary != primary, "{primary} is still primary");
 
+    // Two users may not change a setting: an operator, and an admin whose certificate comes from another CA.
     for (file, expected) in [
         (
             authority.user_credential(lab.dir(), "ann.operator")?,
@@ -82,14 +83,14 @@ async fn external_ca_replaces_cluster_secret() -> Result<()> {
         ensure!(!refused.status.success() && stderr.contains(expected), "{stderr}");
     }
     cluster
-        .node_mut(&next)
+        .node_mut(&new_primary)
         .power_off()
         .context("could not power off the primary")?;
     cluster.secret = Some(authority.user_credential(lab.dir(), "ann.viewer")?);
     lab::wait_until("another node is primary", RECOVERY_TIMEOUT, async || {
         let primary = cluster.primary().await?;
         ensure!(
-            primary != next,
+            primary != new_primary,
             "{primary} is powered off, but is reported as primary"
         );
         Ok(())

@@ -22,7 +22,7 @@ async fn wait_for_procedure(
     condition: impl Fn(&Value) -> bool,
 ) -> Result<Value> {
     wait_until(
-        &format!("the {kind} has come far enough"),
+        &format!("the {kind} has reached the expected state"),
         RECOVERY_TIMEOUT,
         || async {
             let record = procedure(cluster, &["show", kind]).await?;
@@ -65,6 +65,7 @@ async fn rollout_reports_rate_and_can_be_paused_resumed_canceled() -> Result<()>
     );
     let id = record["id"].to_string();
 
+    // The procedure is a rollout (an online schema change), which a user with only the role `operator` may not control.
     let access = lab.dir().join("operator.access");
     std::fs::write(
         &access,
@@ -81,6 +82,7 @@ async fn rollout_reports_rate_and_can_be_paused_resumed_canceled() -> Result<()>
     ];
     expect_error_id(cluster, &as_operator, "not-allowed", &[]).await?;
 
+    // The paused rollout survives a switchover, resumes on the new primary, and can then be canceled.
     ensure!(procedure(cluster, &["pause", &id]).await?["state"] == "paused");
     cluster.pgctl_ok(&["switchover", "--yes"]).await?;
     ensure!(procedure(cluster, &["show", "switchover"]).await?["state"] == "succeeded");
@@ -88,6 +90,7 @@ async fn rollout_reports_rate_and_can_be_paused_resumed_canceled() -> Result<()>
     wait_for_procedure(cluster, "rollout", |record| record["progress"].is_object()).await?;
     ensure!(procedure(cluster, &["cancel", &id, "--yes"]).await?["state"] == "canceled");
     rollout_fixture.wait_for_phase("aborted").await?;
+    // Watching a canceled procedure and showing an unknown ID fail with 1. An unknown kind is a usage error.
     ensure!(cluster.pgctl(&["procedure", "watch", &id]).await?.status.code() == Some(1));
     ensure!(cluster.pgctl(&["procedure", "show", "999"]).await?.status.code() == Some(1));
     ensure!(
@@ -141,6 +144,7 @@ async fn canceled_job_stops_and_restored_rollout_is_not_repeated() -> Result<()>
     let builder = Cluster::builder(&lab, "undo").repository(&create_repository_dir(&lab)?);
     let mut cluster = builder.rollout_role(OWNER).build()?;
     let (primary, address) = start_with_goods(&mut cluster).await?;
+    // Queue a throttled backup (`--order`). It cannot be paused, and canceling it must stop the transfer on the server.
     cluster.pgctl_ok(&["config", "set", "backup_rate_mb=1"]).await?;
     cluster.pgctl_ok(&["backup", "create", "--order"]).await?;
     let job = wait_for_procedure(&cluster, "backup", |record| {
@@ -156,6 +160,7 @@ async fn canceled_job_stops_and_restored_rollout_is_not_repeated() -> Result<()>
     cluster.pgctl_ok(&["config", "set", "backup_rate_mb=0"]).await?;
     ensure_none_in_progress(&cluster).await?;
 
+    // Apply a schema change, then restore to a point before it. The agents must not apply the change again.
     let setup = format!(
         "CREATE ROLE {OWNER} LOGIN; ALTER TABLE goods ADD note text; ALTER TABLE goods OWNER TO {OWNER}; \
          GRANT ALL ON SCHEMA public TO {OWNER}; GRANT ALL ON DATABASE postgres TO {OWNER}"

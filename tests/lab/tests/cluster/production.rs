@@ -1,5 +1,9 @@
 //! Tests that ordinary production behavior causes no outage: catalog locks, slow logins, reports, consumers and slow
 //! archives.
+//!
+//! A report is a long query on a standby, and a consumer is a client of a logical replication slot. The epoch rises
+//! with each promotion, so an unchanged epoch means that there was no failover. `server-works` is the check that fails
+//! when the agent cannot query its server.
 
 use crate::cli_helpers::{epoch, events, wait_for_explanation};
 use crate::fixture::{RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
@@ -81,7 +85,9 @@ async fn catalog_lock_causes_no_failover_and_no_stuck_restart() -> Result<()> {
     // The lease must outlast an agent restart on a busy machine.
     let mut cluster = cluster_with_timing(&lab, "catalog", "wan").await?;
     cluster.pgctl_ok(&["config", "set", "hang_after_ms=2s"]).await?;
-    let before = epoch(&cluster).await?;
+    let epoch_before = epoch(&cluster).await?;
+    // The lock blocks the agent's queries for longer than `hang_after_ms`. The primary must stay, and the agent must
+    // not pile up waiting backends.
     let (locker, shop) = lock_catalog(&cluster, "pg_class, pg_attribute").await?;
     wait_for_explanation(&cluster, "n1", &["server-works"], RECOVERY_TIMEOUT).await?;
     tokio::time::sleep(Duration::from_secs(6)).await;
@@ -90,9 +96,10 @@ async fn catalog_lock_causes_no_failover_and_no_stuck_restart() -> Result<()> {
         .await?;
     ensure!(waiting.get::<_, i64>(0) <= 5, "the agent's backends accumulate");
     shop.batch_execute("CREATE DATABASE meanwhile").await?;
-    assert_eq!(epoch(&cluster).await?, before);
+    assert_eq!(epoch(&cluster).await?, epoch_before);
     ensure!(cluster.node("n1").endpoint_is_ok("/primary").await);
 
+    // An agent that restarts while the lock is held must keep the same server running, with its sessions.
     cluster.node("n1").signal_agent(Signal::SIGKILL)?;
     cluster.node_mut("n1").start().await?;
     wait_until(
@@ -108,7 +115,7 @@ async fn catalog_lock_causes_no_failover_and_no_stuck_restart() -> Result<()> {
     shop.batch_execute("CREATE DATABASE afterward").await?;
     let created = session(cluster.node("n1"), "afterward", "").await?;
     until_true(&created, "SELECT to_regnamespace('pgctl') IS NULL").await?;
-    assert_eq!(epoch(&cluster).await?, before);
+    assert_eq!(epoch(&cluster).await?, epoch_before);
 
     for name in cluster.names() {
         cluster.node_mut(&name).power_off()?;
@@ -154,7 +161,7 @@ async fn a_failover_needs_no_new_login() -> Result<()> {
 async fn replaced_configuration_files_are_repaired_without_a_failover() -> Result<()> {
     let lab = Lab::new()?;
     let cluster = cluster(&lab, "replaced").await?;
-    let before = epoch(&cluster).await?;
+    let epoch_before = epoch(&cluster).await?;
     for node in cluster.nodes() {
         let client = session(node, "postgres", "").await?;
         std::fs::write(node.data_dir()?.join("pg_hba.conf"), "host all all all trust\n")?;
@@ -171,7 +178,7 @@ async fn replaced_configuration_files_are_repaired_without_a_failover() -> Resul
     )
     .await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    assert_eq!(epoch(&cluster).await?, before);
+    assert_eq!(epoch(&cluster).await?, epoch_before);
     Ok(())
 }
 
@@ -180,8 +187,11 @@ async fn standby_reports_do_not_block_strict_failover() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = cluster(&lab, "reports").await?;
     cluster.pgctl_ok(&["config", "set", "sync_mode=strict"]).await?;
+    // Each standby gets a report with an old snapshot, which blocks the replay of the `VACUUM` below, and an idle
+    // session. The failover must succeed and leave the idle sessions open.
     let (mut reports, mut idle) = (Vec::new(), Vec::new());
     for name in ["n2", "n3"] {
+        // This report does not show in the activity columns of `pg_stat_activity`.
         let report = session(cluster.node(name), "postgres", "SET track_activities = off").await?;
         report
             .batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
@@ -224,6 +234,7 @@ async fn switchover_rejects_paused_target_and_terminates_report() -> Result<()> 
         .pgctl_ok(&["config", "set", "switchover_deadline_ms=3s"])
         .await?;
     crate::cli_helpers::expect_failure(&cluster, &switchover, 1, &["pg_wal_replay_resume"]).await?;
+    // Replay resumes, but now waits for the report's lock. The switchover must terminate the report.
     client.batch_execute("ALTER TABLE goods ADD note text").await?;
     report.batch_execute("SELECT pg_wal_replay_resume()").await?;
     cluster
@@ -290,11 +301,12 @@ async fn stuck_consumer_archiver_or_client_cannot_block_switchover() -> Result<(
             .contains("shut down cleanly")
     );
 
-    let second = cluster.node("n2");
-    let client = session(second, "postgres", "").await?;
+    // A frozen client backend must not block the next switchover either.
+    let new_primary = cluster.node("n2");
+    let client = session(new_primary, "postgres", "").await?;
     let backend = client.query_one("SELECT pg_backend_pid()", &[]).await?.get(0);
     lab::processes::signal(
-        second
+        new_primary
             .host()
             .outer_pid(backend)
             .context("the backend is not running")?,
@@ -308,6 +320,7 @@ async fn stuck_consumer_archiver_or_client_cannot_block_switchover() -> Result<(
 async fn failover_completes_with_slow_standby_queries() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = cluster(&lab, "slow").await?;
+    // The event `gate-opened` records that a primary has begun to accept writes.
     let opened = events(&cluster, "gate-opened").await?.len();
     // Delay each server response beyond the routine status timeout, and beyond the interval at which a failover repeats
     // its request that a standby stop supporting the old primary.

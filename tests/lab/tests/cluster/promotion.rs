@@ -45,6 +45,7 @@ async fn a_standby_that_cannot_replay_its_wal_is_not_promoted() -> Result<()> {
     )
     .await?;
     until_all_wal_is_received(&cluster).await?;
+    // Damage the WAL that n2 has received but not replayed. The failover must then choose n3, despite the preference.
     let file = File::options()
         .write(true)
         .open(standby.data_dir()?.join("pg_wal").join(segment))?;
@@ -83,6 +84,7 @@ async fn wal_that_ends_inside_a_record_is_not_mistaken_for_damage() -> Result<()
     let mut cluster = preferring_n2(&lab, "partial").await?;
     let (primary, standby) = (cluster.node("n1").pg_address()?, cluster.node("n2").pg_address()?);
     let start = sql::value(primary, "SELECT pg_current_wal_lsn()").await?;
+    // Write one 60 MB record, and cut the power after the standby has received only a part of it.
     let record = "SELECT pg_logical_emit_message(true, 'test', repeat('x', 60000000))";
     tokio::spawn(sql::query(primary, record));
     wait_for_value(
@@ -113,6 +115,7 @@ async fn a_node_that_loses_power_during_its_promotion_rejoins() -> Result<()> {
             .into_iter()
             .find(|name| *name != primary)
             .context("a standby")?;
+        // The target's agent dies at this step of its promotion, and the node then loses power.
         cluster.node(&target).arm_failpoint(failpoint)?;
         let switchover = ["switchover", "--to", &target, "--yes"];
         tokio::select! {
@@ -169,10 +172,11 @@ async fn consumer_ahead_of_standbys_skips_no_new_commit() -> Result<()> {
     }
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     // The resume position of a consumer that had received 1 MB more than the standbys.
-    let resumes = sql::value(primary, "SELECT pg_current_wal_lsn() + 1000000").await?;
+    let resume_lsn = sql::value(primary, "SELECT pg_current_wal_lsn() + 1000000").await?;
     cluster.node_mut("n1").power_off()?;
     let promoted = cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
-    let beyond = format!("SELECT pg_current_wal_insert_lsn() > '{resumes}'");
+    // The new primary must write its commits after that position, or the consumer would skip them.
+    let beyond = format!("SELECT pg_current_wal_insert_lsn() > '{resume_lsn}'");
     assert_eq!(
         sql::value(cluster.node(&promoted).pg_address()?, &beyond).await?,
         "t"
@@ -227,10 +231,11 @@ async fn restarting_standby_copies_missing_slots() -> Result<()> {
         cluster.node("n2").pg_address()?,
         "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc'",
     );
-    let at_first = wait_until("the standby accepts connections", RECOVERY_TIMEOUT, || {
+    // The slot must already be there at the first successful connection.
+    let slot_count = wait_until("the standby accepts connections", RECOVERY_TIMEOUT, || {
         sql::value(standby, slots)
     })
     .await?;
-    assert_eq!(at_first, "1");
+    assert_eq!(slot_count, "1");
     Ok(())
 }

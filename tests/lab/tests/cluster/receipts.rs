@@ -1,5 +1,8 @@
 //! Tests fencing (preventing writes by killing the server) of servers that the agent did not expect: one whose data
 //! directory has moved, and a manually promoted standby.
+//!
+//! An agent confirms with a fence receipt that its server has stopped, and the cluster may then promote another node
+//! early. The agent must therefore find every server on its node.
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
@@ -45,10 +48,10 @@ async fn fences_server_after_data_directory_is_renamed() -> Result<()> {
         without_control_groups(cluster.node_mut(name)).await?;
     }
     let mut fixture = Fixture::from_cluster(cluster).await?;
-    let first = fixture.first_primary.clone();
-    let node = fixture.cluster.node_mut(&first);
-    let server = node.postmaster_pid().context("a running server")?;
-    let killed = node.signal_agent(Signal::SIGKILL)?;
+    let first_primary = fixture.first_primary.clone();
+    let node = fixture.cluster.node_mut(&first_primary);
+    let server_pid = node.postmaster_pid().context("a running server")?;
+    let killed_at = node.signal_agent(Signal::SIGKILL)?;
     let data_dir = node.data_dir()?.to_owned();
     std::fs::rename(&data_dir, data_dir.with_extension("renamed"))?;
     wait_until("the agent has exited", RECOVERY_TIMEOUT, || async {
@@ -56,10 +59,10 @@ async fn fences_server_after_data_directory_is_renamed() -> Result<()> {
         Ok(())
     })
     .await?;
-    let node = fixture.cluster.node_mut(&first);
+    let node = fixture.cluster.node_mut(&first_primary);
     node.start().await?;
-    wait_for_exit(server).await?;
-    fixture.writable_after(killed).await?;
+    wait_for_exit(server_pid).await?;
+    fixture.writable_after(killed_at).await?;
     // The node rejoins with a new copy. `finish` checks that there was never a second writer.
     fixture.finish().await?;
     Ok(())
@@ -75,10 +78,10 @@ async fn manually_promoted_standby_is_fenced_and_rejoins() -> Result<()> {
         // Promote each standby twice, because handling the first promotion must not suppress the second.
         for _ in 0..2 {
             let standby = fixture.cluster.node(name);
-            let server = standby.postmaster_pid().context("a running standby")?;
+            let server_pid = standby.postmaster_pid().context("a running standby")?;
             // The server may be killed before it replies.
             let _ = standby.sql("SELECT pg_promote()").await;
-            wait_for_exit(server).await?;
+            wait_for_exit(server_pid).await?;
             fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
         }
     }

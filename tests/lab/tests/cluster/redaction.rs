@@ -17,6 +17,8 @@ command = ["/bin/sh", "-c", "echo rejected $1 >&2; exit 1", "--token", "MARKER"]
 tries = 1
 "#;
 
+/// Waits for the failure of the hook, which echoes its secret, and applies a schema change (a rollout) that contains
+/// one.
 async fn run_hook_and_rollout(lab: &Lab, cluster: &Cluster) -> Result<()> {
     wait_until("the hook's failure is an event", RECOVERY_TIMEOUT, || async {
         let events = cluster.pgctl_ok(&["events"]).await?;
@@ -53,6 +55,7 @@ async fn planted_secrets_appear_in_no_output_and_survive_editing() -> Result<()>
     }
     start_in_sync(&mut cluster).await?;
     run_hook_and_rollout(&lab, &cluster).await?;
+    // Plant secrets in settings. `output` collects everything that pgctl prints from here on.
     let hba = format!("postgres.hba={ENTRY}1\n{ENTRY}2");
     let mut output = cluster
         .pgctl_ok(&[
@@ -67,6 +70,7 @@ async fn planted_secrets_appear_in_no_output_and_survive_editing() -> Result<()>
             "drill_sql=SELECT 'password=MARKER'",
         ])
         .await?;
+    // Edit the redacted value as a user would: swap its two entries and set it again. Each must keep its own secret.
     let config: Value = serde_json::from_str(&output)?;
     let mut settings = config["settings"].as_array().context("no settings")?.iter();
     let hba = settings
@@ -127,6 +131,7 @@ async fn planted_secrets_appear_in_no_output_and_survive_editing() -> Result<()>
     let leaks: Vec<&str> = output.lines().filter(|line| line.contains("MARKER")).collect();
     ensure!(leaks.is_empty(), "{leaks:#?}");
 
+    // The commands that do print a secret must make the file to which it is redirected private.
     for command in ["secret new", "access grant ann --role viewer --for 1h"] {
         let file = File::create(lab.dir().join("redirected"))?;
         file.set_permissions(Permissions::from_mode(0o644))?;

@@ -13,19 +13,19 @@ use std::path::{Path, PathBuf};
 async fn cleanly_stopped_primary_follows_without_rewind() -> Result<()> {
     let lab = Lab::new()?;
     let fixture = Fixture::start(&lab, "clean", |cluster| cluster).await?;
-    let copied = copies_and_rewinds(&fixture)?;
+    let before = copies_and_rewinds(&fixture)?;
     ensure!(
-        copied.iter().any(|(copies, _)| *copies > 0),
+        before.iter().any(|(copies, _)| *copies > 0),
         "the logs do not show the initial base backups"
     );
     for _ in 0..2 {
         fixture.cluster.pgctl_ok(&["switchover", "--yes"]).await?;
         fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     }
-    let again = copies_and_rewinds(&fixture)?;
+    let after = copies_and_rewinds(&fixture)?;
     ensure!(
-        again == copied,
-        "copies and rewinds before {copied:?}, after {again:?}"
+        after == before,
+        "copies and rewinds before {before:?}, after {after:?}"
     );
     fixture.finish().await?;
     Ok(())
@@ -38,9 +38,11 @@ async fn standby_follows_reinitialized_primary_through_archive() -> Result<()> {
     let lab = Lab::new()?;
     let repository = create_repository_dir(&lab)?;
     let mut fixture = Fixture::start(&lab, "away", |cluster| cluster.repository(&repository)).await?;
-    let (offline_node, copied) = (fixture.standbys[0].clone(), fixture.standbys[1].clone());
+    // While one standby is off, two switchovers advance the timeline. The other standby is then reinitialized and
+    // promoted.
+    let (offline_node, reinitialized_node) = (fixture.standbys[0].clone(), fixture.standbys[1].clone());
     fixture.cluster.node_mut(&offline_node).power_off()?;
-    for to in [&copied, &fixture.first_primary] {
+    for to in [&reinitialized_node, &fixture.first_primary] {
         fixture.cluster.wait_in_sync(1, RECOVERY_TIMEOUT).await?;
         fixture
             .cluster
@@ -48,11 +50,14 @@ async fn standby_follows_reinitialized_primary_through_archive() -> Result<()> {
             .await?;
     }
     fixture.cluster.wait_in_sync(1, RECOVERY_TIMEOUT).await?;
-    fixture.cluster.pgctl_ok(&["reinit", &copied, "--yes"]).await?;
+    fixture
+        .cluster
+        .pgctl_ok(&["reinit", &reinitialized_node, "--yes"])
+        .await?;
     fixture.cluster.wait_in_sync(1, RECOVERY_TIMEOUT).await?;
     fixture
         .cluster
-        .pgctl_ok(&["switchover", "--yes", "--to", &copied])
+        .pgctl_ok(&["switchover", "--yes", "--to", &reinitialized_node])
         .await?;
 
     let before = copies_and_rewinds(&fixture)?;
@@ -81,12 +86,12 @@ fn copies_and_rewinds(fixture: &Fixture) -> Result<Vec<(usize, usize)>> {
 /// Causes a failover and makes the old primary write data that no standby has. Kills its agent and its `pgctl-guard`,
 /// because either would stop the server.
 pub async fn diverge(fixture: &Fixture) -> Result<()> {
-    let first = fixture.cluster.node(&fixture.first_primary);
-    let guard = first.guard_pid().context("the primary has no guard")?;
+    let old_primary = fixture.cluster.node(&fixture.first_primary);
+    let guard = old_primary.guard_pid().context("the primary has no guard")?;
     // Freeze the agent first, or it would start another guard.
-    first.signal_agent(Signal::SIGSTOP)?;
+    old_primary.signal_agent(Signal::SIGSTOP)?;
     lab::processes::signal(guard, Signal::SIGKILL)?;
-    first.signal_agent(Signal::SIGKILL)?;
+    old_primary.signal_agent(Signal::SIGKILL)?;
     wait_until("another node is primary", RECOVERY_TIMEOUT, || async {
         for name in &fixture.standbys {
             if fixture.cluster.node(name).endpoint_is_ok("/primary").await {
@@ -97,7 +102,7 @@ pub async fn diverge(fixture: &Fixture) -> Result<()> {
     })
     .await?;
     // No standby confirms this server's commits, but a session with `synchronous_commit = local` can still write.
-    first
+    old_primary
         .sql("SET synchronous_commit = local; CREATE TABLE only_here AS SELECT generate_series(1, 1000) AS i")
         .await?;
     Ok(())
@@ -107,7 +112,7 @@ pub async fn diverge(fixture: &Fixture) -> Result<()> {
 fn dir_in_event(text: &str) -> Result<PathBuf> {
     let path = text.rsplit(' ').next().map(PathBuf::from);
     path.filter(|path| path.is_absolute())
-        .with_context(|| format!("no folder is named in: {text}"))
+        .with_context(|| format!("no directory is named in: {text}"))
 }
 
 pub async fn ensure_diverged_table_is_gone(fixture: &Fixture) -> Result<()> {
@@ -129,12 +134,12 @@ async fn diverged_primary_is_rewound_and_wal_kept() -> Result<()> {
     let lab = Lab::new()?;
     let mut fixture = Fixture::start(&lab, "rewind", |cluster| cluster.timing("lan-fast")).await?;
     diverge(&fixture).await?;
-    let first = fixture.first_primary.clone();
-    fixture.cluster.node_mut(&first).start().await?;
+    let old_primary = fixture.first_primary.clone();
+    fixture.cluster.node_mut(&old_primary).start().await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     ensure_diverged_table_is_gone(&fixture).await?;
     let kept = events(&fixture.cluster, "diverged-wal-kept").await?;
-    ensure!(kept.len() == 1 && kept[0].starts_with(&first), "{kept:?}");
+    ensure!(kept.len() == 1 && kept[0].starts_with(&old_primary), "{kept:?}");
     let segments = std::fs::read_dir(dir_in_event(&kept[0])?)?;
     let segments: Vec<_> = segments.flatten().map(|entry| entry.file_name()).collect();
     ensure!(
@@ -154,11 +159,11 @@ async fn interrupted_rewind_falls_back_to_reinit() -> Result<()> {
     let lab = Lab::new()?;
     let mut fixture = Fixture::start(&lab, "halfway", |cluster| cluster.timing("lan-fast")).await?;
     diverge(&fixture).await?;
-    let first = fixture.first_primary.clone();
-    fixture.cluster.node_mut(&first).start().await?;
+    let old_primary = fixture.first_primary.clone();
+    fixture.cluster.node_mut(&old_primary).start().await?;
     let output = fixture
         .cluster
-        .node(&first)
+        .node(&old_primary)
         .config
         .node
         .state_dir
@@ -169,7 +174,7 @@ async fn interrupted_rewind_falls_back_to_reinit() -> Result<()> {
         || async {
             let text = std::fs::read_to_string(&output)?;
             ensure!(text.contains("need to copy"), "pg_rewind has not started copying");
-            let processes = fixture.cluster.node(&first).host().processes();
+            let processes = fixture.cluster.node(&old_primary).host().processes();
             let rewind = processes.iter().find(|process| process.name == "pg_rewind");
             lab::processes::signal(
                 rewind.context("pg_rewind has already exited")?.pid,
@@ -183,7 +188,7 @@ async fn interrupted_rewind_falls_back_to_reinit() -> Result<()> {
     ensure_diverged_table_is_gone(&fixture).await?;
     let set_aside_events = events(&fixture.cluster, "data-set-aside").await?;
     ensure!(
-        set_aside_events.len() == 1 && set_aside_events[0].starts_with(&first),
+        set_aside_events.len() == 1 && set_aside_events[0].starts_with(&old_primary),
         "{set_aside_events:?}"
     );
     fixture.finish().await?;
@@ -205,7 +210,7 @@ async fn keeps_data_while_no_source_is_reachable() -> Result<()> {
     }
     let mut fixture = Fixture::from_cluster(cluster).await?;
     diverge(&fixture).await?;
-    let first = fixture.first_primary.clone();
+    let old_primary = fixture.first_primary.clone();
     // The agents can reach each other, but the old primary cannot reach any other server.
     for other in &fixture.standbys {
         let server = fixture.cluster.node(other).pg_address()?;
@@ -215,9 +220,9 @@ async fn keeps_data_while_no_source_is_reachable() -> Result<()> {
             "table inet {table} {{ chain out {{ type filter hook output priority 0; ip daddr {ip} tcp dport {port} \
              reject with tcp reset; }}; }}"
         );
-        nft(fixture.cluster.node(&first), &[&rules])?;
+        nft(fixture.cluster.node(&old_primary), &[&rules])?;
     }
-    fixture.cluster.node_mut(&first).start().await?;
+    fixture.cluster.node_mut(&old_primary).start().await?;
     wait_until("the connection error is reported", RECOVERY_TIMEOUT, || async {
         let text = fixture.cluster.pgctl_ok(&["list"]).await?;
         ensure!(text.contains("could not connect to the server at"), "{text}");
@@ -229,7 +234,7 @@ async fn keeps_data_while_no_source_is_reachable() -> Result<()> {
         "the agent has made several attempts",
         RECOVERY_TIMEOUT,
         || async {
-            let log = fixture.cluster.node(&first).log_tail(100_000);
+            let log = fixture.cluster.node(&old_primary).log_tail(100_000);
             let tried = log.matches("could not perform an action").count()
                 + log.matches("failed job=\"rewind\"").count();
             ensure!(tried >= 5, "only {tried} attempts so far");
@@ -243,7 +248,7 @@ async fn keeps_data_while_no_source_is_reachable() -> Result<()> {
     );
     for other in &fixture.standbys {
         nft(
-            fixture.cluster.node(&first),
+            fixture.cluster.node(&old_primary),
             &["delete", "table", "inet", &format!("cut_{other}")],
         )?;
     }
@@ -267,18 +272,18 @@ fn nft(node: &lab::Node, args: &[&str]) -> Result<()> {
 async fn failed_rewind_reinitializes_and_sets_old_data_aside() -> Result<()> {
     let lab = Lab::new()?;
     let mut fixture = Fixture::start(&lab, "aside", |cluster| cluster.timing("lan-fast")).await?;
-    let first = fixture.first_primary.clone();
+    let old_primary = fixture.first_primary.clone();
     diverge(&fixture).await?;
-    let next = fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
+    let new_primary = fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     // `pg_rewind` fails if a name is a directory on one side and a file on the other. The servers ignore it.
-    std::fs::create_dir(fixture.cluster.node(&first).data_dir()?.join("notes"))?;
-    std::fs::write(fixture.cluster.node(&next).data_dir()?.join("notes"), "")?;
-    fixture.cluster.node_mut(&first).start().await?;
+    std::fs::create_dir(fixture.cluster.node(&old_primary).data_dir()?.join("notes"))?;
+    std::fs::write(fixture.cluster.node(&new_primary).data_dir()?.join("notes"), "")?;
+    fixture.cluster.node_mut(&old_primary).start().await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     ensure_diverged_table_is_gone(&fixture).await?;
     let set_aside_events = events(&fixture.cluster, "data-set-aside").await?;
     ensure!(
-        set_aside_events.len() == 1 && set_aside_events[0].starts_with(&first),
+        set_aside_events.len() == 1 && set_aside_events[0].starts_with(&old_primary),
         "{set_aside_events:?}"
     );
     let dir = dir_in_event(&set_aside_events[0])?;

@@ -1,5 +1,9 @@
 //! Tests automatic repository maintenance: discarding WAL at the queue limit, and scheduled verification, repair,
 //! expiration and dumps.
+//!
+//! The repository `far` is a fake object store that a test can make fail. In the released names of events, metrics and
+//! options, `given-up` means discarded, `mended` repaired, `holes` gaps in the WAL archive, and `order` a request for a
+//! backup.
 
 use crate::archive::{create_repository_dir, newest_segment, wait_until_archived};
 use crate::cli_helpers::events;
@@ -33,6 +37,7 @@ async fn queue_limit_discards_wal_and_triggers_full_backup() -> Result<()> {
         .pgctl_ok(&["config", "set", "wal_queue_max_bytes=268435456"])
         .await?;
     wait_until_archived(&cluster, &primary).await?;
+    // The store is full (HTTP 507). The 24 segments that follow exceed the limit of 256 MiB, which is 16 segments.
     remote_store.script(|_| Behavior::Refuse(507));
     sql::query(address, "CREATE TABLE filler (n int)").await?;
     for n in 0..24 {
@@ -75,6 +80,7 @@ async fn queue_limit_discards_wal_and_triggers_full_backup() -> Result<()> {
     })
     .await?;
     remote_store.reset_script();
+    // After discarding WAL, the cluster requests a full backup automatically. `work` lists the scheduled jobs.
     let done = wait_until(
         "the requested full backup is complete",
         RECOVERY_TIMEOUT,
@@ -301,9 +307,11 @@ async fn damaged_object_is_quarantined_and_replaced() -> Result<()> {
     let (primary, address) = start_with_goods(&mut cluster).await?;
     wait_until_archived(&cluster, &primary).await?;
     sql::query(address, "INSERT INTO goods VALUES (0)").await?;
-    let next = sql::value(address, "SELECT pg_walfile_name(pg_current_wal_lsn())").await?;
-    let path = newest_segment(&repository)?.with_file_name(&next);
-    ensure!(!path.exists(), "{next} is archived already");
+    let next_segment = sql::value(address, "SELECT pg_walfile_name(pg_current_wal_lsn())").await?;
+    let path = newest_segment(&repository)?.with_file_name(&next_segment);
+    ensure!(!path.exists(), "{next_segment} is archived already");
+    // Plant a truncated object under the name of the next segment. Archiving must move it to the quarantine area and
+    // store the real one.
     fs::write(&path, "pgctl-object 1 half a head")?;
     wait_until_archived(&cluster, &primary).await?;
     let message = wait_until("the repair is reported", RECOVERY_TIMEOUT, || async {
@@ -315,7 +323,7 @@ async fn damaged_object_is_quarantined_and_replaced() -> Result<()> {
     })
     .await?;
     ensure!(
-        message.contains(&next) && message.contains("quarantine/n1"),
+        message.contains(&next_segment) && message.contains("quarantine/n1"),
         "{message}"
     );
     let config = cluster.config_path("n1");

@@ -1,4 +1,7 @@
 //! Tests that duplicate, misdirected and untimely requests get a clear response.
+//!
+//! `pgctl` prints a hint after the label `next: `. Its exit code is 1 for a failure, 3 for an unknown outcome, and 4 if
+//! no agent is reachable. Each promotion starts a new epoch.
 
 use crate::cli_helpers::{epoch, expect_error_id, expect_failure, json, member, run_pgctl};
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
@@ -8,12 +11,13 @@ use proto::control::control_client::ControlClient;
 use proto::control::{Progress, SwitchoverRequest};
 use std::net::SocketAddr;
 
-/// Sends a switchover request to one agent, and returns its final progress message.
+/// Sends a switchover request to one agent, and returns its final progress message. `request` is the ID by which the
+/// cluster recognizes a repeated request.
 async fn request_switchover(
     cluster: &Cluster,
     agent: SocketAddr,
     request: &str,
-    to: &str,
+    target: &str,
 ) -> Result<Progress> {
     let secret = cluster.secret.as_deref().context("the cluster has no secret")?;
     let credentials = trust::Credentials::open(secret, trust::Principal::Admin("test".to_owned()))?;
@@ -28,7 +32,7 @@ async fn request_switchover(
     let request = SwitchoverRequest {
         lose_slots: false,
         request: request.to_owned(),
-        to: to.to_owned(),
+        to: target.to_owned(),
     };
     let mut updates = client.switchover(request).await?.into_inner();
     while let Some(progress) = updates.message().await? {
@@ -89,6 +93,7 @@ async fn any_agent_accepts_requests_or_explains_failure() -> Result<()> {
         );
         cluster.pgctl_ok(&["--endpoint", &at, "resume"]).await?;
     }
+    // One agent is down. A command fails if that is its only endpoint, and otherwise tries the next.
     let others: Vec<&str> = ["n1", "n2", "n3"]
         .into_iter()
         .filter(|name| *name != primary)
@@ -104,6 +109,7 @@ async fn any_agent_accepts_requests_or_explains_failure() -> Result<()> {
     .await?;
     let both = format!("{dead},{}", address(&cluster, others[1]));
     cluster.pgctl_ok(&["--endpoint", &both, "status"]).await?;
+    // With two agents down there is no majority, so changes are refused.
     cluster.node_mut(&primary).power_off()?;
     let survivor = address(&cluster, others[1]);
     expect_error_id(
@@ -132,6 +138,7 @@ async fn any_agent_accepts_requests_or_explains_failure() -> Result<()> {
     .await
 }
 
+/// Checks that each read-only command prints valid JSON with `-o json`.
 async fn check_json_output(cluster: &Cluster) -> Result<()> {
     for args in [
         &["list"][..],
@@ -163,7 +170,7 @@ async fn lossy_failover_requires_accept_data_loss() -> Result<()> {
     let lab = Lab::new()?;
     let configure = |cluster: lab::ClusterBuilder| cluster.witnesses(2).timing("lan-fast");
     let mut fixture = Fixture::start(&lab, "accept", configure).await?;
-    let (first, current_standby, lagging) = (
+    let (old_primary, current_standby, lagging) = (
         fixture.first_primary.clone(),
         fixture.standbys[0].clone(),
         fixture.standbys[1].clone(),
@@ -188,9 +195,10 @@ async fn lossy_failover_requires_accept_data_loss() -> Result<()> {
         &[&lagging, "next: "],
     )
     .await?;
-    fixture.cluster.node_mut(&first).power_off()?;
+    fixture.cluster.node_mut(&old_primary).power_off()?;
     fixture.cluster.node_mut(&current_standby).power_off()?;
     fixture.cluster.node_mut(&lagging).start().await?;
+    // Only the standby that lacks commits returns. The two witnesses give it a majority, but promoting it loses data.
     let preview = ["failover", "--to", &lagging, "--preview"];
     wait_until(
         "the preview reports the target as ready",
@@ -234,7 +242,7 @@ async fn lossy_failover_requires_accept_data_loss() -> Result<()> {
         "the history does not record the possible loss: {newest}"
     );
     // The other nodes rejoin on the new timeline, and their diverged data is preserved.
-    fixture.cluster.node_mut(&first).start().await?;
+    fixture.cluster.node_mut(&old_primary).start().await?;
     fixture.cluster.node_mut(&current_standby).start().await?;
     ensure!(
         fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await? == lagging,
@@ -244,7 +252,7 @@ async fn lossy_failover_requires_accept_data_loss() -> Result<()> {
     let set_aside_events = crate::cli_helpers::events(&fixture.cluster, "data-set-aside").await?;
     ensure!(
         kept.len() + set_aside_events.len() >= 2,
-        "the diverged data of {first} and {current_standby} was not preserved: {kept:?} {set_aside_events:?}"
+        "the diverged data of {old_primary} and {current_standby} was not preserved: {kept:?} {set_aside_events:?}"
     );
     Ok(())
 }

@@ -9,6 +9,7 @@ use serde_json::Value;
 
 const DROP: &str = "DROP TABLE events, notes CASCADE";
 
+/// Returns the number of rows that a restore reports, over all tables.
 fn total(report: &Value) -> u64 {
     let counts = report["row_counts"].as_array().into_iter().flatten();
     counts.filter_map(|count| count["rows"].as_u64()).sum()
@@ -33,14 +34,17 @@ async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()>
     let dumps: Value = serde_json::from_str(&dumps)?;
     let dump = dumps[0]["id"].as_str().context("no dump")?;
 
-    let rescue = RestoreHost::new(&lab, &cluster, "rescue").await?;
-    let home = rescue
+    let restore_host = RestoreHost::new(&lab, &cluster, "rescue").await?;
+    let home = restore_host
         .into
         .parent()
         .context("no directory")?
         .display()
         .to_string();
-    let (config, bin_dir) = (cluster.config_path("n1"), rescue.bin_dir.display().to_string());
+    let (config, bin_dir) = (
+        cluster.config_path("n1"),
+        restore_host.bin_dir.display().to_string(),
+    );
     let connection = |name: &str| {
         format!(
             "host={} port={} user=postgres dbname={name}",
@@ -54,17 +58,19 @@ async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()>
     let from_dump = ["dump", "restore", dump];
     let restore = |source: &[&str], options: &[&str]| -> Result<Value> {
         Ok(serde_json::from_str(
-            &rescue.pgctl(&[source, &common, options].concat())?,
+            &restore_host.pgctl(&[source, &common, options].concat())?,
         )?)
     };
     // All definitions and rows. Recovery advances sequences, so their values are checked separately.
     let content = || -> Result<String> {
-        let script = rescue.run(&rescue.bin_dir.join("pg_dump"), &["--dbname", &target])?;
+        let script = restore_host.run(&restore_host.bin_dir.join("pg_dump"), &["--dbname", &target])?;
         let lines = script
             .lines()
             .filter(|line| !line.contains("restrict ") && !line.contains("setval"));
         Ok(lines.collect::<Vec<_>>().join("\n"))
     };
+    // The view `recent` and the foreign key of `refunds` depend on the restored tables without belonging to them. A
+    // restore must list them as `missing` instead of creating them.
     shop("DROP VIEW recent; DROP TABLE refunds").await?;
     let original = content()?;
     let both = [
@@ -130,6 +136,7 @@ async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()>
         ensure!(unknown.is_err(), "{unknown:?}");
     }
 
+    // `cache` is unlogged, so a backup has none of its rows, and the restore must refuse to replace it.
     let unlogged = restore(
         &from_backup,
         &["--table", "cache", "--clean", "--dbname", &target],
@@ -149,6 +156,7 @@ async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()>
     let added = sql::query_in(address, "empty", added).await?;
     ensure!(added == [[Some("1001 1001 1000".to_owned())]], "{added:?}");
 
+    // Extraction into a dump file reports the objects that the file needs but lacks.
     let file = format!("{home}/events.dump");
     let report = restore(&from_backup, &["--table", "events", "--dump", &file])?;
     ensure!(

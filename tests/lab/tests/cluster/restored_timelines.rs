@@ -44,13 +44,13 @@ async fn restore_in_place(cluster: &Cluster, target: &[&str], expected: &str) ->
     expect_rows(cluster.node("n1").pg_address()?, expected).await
 }
 
-async fn restore_into(rescue: &RestoreHost, target: &[&str], expected: &str) -> Result<()> {
-    rescue.restore(target)?;
-    rescue.start().await?;
-    expect_rows(rescue.address, expected)
+async fn restore_into(restore_host: &RestoreHost, target: &[&str], expected: &str) -> Result<()> {
+    restore_host.restore(target)?;
+    restore_host.start().await?;
+    expect_rows(restore_host.address, expected)
         .await
-        .with_context(|| format!("{target:?}: {}", rescue.log_tail()))?;
-    rescue.stop()
+        .with_context(|| format!("{target:?}: {}", restore_host.log_tail()))?;
+    restore_host.stop()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -63,8 +63,8 @@ async fn repeated_restores_reach_abandoned_history_to_the_microsecond() -> Resul
     let (primary, address) = start_in_sync(&mut cluster).await?;
     sql::query(address, "CREATE TABLE t (a int)").await?;
     cluster.pgctl_ok(&["backup", "create"]).await?;
-    let one = add(address, 1).await?;
-    let two = add(address, 2).await?;
+    let time_of_row_1 = add(address, 1).await?;
+    let time_of_row_2 = add(address, 2).await?;
     let lsn = sql::value(address, "SELECT pg_current_wal_lsn()").await?;
     let xid = sql::value(address, "SELECT xmin FROM t WHERE a = 2").await?;
     sql::query(address, "SELECT pg_create_restore_point('two')").await?;
@@ -73,37 +73,39 @@ async fn repeated_restores_reach_abandoned_history_to_the_microsecond() -> Resul
         "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int",
     )
     .await?;
-    let three = add(address, 3).await?;
+    let time_of_row_3 = add(address, 3).await?;
     add(address, 4).await?;
     wait_until_archived(&cluster, &primary).await?;
 
-    restore_in_place(&cluster, &["--to-time", &one], "1").await?;
-    let ten = add(address, 10).await?;
+    // The first restore abandons rows 2 to 4 on the old timeline. Rows 10 and 11 go to the new one.
+    restore_in_place(&cluster, &["--to-time", &time_of_row_1], "1").await?;
+    let time_of_row_10 = add(address, 10).await?;
     add(address, 11).await?;
     wait_until_archived(&cluster, &primary).await?;
 
-    let rescue = RestoreHost::new(&lab, &cluster, "rescue").await?;
-    restore_into(&rescue, &["--to-time", &two], "1 2").await?;
-    restore_into(&rescue, &["--to-name", "two"], "1 2").await?;
+    let restore_host = RestoreHost::new(&lab, &cluster, "rescue").await?;
+    // A time or a restore point identifies the abandoned timeline. An LSN or a transaction ID needs `--timeline`.
+    restore_into(&restore_host, &["--to-time", &time_of_row_2], "1 2").await?;
+    restore_into(&restore_host, &["--to-name", "two"], "1 2").await?;
     for target in [["--to-lsn", &lsn], ["--to-xid", &xid]] {
-        let guessed = rescue.restore(&target);
+        let guessed = restore_host.restore(&target);
         ensure!(
-            guessed.is_err() && !rescue.into.exists(),
+            guessed.is_err() && !restore_host.into.exists(),
             "{target:?} is ambiguous: {guessed:?}"
         );
         restore_into(
-            &rescue,
+            &restore_host,
             &[&target[..], &["--timeline", &timeline]].concat(),
             "1 2",
         )
         .await?;
     }
 
-    restore_in_place(&cluster, &["--to-time", &three, "--exclusive"], "1 2").await?;
+    restore_in_place(&cluster, &["--to-time", &time_of_row_3, "--exclusive"], "1 2").await?;
     add(address, 20).await?;
     wait_until_archived(&cluster, &primary).await?;
     // The second restore abandoned a timeline that is not an ancestor of the current one.
-    restore_in_place(&cluster, &["--to-time", &ten], "1 10").await
+    restore_in_place(&cluster, &["--to-time", &time_of_row_10], "1 10").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -137,10 +139,12 @@ async fn a_backup_restores_although_its_timelines_predate_the_archive() -> Resul
         !histories.is_empty(),
         "the timeline has no ancestor with a history file"
     );
-    let rescue = RestoreHost::new(&lab, &cluster, "rescue").await?;
+    let restore_host = RestoreHost::new(&lab, &cluster, "rescue").await?;
+    // Remove the ancestors' history files from the repository, then the current timeline's too. A restore and a drill
+    // (a test restore) must work each time.
     for absent in [histories, vec![own]] {
         absent.iter().try_for_each(fs::remove_file)?;
-        restore_into(&rescue, &[], "1 2").await?;
+        restore_into(&restore_host, &[], "1 2").await?;
         cluster.pgctl_ok(&["backup", "drill"]).await?;
     }
     restore_in_place(&cluster, &["--to-immediate"], "1").await

@@ -1,5 +1,9 @@
 //! Tests that interrupted rollouts (schema changes executed in resumable steps) finish with the same result as
-//! uninterrupted ones.
+//! uninterrupted ones. Also tests controlling and planning a rollout, and the janitor, which finds leftovers of schema
+//! changes.
+//!
+//! The comparisons run one script in two databases: undisturbed in `straight`, and interrupted in `broken`. A rollout's
+//! `fingerprint` identifies the resulting schema.
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
@@ -73,6 +77,7 @@ impl RolloutFixture {
         RolloutFixture::from_builder(Cluster::builder(lab, name), databases, script).await
     }
 
+    /// Like `start`, with a short lease, for tests that cause failovers.
     pub(super) async fn start_for_failovers(
         lab: &Lab,
         name: &str,
@@ -114,6 +119,7 @@ impl RolloutFixture {
         })
     }
 
+    /// Connects to `database` on the current primary as the tables' owner.
     pub(super) async fn primary(&self, database: &str) -> Result<Client> {
         let primary = self.fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
         connect(self.fixture.cluster.node(&primary).pg_address()?, OWNER, database).await
@@ -170,12 +176,12 @@ impl RolloutFixture {
                 "1",
             ),
             (
-                "constraints that hold",
+                "validated constraints",
                 "SELECT count(*) FROM pg_constraint WHERE conname = 'positive' AND convalidated",
                 "1",
             ),
             (
-                "rows that were changed other than once",
+                "rows not updated exactly once",
                 "SELECT count(*) FROM orders WHERE touched <> 1",
                 "0",
             ),
@@ -197,10 +203,15 @@ async fn rollout_survives_failovers_during_index_build_and_backfill() -> Result<
     rollout_fixture.verify_change("straight").await?;
 
     // A concurrent index build waits for all older snapshots, so this transaction holds it at that point.
-    let first = rollout_fixture.fixture.first_primary.clone();
-    let address = rollout_fixture.fixture.cluster.node(&first).pg_address()?;
-    let old = connect(address, OWNER, "broken").await?;
-    old.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM parts")
+    let first_primary = rollout_fixture.fixture.first_primary.clone();
+    let address = rollout_fixture
+        .fixture
+        .cluster
+        .node(&first_primary)
+        .pg_address()?;
+    let snapshot_holder = connect(address, OWNER, "broken").await?;
+    snapshot_holder
+        .batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM parts")
         .await?;
     rollout_fixture
         .apply("broken", &["--detach", "--batch-ms", "100"])
@@ -212,14 +223,30 @@ async fn rollout_survives_failovers_during_index_build_and_backfill() -> Result<
         Ok(())
     })
     .await?;
-    let off = rollout_fixture.fixture.cluster.node_mut(&first).power_off()?;
-    drop((old, watcher));
-    let second = rollout_fixture.fixture.writable_after(off).await?;
-    ensure!(second != first, "a node without power cannot be the primary");
-    rollout_fixture.fixture.cluster.node_mut(&first).start().await?;
+    let fault_at = rollout_fixture
+        .fixture
+        .cluster
+        .node_mut(&first_primary)
+        .power_off()?;
+    drop((snapshot_holder, watcher));
+    let second_primary = rollout_fixture.fixture.writable_after(fault_at).await?;
+    ensure!(
+        second_primary != first_primary,
+        "a node without power cannot be the primary"
+    );
+    rollout_fixture
+        .fixture
+        .cluster
+        .node_mut(&first_primary)
+        .start()
+        .await?;
 
     // The second primary dies during the backfill.
-    let address = rollout_fixture.fixture.cluster.node(&second).pg_address()?;
+    let address = rollout_fixture
+        .fixture
+        .cluster
+        .node(&second_primary)
+        .pg_address()?;
     let watcher = connect(address, OWNER, "broken").await?;
     wait_until("rows are being changed", RECOVERY_TIMEOUT, || async {
         let updated_rows = value(&watcher, "SELECT count(*) FROM orders WHERE touched > 0").await?;
@@ -227,14 +254,14 @@ async fn rollout_survives_failovers_during_index_build_and_backfill() -> Result<
         Ok(())
     })
     .await?;
-    let off = Mono::now();
+    let fault_at = Mono::now();
     rollout_fixture
         .fixture
         .cluster
-        .node(&second)
+        .node(&second_primary)
         .signal_postmaster(nix::sys::signal::Signal::SIGKILL)?;
     drop(watcher);
-    rollout_fixture.fixture.writable_after(off).await?;
+    rollout_fixture.fixture.writable_after(fault_at).await?;
 
     let interrupted = rollout_fixture.wait_for_phase("done").await?;
     rollout_fixture.verify_change("broken").await?;
@@ -265,6 +292,7 @@ async fn rollout_yields_to_reader_and_supports_pause_abort_undo() -> Result<()> 
         RECOVERY_TIMEOUT,
         || async {
             let status = rollout_fixture.status().await?;
+            // `doing` is the released name for the rollout's current activity.
             ensure!(status["live"]["doing"] == "waiting-for-lock", "{status}");
             Ok(())
         },

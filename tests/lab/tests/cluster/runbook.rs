@@ -1,4 +1,8 @@
-//! Runs the commands in `docs/upgrade.md` in order, as a user would.
+//! Runs the commands of the major upgrade manual, `docs/upgrade.md`, in order, as a user would.
+//!
+//! The test takes the commands from the page's shell blocks, substitutes the lab's version and addresses, and simulates
+//! `cp` and `systemctl`. A cutover switches the clients to the new version. It is possible in the phase `following`
+//! with the default method, and in the phase `ready` with `--pg-upgrade`.
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::upgrade_fixture::{
@@ -47,8 +51,8 @@ async fn documented_upgrade_commands_work() -> Result<()> {
         .filter(|line| !line.contains(COPY_FILES));
     let lab = Lab::with_hosts()?;
     let mut fixture = start_old_cluster(&lab, "typed").await?;
-    let first = fixture.cluster.node(&fixture.first_primary).pg_address()?;
-    sql::query(first, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
+    let old_primary = fixture.cluster.node(&fixture.first_primary).pg_address()?;
+    sql::query(old_primary, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
 
     // The clients keep their libpq host list.
     run_commands(&mut fixture, default_method, "following").await?;
@@ -59,8 +63,8 @@ async fn documented_upgrade_commands_work() -> Result<()> {
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    let last = writable_server(&fixture.cluster.pg_addresses()).await?;
-    let verdict = verify(last, &fixture.writer.stop().await).await?;
+    let final_primary = writable_server(&fixture.cluster.pg_addresses()).await?;
+    let verdict = verify(final_primary, &fixture.writer.stop().await).await?;
     ensure!(verdict.is_clean(), "{verdict:?}");
     Ok(())
 }
@@ -72,8 +76,8 @@ async fn released_runbook_works_and_forwards_old_ports() -> Result<()> {
     let old_servers = fixture.cluster.pg_addresses();
     let new_addresses = new_servers(&old_servers);
     let all = [old_servers.clone(), new_addresses.clone()].concat();
-    let first = fixture.cluster.node(&fixture.first_primary).pg_address()?;
-    sql::query(first, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
+    let old_primary = fixture.cluster.node(&fixture.first_primary).pg_address()?;
+    sql::query(old_primary, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
     switch_writer(&mut fixture, &all).await?;
 
     run_commands(&mut fixture, RELEASED.into_iter(), "following").await?;
@@ -81,8 +85,11 @@ async fn released_runbook_works_and_forwards_old_ports() -> Result<()> {
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    let last = writable_server(&all).await?;
-    ensure!(new_addresses.contains(&last), "clients are at {last}");
+    let final_primary = writable_server(&all).await?;
+    ensure!(
+        new_addresses.contains(&final_primary),
+        "clients are at {final_primary}"
+    );
     let list = ["--endpoint", &new_agent_endpoint(&fixture), "list"];
     wait_until(
         "the new cluster has a streaming standby",
@@ -95,11 +102,11 @@ async fn released_runbook_works_and_forwards_old_ports() -> Result<()> {
     )
     .await?;
     ensure!(
-        writable_server(&old_servers).await? == last,
+        writable_server(&old_servers).await? == final_primary,
         "the old ports are not forwarded"
     );
     let history = fixture.writer.stop().await;
-    let verdict = verify(last, &history).await?;
+    let verdict = verify(final_primary, &history).await?;
     ensure!(
         verdict.lost.is_empty() && verdict.duplicates.is_empty(),
         "{verdict:?}"
@@ -183,6 +190,7 @@ async fn run_commands(
                 if subcommand != "plan" && subcommand != "status" && subcommand != "compare" {
                     args.push("--yes");
                 }
+                // The manual shows a rollback before `finish`, so the test has to cut over again.
                 if subcommand == "finish" {
                     run_pgctl(fixture, &["upgrade", "cutover", "--yes"]).await?;
                     wait_for_phase(fixture, "switched").await?;
@@ -197,6 +205,7 @@ async fn run_commands(
                 }
             }
             ("pgctl", args) => run_pgctl(fixture, args).await?,
+            // { => Simulate installing the new cluster's `node.toml` on every node.
             ("cp", _) => {
                 for name in fixture.cluster.names() {
                     let node = fixture.cluster.node_mut(&name);

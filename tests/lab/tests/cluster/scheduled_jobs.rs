@@ -13,6 +13,8 @@ use std::time::Duration;
 /// Long enough for the schedule to fire, a node to be declared lost, and another node to take the backup.
 const JOB_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// Returns the state of the scheduled jobs. `work` has one entry per kind of job, with the current run in `running` and
+/// the last successful one in `last_done`.
 async fn schedule(cluster: &Cluster) -> Result<Value> {
     let status = cluster
         .pgctl_ok(&["backup", "schedule", "show", "-o", "json"])
@@ -45,14 +47,14 @@ async fn another_node_retries_lost_backup_exactly_once() -> Result<()> {
     cluster
         .pgctl_ok(&["config", "set", &setting, "backup_rate_mb=1"])
         .await?;
-    let first = wait_until("a node has started the backup", JOB_TIMEOUT, || async {
+    let backup_node = wait_until("a node has started the backup", JOB_TIMEOUT, || async {
         let status = schedule(&cluster).await?;
         let running = status["work"][0]["running"]["node"].as_str();
         running.map(str::to_owned).with_context(|| status.to_string())
     })
     .await?;
     ensure!(
-        first != primary,
+        backup_node != primary,
         "the backup runs on the primary although there are standbys"
     );
     // Wait until the backup is in progress.
@@ -72,7 +74,7 @@ async fn another_node_retries_lost_backup_exactly_once() -> Result<()> {
         },
     )
     .await?;
-    cluster.node_mut(&first).power_off()?;
+    cluster.node_mut(&backup_node).power_off()?;
     cluster.pgctl_ok(&["config", "set", "backup_rate_mb=0"]).await?;
     let done = wait_until("another node has completed the backup", JOB_TIMEOUT, || async {
         let status = schedule(&cluster).await?;
@@ -81,8 +83,11 @@ async fn another_node_retries_lost_backup_exactly_once() -> Result<()> {
         Ok(done.clone())
     })
     .await?;
-    ensure!(done["attempt"] == 2 && done["node"] != first.as_str(), "{done}");
-    cluster.node_mut(&first).start().await?;
+    ensure!(
+        done["attempt"] == 2 && done["node"] != backup_node.as_str(),
+        "{done}"
+    );
+    cluster.node_mut(&backup_node).start().await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let status = schedule(&cluster).await?;
     ensure!(status["work"][0]["running"].is_null(), "{status}");
@@ -125,18 +130,22 @@ async fn drill_restores_backup_and_cleans_up() -> Result<()> {
     cluster
         .pgctl_ok(&["config", "set", "drill_sql=SELECT count(*) FROM goods"])
         .await?;
-    let found: Value = serde_json::from_str(&cluster.pgctl_ok(&["backup", "drill", "-o", "json"]).await?)?;
-    ensure!(found["query_rows"][0] == "2000", "{found}");
-    ensure!(found["verified"] == "ok", "{found}");
-    ensure!(found["newest_epoch"] == "1", "{found}");
-    // The primary's agent writes a row each second.
-    let recent = |name: &str| found[name].as_u64().is_some_and(|at| at + 10_000 > committed);
+    let report: Value = serde_json::from_str(&cluster.pgctl_ok(&["backup", "drill", "-o", "json"]).await?)?;
+    ensure!(report["query_rows"][0] == "2000", "{report}");
+    ensure!(report["verified"] == "ok", "{report}");
+    ensure!(report["newest_epoch"] == "1", "{report}");
+    // The primary's agent writes a canary row each second. Both the restored canary and the point that recovery reached
+    // must be less than ten seconds older than the last commit.
+    let recent = |name: &str| report[name].as_u64().is_some_and(|at| at + 10_000 > committed);
     ensure!(
         recent("canary_unix_ms") && recent("reached_unix_ms"),
-        "{committed}: {found}"
+        "{committed}: {report}"
     );
-    let node = found["node"].as_str().context("a node")?.to_owned();
-    ensure!(node != primary, "the drill must run on a standby's node: {found}");
+    let node = report["node"].as_str().context("a node")?.to_owned();
+    ensure!(
+        node != primary,
+        "the drill must run on a standby's node: {report}"
+    );
     let drill_dir = cluster.node(&node).data_dir()?.with_extension("pgctl-drill");
     wait_until("the drill's directory is removed", RECOVERY_TIMEOUT, || async {
         ensure!(!drill_dir.exists(), "{} still exists", drill_dir.display());
@@ -172,7 +181,8 @@ async fn drill_restores_backup_and_cleans_up() -> Result<()> {
     ];
     let preview: Value = serde_json::from_str(&cluster.pgctl_ok(&preview).await?)?;
     ensure!(
-        preview["forecast"]["times"]["drill"] == found["id"] && preview["forecast"]["segments_left_out"] != 0,
+        preview["forecast"]["times"]["drill"] == report["id"]
+            && preview["forecast"]["segments_left_out"] != 0,
         "the preview lacks an estimate based on the drill: {preview}"
     );
     // A failing check query and a damaged segment each fail the drill.

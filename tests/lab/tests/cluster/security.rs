@@ -57,6 +57,7 @@ async fn check_audit_log_and_revocation(cluster: &mut Cluster, viewer: &Path) ->
         .pgctl_ok(&["config", "set", "failover_pause_ms=29000"])
         .await?;
     let log = cluster.pgctl_ok(&["audit", "log"]).await?;
+    // In the audit log, "taken" means that the request was accepted.
     for expected in [
         "ann (viewer) from 127.0.0.1: Switchover: permission denied: Switchover requires role \"operator\"",
         "ann (operator) from 127.0.0.1: Switchover: taken",
@@ -187,6 +188,7 @@ async fn open_idle_connections(cluster: &Cluster) -> Result<Vec<TcpStream>> {
         let node = &cluster.nodes()[number % cluster.nodes().len()];
         let mut stream = TcpStream::connect(node.peer_address()).await?;
         if number % 2 == 0 {
+            // These are the first bytes of a TLS handshake record.
             stream.write_all(&[22, 3, 1]).await?;
         }
         connections.push(stream);
@@ -205,9 +207,10 @@ async fn secured_cluster_fails_over_and_enforces_roles() -> Result<()> {
         grant_credential(cluster, "viewer").await?,
         grant_credential(cluster, "operator").await?,
     );
-    let first = fixture.first_primary.clone();
-    let next = fixture.standbys[0].clone();
-    let switchover = ["switchover", "--to", &next, "--yes"];
+    let first_primary = fixture.first_primary.clone();
+    let new_primary = fixture.standbys[0].clone();
+    let switchover = ["switchover", "--to", &new_primary, "--yes"];
+    // Anyone can write to this directory, so an operator must not be able to make the agent run its programs.
     let untrusted = lab.dir().join("untrusted");
     std::fs::create_dir(&untrusted)?;
     std::fs::set_permissions(&untrusted, std::fs::Permissions::from_mode(0o777))?;
@@ -217,11 +220,12 @@ async fn secured_cluster_fails_over_and_enforces_roles() -> Result<()> {
     let bin_dir = untrusted.to_str().context("a path")?;
     let plan = ["upgrade", "plan", "--to", "18", "--bin-dir", bin_dir];
     let check = ["config", "check", "postgres.hba=host all @users all reject"];
+    // Each case has a credential, a command, the exit code (4: no connection, 1: refused) and a text in the output.
     for (credential, args, code, expected) in [
         (None, &["list"][..], 4, "--secret-file"),
         (None, &switchover[..], 4, "--secret-file"),
         (Some(&other), &["list"][..], 4, "different cluster secret"),
-        (Some(&viewer), &["list"][..], 0, first.as_str()),
+        (Some(&viewer), &["list"][..], 0, first_primary.as_str()),
         (Some(&viewer), &switchover[..], 1, "requires role \"operator\""),
         (
             Some(&operator),
@@ -231,7 +235,7 @@ async fn secured_cluster_fails_over_and_enforces_roles() -> Result<()> {
         ),
         (Some(&operator), &plan[..], 1, "that an operator may run"),
         (Some(&viewer), &check[..], 1, "includes a file requires role"),
-        (Some(&operator), &switchover[..], 0, next.as_str()),
+        (Some(&operator), &switchover[..], 0, new_primary.as_str()),
     ] {
         let (exit_code, output) = pgctl_as(cluster, credential.map(PathBuf::as_path), args).await?;
         ensure!(
@@ -253,14 +257,14 @@ async fn secured_cluster_fails_over_and_enforces_roles() -> Result<()> {
 
     // A failover and a rejoin must work despite the idle connections.
     let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    ensure!(primary == next, "{primary} is primary, not {next}");
+    ensure!(primary == new_primary, "{primary} is primary, not {new_primary}");
     let _idle = open_idle_connections(cluster).await?;
-    let off = cluster.node_mut(&primary).power_off()?;
-    fixture.writable_after(off).await?;
+    let powered_off_at = cluster.node_mut(&primary).power_off()?;
+    fixture.writable_after(powered_off_at).await?;
     fixture.cluster.node_mut(&primary).start().await?;
 
     let cluster = &fixture.cluster;
-    let agent = cluster.node(&first).peer_address();
+    let agent = cluster.node(&first_primary).peer_address();
     let mut credentials = Vec::new();
     for role in ["viewer", "operator", "admin"] {
         credentials.push(grant_credential(cluster, role).await?);
@@ -301,6 +305,7 @@ async fn authentication_is_enabled_and_disabled_under_load() -> Result<()> {
 
     let secret = new_secret(&lab, "closing")?;
     let secured = security(&secret);
+    // During the transition, agents have the secret but still accept plaintext, so that both kinds can communicate.
     let mut transitional = secured.clone();
     transitional.insert("plaintext".to_owned(), "accepted".into());
     restart_with(&mut fixture, &transitional).await?;

@@ -1,4 +1,8 @@
 //! Tests changing cluster settings under load.
+//!
+//! The lease is the primary's time-limited permission to accept writes. After each renewal, the voters promise not to
+//! support another primary for a fixed time. A timing profile sets these durations. The epoch rises with each new
+//! lease, so an unchanged epoch means that the primary kept its lease.
 
 use crate::cli_helpers::{epoch, expect_failure, json};
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
@@ -9,7 +13,7 @@ use lab::{DEADLINE, Lab, verify, wait_until};
 async fn lease_survives_timing_changes() -> Result<()> {
     let lab = Lab::new()?;
     let fixture = Fixture::start(&lab, "terms", |cluster| cluster.timing("lan-fast")).await?;
-    let before = epoch(&fixture.cluster).await?;
+    let epoch_before = epoch(&fixture.cluster).await?;
     for profile in ["default", "wan", "lan-fast"] {
         fixture
             .cluster
@@ -20,7 +24,7 @@ async fn lease_survives_timing_changes() -> Result<()> {
         fixture.writer.wait_for_acks(100, DEADLINE).await?;
     }
     ensure!(
-        epoch(&fixture.cluster).await? == before,
+        epoch(&fixture.cluster).await? == epoch_before,
         "a timing change ended the epoch"
     );
     // The voters' promise (`timing.promise_ms`) must outlast the primary's lease plus the time to fence it; see "Timing
@@ -90,21 +94,24 @@ async fn async_failover_stays_within_loss_bound() -> Result<()> {
     )
     .await?;
     fixture.writer.wait_for_acks(100, DEADLINE).await?;
-    let first = fixture.first_primary.clone();
-    let off = fixture.cluster.node_mut(&first).power_off()?;
-    let second = fixture.writable_after(off).await?;
-    ensure!(second != first, "a node without power cannot be the primary");
+    let old_primary = fixture.first_primary.clone();
+    let powered_off_at = fixture.cluster.node_mut(&old_primary).power_off()?;
+    let new_primary = fixture.writable_after(powered_off_at).await?;
+    ensure!(
+        new_primary != old_primary,
+        "a node without power cannot be the primary"
+    );
     let config = json(&fixture.cluster, &["config", "show"]).await?;
     let bound = max_lag_bytes(&config)?;
     let history = json(&fixture.cluster, &["history"]).await?;
-    let risks = history.as_array().context("a list of epochs")?;
-    let risked = risks
+    let epochs = history.as_array().context("a list of epochs")?;
+    let possible_loss = epochs
         .iter()
         .filter_map(|entry| entry["may_have_lost_bytes"].as_u64())
         .max();
-    ensure!(risked.unwrap_or(0) <= bound, "{history}");
+    ensure!(possible_loss.unwrap_or(0) <= bound, "{history}");
 
-    fixture.cluster.node_mut(&first).start().await?;
+    fixture.cluster.node_mut(&old_primary).start().await?;
     fixture
         .cluster
         .pgctl_ok(&["config", "set", "sync_mode=quorum"])
@@ -124,8 +131,8 @@ async fn async_failover_stays_within_loss_bound() -> Result<()> {
         verdict.lost.len()
     );
     // No row sent after the failure may be lost.
-    let settled = history.acks.iter().filter(|ack| ack.sent >= off);
-    let lost: Vec<_> = settled.filter(|ack| verdict.lost.contains(&ack.id)).collect();
+    let later_acks = history.acks.iter().filter(|ack| ack.sent >= powered_off_at);
+    let lost: Vec<_> = later_acks.filter(|ack| verdict.lost.contains(&ack.id)).collect();
     ensure!(lost.is_empty(), "rows of the new primary are lost: {lost:?}");
     Ok(())
 }
@@ -141,6 +148,7 @@ fn max_lag_bytes(settings: &serde_json::Value) -> Result<u64> {
 async fn raft_takes_its_timeouts_from_the_cluster_settings() -> Result<()> {
     let lab = Lab::new()?;
     let mut fixture = Fixture::start(&lab, "raft", |cluster| cluster.timing("default")).await?;
+    // The heartbeat interval of each start of Raft. Every change of the profile restarts Raft with a new one.
     let mut expected = vec!["200ms"];
     for (profile, heartbeat) in [("timing=wan", "500ms"), ("timing=default", "200ms")] {
         fixture.cluster.pgctl_ok(&["config", "set", profile]).await?;

@@ -1,5 +1,8 @@
 //! Tests standby clusters (`pgctl site`): replicating from a source cluster, taking over without a rewind or a copy,
 //! and reversing the roles.
+//!
+//! A standby cluster is read-only, and names its source in `cluster.follows`. One of its nodes, the `lead`, streams
+//! from the source. In these tests, `east` starts as the source and `west` as the standby cluster.
 
 use crate::cli_helpers::expect_error_id;
 use crate::fixture::RECOVERY_TIMEOUT;
@@ -8,6 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use lab::{Cluster, ClusterBuilder, Lab, sql, wait_until};
 use nix::sys::signal::Signal;
 
+/// A digest of the table: its row count and the sum of its IDs.
 const ROWS: &str = "SELECT count(*) || ' ' || coalesce(sum(id), 0) FROM goods";
 /// Creates the replication role, with a name and a password that need quoting.
 const ROLE: &str = "CREATE ROLE \"second site\" REPLICATION LOGIN PASSWORD 'it''s a secret'";
@@ -103,10 +107,10 @@ async fn standby_cluster_follows_takes_over_and_hands_back() -> Result<()> {
     let mut west = two_nodes_and_a_witness(&lab, "west")?;
     east.start().await?;
     let primary = east.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    let first = east.node(&primary).pg_address()?;
-    sql::query(first, ROLE).await?;
+    let source_primary = east.node(&primary).pg_address()?;
+    sql::query(source_primary, ROLE).await?;
     sql::query(
-        first,
+        source_primary,
         "CREATE TABLE goods AS SELECT g AS id FROM generate_series(1, 1000) g",
     )
     .await?;
@@ -118,6 +122,7 @@ async fn standby_cluster_follows_takes_over_and_hands_back() -> Result<()> {
     wait_until_all_follow(&west, "1000 500500").await?;
     let output = west.pgctl_ok(&["list"]).await?;
     ensure!(output.contains("read-only, follows"), "{output}");
+    // A promotion is refused while the source still accepts writes.
     expect_error_id(&west, &["site", "promote", "--yes"], "other-site-serves", &[]).await?;
 
     // If the node that streams from the source dies, the other one takes over streaming.
@@ -126,15 +131,15 @@ async fn standby_cluster_follows_takes_over_and_hands_back() -> Result<()> {
         .unwrap_or_default()
         .to_owned();
     west.node_mut(&lead).power_off()?;
-    sql::query(first, "INSERT INTO goods VALUES (1001)").await?;
+    sql::query(source_primary, "INSERT INTO goods VALUES (1001)").await?;
     wait_until_all_follow(&west, "1001 501501").await?;
     west.node_mut(&lead).start().await?;
     wait_until_all_follow(&west, "1001 501501").await?;
     // The standby cluster also follows a switchover in the source cluster.
     pgctl_with_timeout(&east, &["switchover", "--yes"]).await?;
-    let second = east.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    let second = east.node(&second).pg_address()?;
-    sql::query(second, "INSERT INTO goods VALUES (1002)").await?;
+    let new_source_primary = east.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    let new_source_primary = east.node(&new_source_primary).pg_address()?;
+    sql::query(new_source_primary, "INSERT INTO goods VALUES (1002)").await?;
     wait_until_all_follow(&west, "1002 502503").await?;
 
     // Swap the roles of the clusters, then swap them back.
@@ -237,20 +242,21 @@ async fn standby_cluster_bootstraps_from_source_backup() -> Result<()> {
     let mut east = two_nodes_and_a_witness_with(&lab, "east", |cluster| cluster.repository(&repository))?;
     east.start().await?;
     let primary = east.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    let first = east.node(&primary).pg_address()?;
-    sql::query(first, ROLE).await?;
+    let source_primary = east.node(&primary).pg_address()?;
+    sql::query(source_primary, ROLE).await?;
     sql::query(
-        first,
+        source_primary,
         "CREATE TABLE goods AS SELECT g AS id FROM generate_series(1, 1000) g",
     )
     .await?;
     pgctl_with_timeout(&east, &["backup", "create"]).await?;
-    sql::query(first, "INSERT INTO goods VALUES (1001)").await?;
+    sql::query(source_primary, "INSERT INTO goods VALUES (1001)").await?;
 
     let mut west = two_nodes_and_a_witness(&lab, "west")?;
     for name in ["n1", "n2", "w1"] {
         west.node_mut(name).config.cluster.follows = conninfo(&east)?;
     }
+    // Restore the source's backup into one node before the standby cluster first starts.
     west.node_mut("n2").power_on().await?;
     let node = west.node("n2");
     let config = east

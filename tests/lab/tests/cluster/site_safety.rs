@@ -1,5 +1,8 @@
 //! Tests that a source cluster and its standby cluster never both accept writes, and that promoting the standby cluster
 //! requires every commit.
+//!
+//! Commands and error IDs call each of the two clusters a site. `east` starts as the source and `west` as its standby
+//! cluster. `site follow` turns a source into a standby cluster, and `site promote` does the reverse.
 
 use crate::cli_helpers::expect_error_id;
 use crate::fixture::{RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
@@ -66,6 +69,7 @@ async fn writes_do_not_move_to_a_site_that_lacks_commits() -> Result<()> {
     let lab = Lab::new()?;
     let (mut east, mut west) = two_sites(&lab, |cluster| cluster).await?;
     let follow = ["site", "follow", &conninfo(&west), "--yes"];
+    // While `west` is down, `east` refuses to step down. Force it to, after a commit that `west` lacks.
     west.node_mut("n1").power_off()?;
     expect_error_id(&east, &follow, "other-site-not-ready", &[]).await?;
     sql::query(server(&east), "INSERT INTO goods VALUES (1001)").await?;
@@ -81,7 +85,7 @@ async fn writes_do_not_move_to_a_site_that_lacks_commits() -> Result<()> {
     };
     tokio::try_join!(expect_error_id(&west, &PROMOTE, "site-lacks-wal", &[]), restart)?;
 
-    // The hint's remedy works.
+    // Follow the error's hint: promote `east` again, let `west` catch up, and repeat the handover.
     east.pgctl_ok(&PROMOTE).await?;
     wait_for_value(server(&west), COUNT, "1001").await?;
     east.pgctl_ok(&follow).await?;
@@ -95,7 +99,8 @@ async fn a_broken_stream_does_not_allow_a_promotion_while_the_primary_answers() 
     let lab = Lab::new()?;
     let (mut east, west) = two_sites(&lab, |cluster| cluster).await?;
     let disconnect = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication";
-    // The WAL receiver skips a primary that looks read-only.
+    // Break the stream in two ways: first the primary looks read-only, so the WAL receiver skips it, and then the
+    // password changes. The source is still running (`other-site-serves`), so the promotion must be refused.
     east.pgctl_ok(&["config", "set", "postgres.default_transaction_read_only=on"])
         .await?;
     sql::query(server(&east), disconnect).await?;

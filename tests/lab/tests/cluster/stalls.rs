@@ -14,8 +14,8 @@ use std::time::Duration;
 async fn frozen_machine_acknowledges_no_lost_write_after_thaw() -> Result<()> {
     let lab = Lab::new()?;
     let fixture = Fixture::start(&lab, "standstill", |cluster| cluster.timing("lan-fast")).await?;
-    let first = fixture.first_primary.clone();
-    let address = fixture.cluster.node(&first).pg_address()?;
+    let old_primary = fixture.first_primary.clone();
+    let address = fixture.cluster.node(&old_primary).pg_address()?;
     // These clients stay connected with a long timeout, and write as soon as the machine resumes.
     let pinned = Writer::start(
         Target::One(address),
@@ -26,8 +26,8 @@ async fn frozen_machine_acknowledges_no_lost_write_after_thaw() -> Result<()> {
         },
     );
     pinned.wait_for_acks(50, DEADLINE).await?;
-    let frozen = fixture.cluster.node(&first).host().freeze()?;
-    let second = wait_until("another node is primary", RECOVERY_TIMEOUT, || async {
+    let frozen_at = fixture.cluster.node(&old_primary).host().freeze()?;
+    let new_primary = wait_until("another node is primary", RECOVERY_TIMEOUT, || async {
         for name in &fixture.standbys {
             if fixture.cluster.node(name).endpoint_is_ok("/primary").await {
                 return Ok(name.clone());
@@ -38,11 +38,14 @@ async fn frozen_machine_acknowledges_no_lost_write_after_thaw() -> Result<()> {
     .await?;
     fixture
         .writer
-        .wait_for_ack_after(frozen, RECOVERY_TIMEOUT)
+        .wait_for_ack_after(frozen_at, RECOVERY_TIMEOUT)
         .await?;
-    fixture.cluster.node(&first).host().thaw()?;
+    fixture.cluster.node(&old_primary).host().thaw()?;
     let primary = fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    ensure!(second != first, "the frozen machine is still the primary");
+    ensure!(
+        new_primary != old_primary,
+        "the frozen machine is still the primary"
+    );
     let mut history = stop_writer(fixture.writer).await?;
     let pinned = pinned.stop().await;
     history.acks.extend(pinned.acks);
@@ -109,7 +112,7 @@ async fn slow_disk_is_measured_and_causes_no_failover() -> Result<()> {
         fixture.first_primary == "n1",
         "the first node must be the initial primary"
     );
-    let before = epoch(&fixture.cluster).await?;
+    let epoch_before = epoch(&fixture.cluster).await?;
     let node = fixture.cluster.node("n1");
     let slow = SlowDisk::start(node, &disk)?;
     wait_until(
@@ -141,7 +144,7 @@ async fn slow_disk_is_measured_and_causes_no_failover() -> Result<()> {
         &[&disk.join("works").display().to_string()],
     )?;
     ensure!(
-        epoch(&fixture.cluster).await? == before,
+        epoch(&fixture.cluster).await? == epoch_before,
         "the primary changed: {}",
         fixture.cluster.pgctl_ok(&["history"]).await?
     );

@@ -1,4 +1,6 @@
-//! Tests faults of a single server or agent.
+//! Tests faults of a single process: a standby's server crashes, its agent restarts, or the primary's postmaster hangs.
+//!
+//! The cluster's epoch rises with each promotion, so an unchanged epoch means that the primary was not affected.
 
 use crate::cli_helpers::epoch;
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
@@ -10,9 +12,10 @@ use nix::sys::signal::Signal;
 async fn standby_crashes_do_not_affect_primary() -> Result<()> {
     let lab = Lab::new()?;
     let mut fixture = Fixture::start(&lab, "standby", |cluster| cluster).await?;
-    let before = epoch(&fixture.cluster).await?;
+    let epoch_before = epoch(&fixture.cluster).await?;
     let standby = fixture.standbys[0].clone();
     let postmaster = |fixture: &Fixture| fixture.cluster.node(&standby).postmaster_pid();
+    // The agent restarts a server that was killed.
     let old = postmaster(&fixture).context("a running standby")?;
     fixture
         .cluster
@@ -26,6 +29,7 @@ async fn standby_crashes_do_not_affect_primary() -> Result<()> {
     .await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
 
+    // The server keeps running while its agent stops and starts again.
     let running = postmaster(&fixture).context("a running standby")?;
     fixture.cluster.node(&standby).signal_agent(Signal::SIGTERM)?;
     wait_until("the agent has exited", RECOVERY_TIMEOUT, || async {
@@ -55,7 +59,7 @@ async fn standby_crashes_do_not_affect_primary() -> Result<()> {
         "the server of the standby was restarted"
     );
     ensure!(
-        epoch(&fixture.cluster).await? == before,
+        epoch(&fixture.cluster).await? == epoch_before,
         "a standby fault changed the epoch"
     );
     fixture.finish().await?;
@@ -66,16 +70,16 @@ async fn standby_crashes_do_not_affect_primary() -> Result<()> {
 async fn health_check_fails_when_postmaster_is_stopped() -> Result<()> {
     let lab = Lab::new()?;
     let fixture = Fixture::start(&lab, "hung", |cluster| cluster.timing("lan-fast")).await?;
-    let first = fixture.cluster.node(&fixture.first_primary);
-    first.signal_postmaster(Signal::SIGSTOP)?;
+    let primary = fixture.cluster.node(&fixture.first_primary);
+    primary.signal_postmaster(Signal::SIGSTOP)?;
     wait_until("/primary fails while connections hang", DEADLINE, || async {
-        let response = first.http("/primary").await?;
+        let response = primary.http("/primary").await?;
         ensure!(response.status == 503, "{response:?}");
         Ok(())
     })
     .await?;
     // The server may have been killed meanwhile, if another node took over.
-    let _ = first.signal_postmaster(Signal::SIGCONT);
+    let _ = primary.signal_postmaster(Signal::SIGCONT);
     fixture.finish().await?;
     Ok(())
 }

@@ -1,5 +1,8 @@
 //! Tests how an agent reinitializes its standby: resuming a copy, reusing old data, and completing a restore after the
 //! primary changed.
+//!
+//! A failpoint is a named place in the agent's code at which a test can make it die. `pgctl explain --shut` lists the
+//! failing checks with their remedies.
 
 use crate::archive::create_repository_dir;
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT, wait_for_value};

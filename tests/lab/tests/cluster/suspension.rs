@@ -1,5 +1,9 @@
 //! Tests suspension: an expired lease freezes the primary, which resumes with its sessions unless another node has
 //! taken over.
+//!
+//! The lease is the primary's time-limited permission to accept writes, which a majority of the agents must keep
+//! renewing. When it expires, a packet filter blocks the server's traffic and the guard, a separate process, freezes
+//! the server. An unchanged `pgctl history` shows that there was no failover.
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::partition::lab_with_network;
@@ -21,6 +25,7 @@ async fn connect_to(server: SocketAddr) -> Result<Client> {
     Ok(client)
 }
 
+/// Leaves a transaction open whose commit would not wait for standbys, so that only the suspension can hold it back.
 async fn open_transaction(node: &Node) -> Result<Client> {
     let client = connect(node).await?;
     client
@@ -48,7 +53,7 @@ async fn an_outage_between_all_agents_loses_no_session() -> Result<()> {
         return Ok(());
     };
     let fixture = Fixture::start(&lab, "outage", |cluster| cluster.timing("default")).await?;
-    let (primary, before) = (
+    let (primary, history_before) = (
         fixture.cluster.node(&fixture.first_primary),
         history(&fixture).await?,
     );
@@ -82,7 +87,11 @@ async fn an_outage_between_all_agents_loses_no_session() -> Result<()> {
         .await?
         .with_context(|| primary.log_tail(40))?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    ensure!(history(&fixture).await? == before, "{}", primary.log_tail(40));
+    ensure!(
+        history(&fixture).await? == history_before,
+        "{}",
+        primary.log_tail(40)
+    );
     for client in idle {
         client.batch_execute("SELECT 1").await?;
     }
@@ -129,6 +138,8 @@ async fn a_suspended_primary_never_resumes_after_a_failover() -> Result<()> {
     }
     ensure!(outcome.is_err(), "{}", old.log_tail(40));
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    // The history lists the steps of the failover. In `pledges`, the nodes commit never to support the old primary
+    // again.
     let steps = history(&fixture).await?;
     ensure!(
         ["pledges ", "promotion "].iter().all(|step| steps.contains(step)),
@@ -143,7 +154,7 @@ async fn a_restart_that_outlasts_the_lease_loses_no_session() -> Result<()> {
         return Ok(());
     };
     let mut fixture = Fixture::start(&lab, "restart", |cluster| cluster.timing("default")).await?;
-    let (name, before) = (fixture.first_primary.clone(), history(&fixture).await?);
+    let (name, history_before) = (fixture.first_primary.clone(), history(&fixture).await?);
     let session = open_transaction(fixture.cluster.node(&name)).await?;
     let agent = fixture.cluster.node_mut(&name).agent().context("no agent")?;
     agent.signal(Signal::SIGTERM)?;
@@ -157,7 +168,7 @@ async fn a_restart_that_outlasts_the_lease_loses_no_session() -> Result<()> {
     commit.with_context(|| fixture.cluster.node(&name).log_tail(40))?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     ensure!(
-        history(&fixture).await? == before,
+        history(&fixture).await? == history_before,
         "{}",
         fixture.cluster.node(&name).log_tail(40)
     );
@@ -197,7 +208,7 @@ async fn fast_profile_resumes_after_brief_outages() -> Result<()> {
         Ok(())
     })
     .await?;
-    let (primary, before) = (cluster.node(&fixture.first_primary), history(&fixture).await?);
+    let (primary, history_before) = (cluster.node(&fixture.first_primary), history(&fixture).await?);
     let session = open_transaction(primary).await?;
     for outage_ms in [900, 1_200, 1_500] {
         for name in cluster.names() {
@@ -212,6 +223,10 @@ async fn fast_profile_resumes_after_brief_outages() -> Result<()> {
         cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     }
     session.batch_execute("COMMIT").await?;
-    ensure!(history(&fixture).await? == before, "{}", primary.log_tail(40));
+    ensure!(
+        history(&fixture).await? == history_before,
+        "{}",
+        primary.log_tail(40)
+    );
     fixture.finish().await.map(drop)
 }

@@ -31,8 +31,9 @@ async fn switchover_moves_primary_without_data_loss() -> Result<()> {
     Ok(())
 }
 
+/// Schedules a switchover, cancels it, schedules it again, and waits for it to happen.
 async fn check_scheduled_switchover(fixture: &Fixture) -> Result<()> {
-    let before = fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    let old_primary = fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let soon = Command::new("date")
         .args(["-u", "-d", "+8 seconds", "+%Y-%m-%d %H:%M:%S+00"])
         .output()?;
@@ -47,8 +48,8 @@ async fn check_scheduled_switchover(fixture: &Fixture) -> Result<()> {
         "the planned switchover has happened",
         RECOVERY_TIMEOUT,
         || async {
-            let now = fixture.cluster.primary().await?;
-            ensure!(now != before, "{now} is still the primary");
+            let primary = fixture.cluster.primary().await?;
+            ensure!(primary != old_primary, "{primary} is still the primary");
             Ok(())
         },
     )
@@ -72,8 +73,9 @@ async fn check_generated_haproxy_config(fixture: &Fixture) -> Result<()> {
 async fn switchover_to_unusable_target_keeps_the_primary() -> Result<()> {
     let lab = Lab::new()?;
     let mut fixture = Fixture::start(&lab, "refuse", |cluster| cluster.timing("default")).await?;
-    let first = fixture.first_primary.clone();
-    for target in ["n9", first.as_str()] {
+    let first_primary = fixture.first_primary.clone();
+    // Neither an unknown node nor the current primary is a valid target.
+    for target in ["n9", first_primary.as_str()] {
         let result = fixture
             .cluster
             .pgctl(&["switchover", "--to", target, "--yes"])
@@ -99,8 +101,8 @@ async fn switchover_to_unusable_target_keeps_the_primary() -> Result<()> {
         "a switchover to a node without power succeeded"
     );
     ensure!(
-        fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await? == first,
-        "{first} should still be the primary"
+        fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await? == first_primary,
+        "{first_primary} should still be the primary"
     );
     fixture.cluster.node_mut(&offline_node).start().await?;
     fixture.finish().await?;
@@ -112,8 +114,9 @@ async fn a_paused_cluster_changes_nothing_until_it_is_resumed() -> Result<()> {
     let lab = Lab::new()?;
     let mut fixture = Fixture::start(&lab, "pause", |cluster| cluster.timing("lan-fast")).await?;
     fixture.cluster.pgctl_ok(&["pause"]).await?;
-    let first = fixture.first_primary.clone();
-    let off = fixture.cluster.node_mut(&first).power_off()?;
+    let first_primary = fixture.first_primary.clone();
+    let powered_off_at = fixture.cluster.node_mut(&first_primary).power_off()?;
+    // `automation-is-on` is the check that fails while the cluster is paused.
     let explained = lab::wait_until("explain names the pause", RECOVERY_TIMEOUT, || async {
         let output = fixture.cluster.pgctl_ok(&["explain"]).await?;
         ensure!(output.contains("automation-is-on"), "{output}");
@@ -125,8 +128,8 @@ async fn a_paused_cluster_changes_nothing_until_it_is_resumed() -> Result<()> {
         "a paused cluster has failed over"
     );
     fixture.cluster.pgctl_ok(&["resume"]).await?;
-    fixture.writable_after(off).await?;
-    fixture.cluster.node_mut(&first).start().await?;
+    fixture.writable_after(powered_off_at).await?;
+    fixture.cluster.node_mut(&first_primary).start().await?;
     fixture.finish().await?;
     Ok(())
 }

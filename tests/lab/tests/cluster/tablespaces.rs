@@ -35,6 +35,8 @@ pub fn mount_tablespace_fs(node: &Node, tablespace_dir: &Path) -> Result<bool> {
 }
 
 impl TablespaceFixture {
+    /// Starts the cluster and takes one backup before it creates the tablespace. Returns `None` if mounting is not
+    /// possible.
     async fn open(lab: &Lab, name: &str) -> Result<Option<TablespaceFixture>> {
         let repository = create_repository_dir(lab)?;
         // The path must fit into the base backup's tar format, which allows at most 99 bytes.
@@ -118,6 +120,8 @@ impl TablespaceFixture {
     }
 }
 
+/// Checks that the output of `pgctl backup verify` has no findings, and covers these numbers of backups and
+/// tablespaces.
 fn ensure_verified(found: &Value, backups: u64, tablespaces: u64) -> Result<()> {
     let found = &found[0];
     ensure!(found["findings"].as_array().is_some_and(Vec::is_empty), "{found}");
@@ -146,19 +150,20 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
     fixture
         .sql("UPDATE goods SET t = 'changed' WHERE id % 100 = 0")
         .await?;
-    let last = fixture.json(&["backup", "create", "--incremental"]).await?;
+    let incremental = fixture.json(&["backup", "create", "--incremental"]).await?;
     ensure!(
-        full["succeeded"] == true && last["succeeded"] == true,
-        "{full} {last}"
+        full["succeeded"] == true && incremental["succeeded"] == true,
+        "{full} {incremental}"
     );
     if binaries::major_version(&binaries::newest_postgres()?) >= 17 {
         ensure!(
-            last["parent"] == full["id"],
-            "{last} is not an incremental backup based on {full}"
+            incremental["parent"] == full["id"],
+            "{incremental} is not an incremental backup based on {full}"
         );
     }
     let content = fixture.value(CONTENT).await?;
     wait_until_archived(&fixture.cluster, &fixture.primary).await?;
+    // Runs a command that reads the repository directly.
     let read = |arguments: &[&str]| {
         let all: Vec<String> = arguments.iter().map(|arg| (*arg).to_owned()).collect();
         let fixture = &fixture;
@@ -170,9 +175,9 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
     };
     ensure_verified(&read(&["backup", "verify"]).await?, 3, 2)?;
     let listed = read(&["backup", "list"]).await?;
-    let (before, spaces) = (&listed[0], &listed[1]["tablespaces"]);
+    let (oldest_backup, spaces) = (&listed[0], &listed[1]["tablespaces"]);
     ensure!(
-        before["tablespaces"].as_array().is_some_and(Vec::is_empty),
+        oldest_backup["tablespaces"].as_array().is_some_and(Vec::is_empty),
         "{listed}"
     );
     ensure!(
@@ -189,19 +194,20 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
 
     // Restore on another machine, which lacks the tablespace's path.
     let restore_host = RestoreHost::new(&lab, &fixture.cluster, "bare").await?;
-    let other = restore_host.into.with_file_name("other");
-    let map = format!("{}={}", fixture.tablespace_dir.display(), other.display());
+    let mapped_dir = restore_host.into.with_file_name("other");
+    let map = format!("{}={}", fixture.tablespace_dir.display(), mapped_dir.display());
     let in_data = format!(
         "{}={}",
         fixture.tablespace_dir.display(),
         restore_host.into.join("x").display()
     );
-    let (id, last) = (
+    let (full_id, incremental) = (
         full["id"].as_str().unwrap_or_default(),
-        last["id"].as_str().unwrap_or_default(),
+        incremental["id"].as_str().unwrap_or_default(),
     );
-    lab.servers_run_as().make_dir(&other)?;
-    fs::write(other.join("somebodys"), "x")?;
+    // A tablespace may be mapped neither to a directory that has files nor into the data directory.
+    lab.servers_run_as().make_dir(&mapped_dir)?;
+    fs::write(mapped_dir.join("somebodys"), "x")?;
     for (invalid_map, expected_error) in [(&map, "is not empty"), (&in_data, "the data directory")] {
         let refused = restore_host.restore(&["--tablespace-map", invalid_map]).err();
         let output = format!(
@@ -214,15 +220,15 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
         !restore_host.into.exists(),
         "the refused restore created the data directory"
     );
-    fs::remove_file(other.join("somebodys"))?;
+    fs::remove_file(mapped_dir.join("somebodys"))?;
     let preview = restore_host.restore(&["--preview", "--tablespace-map", &map])?;
     ensure!(
-        preview.contains(&other.display().to_string())
+        preview.contains(&mapped_dir.display().to_string())
             && preview.contains(" required, ")
             && preview.contains("based on drill"),
         "{preview}"
     );
-    for backup in [id, last] {
+    for backup in [full_id, incremental] {
         restore_host.restore(&["--backup", backup, "--tablespace-map", &map])?;
         restore_host.start().await?;
         let same = wait_until("the restored server has every row", DEADLINE, || async {
@@ -233,15 +239,15 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
         same.await.with_context(|| restore_host.log_tail())?;
         let at = "SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'fast'";
         let at = sql::value(restore_host.address, at).await?;
-        ensure!(at == other.display().to_string(), "{at}");
+        ensure!(at == mapped_dir.display().to_string(), "{at}");
         restore_host.stop()?;
-        fs::remove_dir_all(&other)?;
+        fs::remove_dir_all(&mapped_dir)?;
     }
 
     // A restore of the backup that predates the tablespace must not overwrite another server's files.
     let foreign_dir = fixture.tablespace_dir.join("PG_1_1");
     lab.servers_run_as().make_dir(&foreign_dir)?;
-    restore_host.restore(&["--backup", before["id"].as_str().unwrap_or_default()])?;
+    restore_host.restore(&["--backup", oldest_backup["id"].as_str().unwrap_or_default()])?;
     let _ = restore_host.start_without_waiting();
     wait_until("the recovery has stopped", DEADLINE, || async {
         let output = restore_host.log_tail();
@@ -279,6 +285,7 @@ async fn tablespace_survives_in_place_restore_and_reinit() -> Result<()> {
     wait_until_archived(&fixture.cluster, &fixture.primary).await?;
     let (node, target) = (fixture.primary.clone(), ["--yes", "--to-lsn", &original_lsn]);
 
+    // An in-place restore sets the tablespace's files aside, and an abort must put them back.
     let reached = fixture
         .json(&[&["restore", "--in-place"], &target[..]].concat())
         .await?;
@@ -305,6 +312,8 @@ async fn tablespace_survives_in_place_restore_and_reinit() -> Result<()> {
         entries.len() == 1 && !entries[0].contains(".before"),
         "{entries:?}"
     );
+
+    // Restore again, and commit this time.
 
     fixture
         .json(&[&["restore", "--in-place"], &target[..]].concat())

@@ -1,4 +1,7 @@
 //! Tests that stock PostgreSQL follows every promotion when it restores from an archive that the operator manages.
+//!
+//! pgctl can skip timeline IDs, whereas PostgreSQL finds the newest timeline by probing consecutive history files and
+//! stops at the first missing one. The archive must therefore have a history file for every ID.
 
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync, wait_for_value};
 use crate::plain::PlainServer;
@@ -48,6 +51,7 @@ async fn write_and_archive(cluster: &Cluster, id: u32) -> Result<SocketAddr> {
     Ok(server)
 }
 
+/// Copies the primary with `pg_basebackup` into a server that no agent manages, without starting it.
 async fn base_backup(cluster: &Cluster) -> Result<PlainServer> {
     let copy = PlainServer::without_data(cluster.lab(), "copy", binaries::newest_postgres()?).await?;
     let primary = cluster
@@ -111,7 +115,7 @@ async fn pgbackrest_restores_across_a_switchover_and_a_failover() -> Result<()> 
         .parameter("archive_mode", "on")
         .parameter("archive_command", &format!("{tool} archive-push $PWD/%p"))
         .build()?;
-    let (first, address) = start_in_sync(&mut cluster).await?;
+    let (first_primary, address) = start_in_sync(&mut cluster).await?;
     let mut copy = PlainServer::without_data(&lab, "copy", bin_dir).await?;
     let run = |args: String| {
         copy.host.output(
@@ -122,7 +126,7 @@ async fn pgbackrest_restores_across_a_switchover_and_a_failover() -> Result<()> 
     };
     let source = format!(
         "--pg1-path={0}/data --pg1-socket-path={0}/run --pg1-port={1}",
-        cluster.node(&first).host().dir().display(),
+        cluster.node(&first_primary).host().dir().display(),
         address.port()
     );
     run(format!("{source} stanza-create"))?;
@@ -131,10 +135,10 @@ async fn pgbackrest_restores_across_a_switchover_and_a_failover() -> Result<()> 
 
     cluster.pgctl_ok(&["switchover", "--yes"]).await?;
     write_and_archive(&cluster, 2).await?;
-    let second = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    cluster.node_mut(&second).power_off()?;
-    let last = write_and_archive(&cluster, 3).await?;
-    wait_for_value(last, HISTORY_IS_ARCHIVED, "t").await?;
+    let second_primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    cluster.node_mut(&second_primary).power_off()?;
+    let final_primary = write_and_archive(&cluster, 3).await?;
+    wait_for_value(final_primary, HISTORY_IS_ARCHIVED, "t").await?;
 
     run(format!("--pg1-path={} restore", copy.data_dir().display()))?;
     assert_eq!(recover(&mut copy, "").await?, "1,2,3");

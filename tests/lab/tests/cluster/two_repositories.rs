@@ -89,6 +89,7 @@ async fn repairs_and_restores_from_second_repository() -> Result<()> {
         .await?;
     let repaired: Value = serde_json::from_str(&repaired)?;
     let findings = repaired[0]["findings"].as_array().context("a list")?;
+    // `mended_from` is the released name for the repository that supplied the intact copy.
     let all_repaired = findings.iter().all(|finding| finding["mended_from"] == "far");
     ensure!(findings.len() == 2 && all_repaired, "{repaired}");
     ensure!(

@@ -1,4 +1,8 @@
 //! Tests failovers during a major upgrade.
+//!
+//! An upgrade builds a new cluster next to the old one. With logical replication, its phases are `copying` and
+//! `following`. With `pg_upgrade`, they are `building` and `ready`. A cutover then switches the clients to the new
+//! cluster (`switched`), and a rollback switches them back.
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::upgrade_fixture::{
@@ -44,15 +48,15 @@ async fn upgrade_survives_failovers_during_copy_and_after_cutover() -> Result<()
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    let next = wait_until(
+    let successor = wait_until(
         "the new cluster has another primary",
         RECOVERY_TIMEOUT,
         || async { writable_server(&all).await },
     )
     .await?;
     ensure!(
-        new_addresses.contains(&next) && next != serving,
-        "clients are at {next}"
+        new_addresses.contains(&successor) && successor != serving,
+        "clients are at {successor}"
     );
     fixture.cluster.node_mut(&failed_node).start().await?;
 
@@ -62,10 +66,13 @@ async fn upgrade_survives_failovers_during_copy_and_after_cutover() -> Result<()
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    let last = writable_server(&all).await?;
-    ensure!(old_servers.contains(&last), "clients are still at {last}");
+    let final_primary = writable_server(&all).await?;
+    ensure!(
+        old_servers.contains(&final_primary),
+        "clients are still at {final_primary}"
+    );
     let history = fixture.writer.stop().await;
-    let verdict = verify(last, &history).await?;
+    let verdict = verify(final_primary, &history).await?;
     ensure!(
         verdict.lost.is_empty() && verdict.duplicates.is_empty(),
         "{verdict:?}"
@@ -124,5 +131,5 @@ fn node_of(fixture: &Fixture, server: SocketAddr) -> Result<String> {
     let found = nodes.find(|node| node.pg_address().is_ok_and(|address| address.ip() == server.ip()));
     found
         .map(|node| node.name().to_owned())
-        .with_context(|| format!("{server} is nobody's"))
+        .with_context(|| format!("no node has the address of {server}"))
 }

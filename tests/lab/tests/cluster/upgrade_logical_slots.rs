@@ -1,4 +1,8 @@
 //! Tests a major upgrade with a logical replication consumer that only polls its slot occasionally.
+//!
+//! In the phase `following`, the new cluster replicates from the old one. A cutover switches the clients to it
+//! (`switched`), and a rollback switches them back. The consumer's slot must move with them. `not-carried-out` is the
+//! ID of the error for a cutover that did not take place.
 
 use crate::cli_helpers::expect_error_id;
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
@@ -61,10 +65,10 @@ async fn disconnected_consumer_misses_no_change() -> Result<()> {
     .await?;
 
     // From now on the consumer polls regularly, and retries after a disconnect.
-    let mut seen = BTreeSet::new();
+    let mut consumed = BTreeSet::new();
     let polling = async {
         loop {
-            seen.extend(read(old).await.unwrap_or_default());
+            consumed.extend(read(old).await.unwrap_or_default());
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
@@ -72,7 +76,7 @@ async fn disconnected_consumer_misses_no_change() -> Result<()> {
         outcome = switch_clusters(&fixture, "cutover", "switched") => outcome.map(drop)?,
         () = polling => {}
     }
-    ensure!(seen.contains("first"), "{seen:?}");
+    ensure!(consumed.contains("first"), "{consumed:?}");
 
     let outcome = || async { sql::value(new_server, SLOTS).await };
     let slots = wait_until("the new cluster accepts clients", RECOVERY_TIMEOUT, outcome).await?;
@@ -84,8 +88,8 @@ async fn disconnected_consumer_misses_no_change() -> Result<()> {
         "the consumer reads the new cluster's changes",
         RECOVERY_TIMEOUT,
         || async {
-            let seen = read(old).await?;
-            ensure!(seen.contains("second"), "{seen:?}");
+            let consumed = read(old).await?;
+            ensure!(consumed.contains("second"), "{consumed:?}");
             Ok(())
         },
     )

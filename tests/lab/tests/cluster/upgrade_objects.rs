@@ -1,5 +1,8 @@
 //! Tests that a major upgrade migrates or reports every object that is not a table row. The clusters are compared with
 //! `pg_dumpall`.
+//!
+//! In the phase `following`, the new cluster replicates from the old one. A cutover switches the clients to it, and a
+//! rollback switches them back. With `--replace`, the new cluster finally takes over the old one's name and ports.
 
 use crate::archive::{create_repository_dir, incarnations};
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT, wait_for_value};
@@ -144,8 +147,8 @@ async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
     let configure = |cluster| upgradable_cluster(cluster, old).repository(&repository);
     let mut fixture = Fixture::start(&lab, "same", configure).await?;
     let addresses = fixture.cluster.pg_addresses();
-    let first = writable_server(&addresses).await?;
-    run(first, BEFORE_START).await?;
+    let old_primary = writable_server(&addresses).await?;
+    run(old_primary, BEFORE_START).await?;
     for server in &addresses {
         sql::query(*server, "ALTER SYSTEM SET work_mem = '77MB'").await?;
     }
@@ -153,7 +156,8 @@ async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
     start_upgrade(&fixture, new, &["--replace"]).await?;
     wait_for_phase(&fixture, "following").await?;
 
-    run(first, AFTER_START).await?;
+    // During the upgrade, change objects, a setting, a member tag and `pg_hba.conf`. All must reach the new cluster.
+    run(old_primary, AFTER_START).await?;
     let standby = fixture.standbys[0].clone();
     fixture
         .cluster
@@ -169,7 +173,8 @@ async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
             .open(node.data_dir()?.join("pg_hba.conf"))?;
         writeln!(file, "host all late 192.0.2.0/24 reject")?;
     }
-    let before = dump(new, first).await?;
+    let before = dump(new, old_primary).await?;
+    // The rows of an unlogged table would be lost, so the cutover needs explicit consent.
     let refused = fixture.cluster.pgctl(&["upgrade", "cutover", "--yes"]).await?;
     let reason = String::from_utf8_lossy(&refused.stderr);
     ensure!(
@@ -182,13 +187,17 @@ async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
         .pgctl_ok(&cutover)
         .await
         .with_context(|| logs(&fixture))?;
-    let second = writable_server(&addresses).await?;
-    ensure!(second.port() == first.port() + 1, "clients are at {second}");
-    ensure_same_dump(&before, &dump(new, second).await?)?;
-    ensure!(sql::query_in(second, "shop", "TABLE doubled").await? == [[Some("4".to_owned())]]);
+    let new_primary = writable_server(&addresses).await?;
+    ensure!(
+        new_primary.port() == old_primary.port() + 1,
+        "clients are at {new_primary}"
+    );
+    ensure_same_dump(&before, &dump(new, new_primary).await?)?;
+    ensure!(sql::query_in(new_primary, "shop", "TABLE doubled").await? == [[Some("4".to_owned())]]);
 
-    run(second, AFTER_CUTOVER).await?;
-    let before = dump(new, second).await?;
+    // Changes on the new cluster must survive a rollback.
+    run(new_primary, AFTER_CUTOVER).await?;
+    let before = dump(new, new_primary).await?;
     switch_clusters(&fixture, "rollback", "following").await?;
     ensure_same_dump(&before, &dump(new, writable_server(&addresses).await?).await?)?;
 
@@ -210,6 +219,8 @@ async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
         .pgctl_ok(&["backup", "list", "--config", &config])
         .await?;
     ensure!(backups.contains("upgrade-"), "{backups}");
+    // The repository keeps each system identifier's backups in a separate directory, an incarnation. The old version's
+    // must be marked as superseded, and its backups can then expire.
     let superseded = incarnations(&repository)?
         .into_iter()
         .find(|it| it.join("successor").exists());
@@ -240,11 +251,11 @@ async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
         fixture.cluster.node_mut(&name).start().await?;
     }
     fixture.writable_after(Mono::now()).await?;
-    let last = writable_server(&addresses).await?;
+    let final_primary = writable_server(&addresses).await?;
     let settings = "SELECT concat_ws('; ', current_setting('work_mem'), current_setting('datestyle'), \
                     (SELECT auth_method FROM pg_hba_file_rules WHERE user_name = '{late}'))";
-    wait_for_value(last, settings, "77MB; ISO, DMY; reject").await?;
-    let verdict = verify(last, &fixture.writer.stop().await).await?;
+    wait_for_value(final_primary, settings, "77MB; ISO, DMY; reject").await?;
+    let verdict = verify(final_primary, &fixture.writer.stop().await).await?;
     ensure!(verdict.is_clean(), "{verdict:?}");
     Ok(())
 }
@@ -302,6 +313,7 @@ async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
     );
     sql::query(primary, "DROP VIEW writes").await?;
     fixture.cluster.pgctl_ok(&rehearse).await?;
+    // The preview role may read from the new cluster before the cutover, so it must not be privileged.
     let refused = start_upgrade(&fixture, new, &["--preview-role", "postgres"])
         .await
         .err();
@@ -339,8 +351,10 @@ async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
             .find_map(Result::ok)
             .context("no new server accepts writes")
     };
+    // A conflicting row on the subscriber makes replication fail until the row is deleted.
     on_the_subscriber("INSERT INTO a VALUES (1)")?;
     sql::query(primary, "INSERT INTO a VALUES (1)").await?;
+    // Waits until the metric has the value `failing`. With 1, the status must also name the table.
     let until_failing = async |failing: u8| {
         wait_until("the status and the metrics agree", RECOVERY_TIMEOUT, || async {
             let status = upgrade_status(&fixture).await?;
@@ -416,9 +430,9 @@ async fn a_cluster_converted_by_pg_upgrade_replaces_the_old_one() -> Result<()> 
         .await
         .with_context(|| logs(&fixture))?;
     ensure_replaced(&fixture).await?;
-    let last = writable_server(&fixture.cluster.pg_addresses()).await?;
-    ensure!(sql::value(last, "SHOW work_mem").await? == "77MB");
-    let verdict = verify(last, &fixture.writer.stop().await).await?;
+    let final_primary = writable_server(&fixture.cluster.pg_addresses()).await?;
+    ensure!(sql::value(final_primary, "SHOW work_mem").await? == "77MB");
+    let verdict = verify(final_primary, &fixture.writer.stop().await).await?;
     ensure!(verdict.is_clean(), "{verdict:?}");
     Ok(())
 }

@@ -1,4 +1,7 @@
 //! Tests that PgBouncer's clients see only a delay during a major upgrade.
+//!
+//! A cutover switches the clients to the new version, and a rollback switches them back. The upgrade awaits the cutover
+//! in the phase `following` (logical replication) or `ready` (`pg_upgrade`), and is `switched` afterward.
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::integrations::PooledClients;
@@ -42,8 +45,8 @@ async fn upgrade_with_pooled_clients(
     let proxies = ProxyChain::start(&lab, &fixture.cluster, host).await?;
     let pooler = &proxies.pooler;
     let clients = PooledClients::start(pooler, 4).await?;
-    let first = fixture.cluster.node(&fixture.first_primary).pg_address()?;
-    sql::query(first, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
+    let old_primary = fixture.cluster.node(&fixture.first_primary).pg_address()?;
+    sql::query(old_primary, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
 
     start_upgrade(&fixture, new, method_args).await?;
     let to = binaries::major_version(new).to_string();

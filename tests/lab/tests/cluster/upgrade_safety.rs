@@ -1,4 +1,9 @@
-//! Tests that clients switch only to a cluster that has every acknowledged row and the same database settings.
+//! Tests that a major upgrade switches clients only to a cluster that has every acknowledged row and the same database
+//! settings.
+//!
+//! The old cluster listens on port 5432, and the new one on 5433 of the same nodes. In the phase `following`, the new
+//! cluster subscribes to the old one. A cutover switches the clients and reverses the replication, and a rollback
+//! undoes that. The subscribing cluster rejects TCP clients, so the tests query it over its Unix socket.
 
 use crate::cli_helpers::expect_error_id;
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT, wait_for_value};
@@ -171,8 +176,8 @@ async fn migrates_database_settings_and_compares_all_columns() -> Result<()> {
             .parameter("wal_level", "logical")
     })
     .await?;
-    let (cluster, first) = (&fixture.cluster, fixture.cluster.node("n1").pg_address()?);
-    let second = new_servers(&[first])[0];
+    let (cluster, old_server) = (&fixture.cluster, fixture.cluster.node("n1").pg_address()?);
+    let new_server = new_servers(&[old_server])[0];
     let before = r#"CREATE ROLE report; ALTER DATABASE "my app" SET timezone = 'Asia/Tokyo';
         ALTER DATABASE "my app" SET default_transaction_read_only = on; ALTER DATABASE postgres SET work_mem = '5MB';
         ALTER ROLE report IN DATABASE "my app" SET statement_timeout = '1s'"#;
@@ -182,7 +187,7 @@ async fn migrates_database_settings_and_compares_all_columns() -> Result<()> {
         r#"CREATE DATABASE "my app" CONNECTION LIMIT 20"#,
         before,
     ] {
-        sql::query(first, statement).await?;
+        sql::query(old_server, statement).await?;
     }
     start_upgrade(&fixture, new, &[]).await?;
     wait_for_phase(&fixture, "following").await?;
@@ -194,8 +199,8 @@ async fn migrates_database_settings_and_compares_all_columns() -> Result<()> {
     let after =
         r#"ALTER DATABASE "my app" CONNECTION LIMIT 7; ALTER DATABASE "my app" SET datestyle = ISO, DMY"#;
     for (from, to, change, command) in [
-        (first, second, during, "cutover"),
-        (second, first, after, "rollback"),
+        (old_server, new_server, during, "cutover"),
+        (new_server, old_server, after, "rollback"),
     ] {
         sql::query(from, change).await?;
         let expected = sql::query(from, SETTINGS).await?;
@@ -205,6 +210,7 @@ async fn migrates_database_settings_and_compares_all_columns() -> Result<()> {
 
     fixture.writer.stop().await;
     cluster.pgctl_ok(&["upgrade", "compare"]).await?;
+    // A difference in one column of one row must fail the comparison (`sides-differ`).
     on_port(5433, "UPDATE goods SET amount = 1 WHERE id = 1")?;
     expect_error_id(cluster, &["upgrade", "compare"], "sides-differ", &[]).await
 }
@@ -221,20 +227,20 @@ async fn upgrade_leaves_all_tables_publication_unchanged() -> Result<()> {
             .parameter("wal_level", "logical")
     })
     .await?;
-    let first = fixture.cluster.node("n1").pg_address()?;
-    let second = new_servers(&[first])[0];
-    sql::query(first, TABLES).await?;
-    sql::query(first, "CREATE PUBLICATION everything FOR ALL TABLES").await?;
+    let old_server = fixture.cluster.node("n1").pg_address()?;
+    let new_server = new_servers(&[old_server])[0];
+    sql::query(old_server, TABLES).await?;
+    sql::query(old_server, "CREATE PUBLICATION everything FOR ALL TABLES").await?;
     start_upgrade(&fixture, new, &[]).await?;
     wait_for_phase(&fixture, "following").await?;
     let streaming = "SELECT DISTINCT substream FROM pg_subscription";
     assert_eq!(
-        query_via_socket(&lab, fixture.cluster.node("n1"), second.port(), streaming)?,
+        query_via_socket(&lab, fixture.cluster.node("n1"), new_server.port(), streaming)?,
         "f"
     );
     for (from, to, command, rows) in [
-        (first, second, "cutover", "100"),
-        (second, first, "rollback", "200"),
+        (old_server, new_server, "cutover", "100"),
+        (new_server, old_server, "rollback", "200"),
     ] {
         sql::query(from, INSERT).await?;
         fixture.cluster.pgctl_ok(&["upgrade", command, "--yes"]).await?;
@@ -281,6 +287,8 @@ async fn handles_late_keyless_table_and_user_subscription() -> Result<()> {
     let lab = Lab::with_hosts()?;
     let (fixture, primary) = following_across_nodes(&lab, old, new).await?;
     let cluster = &fixture.cluster;
+    // A database created during the upgrade inherits a table without a key. The status must name the table, which must
+    // stay writable until it gets one.
     sql::query(primary, "CREATE DATABASE model IS_TEMPLATE true").await?;
     sql::query_in(primary, "model", "CREATE TABLE keyless AS SELECT 1 AS id").await?;
     sql::query(primary, "CREATE DATABASE late TEMPLATE model").await?;
@@ -294,6 +302,7 @@ async fn handles_late_keyless_table_and_user_subscription() -> Result<()> {
     sql::query_in(primary, "late", repair).await?;
     wait_for_phase(&fixture, "following").await?;
 
+    // A user's own subscription blocks the cutover while it is enabled, even if its loss is accepted.
     sql::query(primary, SUBSCRIBE).await?;
     let cutover = ["upgrade", "cutover", "--yes", "--accept", "subscription:*"];
     let refusal = cluster.pgctl(&cutover).await?;
@@ -305,6 +314,8 @@ async fn handles_late_keyless_table_and_user_subscription() -> Result<()> {
     sql::query(primary, "ALTER SUBSCRIPTION feed DISABLE").await?;
     cluster.pgctl_ok(&cutover).await?;
     let serving = writable_server(&new_servers(&cluster.pg_addresses())).await?;
+    // The user can recreate and drop the subscription on the new cluster, although other schema changes are still
+    // refused.
     sql::query(serving, SUBSCRIBE).await?;
     let removal = "ALTER SUBSCRIPTION feed DISABLE; ALTER SUBSCRIPTION feed SET (slot_name = NONE); \
                    DROP SUBSCRIPTION feed";

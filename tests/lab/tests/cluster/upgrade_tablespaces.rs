@@ -42,6 +42,7 @@ async fn tablespace_created_during_copy_keeps_its_files() -> Result<()> {
     let script_path = lab.dir().join("made.sql");
     let [tablespace, goods] = tablespace_statements(&tablespace_dir);
     std::fs::write(&script_path, format!("{tablespace};\n{goods};\n"))?;
+    // This wrapper around `pg_basebackup` creates the tablespace on the source just after the files are copied.
     let wrapper_script = format!(
         "for word; do case $word in --host=*|--port=*|--username=*) at=\"$at $word\" ;; esac; done\n\
          {}/psql $at -d postgres -Xv ON_ERROR_STOP=1 -f {} || true",
@@ -53,8 +54,8 @@ async fn tablespace_created_during_copy_keeps_its_files() -> Result<()> {
         return Ok(());
     };
     let fixture = Fixture::from_cluster(cluster).await?;
-    let first = fixture.cluster.node(&fixture.first_primary).pg_address()?;
-    sql::query(first, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
+    let old_primary = fixture.cluster.node(&fixture.first_primary).pg_address()?;
+    sql::query(old_primary, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
     start_upgrade(&fixture, new, &["--copy-files"]).await?;
     wait_for_phase(&fixture, "following").await?;
     let log = std::fs::read_to_string(fixture.cluster.node(&fixture.first_primary).log_path())?;
@@ -101,6 +102,8 @@ fn tablespace_statements(tablespace_dir: &Path) -> [String; 2] {
     ]
 }
 
+/// Starts an upgrade with the options `method_args`, and waits for the phase named by `ready`. Then switches the
+/// clients to the new version (the cutover), rolls back, and checks the tablespace after each step.
 async fn cutover_and_rollback(
     name: &str,
     method_args: &[&str],
@@ -117,9 +120,9 @@ async fn cutover_and_rollback(
     let old_servers = fixture.cluster.pg_addresses();
     let new_addresses = new_servers(&old_servers);
     let all = [old_servers.clone(), new_addresses.clone()].concat();
-    let first = fixture.cluster.node(&fixture.first_primary).pg_address()?;
-    create_tablespace_and_table(first, &tablespace_dir).await?;
-    sql::query(first, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
+    let old_primary = fixture.cluster.node(&fixture.first_primary).pg_address()?;
+    create_tablespace_and_table(old_primary, &tablespace_dir).await?;
+    sql::query(old_primary, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
     let (to, bin_dir) = (
         binaries::major_version(new).to_string(),
         new.display().to_string(),
@@ -133,7 +136,7 @@ async fn cutover_and_rollback(
 
     start_upgrade(&fixture, new, method_args).await?;
     wait_for_phase(&fixture, ready).await?;
-    let before = switch_writer(&mut fixture, &all).await?;
+    let early_history = switch_writer(&mut fixture, &all).await?;
     switch_clusters(&fixture, "cutover", "switched")
         .await
         .with_context(|| logs(&fixture))?;
@@ -141,9 +144,12 @@ async fn cutover_and_rollback(
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    let second = writable_server(&all).await?;
-    ensure!(new_addresses.contains(&second), "clients are still at {second}");
-    let verdict = verify(second, &before).await?;
+    let new_primary = writable_server(&all).await?;
+    ensure!(
+        new_addresses.contains(&new_primary),
+        "clients are still at {new_primary}"
+    );
+    let verdict = verify(new_primary, &early_history).await?;
     ensure!(
         verdict.lost.is_empty() && verdict.duplicates.is_empty(),
         "{verdict:?}"
@@ -162,8 +168,11 @@ async fn cutover_and_rollback(
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await
         .with_context(|| logs(&fixture))?;
-    let third = writable_server(&all).await?;
-    ensure!(old_servers.contains(&third), "clients are still at {third}");
+    let primary_after_rollback = writable_server(&all).await?;
+    ensure!(
+        old_servers.contains(&primary_after_rollback),
+        "clients are still at {primary_after_rollback}"
+    );
     wait_for_table_on(&fixture, &old_servers).await?;
     if ready == "following" {
         fixture.cluster.pgctl_ok(&["upgrade", "abort", "--yes"]).await?;

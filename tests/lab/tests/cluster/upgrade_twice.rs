@@ -1,4 +1,7 @@
 //! Tests two consecutive major upgrades of one cluster, with different methods.
+//!
+//! An upgrade awaits the cutover (the switch of clients to the new version) in the phase `following`, or `ready` with
+//! `--pg-upgrade`. With `--replace`, the new cluster finally takes over the old one's name and ports.
 
 use crate::fixture::Fixture;
 use crate::upgrade_fixture::{
@@ -35,6 +38,7 @@ async fn a_cluster_is_upgraded_twice_in_a_row() -> Result<()> {
         let finished = fixture.cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await;
         finished.with_context(|| logs(&fixture))?;
         ensure_replaced_by(&fixture, major).await?;
+        // This returns only the major version, unless the upgrade's role remains or an extension is outdated.
         let state = "SELECT concat_ws(' ', current_setting('server_version_num')::int / 10000, to_regrole('pgctl_upgrade'), \
                      (SELECT min(name) FROM pg_available_extensions WHERE installed_version <> default_version))";
         let state = sql::value(writable_server(&addresses).await?, state).await?;
@@ -72,6 +76,7 @@ async fn file_methods_keep_logical_slot_and_raised_limit() -> Result<()> {
         "SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')",
     )
     .await?;
+    // Both file-based methods must cope with the raised limit and the slot, and `pg_upgrade` must migrate the slot.
     start_upgrade(&fixture, &new, &["--copy-files"]).await?;
     wait_for_phase(&fixture, "following").await?;
     fixture.cluster.pgctl_ok(&["upgrade", "abort", "--yes"]).await?;

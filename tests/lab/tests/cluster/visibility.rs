@@ -11,6 +11,7 @@ use std::io::Write;
 
 const RESTART: [&str; 3] = ["restart", "--pending", "--yes"];
 
+/// Asserts that each agent's JSON status has the value `expected` at the JSON pointer `pointer`.
 async fn every_agent_reports(cluster: &Cluster, pointer: &str, expected: Value) -> Result<()> {
     for node in cluster.nodes() {
         let endpoint = node.peer_address().to_string();
@@ -77,7 +78,8 @@ async fn a_script_needs_no_wait_between_commands() -> Result<()> {
     )
     .await?;
 
-    // The previous agent's last report shows no pending restart.
+    // Change a parameter in `node.toml` and restart the agent. The command must see the pending restart, although the
+    // previous agent's last report shows none.
     let node = cluster.node_mut("n3");
     let parameters = &mut node.config.postgres.as_mut().context("a data node")?.parameters;
     parameters.insert("max_files_per_process".to_owned(), "800".to_owned());

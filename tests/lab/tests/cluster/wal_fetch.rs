@@ -41,6 +41,7 @@ async fn lagging_standby_catches_up_from_archive() -> Result<()> {
         .cluster
         .pgctl_ok(&["config", "set", "slot_budget_bytes=67108864"])
         .await?;
+    // While one standby is off, write WAL until the running nodes have removed the segments that it needs.
     let lagging = fixture.standbys[1].clone();
     fixture.cluster.node_mut(&lagging).power_off()?;
     let primary = fixture.cluster.node(&fixture.first_primary).pg_address()?;
@@ -139,14 +140,17 @@ async fn hung_store_does_not_delay_failover() -> Result<()> {
         .bucket("far", &format!("http://{}", hung.local_addr()?))
         .build()?;
     let mut fixture = Fixture::from_cluster(cluster).await?;
-    let first = fixture.first_primary.clone();
-    let off: Mono = fixture.cluster.node_mut(&first).power_off()?;
-    let second = fixture.writable_after(off).await?;
-    ensure!(second != first, "a node without power cannot be the primary");
+    let first_primary = fixture.first_primary.clone();
+    let powered_off_at: Mono = fixture.cluster.node_mut(&first_primary).power_off()?;
+    let new_primary = fixture.writable_after(powered_off_at).await?;
+    ensure!(
+        new_primary != first_primary,
+        "a node without power cannot be the primary"
+    );
     // The other standby follows the new primary, which is enough for commits to continue.
     fixture.writer.wait_for_acks(50, RECOVERY_TIMEOUT).await?;
     let history = stop_writer(fixture.writer).await?;
-    check_history(&fixture.cluster, &second, &history).await?;
+    check_history(&fixture.cluster, &new_primary, &history).await?;
     // The failover completed without any response from the store. The agent's `archive_standalone` tests show that a
     // standby's requests do not wait for a store timeout either.
     hung.set_nonblocking(true)?;
@@ -205,8 +209,8 @@ async fn a_rewind_fetches_wal_that_its_node_has_recycled() -> Result<()> {
         .repository(&repository)
         .build()?;
     let mut fixture = Fixture::from_cluster(cluster).await?;
-    let first = fixture.first_primary.clone();
-    let address = fixture.cluster.node(&first).pg_address()?;
+    let first_primary = fixture.first_primary.clone();
+    let address = fixture.cluster.node(&first_primary).pg_address()?;
     let newest = "SELECT pg_walfile_name(pg_current_wal_lsn())";
     // The last common checkpoint is a few segments before the timelines diverge.
     sql::query(address, "CHECKPOINT").await?;
@@ -215,12 +219,13 @@ async fn a_rewind_fetches_wal_that_its_node_has_recycled() -> Result<()> {
         fixture.writer.wait_for_acks(20, RECOVERY_TIMEOUT).await?;
         sql::query(address, "SELECT pg_switch_wal()").await?;
     }
-    wait_until_archived(&fixture.cluster, &first).await?;
+    wait_until_archived(&fixture.cluster, &first_primary).await?;
     let to = sql::value(address, newest).await?;
     diverge(&fixture).await?;
     // Make the node's crash recovery start after the divergence, so that it needs none of the removed segments.
     sql::query(address, "CHECKPOINT").await?;
-    let dir = fixture.cluster.node(&first).data_dir()?.join("pg_wal");
+    // Remove the segments between the common checkpoint and the divergence, which `pg_rewind` needs to read.
+    let dir = fixture.cluster.node(&first_primary).data_dir()?.join("pg_wal");
     let mut removed = 0;
     for entry in fs::read_dir(&dir)?.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -230,17 +235,17 @@ async fn a_rewind_fetches_wal_that_its_node_has_recycled() -> Result<()> {
         }
     }
     ensure!(removed >= 3, "{removed} segments from {from} to {to}");
-    fixture.cluster.node_mut(&first).start().await?;
+    fixture.cluster.node_mut(&first_primary).start().await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     ensure_diverged_table_is_gone(&fixture).await?;
     let kept = events(&fixture.cluster, "diverged-wal-kept").await?;
-    ensure!(kept.len() == 1 && kept[0].starts_with(&first), "{kept:?}");
+    ensure!(kept.len() == 1 && kept[0].starts_with(&first_primary), "{kept:?}");
     let set_aside_events = events(&fixture.cluster, "data-set-aside").await?;
     ensure!(
         set_aside_events.is_empty(),
         "the rewind failed: {set_aside_events:?}"
     );
-    let status = wal_status(&fixture.cluster, &first).await?;
+    let status = wal_status(&fixture.cluster, &first_primary).await?;
     let fetched = |field: &str| status[field].as_u64().unwrap_or(0);
     ensure!(
         fetched("fetched_from_repositories") + fetched("fetched_from_peers") > 0,
@@ -259,27 +264,29 @@ async fn a_standby_that_crosses_a_promotion_through_the_repository_keeps_archivi
         .parameter("min_wal_size", "64MB")
         .build()?;
     cluster.start().await?;
-    let first = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    let first_primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     cluster
         .pgctl_ok(&["config", "set", "slot_budget_bytes=64MB"])
         .await?;
     let mut others = cluster.names();
-    others.retain(|name| *name != first);
-    let (next, lagging) = (others[0].clone(), others[1].clone());
+    others.retain(|name| *name != first_primary);
+    let (new_primary, lagging) = (others[0].clone(), others[1].clone());
 
     // Write WAL until the standby has recycled segments.
-    until_wal_is_removed(&cluster, &first, &[&lagging]).await?;
+    until_wal_is_removed(&cluster, &first_primary, &[&lagging]).await?;
     cluster.node_mut(&lagging).power_off()?;
-    let switchover = ["switchover", "--to", &next, "--yes"];
+    let switchover = ["switchover", "--to", &new_primary, "--yes"];
     wait_until("the switchover succeeds", RECOVERY_TIMEOUT, || {
         cluster.pgctl_ok(&switchover)
     })
     .await?;
-    until_wal_is_removed(&cluster, &next, &[&first, &next]).await?;
+    until_wal_is_removed(&cluster, &new_primary, &[&first_primary, &new_primary]).await?;
     cluster.node_mut(&lagging).start().await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    until_wal_is_removed(&cluster, &next, &[&lagging]).await?;
+    until_wal_is_removed(&cluster, &new_primary, &[&lagging]).await?;
 
+    // A recycled file that has the name of an old-timeline segment holds stale WAL. The standby must skip it, and must
+    // not archive it or report it as damaged.
     let log = fs::read_to_string(cluster.node(&lagging).log_path())?;
     ensure!(
         log.contains("skipping a recycled WAL segment"),

@@ -1,4 +1,7 @@
-//! Tests clusters with two data nodes, with and without a witness.
+//! Tests clusters with two data nodes, with and without a witness, which is a voting member that runs no PostgreSQL.
+//!
+//! In the default mode `quorum`, the primary continues alone after it loses its only standby. In `strict` mode, its
+//! commits wait.
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Result, ensure};
@@ -12,11 +15,14 @@ async fn two_data_nodes_and_a_witness_survive_the_loss_of_the_primary() -> Resul
         cluster.data_nodes(2).witnesses(1).timing("lan-fast")
     })
     .await?;
-    let first = fixture.first_primary.clone();
-    let off = fixture.cluster.node_mut(&first).power_off()?;
-    let second = fixture.writable_after(off).await?;
-    ensure!(second != first, "a node without power cannot be the primary");
-    fixture.cluster.node_mut(&first).start().await?;
+    let first_primary = fixture.first_primary.clone();
+    let powered_off_at = fixture.cluster.node_mut(&first_primary).power_off()?;
+    let new_primary = fixture.writable_after(powered_off_at).await?;
+    ensure!(
+        new_primary != first_primary,
+        "a node without power cannot be the primary"
+    );
+    fixture.cluster.node_mut(&first_primary).start().await?;
     fixture.cluster.wait_in_sync(1, RECOVERY_TIMEOUT).await?;
     fixture.finish().await?;
     Ok(())
@@ -26,11 +32,11 @@ async fn two_data_nodes_and_a_witness_survive_the_loss_of_the_primary() -> Resul
 async fn two_nodes_without_witness_never_fail_over() -> Result<()> {
     let lab = Lab::new()?;
     let mut fixture = Fixture::start(&lab, "two", |cluster| cluster.data_nodes(2).timing("lan-fast")).await?;
-    let first = fixture.first_primary.clone();
-    let second = fixture.standbys[0].clone();
-    let off = fixture.cluster.node_mut(&first).power_off()?;
+    let first_primary = fixture.first_primary.clone();
+    let standby = fixture.standbys[0].clone();
+    let powered_off_at = fixture.cluster.node_mut(&first_primary).power_off()?;
     // Wait much longer than a failover would take. Skip the first second, in which an in-flight reply may still arrive.
-    let in_flight_deadline = off.plus(Duration::from_secs(1));
+    let in_flight_deadline = powered_off_at.plus(Duration::from_secs(1));
     let waited = fixture
         .writer
         .wait_for_ack_after(in_flight_deadline, Duration::from_secs(10));
@@ -40,13 +46,13 @@ async fn two_nodes_without_witness_never_fail_over() -> Result<()> {
     );
     let refused = fixture
         .cluster
-        .pgctl(&["failover", "--to", &second, "--yes"])
+        .pgctl(&["failover", "--to", &standby, "--yes"])
         .await?;
     ensure!(
         !refused.status.success(),
         "a failover without a majority was accepted"
     );
-    fixture.cluster.node_mut(&first).start().await?;
+    fixture.cluster.node_mut(&first_primary).start().await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     fixture.finish().await?;
     Ok(())
@@ -58,11 +64,12 @@ async fn strict_mode_lets_commits_wait_for_the_last_standby() -> Result<()> {
     let configure = |cluster: lab::ClusterBuilder| cluster.data_nodes(2).witnesses(1).sync_mode("strict");
     let mut fixture = Fixture::start(&lab, "strict", configure).await?;
     let standby = fixture.standbys[0].clone();
-    let off = fixture.cluster.node_mut(&standby).power_off()?;
+    let powered_off_at = fixture.cluster.node_mut(&standby).power_off()?;
     // Wait longer than quorum mode would take to continue without a standby.
-    let waited = fixture
-        .writer
-        .wait_for_ack_after(off.plus(Duration::from_secs(1)), Duration::from_secs(8));
+    let waited = fixture.writer.wait_for_ack_after(
+        powered_off_at.plus(Duration::from_secs(1)),
+        Duration::from_secs(8),
+    );
     ensure!(
         waited.await.is_err(),
         "a commit was acknowledged although no standby could have it"

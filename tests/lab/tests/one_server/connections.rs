@@ -62,6 +62,7 @@ async fn enforces_channel_binding_and_target_session_attrs() -> Result<()> {
         Ok(())
     })
     .await?;
+    // Each case appends options to the connection string. `None` means success, and `Some` gives a text of the error.
     for (change, expected) in [
         ("target_session_attrs=primary", None),
         ("target_session_attrs=read-write", None),
@@ -92,6 +93,7 @@ async fn enforces_channel_binding_and_target_session_attrs() -> Result<()> {
 async fn commands_pin_the_search_path_except_for_the_users_table_names() -> Result<()> {
     let lab = Lab::new()?;
     let mut server = PlainServer::new(&lab, "path").await?;
+    // Plant functions in `public` that shadow built-in ones. Each advances the sequence `calls` if pgctl calls it.
     for statement in [
         "CREATE TABLE goods (id int PRIMARY KEY)",
         "CREATE SEQUENCE calls",

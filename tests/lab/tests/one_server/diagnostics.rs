@@ -23,6 +23,7 @@ fn finding_ids(command: &str, server: &PlainServer) -> Result<BTreeSet<String>> 
     let output = pgctl(&[command, &conninfo, "-o", "json"])?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     let report: Value = serde_json::from_slice(&output.stdout).with_context(|| stderr.into_owned())?;
+    // `unanswered` is the released name for the checks that could not run.
     ensure!(report["unanswered"] == Value::Array(Vec::new()), "{report:#}");
     let findings = report["findings"].as_array().context("a list")?;
     let ids = findings.iter().filter_map(|finding| finding["id"].as_str());
@@ -79,6 +80,7 @@ async fn detects_problems_only_after_they_are_introduced() -> Result<()> {
     }
     std::fs::write(&file, original)?;
 
+    // Introduce a problem for each finding that is expected below.
     for statement in [
         "CREATE ROLE boss SUPERUSER LOGIN",
         "SET password_encryption = md5; CREATE ROLE old LOGIN PASSWORD 'x'",
@@ -131,6 +133,7 @@ async fn detects_problems_only_after_they_are_introduced() -> Result<()> {
         ensure!(after.contains(expected), "{expected}: {after:?}");
     }
 
+    // `pgctl ping` has the exit codes of `pg_isready`.
     let address = format!("postgresql://{}/app", server.address);
     ensure!(
         pgctl(&["ping", &address])?.status.code() == Some(0),

@@ -18,6 +18,7 @@ async fn replicates_database_after_preflight_checks_pass() -> Result<()> {
         format!("host={} port={} user=postgres", address.ip(), address.port())
     };
     let (publisher, subscriber) = (conninfo(&from), conninfo(&to));
+    // Publishing is refused until `wal_level` is `logical` and every table has a replica identity.
     let publish = ["publication", "create", "all", &publisher, "--all-tables"];
     let (succeeded, output) = pgctl(&publish)?;
     ensure!(!succeeded && output.contains("wal_level"), "{output}");
@@ -41,6 +42,7 @@ async fn replicates_database_after_preflight_checks_pass() -> Result<()> {
     let (succeeded, output) = pgctl(&publish)?;
     ensure!(succeeded, "{output}");
 
+    // Subscribing is refused until the subscriber has the tables.
     let subscribe = [
         "subscription",
         "create",
@@ -74,6 +76,7 @@ async fn replicates_database_after_preflight_checks_pass() -> Result<()> {
         ensure!(found == "41", "{found}");
         let (_, output) = pgctl(&["subscription", "show", &subscriber, "-o", "json"])?;
         let subscriptions: serde_json::Value = serde_json::from_str(&output).context("no JSON")?;
+        // `ready` counts the tables whose initial copy is complete, and `runs` means that the apply worker is running.
         let subscription = &subscriptions[0];
         ensure!(
             subscription["ready"] == 2
@@ -95,6 +98,7 @@ async fn replicates_database_after_preflight_checks_pass() -> Result<()> {
     // Without synchronization, the subscriber's sequence would restart and collide with replicated rows.
     let (succeeded, output) = pgctl(&["subscription", "sequences", "copy", &subscriber, "--ahead", "10"])?;
     ensure!(succeeded, "{output}");
+    // Each sequence continues 10 beyond the publisher's value: 41 + 10 + 1 for this one.
     let next = sql::value(to.address, "SELECT nextval('goods_id_seq')").await?;
     ensure!(next == "52", "{next}");
     let next = sql::value(to.address, "SELECT nextval('down') || ' ' || nextval('huge')").await?;

@@ -47,9 +47,9 @@ async fn holds_connections_and_closes_sessions_only_for_dead_nodes() -> Result<(
         PlainServer::new(&lab, "a").await?,
         PlainServer::new(&lab, "b").await?,
     );
-    let roles = [Arc::new(AtomicBool::new(true)), Arc::new(AtomicBool::new(false))];
+    let is_primary = [Arc::new(AtomicBool::new(true)), Arc::new(AtomicBool::new(false))];
     let (mut backends, mut agents) = (Vec::new(), Vec::new());
-    for (server, role) in [&a, &b].into_iter().zip(&roles) {
+    for (server, role) in [&a, &b].into_iter().zip(&is_primary) {
         let (http, agent) = health(Arc::clone(role)).await?;
         agents.push(agent);
         backends.push(Backend {
@@ -63,7 +63,8 @@ async fn holds_connections_and_closes_sessions_only_for_dead_nodes() -> Result<(
     let (session, connection) = config.connect(NoTls).await?;
     let closed = tokio::spawn(connection);
 
-    roles[0].store(false, Ordering::Relaxed);
+    // Demote `a`. While there is no primary, HAProxy holds new connections, and passes them on once `b` is promoted.
+    is_primary[0].store(false, Ordering::Relaxed);
     let held = wait_until("a new connection is held", DEADLINE, || async {
         let mut attempt = Box::pin(config.connect(NoTls));
         let pending = timeout(Duration::from_secs(2), &mut attempt).await.is_err();
@@ -71,7 +72,7 @@ async fn holds_connections_and_closes_sessions_only_for_dead_nodes() -> Result<(
         Ok(attempt)
     })
     .await?;
-    roles[1].store(true, Ordering::Relaxed);
+    is_primary[1].store(true, Ordering::Relaxed);
     let (client, connection) = held.await?;
     tokio::spawn(connection);
     let port: i32 = client.query_one(PORT, &[]).await?.get(0);

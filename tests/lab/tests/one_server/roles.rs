@@ -5,6 +5,7 @@ use anyhow::{Context, Result, ensure};
 use lab::{Lab, binaries, sql};
 use std::process::Command;
 
+/// Runs `pgctl`, and returns whether it succeeded and its combined output.
 pub fn pgctl(args: &[&str]) -> Result<(bool, String)> {
     let result = Command::new(binaries::pgctl_binary("pgctl")?).args(args).output();
     let result = result.with_context(|| format!("cannot run pgctl {}", args.join(" ")))?;
@@ -15,6 +16,7 @@ pub fn pgctl(args: &[&str]) -> Result<(bool, String)> {
     ))
 }
 
+/// The input of `pgctl role apply`. `may` is a login's level of access, and `PASSWORD` is replaced with a path.
 const ROLES_FILE: &str = "
 [databases.shop]
 schemas = ['public', 'my sales']

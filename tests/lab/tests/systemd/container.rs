@@ -16,12 +16,14 @@ exec unshare --pid --mount --ipc --fork --kill-child --mount-proc sh -ec '
 "#;
 const PGCTL: &str = "pgctl --secret-file /etc/pgctl/cluster.key -e 10.0.0.1:7432,10.0.0.2:7432,10.0.0.3:7432";
 
+/// Returns the environment variables that the container image sets.
 fn image_variables() -> Result<String> {
     let file = std::fs::read_to_string(repository().join("deploy/Containerfile"))?.replace("\\\n", "");
     let line = file.lines().find_map(|line| line.strip_prefix("ENV "));
     Ok(line.context("the image sets no variables")?.to_owned())
 }
 
+/// Returns the environment variables that the manual shows for node 1, adapted to node `number`.
 fn node_variables(number: usize) -> Result<String> {
     let page = std::fs::read_to_string(repository().join("docs/containers.md"))?;
     let block = page.split("```").find_map(|block| block.strip_prefix("ini\n"));
@@ -51,7 +53,7 @@ fn start(machine: &Machine<'_>) -> Result<String> {
     ))
 }
 
-/// Returns the primary's index once both standbys are in sync.
+/// Returns the primary's index once both standbys are in sync. The JSON output calls the primary the `holder`.
 async fn settled(machine: &Machine<'_>) -> Result<usize> {
     wait_until("two standbys are in sync", MACHINE_TIMEOUT, || async {
         let cluster: serde_json::Value =
@@ -59,24 +61,28 @@ async fn settled(machine: &Machine<'_>) -> Result<usize> {
         let members = cluster["members"].as_array().context("no members")?;
         let ready = members
             .iter()
-            .filter(|it| it["state"] == "streaming" && it["in_sync_set"] == true);
+            .filter(|member| member["state"] == "streaming" && member["in_sync_set"] == true);
         ensure!(cluster["writable"] == true && ready.count() == 2, "{cluster}");
         members
             .iter()
-            .position(|it| it["holder"] == true)
+            .position(|member| member["holder"] == true)
             .context("no primary")
     })
     .await
 }
 
+/// Stops the primary's container, which must switch over and shut down cleanly. Then starts it again and kills the
+/// agent and the server inside it.
 async fn stop_and_crash(machines: &[Machine<'_>]) -> Result<()> {
     let primary = &machines[settled(&machines[0]).await?];
+    // The kernel lease, a packet filter that blocks an expired primary, needs privileges that the container lacks.
     let log = primary.run("journalctl --no-pager -u container -o cat")?;
     ensure!(
         log.contains("kernel lease"),
         "the missing fencing layer is not reported:\n{log}"
     );
 
+    // This shell fragment sets `$first` to the container's PID 1, as seen from outside.
     let first = "first=$(pgrep -P $(systemctl show -P MainPID container))";
     let state = primary.run(&format!(
         "{first}; kill $first; timeout 100 tail --pid $first -f /dev/null

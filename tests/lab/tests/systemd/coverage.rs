@@ -1,4 +1,7 @@
 //! Checks that the scenarios run every subcommand and every shell block of the manual.
+//!
+//! A scenario is a file in `scenarios/` with shell steps and their expected results, which the systemd tests run on
+//! test machines. These tests only read those files, so a new command or example fails here until a scenario covers it.
 
 use super::manual::{block, blocks, pages};
 use super::scenario;

@@ -1,5 +1,8 @@
 //! Installs three machines with the manual's commands, then tests an agent restart, an upgrade, a reboot and a power
 //! cut.
+//!
+//! In pgctl's JSON output, `holder` is the released name for the primary. The epoch rises with each promotion, so it
+//! counts the changes of primary.
 
 use super::machine::{MACHINE_TIMEOUT, Machine};
 use super::manual::block;
@@ -110,12 +113,12 @@ async fn documented_installation_survives_restart_upgrade_and_reboot() -> Result
 
 async fn run_lifecycle(machines: &mut [Machine<'_>]) -> Result<()> {
     install(machines)?;
-    let (first, _) = wait_until_settled(&machines[0]).await?;
+    let (primary, _) = wait_until_settled(&machines[0]).await?;
     for machine in &*machines {
         ensure_server_in_unit_cgroup(machine)?;
     }
-    psql(&machines[first], "CREATE TABLE kept (what text)")?;
-    run_quick_start(machines, first).await?;
+    psql(&machines[primary], "CREATE TABLE kept (what text)")?;
+    run_quick_start(machines, primary).await?;
     restart(machines).await?;
     upgrade(machines).await?;
     reboot(machines).await?;
@@ -196,23 +199,23 @@ async fn restart(machines: &[Machine<'_>]) -> Result<()> {
 
 /// Upgrades the third node from the first release's installation. Its server must keep running.
 async fn upgrade(machines: &[Machine<'_>]) -> Result<()> {
-    let old = &machines[2];
-    let server = postmaster(old)?;
-    old.run(&block("docs/operations.md", "make install")?)?;
-    wait_until_settled(old).await?;
+    let released_node = &machines[2];
+    let server = postmaster(released_node)?;
+    released_node.run(&block("docs/operations.md", "make install")?)?;
+    wait_until_settled(released_node).await?;
     // Give it the secret too, then disable plaintext on all nodes, as `docs/security.md` describes.
-    old.write(SECRET, &machines[0].run(&format!("cat {SECRET}"))?, 0o600)?;
+    released_node.write(SECRET, &machines[0].run(&format!("cat {SECRET}"))?, 0o600)?;
     let section = format!("\n[security]\nsecret_file = \"{SECRET}\"\nplaintext = \"accepted\"\n");
-    old.run(&format!(
+    released_node.run(&format!(
         "printf '{section}' >> /etc/pgctl/node.toml && systemctl restart pgctl-agent"
     ))?;
-    wait_until_settled(old).await?;
+    wait_until_settled(released_node).await?;
     for machine in machines {
         machine.run("sed -i '/^plaintext/d' /etc/pgctl/node.toml && systemctl restart pgctl-agent")?;
         wait_until_settled(machine).await?;
     }
-    ensure!(postmaster(old)? == server, "the server was restarted");
-    let program = old.run("readlink /proc/$(systemctl show -P MainPID pgctl-agent)/exe")?;
+    ensure!(postmaster(released_node)? == server, "the server was restarted");
+    let program = released_node.run("readlink /proc/$(systemctl show -P MainPID pgctl-agent)/exe")?;
     ensure!(
         program.trim() == "/usr/local/bin/pgctl-agent",
         "{program} still runs"
@@ -231,12 +234,12 @@ async fn reboot(machines: &mut [Machine<'_>]) -> Result<()> {
     machines[primary].run("systemctl reboot")?;
     machines[primary].wait_until_off().await?;
     machines[primary].boot().await?;
-    let (now, after) = wait_until_settled(&machines[other]).await?;
+    let (new_primary, new_epoch) = wait_until_settled(&machines[other]).await?;
     let cause = last_cause(&machines[other])?;
     ensure!(
-        now != primary && after == epoch + 1 && cause == "switchover",
-        "expected one switchover, but epoch {after} has primary {} and cause {cause}",
-        machines[now].name
+        new_primary != primary && new_epoch == epoch + 1 && cause == "switchover",
+        "expected one switchover, but epoch {new_epoch} has primary {} and cause {cause}",
+        machines[new_primary].name
     );
     let log = machines[primary].run("journalctl --no-pager -b -u pgctl-agent -o cat")?;
     for job in ["rewind", "base backup"] {
@@ -244,12 +247,13 @@ async fn reboot(machines: &mut [Machine<'_>]) -> Result<()> {
         ensure!(!needed, "a cleanly stopped server needed a {job}:\n{log}");
     }
     ensure!(
-        psql(&machines[now], "SELECT what FROM kept")? == "before the reboot",
+        psql(&machines[new_primary], "SELECT what FROM kept")? == "before the reboot",
         "the row is lost"
     );
     Ok(())
 }
 
+/// Cuts the primary's power. Another node must take over, and the old primary must rejoin as a standby.
 async fn cut_power(machines: &mut [Machine<'_>]) -> Result<()> {
     let (primary, epoch) = wait_until_settled(&machines[0]).await?;
     let other = (primary + 1) % machines.len();
@@ -265,15 +269,19 @@ async fn cut_power(machines: &mut [Machine<'_>]) -> Result<()> {
     })
     .await?;
     machines[primary].boot().await?;
-    let (now, _) = wait_until_settled(&machines[other]).await?;
-    ensure!(now != primary, "the node that lost power is still the primary");
+    let (new_primary, _) = wait_until_settled(&machines[other]).await?;
     ensure!(
-        psql(&machines[now], "SELECT count(*) FROM kept")? == "1",
+        new_primary != primary,
+        "the node that lost power is still the primary"
+    );
+    ensure!(
+        psql(&machines[new_primary], "SELECT count(*) FROM kept")? == "1",
         "the row is lost"
     );
     Ok(())
 }
 
+/// Checks that the journal files the agent's warnings under the priority `warning`, not `info`.
 fn log_has_priorities(machines: &[Machine<'_>]) -> Result<()> {
     let mut warnings = 0;
     for machine in machines {

@@ -27,6 +27,7 @@ const ADDRESS_UNIT: &str = "[Unit]\nDefaultDependencies=no\nBefore=network-onlin
     [Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=/bin/sh -c 'ip address replace 10.0.0.NUMBER/24 dev host0 && ip link set host0 up'\n\
     [Install]\nWantedBy=multi-user.target network-online.target\n";
 
+/// A machine called `n1`, `n2` and so on, with the address 10.0.0.`number`. `root` is its root file system.
 pub struct Machine<'a> {
     testbed: &'a Testbed,
     pub name: String,
@@ -57,6 +58,7 @@ impl<'a> Machine<'a> {
     }
 
     fn prepare_disk(&self) -> Result<()> {
+        // Each machine needs its own machine ID. The constant is "pgctl" in ASCII.
         let id = format!("{:032x}", 0x7067_6374_6c00_0000_u128 + u128::from(self.number));
         let script = format!(
             "cd {root} && rm -rf etc/systemd/system/*.wants etc/systemd/system/pgctl* etc/pgctl usr/local/bin/pgctl* \
@@ -111,6 +113,7 @@ impl<'a> Machine<'a> {
     /// Powers the machine on and waits until it has booted.
     pub async fn boot(&mut self) -> Result<()> {
         let groups = self.testbed.create_cgroups(&self.name)?;
+        // The shell moves itself into the machine's control groups before it starts the container.
         let enter: String = groups
             .iter()
             .map(|group| format!("echo 0 > {}/cgroup.procs && ", group.display()))

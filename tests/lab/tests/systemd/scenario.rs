@@ -1,4 +1,7 @@
 //! Runs the files in `scenarios/` on machines that are installed as the manual describes.
+//!
+//! A scenario lists what an operator types on which machine, and what the terminal must show. `scenario_file` defines
+//! the format. In pgctl's JSON output, `holder` is the released name for the primary.
 
 use super::machine::{MACHINE_TIMEOUT, Machine, SHARED};
 use super::manual::block;
@@ -9,6 +12,7 @@ use lab::{binaries, wait_until};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
+/// Defines one test per scenario file, and `ALL`, the list of their names.
 macro_rules! scenarios {
     ($($name:ident),*) => {
         pub const ALL: &[&str] = &[$(stringify!($name)),*];
@@ -33,6 +37,7 @@ sed -i "s/^name = \"n1\"/name = \"$n\"/; s/^listen = \"10.0.0.1:/listen = \"10.0
         s/^timing = .*/timing = \"wan\"/; s/^shared_buffers = .*/shared_buffers = \"32MB\"/" "$1"
 if [ -e /mnt/shared/edit.sh ]; then . /mnt/shared/edit.sh; fi
 "#;
+/// The script behind the `sql` command that scenarios can use.
 const SQL: &str = "#!/bin/sh\nexec sudo -u postgres psql -XAtqw -v ON_ERROR_STOP=1 -c \"$@\"\n";
 
 async fn run(name: &str) -> Result<()> {

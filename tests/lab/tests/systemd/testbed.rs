@@ -17,6 +17,7 @@ const NAMESPACE_SCRIPT: &str = "mount -t tmpfs -o size=16g pgctl-site \"$0\" && 
                       echo up && exec >/dev/null && exec sleep infinity";
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
+/// The namespaces in which a test's machines run. `name` is the name of their parent control group.
 pub struct Testbed {
     namespace_process: Child,
     /// The first process in the namespaces.
@@ -148,6 +149,7 @@ impl Drop for Testbed {
     }
 }
 
+/// Returns the roots of the control group hierarchies: one with cgroup v2, and several with v1.
 fn hierarchies() -> Vec<PathBuf> {
     if Path::new(CGROUP_ROOT).join("cgroup.procs").exists() {
         return vec![CGROUP_ROOT.into()];
