@@ -252,7 +252,7 @@ fn serial_history(seed: u64, count: u64) -> (Vec<Txn>, BTreeMap<u32, Vec<u64>>) 
         txns.push(Txn {
             label: format!("t{number}"),
             steps,
-            outcome: outcome,
+            outcome,
             invoked: effect - rng.between(0, 250).min(effect),
             returned: effect + rng.between(0, 250),
         });
