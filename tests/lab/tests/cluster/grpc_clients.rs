@@ -93,8 +93,8 @@ async fn other_clients_discover_the_api_and_drive_procedures() -> Result<()> {
             .contains("_enum")
     );
 
-    // `Direct` controls an upgrade in progress, and `order_enum` selects the action. The agent, not the client, runs the
-    // checks of an upgrade.
+    // `Direct` controls an upgrade in progress, and `order_enum` selects the action. The agent, not the client, runs
+    // the checks of an upgrade.
     let cutover = r#"{"request": "a", "order_enum": "ACTION_CUTOVER"}"#;
     let error = grpcurl(&admin, cutover, "pgctl.upgrade.v1.Upgrade/Direct")
         .await
