@@ -55,7 +55,7 @@ macro_rules! faults {
     };
 }
 
-/// Each row has the variant, its name on the command line, its family and its description.
+// Each row has the variant, its name on the command line, its family and its description.
 faults! {
     KillAgent "kill-agent" Kill "kill the agent and restart it later; its server keeps running"
     KillServer "kill-server" Kill "kill the postmaster"

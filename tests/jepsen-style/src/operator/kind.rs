@@ -29,7 +29,7 @@ macro_rules! actions {
     };
 }
 
-/// Each row has the variant, its name on the command line and its description.
+// Each row has the variant, its name on the command line and its description.
 actions! {
     Switchover "switchover" "switch over to a standby"
     SwitchoverAt "switchover-at" "schedule a switchover a few seconds ahead"

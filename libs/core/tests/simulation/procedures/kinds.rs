@@ -96,7 +96,7 @@ pub static KINDS: &[Kind] = &[
     Kind {
         name: "aborted restore",
         start: begin_restore,
-        /// After the first round of recovery, request a second one. Then abort.
+        // After the first round of recovery, request a second one. Then abort.
         next_command: |world, state| match inspected_round(state)? {
             1 => {
                 let target = first_backup();
@@ -162,7 +162,7 @@ pub static KINDS: &[Kind] = &[
             let following = state.following.as_ref()?.phase == SitePhase::Following;
             (following && world.may_promote_site()).then(|| site(world, SiteCommand::TakeOver))?
         },
-        /// `granted_before` records the last epoch before the cluster began to follow another site.
+        // `granted_before` records the last epoch before the cluster began to follow another site.
         succeeded: |world, before| world.raft.newest().granted_before == before.epoch,
     },
     Kind {
