@@ -131,6 +131,16 @@ async fn no_automatic_failover_without_synchronous_standby() -> Result<()> {
     fixture.cluster.node_mut(&first_primary).power_off()?;
     let first_standby = fixture.standbys[0].clone();
     fixture.cluster.node_mut(&first_standby).start().await?;
+    // A failover with the `lan-fast` profile would complete well within these polls.
+    for _ in 0..20 {
+        let is_primary = fixture
+            .cluster
+            .node(&first_standby)
+            .endpoint_is_ok("/primary")
+            .await;
+        ensure!(!is_primary, "the only running standby was promoted");
+        tokio::time::sleep(std::time::Duration::from_millis(250)).await;
+    }
     let restarted = Mono::now();
     fixture.cluster.node_mut(&first_primary).start().await?;
     fixture.writable_after(restarted).await?;

@@ -318,7 +318,7 @@ async fn rollout_yields_to_reader_and_supports_pause_abort_undo() -> Result<()> 
     ensure!(
         failed["rollout"]["message"]
             .as_str()
-            .is_some_and(|text| text.contains("u")),
+            .is_some_and(|text| text.contains("\"u\"")),
         "{failed}"
     );
     ensure!(failed["rollout"]["steps"][0]["state"] == "done", "{failed}");
