@@ -57,10 +57,13 @@ pub(super) async fn wait_until_left_sync_set(consensus: &dyn Consensus, node: No
 pub(super) async fn wait_until_rejoined(consensus: &dyn Consensus, overview: &dyn Overview, node: NodeId) {
     poll(REJOIN_TIMEOUT, || {
         let (state, view) = (consensus.state(), overview.view());
+        // Returns the state of a node's server from its latest report.
         let server = |node| Some(&view.reports.get(&node)?.1.pg.as_ref()?.server);
         let receives = matches!(server(node), Some(Server::Standby(standby))
             if standby.position.timeline == state.timeline && standby.receiver.as_ref().is_some_and(|it| it.streaming));
+        // The node will not rejoin while the cluster is paused, an operator has fenced it, or it reports no progress.
         let stays_down = state.pause.is_some() || state.fenced.contains_key(&node) || progress(overview, node).is_none();
+        // A single synchronous rule means that no change of the synchronous set is still in progress.
         stays_down || (receives && state.sync.len() == 1)
     })
     .await;
@@ -75,6 +78,7 @@ fn progress(overview: &dyn Overview, node: NodeId) -> Option<Progress> {
     overview.view().reports.get(&node)?.1.progress
 }
 
+/// Waits until `done` returns true or `timeout` has passed.
 async fn poll(timeout: Duration, done: impl Fn() -> bool) {
     let deadline = tokio::time::Instant::now() + timeout;
     while !done() && tokio::time::Instant::now() < deadline {

@@ -22,6 +22,7 @@ use std::time::Duration;
 /// The proposal timeout is short, because the standby follows no new primary meanwhile.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Runs `work` on a thread that may block.
 async fn run_blocking_check(
     instance: &Instance,
     work: fn(&Instance) -> Result<(), PgError>,
@@ -63,6 +64,7 @@ pub(super) async fn set_data_aside(
         // The request was paused or canceled after the decision.
         return Ok(());
     }
+    // Do not repeat a volume check that failed recently, unless an operator's request is pending.
     if replicated_request.is_none()
         && let Some(message) = node.lock_state().reinit.recent_blocker(node.clock.now())
     {
@@ -75,6 +77,7 @@ pub(super) async fn set_data_aside(
         }
         return Err(error.into());
     }
+    // Claim the operator's request, if any: record its start in the Raft log, or take it from memory.
     let request = match replicated_request {
         Some(reinit) => {
             let begin = ProcedureCommand::BeginReinit {
@@ -99,6 +102,7 @@ pub(super) async fn set_data_aside(
         }
     };
     let result = replace(node, server, why, source, epoch, request).await;
+    // On failure, remember a problem with the volume, and end the operator's request.
     if let Err(error) = &result {
         if matches!(
             error,
@@ -170,11 +174,12 @@ async fn replace(
         // reinitialized concurrently cannot count on each other.
         check_redundant(node, server, source).await?;
     }
-    let mut applied = server.operation_lock.lock().await;
+    // Move the directory, and reset what the driver remembers about it, including the applied configuration.
+    let mut applied_conf = server.operation_lock.lock().await;
     check_epoch(node, epoch)?;
     let path = server.instance.data_directory().set_data_aside(why)?;
     failpoint::reach("reinit-data-set-aside");
-    applied.conf = None;
+    applied_conf.conf = None;
     {
         let mut driver_state = node.lock_state();
         driver_state.memory.reinit_requested = false;
@@ -192,8 +197,9 @@ async fn replace(
         "data-set-aside",
         format!("{why}: the old data directory is {}{suffix}", path.display()),
     );
+    // The node now follows no epoch's history (`None`), and its directory is not marked as broken (`false`).
     node.set_data_state(None, false).await?;
-    drop(applied);
+    drop(applied_conf);
     if delete {
         server.instance.data_directory().schedule_deletion(&path)?;
         run_blocking_check(&server.instance, |instance| {
@@ -223,25 +229,26 @@ async fn check_redundant(node: &Node, server: &ManagedServer, source: &Upstream)
         .borrow()
         .as_ref()
         .is_some_and(|(_, pg)| pg.diverged.is_none());
-    let follows = {
+    let follows_current_primary = {
         let driver_state = node.lock_state();
         driver_state.memory.lineage == Some(state.epoch) && driver_state.memory.diverged != Some(state.epoch)
     };
     // A rewind saves the diverged WAL before it changes any file.
-    let expendable = (follows && never_promoted) || server.instance.rewinder().half_rewound();
+    let expendable = (follows_current_primary && never_promoted) || server.instance.rewinder().half_rewound();
     if !expendable {
         return Err(ReinitError::Diverged.into());
     }
-    let slots: Vec<String> = state
+    let other_standby_slots: Vec<String> = state
         .data_members()
         .filter(|(id, _)| *id != node.id() && Some(*id) != state.holder)
         .map(|(id, _)| state.slot_name(id))
         .collect();
+    // A source in another cluster (`outside`) never counts as replicated.
     if source.outside
         || !server
             .instance
             .remote_servers()
-            .source_is_replicated(source, state.timeline, &slots)
+            .source_is_replicated(source, state.timeline, &other_standby_slots)
             .await?
     {
         return Err(ReinitError::NotReplicated.into());

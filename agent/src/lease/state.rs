@@ -1,9 +1,14 @@
-//! The lease state of one node: its voter and lease holder state machines, and the actions that they require.
+//! The lease state of one node. The lease is the time-limited permission to be primary during a numbered epoch.
 //!
-//! The *lease* is the time-limited permission of one node, the *holder*, to be primary during a numbered *epoch*. With
-//! each renewal, a voter *promises* to support no new primary for a fixed time, and is *bound* until then. A voter that
-//! has *pledged* to a later epoch never supports an earlier one again. The *guard* is a separate process that kills
-//! (*fences*) the server at the deadline or, during a *suspension*, freezes it. See "The lease" in `docs/safety.md`.
+//! The primary's agent (the `Holder`) keeps sending renewals. Each node (a `Voter`) that acknowledges one promises to
+//! support no new primary for a fixed time, unless it has already pledged to a later epoch and so refuses. A majority
+//! of acknowledgments moves the lease's deadline forward.
+//!
+//! The deadline is passed on to the guard, a separate process that kills (fences) the server when it is reached. The
+//! agent can ask the guard to freeze the server instead. The lease is then suspended, and can still resume.
+//!
+//! A `ClockReading` holds two clocks, `boot_ns` and `raw_ns`. A lease ends when either reaches the deadline, hence
+//! `any_reached` and `until_any`. See "The lease" in `docs/safety.md`.
 
 use super::addresses::Addresses;
 use super::clock;
@@ -33,6 +38,7 @@ pub(super) struct LeaseState {
     /// The previous key, and until when it is accepted. Nodes learn of a new key at different times.
     pub(super) former_key: Option<(Key, ClockReading)>,
     pub(super) voter: Voter,
+    /// The lease that this node holds or is acquiring.
     pub(super) holder: Option<Holder>,
     /// The previous epoch's holder state, kept while this node continues into the next epoch without interruption.
     pub(super) previous_holder: Option<Holder>,
@@ -67,6 +73,7 @@ impl LeaseState {
     pub(super) fn status(&self) -> LeaseStatus {
         let now = clock::read();
         let current = self.holder.as_ref();
+        // The deadline counts only as far as both the voters and the guard have confirmed it.
         let deadline = self
             .confirmed_by_voters(now)
             .and_then(|deadline| match &self.guard_link {
@@ -118,6 +125,7 @@ impl LeaseState {
         let deadline = self
             .resumable_deadline(now)
             .filter(|_| self.may_suspend && !self.suspension.is_zero())?;
+        // Renewals count as failing once at most half of the lease is left.
         let is_at_risk = now.until_any(deadline) <= self.timing.lease() / 2;
         self.restart_by
             .or(is_at_risk.then(|| deadline.plus(self.suspension)))
@@ -142,14 +150,15 @@ impl LeaseState {
     /// Sends the guard the current deadline. If the guard has already killed the server, ends the lease and returns
     /// that epoch.
     pub(super) fn synchronize_guard(&mut self, now: ClockReading) -> Option<Epoch> {
-        let until = self.confirmed_by_voters(now);
+        let deadline = self.confirmed_by_voters(now);
         let epoch = self.holder.as_ref().map(Holder::epoch);
-        let held = epoch.filter(|epoch| *epoch > self.fenced).zip(until);
+        let held_lease = epoch.filter(|epoch| *epoch > self.fenced).zip(deadline);
         let kill_at = self.kill_at(now);
-        let fenced_epoch = self
-            .guard_link
-            .as_mut()?
-            .synchronize(held, kill_at, self.timing.renew(), now);
+        let fenced_epoch =
+            self.guard_link
+                .as_mut()?
+                .synchronize(held_lease, kill_at, self.timing.renew(), now);
+        // The lease can be suspended only if the guard will freeze the server.
         let suspension = if self.defers() {
             self.suspension
         } else {
@@ -158,8 +167,10 @@ impl LeaseState {
         if let Some(holder) = &mut self.holder {
             holder.allow_suspension(suspension);
             if holder.is_suspended(now) {
+                // Renew rapidly, so that the lease resumes as soon as possible.
                 self.last_suspended = Some(now);
                 self.next_renewal = self.next_renewal.earlier(now.plus(INITIAL_RENEW_INTERVAL));
+                // This node's own pledge to a later epoch counts as a refusal, which ends a suspended lease.
                 if self.voter.pledge() > holder.epoch() {
                     holder.on_refusal(now);
                 }
@@ -188,11 +199,12 @@ impl LeaseState {
         let fenced = self.fenced;
         // Allow a third of `fence_ms` for the freeze. The rest remains for the kill if the freeze fails.
         let freeze_within = Duration::from_millis(self.timing.fence_ms) / 3;
-        let guard_is_due = self
+        let guard_deadline_passed = self
             .guard_link
             .as_ref()
             .is_some_and(|guard_link| guard_link.has_expired(now, freeze_within));
-        if !guard_is_due && self.defers() && self.resumable_deadline(now).is_some() {
+        // The guard freezes the server in time, and the lease may still resume, so there is nothing to fence.
+        if !guard_deadline_passed && self.defers() && self.resumable_deadline(now).is_some() {
             return None;
         }
         let mut holders: Vec<&mut Holder> = [self.holder.as_mut(), self.previous_holder.as_mut()]
@@ -200,7 +212,7 @@ impl LeaseState {
             .flatten()
             .filter(|holder| holder.epoch() > fenced)
             .collect();
-        if guard_is_due {
+        if guard_deadline_passed {
             holders.iter_mut().for_each(|holder| holder.end());
         }
         if holders.iter().any(|holder| holder.is_valid(now)) {
@@ -216,14 +228,14 @@ impl LeaseState {
         let own_holders = [self.holder.as_ref(), self.previous_holder.as_ref()]
             .into_iter()
             .flatten();
-        let held = own_holders
+        let own_deadlines = own_holders
             .filter(|holder| holder.epoch() < next && holder.is_valid(now))
             .filter_map(Holder::deadline);
-        let left = held
+        let own_lease_left = own_deadlines
             .map(|deadline| now.until_any(deadline))
             .max()
             .unwrap_or_default();
-        self.voter.bound_for(next, now).max(left)
+        self.voter.bound_for(next, now).max(own_lease_left)
     }
 
     /// Starts a renewal round and returns the datagrams to send.
@@ -254,6 +266,8 @@ impl LeaseState {
             timeout: now.until_any(by),
         });
         let mut datagrams = Vec::new();
+        // This node's own voter answers directly. The others get the renewal, and any restart notice, at each of their
+        // addresses.
         for node in self.voters.all() {
             if node == self.me {
                 let answer = self
@@ -299,7 +313,7 @@ impl LeaseState {
 
     /// Returns whether a voter last heard at `heard` has missed two of this node's renewals.
     pub(super) fn is_silent(&self, heard: Option<ClockReading>, now: ClockReading) -> bool {
-        let renews = self
+        let is_renewing = self
             .holder
             .as_ref()
             .is_some_and(|holder| holder.epoch() > self.fenced);
@@ -307,7 +321,7 @@ impl LeaseState {
             Some(_) => self.timing.renew() * 2,
             None => INITIAL_RENEW_INTERVAL * 2,
         };
-        renews && heard.is_none_or(|heard| now.any_reached(heard.plus(timeout)))
+        is_renewing && heard.is_none_or(|heard| now.any_reached(heard.plus(timeout)))
     }
 
     /// Handles a datagram, and returns the reply for its sender, if any.
@@ -321,6 +335,8 @@ impl LeaseState {
             return None;
         }
         let is_reply = !matches!(datagram.kind, Kind::Renew { .. });
+        // A reply to an earlier start of this agent is never new. `record_datagram` returns whether the datagram is the
+        // latest from its sender.
         let is_new = (!is_reply || datagram.incarnation == self.incarnation)
             && self.peers.record_datagram(&datagram, from, now);
         // Ignore a repeated renewal, whatever its sender. It would bind this voter for longer than the lease holder
@@ -354,6 +370,7 @@ impl LeaseState {
                     .await_restart(datagram.epoch, datagram.incarnation, timeout);
                 None
             }
+            // The voter has pledged to a later epoch. That ends the lease only if it is suspended.
             Kind::Pledged { .. } if is_new => {
                 let holder = self
                     .holder

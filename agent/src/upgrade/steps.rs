@@ -40,6 +40,7 @@ impl Executor for Upgrades {
     /// step.
     type Step = (Epoch, u64, UpgradeStep);
 
+    /// Chooses the step to run. A node without an upgrade in progress, or without a server, has none.
     fn next(&self, state: &ClusterState) -> Next<Self::Step> {
         let (Some(upgrade), Some(_)) = (&state.upgrade, &self.server) else {
             return Next::Idle;
@@ -116,6 +117,7 @@ impl UpgradeExecutor<'_> {
         tokio::time::sleep(ABORT_GRACE).await;
     }
 
+    /// Makes one attempt at `step`, and returns when to repeat it.
     async fn execute(&self, step: UpgradeStep) -> Result<Then, UpgradeError> {
         match step {
             UpgradeStep::Enter(phase) => self.advance_to(phase).await?,
@@ -128,6 +130,8 @@ impl UpgradeExecutor<'_> {
             UpgradeStep::Switched(request) => self.run_switched(request).await?,
             UpgradeStep::Abort => self.abort().await?,
             UpgradeStep::Finish => self.finish().await?,
+            // The remaining steps belong to an upgrade with `pg_upgrade`. `activate_new_cluster` returns whether the
+            // handover of the converted data directory is complete.
             UpgradeStep::Prepare => self.prepare_pg_upgrade().await?,
             UpgradeStep::Ready { .. } => self.stop_if_requested().await?,
             UpgradeStep::Convert => self.convert().await?,

@@ -208,6 +208,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let postgres = args.which.postgres()?;
     let account = Account::resolve(args.os_user.as_deref(), postgres.os_user.as_deref())?;
     let restored = restore(args, into, &opened, &planned, &mappings, account.as_ref()).await?;
+    // Tell the user how to start the server and connect to it.
     let sudo = account
         .map(|account| format!("sudo -u {} ", account.name()))
         .unwrap_or_default();
@@ -328,6 +329,7 @@ async fn plan_with(
             show_status_line(&format!("searching for the recovery target in {segment}"));
         },
     );
+    // A time target also needs a later commit in the archive, or the server could not tell where to stop.
     let plan = match plan.await {
         Ok(plan) => match check_commit_after_target(repository, incarnation, &wal_inventory, &plan).await {
             Some(why) => Err(why),
@@ -342,6 +344,7 @@ async fn plan_with(
             "Check `pgctl backup list` and `pgctl wal holes`.",
         )
     })?;
+    // Without --backup, a transaction ID or restore point must be found in the WAL (`target_at`).
     let needs_search =
         args.backup.is_none() && matches!(target, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_));
     if needs_search && plan.target_at.is_none() {
@@ -351,18 +354,19 @@ async fn plan_with(
              Otherwise, specify --backup to let the server search for the target.",
         ));
     }
+    // The chain is the chosen backup, preceded by the backups that it is based on.
     let chain = chain(backups, &plan.backup);
     let chain = chain.ok_or_else(|| Failure::local("a backup required by the restore plan is missing"))?;
     let sizes = restored_sizes(&chain);
-    let entry = chain.last().map(|entry| (*entry).clone());
-    let entry = entry.ok_or_else(|| Failure::local("restore plan contains no backup"))?;
-    if let Some(warning) = repository::unreliable(backups, &entry.id) {
+    let backup = chain.last().map(|backup| (*backup).clone());
+    let backup = backup.ok_or_else(|| Failure::local("restore plan contains no backup"))?;
+    if let Some(warning) = repository::unreliable(backups, &backup.id) {
         eprintln!("warning: {warning}");
     }
-    if entry.damaged_pages {
+    if backup.damaged_pages {
         eprintln!(
             "warning: backup \"{}\" contains pages with invalid checksums; use --backup to choose another",
-            entry.id
+            backup.id
         );
     }
     // The time estimate uses the speed of the last restore drill (a test restore). An unreadable report must not
@@ -375,10 +379,10 @@ async fn plan_with(
         .1
         .iter()
         .fold(sizes.0, |sum, tablespace| sum + tablespace.bytes);
-    let forecast = RestoreEstimate::new(&plan, &entry, total_bytes, &wal_inventory, drill_speed.as_ref());
+    let forecast = RestoreEstimate::new(&plan, &backup, total_bytes, &wal_inventory, drill_speed.as_ref());
     Ok(PreparedPlan {
         plan,
-        entry,
+        entry: backup,
         wal_inventory,
         sizes,
         forecast,
@@ -406,6 +410,7 @@ async fn restore(
         ..
     } = planned;
     if let Some(account) = account {
+        // A tablespace that is not remapped takes its path from the backup, which `provide_dir` does not trust.
         for mapping in mappings {
             account.provide_dir(&mapping.to, mapping.to == mapping.from)?;
         }
@@ -424,6 +429,7 @@ async fn restore(
             })?;
         }
     }
+    // Show the plan, and then restore the files with a progress line.
     let into = prepare(into)?;
     let lines = describe(planned)
         .into_iter()
@@ -433,8 +439,8 @@ async fn restore(
         .iter()
         .fold(planned.sizes.0, |sum, mapping| sum + mapping.bytes);
     let mut restored_bytes = 0;
-    let progress = |delta_bytes| {
-        restored_bytes += delta_bytes;
+    let progress = |added_bytes| {
+        restored_bytes += added_bytes;
         show_status_line(&format!(
             "{} of about {}",
             bytes(restored_bytes),
@@ -493,6 +499,7 @@ fn exact_time(text: &str) -> Result<i64, Failure> {
     })
 }
 
+/// Returns the recovery target that the options select.
 fn target(args: &Args) -> Result<RecoveryTarget, Failure> {
     if let Some(text) = &args.to_time {
         return Ok(RecoveryTarget::Time(exact_time(text)?));
@@ -506,6 +513,7 @@ fn target(args: &Args) -> Result<RecoveryTarget, Failure> {
     })
 }
 
+/// Prints the plan, its estimated cost and the disk space that it needs.
 fn preview(
     format: Format,
     planned: PreparedPlan,

@@ -170,16 +170,21 @@ impl ProbeResults {
     /// A failing login alone is not evidence.
     #[must_use]
     pub fn unavailable_ms(&self) -> u64 {
-        let stuck = if self.clients_wait_for_wal {
+        // Each duration says how long a condition has held. So `min` means that both hold, and `max` that either does.
+        let commits_stuck_ms = if self.clients_wait_for_wal {
             self.commit.silent_ms
         } else {
             0
         };
-        let silent = self.kept.silent_ms.min(self.fresh.silent_ms).max(stuck);
-        let silent = silent.min(self.wal_advanced_ms_ago.unwrap_or(u64::MAX));
-        let unreachable = self.postmaster.silent_ms.min(self.fresh.silent_ms);
-        silent
-            .max(unreachable)
+        let no_progress_ms = self
+            .kept
+            .silent_ms
+            .min(self.fresh.silent_ms)
+            .max(commits_stuck_ms);
+        let no_progress_ms = no_progress_ms.min(self.wal_advanced_ms_ago.unwrap_or(u64::MAX));
+        let postmaster_stopped_ms = self.postmaster.silent_ms.min(self.fresh.silent_ms);
+        no_progress_ms
+            .max(postmaster_stopped_ms)
             .min(self.client_served_ms_ago.unwrap_or(u64::MAX))
     }
 

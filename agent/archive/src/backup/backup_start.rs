@@ -32,13 +32,13 @@ impl BackupJob {
             None => self.find_resumable(repositories, incarnation).await,
         };
         // Whether this server has replayed past the end of each backup in the chain that another node took.
-        let follows = |source: &SourceFacts, chain: &[BackupMetadata]| {
-            let mut foreign = chain.iter().filter(|entry| entry.node != config.node);
-            !source.standby || foreign.all(|entry| entry.stop <= source.min_recovery)
+        let has_replayed_chain = |source: &SourceFacts, chain: &[BackupMetadata]| {
+            let mut from_other_nodes = chain.iter().filter(|entry| entry.node != config.node);
+            !source.standby || from_other_nodes.all(|entry| entry.stop <= source.min_recovery)
         };
-        // A standby's backup starts at its last restartpoint. A recovery from before the creation of a tablespace would
-        // create it again at its original location.
-        if source.standby && (source.new_tablespaces || !follows(&source, &chain)) {
+        // A standby's backup starts at its last restartpoint. Advance that if it is behind the chain, or precedes the
+        // creation of a tablespace: a recovery would create the tablespace again at its original location.
+        if source.standby && (source.new_tablespaces || !has_replayed_chain(&source, &chain)) {
             self.restartpoint().await?;
             source = self.archive.source.facts().await?;
         }
@@ -53,6 +53,7 @@ impl BackupJob {
             chain.clear();
         }
 
+        // A resumed backup keeps its ID.
         let mut identity = BackupIdentity {
             id: interrupted.as_ref().map_or(&self.id, |it| &it.id).clone(),
             incarnation: incarnation.clone(),
@@ -70,7 +71,7 @@ impl BackupJob {
             ..BlockReuse::default()
         };
         let reuse = BlockReuse {
-            follows_chain: follows(&source, &chain),
+            follows_chain: has_replayed_chain(&source, &chain),
             chain,
             interrupted,
             ..no_reuse.clone()
@@ -95,6 +96,7 @@ impl BackupJob {
         repositories: &[Repository],
         incarnation: &IncarnationKey,
     ) -> Result<Vec<BackupMetadata>, Error> {
+        // `why` is the reason for taking a full backup instead of an incremental one.
         let why = match self.extent {
             BackupScope::Full(None) => return Ok(Vec::new()),
             BackupScope::Full(Some(why)) => why.to_owned(),
@@ -147,6 +149,7 @@ impl BackupJob {
         Some(found)
     }
 
+    /// Records which interrupted backup this node is resuming, for other nodes to see.
     fn set_resumed_id(&self, id: Option<String>) {
         *self
             .archive
@@ -159,6 +162,7 @@ impl BackupJob {
     /// Moves this standby's last restartpoint to the present, which needs a checkpoint on the primary first.
     async fn restartpoint(&self) -> Result<(), PortError> {
         tracing::info!(backup = self.id, "requesting a checkpoint before the backup");
+        // `true` also requests the checkpoint.
         if let Err(error) = self.switch_wal(true).await {
             tracing::warn!(%error, "could not run a checkpoint on the primary");
         }

@@ -1,6 +1,8 @@
-//! Takes a base backup directly over the replication protocol.
+//! Takes a base backup directly over the replication protocol. `pg_basebackup` would add a process that copies every
+//! byte, and it can write tablespaces only to files.
 //!
-//! `pg_basebackup` would add a process that copies every byte, and it can write tablespaces only to files.
+//! The server sends one tar archive for the data directory and one for each tablespace, and then the manifest. A
+//! background task combines them into one archive (`Merger`), and passes that to the reader in chunks.
 
 use crate::backup::merged_archive::Merger;
 use agent_ports::{ArchiveStream, PortError};
@@ -137,7 +139,8 @@ async fn copy(options: BaseBackupOptions, sender: mpsc::Sender<Vec<u8>>) -> Resu
     let mut complete = false;
     loop {
         let kind = match server.next().await {
-            // The server reports checksum failures after it has sent the complete backup.
+            // The server reports checksum failures after it has sent the complete backup. Its warnings have the
+            // details; without any, the error's own message is used.
             Err(StreamError::Server { sqlstate, message }) if complete && sqlstate == DATA_CORRUPTED => {
                 server
                     .warnings
@@ -182,6 +185,7 @@ async fn copy(options: BaseBackupOptions, sender: mpsc::Sender<Vec<u8>>) -> Resu
                 });
             }
         }
+        // Pass on full chunks, and at the end whatever remains.
         let min_bytes = if complete { 1 } else { CHUNK_BYTES };
         if merger.buffered_len() >= min_bytes && sender.send(merger.take()).await.is_err() {
             return Err(StreamError::ReaderClosed);
@@ -191,6 +195,7 @@ async fn copy(options: BaseBackupOptions, sender: mpsc::Sender<Vec<u8>>) -> Resu
 
 /// Parses a row of the server's tablespace list. Returns `None` for the data directory, and for rows of other results.
 fn parse_tablespace_row(row: &[u8]) -> Result<Option<(u32, String)>, StreamError> {
+    // A DataRow has a 16-bit column count, and then each value with a 32-bit length before it.
     let mut rest = row.get(2..).ok_or(StreamError::InvalidTablespaceList)?;
     let columns = u16::from_be_bytes([row[0], row[1]]);
     let mut values = Vec::new();
@@ -207,6 +212,7 @@ fn parse_tablespace_row(row: &[u8]) -> Result<Option<(u32, String)>, StreamError
         rest = after;
     }
     match values.as_slice() {
+        // The columns are the OID, the location and the size.
         [Some(oid), Some(location), _] => {
             let oid = oid.parse().map_err(|_| StreamError::InvalidTablespaceList)?;
             Ok(Some((oid, location.clone())))
@@ -256,6 +262,7 @@ impl ReplicationConnection {
         self.send(b'Q', &[text.as_bytes(), &[0]].concat()).await
     }
 
+    /// Sends a message of type `kind`. Its length field counts its own four bytes.
     async fn send(&mut self, kind: u8, body: &[u8]) -> Result<(), StreamError> {
         let length = i32::try_from(body.len() + 4).map_err(|_| StreamError::MessageTooLong)?;
         let mut message = vec![kind];
@@ -280,6 +287,7 @@ impl ReplicationConnection {
             self.body.resize(length, 0);
             self.stream.read_exact(&mut self.body).await.map_err(lost)?;
             match kind {
+                // ErrorResponse. Its field `C` is the SQLSTATE.
                 b'E' => {
                     let sqlstate = field(&self.body, b'C').unwrap_or_default();
                     return Err(StreamError::Server {
@@ -287,6 +295,7 @@ impl ReplicationConnection {
                         message: error_message(&self.body),
                     });
                 }
+                // NoticeResponse. Its field `V` is the severity.
                 b'N' => {
                     let notice = error_message(&self.body);
                     tracing::info!(said = notice, "received a server notice during the base backup");
@@ -294,6 +303,7 @@ impl ReplicationConnection {
                         self.warnings.push(notice);
                     }
                 }
+                // ParameterStatus.
                 b'S' => {}
                 other => return Ok(other),
             }

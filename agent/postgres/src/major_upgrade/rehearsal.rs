@@ -1,5 +1,8 @@
 //! Rehearses a major upgrade: starts a temporary server of the new version with this server's configuration, and loads
-//! the schema into it.
+//! the schema into it. A `Successor` holds the new version's binaries and directories.
+//!
+//! `programs().run` calls its closure with each line of a program's output, and omits the line from the output if the
+//! closure returns true. `|_| false` therefore keeps every line.
 
 use crate::configuration::conf_text::{quote_setting, sql_literal};
 use crate::configuration::external_config::{portable_settings, render_imported};
@@ -14,7 +17,8 @@ use std::path::Path;
 use std::time::Duration;
 
 const KILL_TIMEOUT: Duration = Duration::from_secs(15);
-/// The temporary server must not be reachable, archive, or compete for the memory of the real one.
+/// The settings that keep the temporary server from being reachable, archiving, or competing for the memory of the real
+/// one.
 const ISOLATION: [(&str, &str); 12] = [
     ("listen_addresses", ""),
     ("port", "5432"),
@@ -59,6 +63,7 @@ impl PgUpgrade<'_> {
         self.remove_rehearsal(&temp_dir).await?;
         let server = TempServer::new(temp_dir.clone(), temp_dir.join("server.log"));
         let result = match self.rehearse_in(successor, &server, minimums).await {
+            // A program that fails is a finding of the rehearsal, not an error in running it.
             Err(PgError::Program { program, output, .. }) => {
                 let message = server.last_fatal_message().unwrap_or(output);
                 Ok(vec![format!("{program}: {message}")])
@@ -79,12 +84,12 @@ impl PgUpgrade<'_> {
         let temp_dir = server.data_dir();
         let config = self.config;
         let new_program = |name| Program::new(name).with_bin_dir(&successor.bin_dir);
-        let user = format!("--username={}", config.superuser);
+        let username_option = format!("--username={}", config.superuser);
         // Initialize an empty cluster of the new version.
         let initdb = new_program("initdb")
             .arg("--pgdata")
             .arg(temp_dir)
-            .arg(&user)
+            .arg(&username_option)
             .arg("--auth=trust")
             .arg("--no-sync");
         let options = self.matching_initdb_options(successor.major).await?;
@@ -95,13 +100,16 @@ impl PgUpgrade<'_> {
 
         // Ask the new version which parameters it has, then configure and start the temporary server.
         let mut known_parameters = BTreeSet::new();
-        let describe = |line: &str| {
+        let collect_parameter_name = |line: &str| {
             known_parameters.extend(line.split('\t').next().map(str::to_ascii_lowercase));
             true
         };
         self.instance
             .programs()
-            .run(new_program("postgres").arg("--describe-config"), describe)
+            .run(
+                new_program("postgres").arg("--describe-config"),
+                collect_parameter_name,
+            )
             .await?;
         let (directory, minimums) = (temp_dir.to_owned(), minimums.clone());
         self.instance
@@ -120,14 +128,14 @@ impl PgUpgrade<'_> {
             .run(start.arg("--wait"), |_| false)
             .await?;
 
-        // Dump the schema of the running server, and load it into the temporary one.
+        // Dump the schema of the running server.
         let script = temp_dir.join("schema.sql");
         let dump = [
             "--schema-only",
             "--no-subscriptions",
             "--no-tablespaces",
             "--no-password",
-            &user,
+            &username_option,
             "--file",
         ];
         let dump = dump
@@ -139,13 +147,14 @@ impl PgUpgrade<'_> {
             .arg(&config.socket_dir)
             .arg(format!("--port={}", config.port));
         self.instance.programs().run(dump, |_| false).await?;
+        // Load the dump into the temporary server, and collect the errors.
         let load = [
             "-X",
             "-q",
             "--dbname=postgres",
             "--port=5432",
             "--output=/dev/null",
-            &user,
+            &username_option,
             "--file",
         ];
         let load = load
@@ -155,7 +164,7 @@ impl PgUpgrade<'_> {
         // The dump also creates the superuser, which `initdb` has already done, so that error is expected.
         let superuser_exists_error = format!("role \"{}\" already exists", config.superuser);
         let mut errors = Vec::new();
-        let collect = |line: &str| {
+        let collect_error = |line: &str| {
             let error = line.split_once("ERROR:  ").map(|(_, error)| error);
             errors.extend(
                 error
@@ -166,7 +175,7 @@ impl PgUpgrade<'_> {
         };
         self.instance
             .programs()
-            .run(load.arg("--host").arg(temp_dir), collect)
+            .run(load.arg("--host").arg(temp_dir), collect_error)
             .await?;
         Ok(errors)
     }
@@ -183,8 +192,10 @@ impl PgUpgrade<'_> {
         for (name, content) in operator_files(data_dir)? {
             write_operator_file(data_dir, temp_dir, &name, &content)?;
         }
-        let main = data_dir.join("postgresql.conf");
-        let mut settings = portable_settings(&main);
+        // Merge the settings. Each source overrides the earlier ones: `postgresql.conf`, the operator's parameters,
+        // `postgresql.auto.conf`, the minimums, and finally `ISOLATION`.
+        let main_conf_path = data_dir.join("postgresql.conf");
+        let mut settings = portable_settings(&main_conf_path);
         let operator_parameters = self
             .instance
             .conf_state()
@@ -205,10 +216,10 @@ impl PgUpgrade<'_> {
         // A name with a dot belongs to an extension, so `--describe-config` does not list it.
         settings.retain(|name, _| known_parameters.contains(name) || name.contains('.'));
         settings.extend(ISOLATION.map(|(name, value)| (name.to_owned(), value.to_owned())));
-        let sockets = quote_setting(&temp_dir.display().to_string());
+        let socket_dir = quote_setting(&temp_dir.display().to_string());
         let text = format!(
-            "{}unix_socket_directories = {sockets}\n",
-            render_imported(&main, &settings)
+            "{}unix_socket_directories = {socket_dir}\n",
+            render_imported(&main_conf_path, &settings)
         );
         durable_file::replace(&temp_dir.join("postgresql.conf"), text, 0o600).map(drop)
     }

@@ -1,7 +1,8 @@
 //! Stops the server.
 //!
-//! The server may take as long as it needs to write its buffers. Logical replication consumers, clients and the
-//! archiver are not allowed to delay the shutdown.
+//! The server may take as long as it needs to write its buffers, so a shutdown fails only after it has made no progress
+//! for a given time (`stall`). Logical replication consumers, clients and the archiver are not allowed to delay the
+//! shutdown.
 
 use crate::processes::proc_table::Process;
 use crate::processes::write_progress::WriteProgress;
@@ -61,7 +62,7 @@ impl Lifecycle<'_> {
         stall: Duration,
         mut consumers: Option<Vec<String>>,
     ) -> Result<Stopped, PgError> {
-        let (begun, switchover) = (Instant::now(), consumers.is_some());
+        let (begun, is_switchover) = (Instant::now(), consumers.is_some());
         let Some(postmaster) = self.instance.process().current() else {
             return self.stopped();
         };
@@ -73,13 +74,15 @@ impl Lifecycle<'_> {
                     .is_some_and(|control| records_shutdown(&control)),
             )
         };
-        // A server that is still starting up has not yet marked the control file as in use.
+        // A fast shutdown is done once the control file records it. That proves nothing if the file already does so,
+        // as for a server that is still starting up and has not yet marked it as in use.
         let can_return_early = !shutdown_is_recorded()? && mode == StopMode::Fast;
         postmaster.set_stopping();
         let signal = match mode {
             StopMode::Fast => Signal::SIGINT,
             StopMode::Immediate => Signal::SIGQUIT,
         };
+        // `ESRCH` means that the postmaster has already exited.
         match postmaster.signal(signal) {
             Err(PgError::Process { source, .. }) if source.raw_os_error() == Some(libc::ESRCH) => {}
             other => other?,
@@ -93,22 +96,24 @@ impl Lifecycle<'_> {
             if let Some(pids) = consumers.take_if(|_| begun.elapsed() >= CONSUMER_GRACE) {
                 self.instance.process().signal_children(&pids, Signal::SIGTERM);
             }
+            // Once the shutdown is slow, start counting the client backends, and poll less often.
             let is_slow = begun.elapsed() >= SESSION_GRACE / 2;
             if is_slow {
-                let remaining = self
+                let client_count = self
                     .instance
                     .process()
                     .children()
                     .into_iter()
                     .filter(Process::answers_clients)
                     .count();
-                if remaining < fewest_clients {
-                    fewest_clients = remaining;
+                if client_count < fewest_clients {
+                    fewest_clients = client_count;
                     progress.advance();
                 }
             }
             let stalled = progress.stalled_for(self.instance);
-            let limit = if switchover && fewest_clients > 0 {
+            // Applications are waiting during a switchover, so give up sooner while client backends may remain.
+            let limit = if is_switchover && fewest_clients > 0 {
                 stall.min(SESSION_GRACE)
             } else {
                 stall
@@ -120,6 +125,7 @@ impl Lifecycle<'_> {
                     why: self.blockers(),
                 });
             }
+            // With no clients left, the WAL senders of external receivers may be holding up the shutdown.
             if stalled >= SESSION_GRACE && fewest_clients == 0 {
                 self.disconnect_external_senders();
             }
@@ -162,20 +168,22 @@ impl Lifecycle<'_> {
         let mut postmaster = self.instance.postmaster();
         loop {
             if let Some(running) = self.instance.process().current() {
+                // The postmaster is still running.
                 let waited = tokio::time::timeout(SLOW_POLL, postmaster.changed()).await;
                 if waited.is_err() && running.is_stopping() {
                     self.disconnect_silent_clients();
                 }
             } else {
+                // The postmaster has exited. Wait for one remaining process at a time, or poll if it cannot be watched.
                 let remaining = self.instance.target().processes();
                 if remaining.as_ref().is_ok_and(Vec::is_empty) {
                     return Ok(());
                 }
-                let next = remaining.iter().flatten().next().and_then(|process| {
+                let exit_watch = remaining.iter().flatten().next().and_then(|process| {
                     let exited = pidfd::open(process.pid).and_then(pidfd::watch).ok()?;
                     process.still_alive().then_some(exited)
                 });
-                match next {
+                match exit_watch {
                     Some(exited) => drop(tokio::time::timeout(SLOW_POLL, exited.readable()).await),
                     None => tokio::time::sleep(POLL).await,
                 }

@@ -1,9 +1,13 @@
 //! Implements `pgctl upgrade compare`: compares tables between the two clusters of a major upgrade while clients write
-//! to them.
+//! to them. Throughout, `from` is the publisher, which serves the clients, and `to` is its subscriber.
 //!
-//! Rows are assigned to buckets by key, and each bucket has a row count and a sum of hashes. If two scans differ, a
-//! short lock gives both servers equivalent snapshots, and the result is exact. If the lock is not available, each
-//! bucket must be seen equal at least once. `wait_for_marker` waits until the subscriber has every commit so far.
+//! A scan assigns each row to one of 256 buckets by its key, and computes a row count and a sum of hashes per bucket.
+//! The two clusters' scans can differ merely because of concurrent writes. In that case:
+//!
+//! * A short lock gives both servers equivalent snapshots, and a scan of those is conclusive.
+//! * If the lock is not available, the scans are repeated until each bucket has been seen equal at least once.
+//!
+//! `wait_for_marker` waits until the subscriber has every commit so far.
 
 use crate::upgrade::Upgrades;
 use crate::upgrade::error::UpgradeError;
@@ -62,11 +66,12 @@ pub(in crate::upgrade) async fn compare_next(
     }
     let old = Primary::of_old_cluster(&state, upgrade)?;
     let new = Primary::of_new_cluster(upgrades, &state, upgrade).await?;
-    // `from` is the cluster that serves clients, and `to` its subscriber.
+    // The old cluster serves the clients as long as the new one refuses them.
     let (from, to) = match upgrade.new_cluster_admission().refused {
         Some(_) => (&old, &new),
         None => (&new, &old),
     };
+    // Resume in `after_database`, and move on to the next database if it has no more tables.
     let databases = schema::databases(&old.open("postgres").await?).await?;
     let first = databases
         .iter()
@@ -79,6 +84,7 @@ pub(in crate::upgrade) async fn compare_next(
         };
         let tables = tables_after(from, database, after, if batch { MAX_BATCH_TABLES } else { 1 }).await?;
         let mut compared = compare_all(from, to, database, tables).await?.into_iter();
+        // The reply has the first table in its own fields, and the others in `more`.
         if let Some(first) = compared.next() {
             return Ok(Some(CompareReply {
                 database: database.name.clone(),
@@ -99,9 +105,9 @@ async fn compare_all(
     database: &Database,
     tables: Vec<String>,
 ) -> Result<Vec<ComparedTable>, UpgradeError> {
-    let mut all = Vec::new();
+    let mut results = Vec::new();
     if tables.is_empty() {
-        return Ok(all);
+        return Ok(results);
     }
     let (from, to) = tokio::try_join!(publisher.open(&database.name), subscriber.open(&database.name))?;
     tokio::try_join!(
@@ -112,7 +118,7 @@ async fn compare_all(
     let begun = Instant::now();
     for name in tables {
         let compared = compare_table((publisher, &from), (subscriber, &to), database, &name).await?;
-        all.push(ComparedTable {
+        results.push(ComparedTable {
             table: name,
             rows: compared.rows,
             differing: u32::try_from(compared.differing).unwrap_or(u32::MAX),
@@ -121,7 +127,7 @@ async fn compare_all(
             break;
         }
     }
-    Ok(all)
+    Ok(results)
 }
 
 /// Returns the next replicated tables, as quoted SQL names.
@@ -153,10 +159,10 @@ async fn take_matching_snapshots(
 ) -> Result<(), UpgradeError> {
     let locker = publisher.open(&database.name).await?;
     // The server releases the lock even if this agent stalls.
-    let limit = LOCK_TIMEOUT.as_millis();
+    let limit_ms = LOCK_TIMEOUT.as_millis();
     let lock = format!(
-        "SET lock_timeout = {limit}; SET idle_in_transaction_session_timeout = {}; BEGIN; LOCK ONLY {table} IN SHARE MODE",
-        2 * limit
+        "SET lock_timeout = {limit_ms}; SET idle_in_transaction_session_timeout = {}; BEGIN; LOCK ONLY {table} IN SHARE MODE",
+        2 * limit_ms
     );
     query_without_timeout(&locker, &lock).await?;
     wait_for_marker(from, to, database, MarkerKind::Comparison, LOCK_TIMEOUT).await?;
@@ -169,6 +175,8 @@ async fn take_matching_snapshots(
     query_without_timeout(&locker, "COMMIT").await.map(drop)
 }
 
+/// Scans `table` on both clusters in rounds, until every bucket has been seen equal, a scan is conclusive, or the
+/// rounds make no more progress. Each cluster is given as its primary and an open session to it.
 async fn compare_table(
     (publisher, from): (&Primary, &Session),
     (subscriber, to): (&Primary, &Session),
@@ -186,21 +194,23 @@ async fn compare_table(
             wait_for_marker(from, to, database, MarkerKind::Comparison, CATCH_UP_TIMEOUT).await?;
         }
         // From the second round on, try to get matching snapshots. One scan of those is conclusive.
-        let is_exact = unmatched.is_some()
+        let has_matching_snapshots = unmatched.is_some()
             && take_matching_snapshots(publisher, (from, to), database, table)
                 .await
                 .is_ok();
-        if is_exact {
+        if has_matching_snapshots {
             unmatched = None;
         } else if unmatched.is_some() {
+            // The failed attempt may have left transactions open.
             tokio::try_join!(
                 query_without_timeout(from, "ROLLBACK"),
                 query_without_timeout(to, "ROLLBACK")
             )?;
         }
+        // Scan both clusters, and then release the snapshots, if any.
         let (source, target) =
             tokio::try_join!(buckets(publisher, from, &sql), buckets(subscriber, to, &sql))?;
-        if is_exact {
+        if has_matching_snapshots {
             tokio::try_join!(
                 query_without_timeout(from, "ROLLBACK"),
                 query_without_timeout(to, "ROLLBACK")
@@ -210,6 +220,7 @@ async fn compare_table(
             .values()
             .filter_map(|(count, _)| count.parse::<u64>().ok())
             .sum();
+        // Keep the buckets that still differ.
         let differs = |bucket: &&String| source.get(*bucket) != target.get(*bucket);
         let still_unmatched: Vec<String> = match &unmatched {
             Some(unmatched) => unmatched.iter().filter(differs).cloned().collect(),
@@ -220,7 +231,7 @@ async fn compare_table(
                 all.into_iter().filter(differs).cloned().collect::<Vec<_>>()
             }
         };
-        let done = still_unmatched.is_empty() || is_exact;
+        let done = still_unmatched.is_empty() || has_matching_snapshots;
         let progressed = unmatched
             .as_ref()
             .is_some_and(|unmatched| still_unmatched.len() < unmatched.len());
@@ -248,18 +259,20 @@ async fn checksum_query(session: &Session, table: &str) -> Result<String, Upgrad
     let rows = query_without_timeout(session, &key).await?;
     let key = rows.into_iter().next().and_then(|row| row.into_iter().next()?);
     let key = key.map_or_else(|| ROW_TEXT.to_owned(), |key| format!("concat_ws('/', {key})"));
+    // The first two hex digits of the key's hash select the bucket. The first 60 bits of each row's hash are summed.
     Ok(format!(
         "SELECT substr(md5({key}), 1, 2), count(*), sum(('x' || substr(md5({ROW_TEXT}), 1, 15))::bit(60)::bigint::numeric) \
          FROM ONLY {table} t GROUP BY 1"
     ))
 }
 
+/// Runs `sql`, the result of `checksum_query`, on one cluster.
 async fn buckets(server: &Primary, session: &Session, sql: &str) -> Result<Buckets, UpgradeError> {
     let rows = server.run_long(session, sql).await?;
-    let read = |row: Vec<Option<String>>| {
+    let parse_row = |row: Vec<Option<String>>| {
         let [bucket, count, sum] = <[Option<String>; 3]>::try_from(row).ok()?;
         Some((bucket?, (count?, sum?)))
     };
-    let buckets: Option<Buckets> = rows.into_iter().map(read).collect();
+    let buckets: Option<Buckets> = rows.into_iter().map(parse_row).collect();
     buckets.ok_or(UpgradeError::UnexpectedRows("compute the checksum of a table"))
 }

@@ -1,8 +1,12 @@
-//! Analyzes a change of a column's type and its effect on dependent indexes and constraints, for the DDL linter.
-//! Strings such as `H24` are lint rule IDs (see `docs/ddl-rules.md`).
+//! Analyzes a change of a column's type for the DDL linter, and suggests SQL that blocks less (the safe form). Strings
+//! such as `H24` are lint rule IDs (see `docs/ddl-rules.md`).
 //!
-//! The suggested alternative to a table rewrite is a shadow column: a second column of the new type that is filled in
-//! batches and then swapped in.
+//! A type change can be slow in two ways:
+//!
+//! * It rewrites the table. The safe form is a shadow column: a second column of the new type that is filled in batches
+//!   and then swapped in.
+//! * It rebuilds indexes or checks constraints again. The safe form drops them first, and recreates them afterward
+//!   without blocking.
 
 use super::alter::Effect;
 use super::lock::LockMode::AccessExclusive;
@@ -12,7 +16,8 @@ use crate::catalog::{TypeChangeCost, type_change};
 use crate::model::{Constraint, ConstraintKind, Expr, Name, TypeName, identifier, quote};
 
 impl Analyzer<'_> {
-    /// Analyzes `ALTER COLUMN ... TYPE`. `sql` is the text of that subcommand.
+    /// Analyzes `ALTER COLUMN ... TYPE`, whose text is `sql`. Adds the findings, and returns the effect on the table:
+    /// its lock, and whether it is scanned or rewritten.
     pub(super) fn set_type(
         &mut self,
         table: &Name,
@@ -25,8 +30,8 @@ impl Analyzer<'_> {
         let old = self.catalog.column(table, column).cloned();
         // A USING clause that does more than cast the column itself always forces a rewrite.
         let plain_using = using.is_none_or(|expr| {
-            let bare = expr.sql.split("::").next().unwrap_or_default().trim();
-            identifier::is_identifier_for(bare, column) && expr.calls.is_empty()
+            let without_casts = expr.sql.split("::").next().unwrap_or_default().trim();
+            identifier::is_identifier_for(without_casts, column) && expr.calls.is_empty()
         });
         let cost = if plain_using {
             type_change(self.catalog, old.as_ref().map(|old| &old.ty), ty)
@@ -36,6 +41,7 @@ impl Analyzer<'_> {
         let mut effect = Effect::brief(AccessExclusive);
         let mut rebuilds = DependentRebuilds::default();
         let shadow_column_sql = self.shadow_column(table, column, ty, collation, using);
+        // Report a rewrite of the table. The `Free` cases need none, but may still rebuild indexes.
         match cost {
             TypeChangeCost::Rewrite => {
                 let from = old
@@ -52,13 +58,14 @@ impl Analyzer<'_> {
                     "Unless the session's time zone is UTC, each value of {column} is converted and the table is rewritten \
                      while reads and writes are blocked."
                 );
-                let safe = format!(
+                let safe_sql = format!(
                     "-- only if the values are meant as UTC:\nSET timezone = 'UTC';\n{}",
                     self.alter(table, &[sql.to_owned()])
                 );
-                self.danger(table, "H25", message, safe);
+                self.danger(table, "H25", message, safe_sql);
                 effect = Effect::rewriting();
             }
+            // The operators of `timestamp` and `timestamptz` differ, hence `true`.
             TypeChangeCost::FreeInUtc => self.find_rebuilt_indexes(table, column, true, &mut rebuilds),
             TypeChangeCost::Free { same_operators } => {
                 self.find_rebuilt_indexes(table, column, !same_operators, &mut rebuilds)
@@ -79,6 +86,7 @@ impl Analyzer<'_> {
                 effect = Effect::rewriting();
             }
         }
+        // Report the indexes that a new collation rebuilds. If the catalog is incomplete, assume that there are some.
         if let Some(collation) = collation {
             let indexed = self
                 .catalog
@@ -89,20 +97,21 @@ impl Analyzer<'_> {
                     "Collation {collation} changes the sort order, so the indexes on {column} are rebuilt while reads and \
                      writes are blocked."
                 );
-                let safe = format!(
+                let safe_sql = format!(
                     "CREATE INDEX CONCURRENTLY ON {table} (({} COLLATE {collation}));\n-- then let queries name \
                      the collation, and drop the old index CONCURRENTLY",
                     quote(column)
                 );
-                self.danger(table, "H30", message, safe);
+                self.danger(table, "H30", message, safe_sql);
                 effect.scan = true;
             }
         }
+        // Report the dependent indexes and constraints, with one safe form that covers them all.
         self.find_revalidated_checks(table, column, &mut rebuilds);
         self.find_revalidated_foreign_keys(table, column, &mut rebuilds);
         if !rebuilds.dangers.is_empty() {
             effect.scan = true;
-            let safe = if effect.rewrite || rebuilds.needs_shadow_column {
+            let safe_sql = if effect.rewrite || rebuilds.needs_shadow_column {
                 shadow_column_sql
             } else {
                 rebuilds
@@ -112,7 +121,7 @@ impl Analyzer<'_> {
                 self.statements(table, &rebuilds.safe_form).join("\n")
             };
             for (rule, message) in rebuilds.dangers {
-                self.danger(table, rule, message, safe.clone());
+                self.danger(table, rule, message, safe_sql.clone());
             }
         }
         effect
@@ -128,16 +137,17 @@ impl Analyzer<'_> {
         rebuilds: &mut DependentRebuilds,
     ) {
         for (name, index) in self.catalog.indexes_of(table) {
-            let keyed = index.keys.iter().flatten().any(|key| key == column);
-            let computed = index.expressions.iter().any(|expr| expr.mentions(column));
+            let is_key_column = index.keys.iter().flatten().any(|key| key == column);
+            let is_in_expression = index.expressions.iter().any(|expr| expr.mentions(column));
             // PostgreSQL rebuilds a partial or expression index that uses the column in any way.
-            let filtered = index.predicate.as_ref().is_some_and(|expr| expr.mentions(column))
-                || keyed && (index.predicate.is_some() || !index.expressions.is_empty());
-            let rule = if computed {
+            let is_in_partial_or_expression_index =
+                index.predicate.as_ref().is_some_and(|expr| expr.mentions(column))
+                    || is_key_column && (index.predicate.is_some() || !index.expressions.is_empty());
+            let rule = if is_in_expression {
                 "H26"
-            } else if filtered {
+            } else if is_in_partial_or_expression_index {
                 "H27"
-            } else if keyed && operators_change {
+            } else if is_key_column && operators_change {
                 "H24"
             } else {
                 continue;
@@ -221,11 +231,12 @@ impl Analyzer<'_> {
                 }
             }
         }
-        for (other, referencing, constraint) in foreign_keys {
-            self.lock(&other, AccessExclusive);
-            self.scan_for_foreign_key(&referencing, &other);
+        // Report each foreign key, and add its removal and recreation to the safe form.
+        for (other_table, referencing, constraint) in foreign_keys {
+            self.lock(&other_table, AccessExclusive);
+            self.scan_for_foreign_key(&referencing, &other_table);
             let message = format!(
-                "{column} is part of a foreign key between {table} and {other}: both are locked against reads and writes \
+                "{column} is part of a foreign key between {table} and {other_table}: both are locked against reads and writes \
                  while every row is checked again."
             );
             rebuilds.dangers.push(("H29", message));
@@ -234,6 +245,7 @@ impl Analyzer<'_> {
             if referencing == *table {
                 rebuilds.add_local_constraint(safe_form);
             } else {
+                // The constraint belongs to another table, so it needs statements of its own around the type change.
                 let [drop, add] = safe_form.actions.as_slice() else {
                     continue;
                 };

@@ -3,6 +3,13 @@
 //!
 //! The old version is the tables themselves. The new version is a schema of views, which use shadow columns (added
 //! columns of the new type). A `twin` is the replacement of an index, constraint or sequence for the shadow columns.
+//! `Keep` selects what remains:
+//!
+//! * `New` converts the tables to the new version, whose views remain.
+//! * `Old` removes the new version.
+//! * `Tables` drops the views of a version that is already contracted.
+//!
+//! A `Table` is a table as the version has recorded it, and `TableFacts` is what the server reports about it now.
 
 use super::create_version::{drop_helper_objects, drop_shadow_columns, exclusive_locks};
 use super::facts::{Facts, State, TableFacts, Version};
@@ -63,6 +70,7 @@ pub fn contract(
             .iter()
             .find(|facts| facts.schema == table.schema && facts.name == table.name);
         match (options.keep, current) {
+            // The old columns will be dropped, so nothing on the table or its partitions may still depend on them.
             (Keep::New, Some(current)) if has_expected_columns(table, current) => {
                 let old_views = check_new_dependents(table, current, version, versions, &mut errors);
                 for partition in facts.partitions_of(&table.schema, &table.name) {
@@ -71,6 +79,7 @@ pub fn contract(
                         errors.push(dependent_object_error(&partition.sql(), &object, &column));
                     }
                 }
+                // Skipping the usage check also skips the check of the triggers.
                 if options.unused_for_s.is_some() {
                     errors.extend(broken_trigger_errors(table, current));
                 }
@@ -110,6 +119,7 @@ pub fn contract(
             }
         });
     }
+    // The cleanup drops the helper objects, and then updates or deletes the version's record.
     let version = literal(&expansion.version);
     let mut cleanup = drop_helper_objects(expansion);
     cleanup.push(match options.keep {
@@ -129,6 +139,7 @@ pub fn contract(
     Ok(steps)
 }
 
+/// Returns whether all recorded columns of the table and their shadow columns still exist.
 fn has_expected_columns(table: &Table, facts: &TableFacts) -> bool {
     table.columns.iter().all(|column| {
         let shadow = column.shadow.as_ref();
@@ -166,13 +177,17 @@ fn check_new_dependents(
 ) -> Vec<String> {
     let mut old_views = Vec::new();
     let mut invalid_index_errors = Vec::new();
-    let mut refuse = |object: String, column: &str| {
+    let mut report_dependent = |object: String, column: &str| {
         errors.push(dependent_object_error(&table.sql(), &object, column));
     };
     for (column, shadow) in table.shadows() {
-        let number = facts.column(&column.name).map_or(0, |facts| facts.number);
-        let uses_column =
-            |columns: &Option<Vec<i32>>| columns.as_ref().is_some_and(|columns| columns.contains(&number));
+        let column_number = facts.column(&column.name).map_or(0, |facts| facts.number);
+        let uses_column = |columns: &Option<Vec<i32>>| {
+            columns
+                .as_ref()
+                .is_some_and(|columns| columns.contains(&column_number))
+        };
+        // Each index on the old column needs a valid twin.
         for index in facts.indexes.iter().filter(|index| uses_column(&index.columns)) {
             let planned = table.indexes.iter().find(|planned| planned.name == index.name);
             let twin =
@@ -185,9 +200,10 @@ fn check_new_dependents(
                     twin.name,
                     index.name
                 )),
-                None => refuse(format!("the index {}", index.name), &column.name),
+                None => report_dependent(format!("the index {}", index.name), &column.name),
             }
         }
+        // Each constraint on the old column needs a twin.
         for constraint in facts.constraints.iter().filter(|it| uses_column(&it.columns)) {
             let planned = table
                 .constraints
@@ -196,31 +212,34 @@ fn check_new_dependents(
             let twin =
                 planned.and_then(|planned| facts.constraints.iter().find(|facts| facts.name == planned.twin));
             if twin.is_none() {
-                refuse(format!("the constraint {}", constraint.name), &column.name);
+                report_dependent(format!("the constraint {}", constraint.name), &column.name);
             }
         }
+        // The CHECK constraint that stands in for NOT NULL on the shadow column must be validated.
         if let Some(check_name) = &shadow.not_null
             && !facts
                 .constraints
                 .iter()
                 .any(|it| it.name == *check_name && it.validated)
         {
-            refuse(
+            report_dependent(
                 format!("{check_name}, which is missing or not validated,"),
                 &shadow.name,
             );
         }
+        // No foreign key may reference the old column.
         for reference in facts
             .referenced_by
             .iter()
-            .filter(|it| it.columns.contains(&number))
+            .filter(|it| it.columns.contains(&column_number))
         {
-            refuse(
+            report_dependent(
                 format!("the foreign key {} of {}", reference.constraint, reference.table),
                 &column.name,
             );
         }
-        for dependent in facts.dependents.iter().filter(|it| it.column == number) {
+        // Of the other dependents, only the views of earlier versions may be dropped.
+        for dependent in facts.dependents.iter().filter(|it| it.column == column_number) {
             let is_earlier_version = |schema: &String| {
                 *schema != version.version && versions.iter().any(|version| version.version == *schema)
             };
@@ -228,7 +247,7 @@ fn check_new_dependents(
                 (Some(schema), Some(view)) if is_earlier_version(schema) => {
                     old_views.push(format!("{}.{}", quote(schema), quote(view)));
                 }
-                _ => refuse(dependent.describe(), &column.name),
+                _ => report_dependent(dependent.describe(), &column.name),
             }
         }
     }
@@ -333,6 +352,7 @@ fn keep_new(expansion: &Expansion, table: &Table, old_views: &[String], unused_f
     for view in old_views {
         sql.push(format!("DROP VIEW {view}"));
     }
+    // Drop the synchronizing triggers and the old columns, and put the shadow columns and twins in their place.
     if table.has_shadows() {
         let (first, last) = functions::trigger_names(expansion);
         for trigger in [first, last] {
@@ -350,9 +370,11 @@ fn keep_new(expansion: &Expansion, table: &Table, old_views: &[String], unused_f
             sql.extend(promote_shadow_column(table, &column.new_name, shadow));
         }
         sql.extend(rename_replacements(table));
+        // The tables that the foreign keys reference are locked too.
         let parents = table.constraints.iter().filter_map(|it| it.parent.clone());
         locks.extend(parents.map(|parent| (parent, "AccessExclusiveLock".to_owned())));
     }
+    // Apply the renames of the other columns and of the table.
     for column in &table.columns {
         if column.shadow.is_none() && column.name != column.new_name {
             let (from, to) = (quote(&column.name), quote(&column.new_name));
@@ -381,6 +403,7 @@ fn prepare_column_drop(expansion: &Expansion, table: &Table, new_name: &str, sha
             quote(new_name)
         ));
     }
+    // An identity column gets a new sequence that continues from the old one. Any other sequence changes its owner.
     if let (Some(identity), Some(sequence)) = (&shadow.identity, &shadow.sequence) {
         let (name, column) = (table.sql(), quote(&shadow.name));
         let twin = format!("{}.{}", quote(&table.schema), quote(&identity.twin));
@@ -455,6 +478,7 @@ fn rename_replacements(table: &Table) -> Vec<String> {
     let mut sql = Vec::new();
     for index in &table.indexes {
         let twin = quote(&index.twin);
+        // The twin of a primary key or unique constraint becomes that constraint. `put_off` is its DEFERRABLE clause.
         sql.push(match &index.key {
             Some(key) => format!(
                 "ALTER TABLE {name} ADD CONSTRAINT {} {} USING INDEX {twin} {}",
@@ -468,6 +492,7 @@ fn rename_replacements(table: &Table) -> Vec<String> {
                 quote(&index.name)
             ),
         });
+        // `parts` holds the indexes of the partitions.
         let parts = index.parts.iter();
         sql.extend(parts.map(|part| format!("ALTER INDEX {} RENAME TO {}", part.twin, quote(&part.name))));
     }

@@ -1,9 +1,10 @@
-//! Generates the trigger functions that keep each old column in sync with its shadow column, an added column of the new
-//! type that the new application uses.
+//! Generates the trigger functions that let the old and the new version of an application use one table during a schema
+//! change (an `Expansion`). Each changed column has a shadow column: an added column of the new type that the new
+//! application uses. The triggers keep the two in sync. `up` converts from the old type to the new, and `down` converts
+//! back.
 //!
 //! While the shadow columns of existing rows are filled (the backfill), there is one trigger. It fires last and
-//! computes every shadow column from the old row. Once the new application may write (the version is open), there are
-//! two:
+//! computes every shadow column from the old row. Once the new application may write, there are two:
 //!
 //! * The first fires before the table's own triggers. It copies writes from the new column to the old one, so that
 //!   those triggers and CHECK constraints see the column that they expect.
@@ -12,12 +13,13 @@
 //!
 //! Neither fires the other, because both only modify the row that is about to be written.
 //!
-//! Values are compared by their stored representation, so 1.0 differs from 1.00.
+//! Values are compared by their stored representation (`record_image_ne`), so 1.0 differs from 1.00.
 
 use super::{Column, Expansion, SETTINGS, Shadow, Table, literal};
 use crate::model::quote;
 
-/// Returns the names of a version's first and last trigger. PostgreSQL fires triggers in name order.
+/// Returns the names of a version's first and last trigger. PostgreSQL fires triggers in name order, in which `!` comes
+/// before letters and digits, and `~` after them.
 pub fn trigger_names(expansion: &Expansion) -> (String, String) {
     let version = &expansion.version;
     (
@@ -26,10 +28,10 @@ pub fn trigger_names(expansion: &Expansion) -> (String, String) {
     )
 }
 
-/// Returns the SQL name of a trigger function. `number` is the table's index in `expansion.tables`, and `position` is
+/// Returns the SQL name of a trigger function. `table_index` refers to `expansion.tables`, and `position` is
 /// `"first"` or `"last"`.
-pub fn function_name(expansion: &Expansion, number: usize, position: &str) -> String {
-    format!("{}.pgctl_{position}_{number}", expansion.schema())
+pub fn function_name(expansion: &Expansion, table_index: usize, position: &str) -> String {
+    format!("{}.pgctl_{position}_{table_index}", expansion.schema())
 }
 
 /// Returns SQL for the function `pgctl_note`, which records that a version is being written to. It stores the current
@@ -44,14 +46,14 @@ pub fn create_usage_recorder(expansion: &Expansion) -> String {
 }
 
 /// Returns the trigger function for the backfill, which recomputes the shadow columns on every write.
-pub fn backfill_function(expansion: &Expansion, table: &Table, number: usize) -> String {
+pub fn backfill_function(expansion: &Expansion, table: &Table, table_index: usize) -> String {
     let lines: Vec<String> = table
         .shadows()
         .map(|(column, shadow)| format!("  NEW.{} := {};", quote(&shadow.name), up(table, column, shadow)))
         .collect();
     create_function_sql(
         expansion,
-        &function_name(expansion, number, "last"),
+        &function_name(expansion, table_index, "last"),
         "",
         &lines.join("\n"),
     )
@@ -61,7 +63,7 @@ pub fn backfill_function(expansion: &Expansion, table: &Table, number: usize) ->
 ///
 /// In the generated code, `used` records that the write came through the new version, and `there_N` holds the old value
 /// converted to the new type.
-pub fn first_function(expansion: &Expansion, table: &Table, number: usize) -> String {
+pub fn first_function(expansion: &Expansion, table: &Table, table_index: usize) -> String {
     let mut lines = Vec::new();
     let mut declarations = "  used boolean := false;".to_owned();
     for (position, (column, shadow)) in table.shadows().enumerate() {
@@ -69,7 +71,8 @@ pub fn first_function(expansion: &Expansion, table: &Table, number: usize) -> St
         let down = down(table, column, shadow);
         let mut assign_old = format!("NEW.{old} := {down};");
         if table.partitioned {
-            // An update that moves a row to another partition inserts it there with both values already correct.
+            // An update that moves a row to another partition inserts it there with both values already correct. So
+            // set the old column only if it is null or does not convert to the new one.
             declarations.push_str(&format!("\n  there_{position} {}.{new}%TYPE;", table.sql()));
             assign_old = format!(
                 "there_{position} := {}; IF NEW.{old} IS NOT DISTINCT FROM NULL OR record_image_ne(ROW(NEW.{new}), ROW(there_{position})) THEN \
@@ -77,6 +80,7 @@ pub fn first_function(expansion: &Expansion, table: &Table, number: usize) -> St
                 up(table, column, shadow)
             );
         }
+        // Set the old column if an INSERT supplies the new one, or if an UPDATE changes only the new one.
         lines.push(format!(
             "  IF TG_OP = 'INSERT' THEN\n    IF NEW.{new} IS DISTINCT FROM NULL THEN {assign_old} used := true; END IF;\n  \
              ELSIF {} AND NOT {} THEN\n    NEW.{old} := {down}; used := true;\n  END IF;",
@@ -87,7 +91,7 @@ pub fn first_function(expansion: &Expansion, table: &Table, number: usize) -> St
     lines.push(record_usage_sql(expansion, "new"));
     create_function_sql(
         expansion,
-        &function_name(expansion, number, "first"),
+        &function_name(expansion, table_index, "first"),
         &declarations,
         &lines.join("\n"),
     )
@@ -97,7 +101,7 @@ pub fn first_function(expansion: &Expansion, table: &Table, number: usize) -> St
 ///
 /// In the generated code, `used` records that the write came through the old version, and `back_N` holds the new value
 /// converted back to the old type.
-pub fn last_function(expansion: &Expansion, table: &Table, number: usize) -> String {
+pub fn last_function(expansion: &Expansion, table: &Table, table_index: usize) -> String {
     let mut lines = Vec::new();
     let mut declarations = "  used boolean := false;".to_owned();
     for (position, (column, shadow)) in table.shadows().enumerate() {
@@ -109,6 +113,7 @@ pub fn last_function(expansion: &Expansion, table: &Table, number: usize) -> Str
         let if_both_written = format!(
             "back_{position} := {down};\n      IF record_image_ne(ROW(NEW.{old}), ROW(back_{position})) THEN NEW.{new} := {up}; END IF;"
         );
+        // Set the new column if an INSERT leaves it null, or if an UPDATE changes only the old one.
         lines.push(format!(
             "  IF TG_OP = 'INSERT' THEN\n    IF NEW.{new} IS NOT DISTINCT FROM NULL THEN\n      used := used OR NEW.{old} IS \
              DISTINCT FROM NULL;\n      NEW.{new} := {up};\n    ELSE\n      {if_both_written}\n    END IF;\n  ELSIF {} THEN\n    IF NOT {} \
@@ -120,7 +125,7 @@ pub fn last_function(expansion: &Expansion, table: &Table, number: usize) -> Str
     lines.push(record_usage_sql(expansion, "old"));
     create_function_sql(
         expansion,
-        &function_name(expansion, number, "last"),
+        &function_name(expansion, table_index, "last"),
         &declarations,
         &lines.join("\n"),
     )
@@ -151,6 +156,7 @@ pub fn conversion_sql(table: &str, column: &str, value: &str, expression: Option
     }
 }
 
+/// Returns an SQL condition that is true if an UPDATE changes `column`.
 fn changed_condition(column: &str) -> String {
     format!("record_image_ne(ROW(NEW.{column}), ROW(OLD.{column}))")
 }
@@ -164,6 +170,7 @@ fn record_usage_sql(expansion: &Expansion, version: &str) -> String {
     )
 }
 
+/// Wraps the PL/pgSQL `declarations` and `body` in a statement that creates a trigger function.
 fn create_function_sql(expansion: &Expansion, name: &str, declarations: &str, body: &str) -> String {
     let settings: Vec<String> = SETTINGS
         .iter()

@@ -1,5 +1,7 @@
-//! Parses names, name lists and types. `Cursor::at` tests for keywords at the current token, and `Cursor::eat` also
-//! consumes them.
+//! Parses names, name lists and types.
+//!
+//! The parsers build on three methods of `Cursor`: `at` tests for keywords at the current token, `eat` also consumes
+//! them, and `parens` consumes a parenthesized group, if there is one, and returns its contents.
 
 use super::cursor::Cursor;
 use super::tokens::SqlTokenKind;
@@ -67,8 +69,9 @@ impl Cursor<'_, '_> {
 
     /// Parses a type, with its modifiers and array bounds.
     pub fn type_name(&mut self) -> Option<TypeName> {
-        let begin = self.rest();
+        let tokens_at_start = self.rest();
         self.eat("setof");
+        // Read the first word of the name, and its schema if it is qualified.
         let mut schema = None;
         let mut words = Vec::new();
         words.push(self.ident()?);
@@ -76,7 +79,7 @@ impl Cursor<'_, '_> {
             schema = words.pop();
             words.push(self.ident()?);
         }
-        let quoted = begin
+        let quoted = tokens_at_start
             .first()
             .is_some_and(|word| word.kind == SqlTokenKind::Quoted);
         // Collect the remaining words of a built-in type name with several words, such as `double precision`.
@@ -99,9 +102,10 @@ impl Cursor<'_, '_> {
             "character" | "char" | "bit" if self.at("varying") => words.extend(self.ident()),
             _ => {}
         }
+        // Read the modifiers, and then the three words of a time zone clause or the fields of an interval.
         let mut mods = self.modifiers();
-        let temporal = matches!(words[0].as_str(), "timestamp" | "time");
-        if temporal && (self.at("with time zone") || self.at("without time zone")) {
+        let may_have_time_zone = matches!(words[0].as_str(), "timestamp" | "time");
+        if may_have_time_zone && (self.at("with time zone") || self.at("without time zone")) {
             for _ in 0..3 {
                 words.extend(self.ident());
             }
@@ -117,6 +121,7 @@ impl Cursor<'_, '_> {
                 mods.extend(self.modifiers());
             }
         }
+        // Skip `ARRAY` and any array bounds. Only their presence matters.
         let mut array = false;
         loop {
             if self.eat("array") {
@@ -129,6 +134,7 @@ impl Cursor<'_, '_> {
                 break;
             }
         }
+        // Normalize the name, so that different spellings of one type are equal.
         let written = words.join(" ");
         let user_schema = schema.filter(|schema| schema != "public" && schema != "pg_catalog");
         let base = match user_schema {
@@ -139,15 +145,16 @@ impl Cursor<'_, '_> {
         if matches!(base.as_str(), "bpchar" | "bit") && mods.is_empty() && written != "bpchar" {
             mods.push(1);
         }
+        // The precision in `float(p)` is not a modifier of the resulting type.
         if base == "float8" && written == "float" {
             mods.clear();
         }
-        let consumed = begin.len() - self.rest().len();
+        let consumed = tokens_at_start.len() - self.rest().len();
         Some(TypeName {
             base,
             mods,
             array,
-            sql: self.text(&begin[..consumed]),
+            sql: self.text(&tokens_at_start[..consumed]),
         })
     }
 
@@ -172,32 +179,35 @@ impl Cursor<'_, '_> {
 
     /// Returns the tables that the remaining tokens read: the names after FROM and JOIN, except functions and CTEs.
     pub fn reads(&self) -> Vec<Name> {
-        let words = self.rest();
+        let tokens = self.rest();
+        // Collect the names of the CTEs: `name AS (`, `name AS MATERIALIZED` or `name AS NOT MATERIALIZED`.
         let mut cte_names = Vec::new();
-        for (at, word) in words.iter().enumerate() {
-            let begins_cte = word.is("as")
-                && words
-                    .get(at + 1)
+        for (index, token) in tokens.iter().enumerate() {
+            let begins_cte = token.is("as")
+                && tokens
+                    .get(index + 1)
                     .is_some_and(|next| next.is("(") || next.is("materialized") || next.is("not"));
-            if begins_cte && at > 0 && words[at - 1].is_name() {
-                cte_names.push(words[at - 1].folded.clone());
+            if begins_cte && index > 0 && tokens[index - 1].is_name() {
+                cte_names.push(tokens[index - 1].folded.clone());
             }
         }
-        let mut found = Vec::new();
-        for (at, word) in words.iter().enumerate() {
+        // Collect the table after each JOIN, and the comma-separated tables after each FROM.
+        let mut tables = Vec::new();
+        for (index, token) in tokens.iter().enumerate() {
             // `IS DISTINCT FROM` is not followed by a table.
-            if !(word.is("from") || word.is("join")) || at > 0 && words[at - 1].is("distinct") {
+            if !(token.is("from") || token.is("join")) || index > 0 && tokens[index - 1].is("distinct") {
                 continue;
             }
-            let mut rest = self.subcursor(&words[at + 1..]);
+            let mut rest = self.subcursor(&tokens[index + 1..]);
             loop {
                 rest.eat("lateral");
                 let Some((name, _)) = rest.table() else { break };
                 let is_cte = name.schema.is_none() && cte_names.contains(&name.name);
-                if !rest.at("(") && !is_cte && !found.contains(&name) {
-                    found.push(name);
+                // A name that is followed by a parenthesis is a function.
+                if !rest.at("(") && !is_cte && !tables.contains(&name) {
+                    tables.push(name);
                 }
-                if word.is("join") {
+                if token.is("join") {
                     break;
                 }
                 // Skip an optional alias and its column list. Another table may follow.
@@ -215,7 +225,7 @@ impl Cursor<'_, '_> {
                 }
             }
         }
-        found
+        tables
     }
 
     /// Returns the unquoted string literals among the remaining tokens.

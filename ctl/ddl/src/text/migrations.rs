@@ -59,17 +59,18 @@ pub fn strip_down_sections(script: &str) -> (Cow<'_, str>, Vec<usize>) {
     }
 }
 
+/// Returns whether `line` is a comment that begins with one of `marks`, as whole words and in any case.
 fn is_marker(line: &str, marks: &[&str]) -> bool {
     let Some(comment) = line.trim_start().strip_prefix("--") else {
         return false;
     };
     let words = comment.trim_matches(|c: char| c == '-' || c.is_whitespace());
     marks.iter().any(|mark| {
-        let same = words
+        let starts_with_mark = words
             .get(..mark.len())
             .is_some_and(|begin| begin.eq_ignore_ascii_case(mark));
         // Options may follow: `-- migrate:down transaction:false`.
-        same && !words[mark.len()..].starts_with(|c: char| !c.is_whitespace())
+        starts_with_mark && !words[mark.len()..].starts_with(|c: char| !c.is_whitespace())
     })
 }
 
@@ -89,6 +90,7 @@ pub fn is_down_migration(name: &str, has_sibling: impl Fn(&str) -> bool) -> bool
     if undo.starts_with(|c: char| c.is_ascii_digit()) && undo.contains("__") {
         return true;
     }
+    // For `x_down.sql`, look for `x_up.sql` (with the same separator) or `x.sql`.
     ["_down", "-down"].iter().any(|suffix| {
         let (base_len, extension) = (stem.len().saturating_sub(suffix.len()), &name[stem.len()..]);
         lower.ends_with(suffix)
@@ -97,6 +99,7 @@ pub fn is_down_migration(name: &str, has_sibling: impl Fn(&str) -> bool) -> bool
     })
 }
 
+/// Returns the name without its `.sql` extension.
 fn stem(name: &str) -> &str {
     match name.rsplit_once('.') {
         Some((stem, extension)) if extension.eq_ignore_ascii_case("sql") => stem,
@@ -120,6 +123,7 @@ pub fn sqitch_order(plan: &str) -> Vec<String> {
     let mut order: Vec<String> = Vec::new();
     let mut tag = "";
     for line in lines(plan).map(str::trim) {
+        // `%` begins a pragma, `#` a comment, and `@` a tag. Any other line names a change.
         if line.is_empty() || line.starts_with(['%', '#']) {
             continue;
         }
@@ -155,23 +159,27 @@ struct SortKey<'a> {
 impl<'a> SortKey<'a> {
     fn parse(name: &'a str) -> SortKey<'a> {
         let (prefix, mut rest) = split_text(stem(name));
+        // Read the version: numbers that are separated by `.`, `_` or `-`.
         let mut version = Vec::new();
-        if let Some((day, after)) = split_diesel_timestamp(rest) {
-            version.push((day.len(), Cow::Owned(day)));
+        if let Some((timestamp, after)) = split_diesel_timestamp(rest) {
+            version.push((timestamp.len(), Cow::Owned(timestamp)));
             rest = after;
         }
         while rest.starts_with(|c: char| c.is_ascii_digit()) {
             let (number, after) = split_digits(rest);
             version.push(number);
             rest = after;
-            let next = after.strip_prefix(['.', '_', '-']).unwrap_or_default();
-            let part = next.trim_start_matches(|c: char| c.is_ascii_digit());
-            // In `1_2fa`, the 2 is part of a word, not of the version.
-            if part.len() == next.len() || part.starts_with(char::is_alphanumeric) {
+            let after_separator = after.strip_prefix(['.', '_', '-']).unwrap_or_default();
+            let after_next_number = after_separator.trim_start_matches(|c: char| c.is_ascii_digit());
+            // The version ends if no further number follows. In `1_2fa`, the 2 is part of a word, not of the version.
+            if after_next_number.len() == after_separator.len()
+                || after_next_number.starts_with(char::is_alphanumeric)
+            {
                 break;
             }
-            rest = next;
+            rest = after_separator;
         }
+        // Split the remainder, so that its numbers also sort by value.
         let mut parts = Vec::new();
         while !rest.is_empty() {
             let (word, after) = split_text(rest);
@@ -192,16 +200,17 @@ impl<'a> SortKey<'a> {
 fn split_diesel_timestamp(name: &str) -> Option<(String, &str)> {
     const LENGTH: usize = "2017-08-31-230457".len();
     let (stamp, after) = name.split_at_checked(LENGTH)?;
-    let dashes = [4, 7, 10];
-    let fits = stamp.bytes().enumerate().all(|(at, byte)| {
-        if dashes.contains(&at) {
+    let dash_positions = [4, 7, 10];
+    let has_timestamp_format = stamp.bytes().enumerate().all(|(at, byte)| {
+        if dash_positions.contains(&at) {
             byte == b'-'
         } else {
             byte.is_ascii_digit()
         }
     });
-    let ends = after.starts_with(['_', '-']) || after.is_empty();
-    (fits && ends).then(|| (stamp.replace('-', ""), after.trim_start_matches('-')))
+    let ends_at_separator = after.starts_with(['_', '-']) || after.is_empty();
+    (has_timestamp_format && ends_at_separator)
+        .then(|| (stamp.replace('-', ""), after.trim_start_matches('-')))
 }
 
 /// Splits before the first digit.

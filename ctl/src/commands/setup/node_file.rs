@@ -27,6 +27,7 @@ pub(super) const S3_VARIABLES: [(&str, &str); 4] = [
 ];
 const HEADER: &str = "# Written by pgctl init or join. docs/config.md describes every key.\n\n";
 
+/// The content of a `node.toml`, which need not have been written yet.
 pub(super) struct NodeFile {
     path: PathBuf,
     table: Table,
@@ -35,6 +36,7 @@ pub(super) struct NodeFile {
     is_generated: bool,
 }
 
+/// Returns the default path of the cluster secret, next to the configuration file `config`.
 pub(super) fn secret_file(config: &Path) -> PathBuf {
     std::path::absolute(config.with_file_name("cluster.key")).unwrap_or_default()
 }
@@ -44,7 +46,8 @@ fn path_string(path: &Path) -> String {
 }
 
 impl NodeFile {
-    /// Loads the file of a node that is already set up. Options that contradict it are an error.
+    /// Loads the file of a node that is already set up. Returns `None` if it is missing or still the sample. Options
+    /// that contradict the file are an error.
     pub(super) fn existing(
         path: &Path,
         options: &NodeOptions,
@@ -60,21 +63,24 @@ impl NodeFile {
         let file = NodeFile {
             path: path.to_owned(),
             table: local_node::read(path)?,
+            // The file must have pgctl's header, and no comment other than the placeholder for `postgres.hba`.
             is_generated: content.is_ok_and(|text| {
                 text.strip_prefix(HEADER)
                     .is_some_and(|rest| !rest.replace(local_node::NO_HBA_ENTRY, "").contains('#'))
             }),
         };
-        let string = |section, key| text(&file.table, section, key).map(str::to_owned);
-        let address = |section| string(section, "listen").and_then(|it| it.parse::<SocketAddr>().ok());
-        let port = |section| address(section).map(|it| it.port().to_string());
-        let path_of = |path: &Option<PathBuf>| {
+        // These helpers turn the options and the file's values into comparable strings.
+        let file_string = |section, key| text(&file.table, section, key).map(str::to_owned);
+        let file_listen_address =
+            |section| file_string(section, "listen").and_then(|it| it.parse::<SocketAddr>().ok());
+        let file_port = |section| file_listen_address(section).map(|it| it.port().to_string());
+        let given_path = |path: &Option<PathBuf>| {
             path.as_deref()
                 .and_then(|path| absolute(path).ok())
                 .as_deref()
                 .map(path_string)
         };
-        let list = |key| {
+        let file_postgres_list = |key| {
             file.table
                 .get("postgres")
                 .and_then(|it| it.get(key))
@@ -82,17 +88,17 @@ impl NodeFile {
         };
         let given_list = |items: Vec<String>| (!items.is_empty()).then(|| Value::from(items).to_string());
         // Each entry is an option, its value on the command line, and its value in the file.
-        let pairs = [
+        let comparisons = [
             (
                 "--cluster-name",
                 cluster_name.map(str::to_owned),
-                string("cluster", "name"),
+                file_string("cluster", "name"),
             ),
-            ("--name", options.name.clone(), string("node", "name")),
+            ("--name", options.name.clone(), file_string("node", "name")),
             (
                 "--address",
                 options.address.map(|it| it.to_string()),
-                address("peer").map(|it| it.ip().to_string()),
+                file_listen_address("peer").map(|it| it.ip().to_string()),
             ),
             (
                 "--witness",
@@ -101,39 +107,43 @@ impl NodeFile {
             ),
             (
                 "--data-dir",
-                path_of(&options.data_dir),
-                string("postgres", "data_dir"),
+                given_path(&options.data_dir),
+                file_string("postgres", "data_dir"),
             ),
             (
                 "--bin-dir",
-                path_of(&options.bin_dir),
-                string("postgres", "bin_dir"),
+                given_path(&options.bin_dir),
+                file_string("postgres", "bin_dir"),
             ),
             (
                 "--state-dir",
-                path_of(&options.state_dir),
-                string("node", "state_dir"),
+                given_path(&options.state_dir),
+                file_string("node", "state_dir"),
             ),
-            ("--port", options.port.map(|it| it.to_string()), port("postgres")),
+            (
+                "--port",
+                options.port.map(|it| it.to_string()),
+                file_port("postgres"),
+            ),
             (
                 "--peer-port",
                 options.peer_port.map(|it| it.to_string()),
-                port("peer"),
+                file_port("peer"),
             ),
             (
                 "--http-port",
                 options.http_port.map(|it| it.to_string()),
-                port("http"),
+                file_port("http"),
             ),
             (
                 "--initdb-option",
                 given_list(options.initdb_option.clone()),
-                list("initdb_options"),
+                file_postgres_list("initdb_options"),
             ),
             (
                 "--allow",
                 given_list(options.allow.iter().map(|it| hba_entry(it)).collect()),
-                list("hba"),
+                file_postgres_list("hba"),
             ),
             (
                 "--repository",
@@ -145,14 +155,15 @@ impl NodeFile {
             ),
             (
                 encryption::OPTION,
-                path_of(&options.repository_key_file),
+                given_path(&options.repository_key_file),
                 file.key_file(),
             ),
         ];
+        // Reject the first option that was given and differs. A witness has no use for some of them.
         let is_ignored = |option: &str| {
             file.is_witness() && ["--repository", encryption::OPTION, "--allow"].contains(&option)
         };
-        match pairs
+        match comparisons
             .iter()
             .find(|(option, given, written)| given.is_some() && given != written && !is_ignored(option))
         {
@@ -175,7 +186,9 @@ impl NodeFile {
         ip: IpAddr,
         cluster: Option<&Cluster>,
     ) -> Result<NodeFile, Failure> {
-        let address = |port: Option<u16>, default| SocketAddr::new(ip, port.unwrap_or(default)).to_string();
+        let address = |port: Option<u16>, default_network| {
+            SocketAddr::new(ip, port.unwrap_or(default_network)).to_string()
+        };
         let name = options.name.clone().unwrap_or_else(machine::name);
         let state_dir = absolute(
             options
@@ -215,6 +228,7 @@ impl NodeFile {
             [security]
             secret_file = secret
         };
+        // A data node also needs `[postgres]`, and `[archive]` if it has a repository.
         if !options.witness {
             let server = machine::server(options, cluster_name, cluster)?;
             let sockets = if nix::unistd::Uid::effective().is_root() {
@@ -223,21 +237,25 @@ impl NodeFile {
                 "/tmp"
             };
             let port = options.port.or(server.adopted_port).unwrap_or(5432);
-            let any = if ip.is_ipv4() { "0.0.0.0" } else { "[::]" };
-            let (listen, advertise) = (format!("{any}:{port}"), SocketAddr::new(ip, port).to_string());
+            let wildcard_address = if ip.is_ipv4() { "0.0.0.0" } else { "[::]" };
+            let (listen, advertise) = (
+                format!("{wildcard_address}:{port}"),
+                SocketAddr::new(ip, port).to_string(),
+            );
             let (data_dir, bin_dir, user) = (
                 path_string(&server.data_dir),
                 path_string(&server.bin_dir),
                 server.account.name,
             );
             let mut hba: Vec<String> = options.allow.iter().map(|network| hba_entry(network)).collect();
-            // A new entry would take precedence over those of an existing server.
-            let default = if server.adopted_port.is_some() {
+            // Without `--allow`, a new server admits its own subnets. An adopted one gets no entry, because that would
+            // take precedence over its existing entries.
+            let default_network = if server.adopted_port.is_some() {
                 NO_NETWORK
             } else {
                 OWN_SUBNETS
             };
-            hba.extend(hba.is_empty().then(|| hba_entry(default)));
+            hba.extend(hba.is_empty().then(|| hba_entry(default_network)));
             let (initdb, is_running) = (options.initdb_option.clone(), server.is_running);
             table.extend(toml! {
                 [postgres]
@@ -314,6 +332,7 @@ impl NodeFile {
                 candidates.into_iter().find(|network| hba_entry(network) == entry)
             });
         let mut networks: Vec<&str> = networks.collect();
+        // The default needs no option.
         if networks == [OWN_SUBNETS] {
             networks.clear();
         }
@@ -403,6 +422,8 @@ impl NodeFile {
             .is_some_and(|it| it.len() == 1);
         let has_state =
             std::fs::read_dir(self.required("node", "state_dir")?).is_ok_and(|mut it| it.next().is_some());
+        // A node that has started as a first node but is not a member has its own cluster, even if the name is the
+        // same.
         if configured_cluster != cluster.name || (is_first_node && has_state && !is_listed) {
             let message =
                 format!("this node is already set up for another cluster, named \"{configured_cluster}\"");
@@ -459,7 +480,8 @@ impl NodeFile {
         self.install()
     }
 
-    /// Replaces the file, if the agent accepts the new content.
+    /// Writes the file, once the agent's configuration check has accepted a draft of it. Does nothing if the file is
+    /// unchanged or has an operator's comments.
     pub(super) fn install(&self) -> Result<(), Failure> {
         let content = format!("{HEADER}{}", self.table);
         if !self.is_generated || limits::read_to_string(&self.path).is_ok_and(|text| text == content) {
@@ -478,6 +500,7 @@ impl NodeFile {
     }
 }
 
+/// Converts a value of `--allow` into a `pg_hba.conf` entry.
 fn hba_entry(network: &str) -> String {
     match network {
         NO_NETWORK => crate::local_node::NO_HBA_ENTRY.to_owned(),

@@ -35,31 +35,33 @@ impl ClusterState {
     /// timeline number, servers would confuse the two histories. Two standby clusters may also be promoted, so the
     /// distance depends on the cluster ID.
     fn timeline_step(&self) -> u32 {
+        // `following` is set in a standby cluster.
         match self.following {
-            // Level 0 agents use the next number, and all agents must compute the same one.
+            // Agents at feature level 0 use the next number, and all agents must compute the same one.
             None if self.level == 0 => 1,
             None => TIMELINE_STEP,
             Some(_) => {
-                let id = self
+                let id_checksum = self
                     .cluster_id
                     .bytes()
                     .fold(0_u32, |sum, byte| sum.wrapping_add(u32::from(byte)));
-                SITE_TIMELINE_GAP + id % SITE_TIMELINE_GAP
+                SITE_TIMELINE_GAP + id_checksum % SITE_TIMELINE_GAP
             }
         }
     }
 
     /// Reserves a timeline above every known one, so that no two promotions share a number.
     pub(super) fn timeline_after(&self, change: &EpochChange) -> Result<TimelineId, Rejected> {
+        // `released` holds what each node reported when it committed to the new epoch.
         let positions = change.released.values().filter_map(|release| release.position);
         // Level 0 agents do not know `newest_timeline`.
-        let used = change
+        let newest_known = change
             .released
             .values()
             .filter_map(|release| release.newest_timeline.filter(|_| self.level > 0));
         let highest = positions
             .map(|position| position.timeline)
-            .chain(used)
+            .chain(newest_known)
             .fold(self.timeline, TimelineId::max);
         highest
             .0

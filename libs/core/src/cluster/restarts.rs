@@ -61,6 +61,8 @@ impl RollingRestart {
 }
 
 impl ClusterState {
+    /// Applies `command` to the rolling restart. A `Begin` or `Done` that does not fit the current state changes
+    /// nothing.
     pub(super) fn change_restart(
         &mut self,
         request: Option<&RequestId>,
@@ -73,6 +75,7 @@ impl ClusterState {
                 .is_paused(ProcedureKind::Restart, &rolling.request)
         });
         let Some(rolling) = &mut self.restart else {
+            // No restart is in progress or scheduled, so only a request has any effect.
             return match (command, request) {
                 (RestartCommand::Request { nodes, due, in_place }, Some(request)) => {
                     let rolling = RollingRestart {
@@ -100,13 +103,14 @@ impl ClusterState {
                 if rolling.turn.is_none() && rolling.left.contains(node) && !paused =>
             {
                 rolling.turn = Some(*node);
+                // `holder` is the primary.
                 let restarts_primary_in_place =
                     rolling.in_place && self.holder == Some(*node) && self.switchover.is_none();
-                let switchover = rolling.switchover_request_id();
+                let switchover_request = rolling.switchover_request_id();
                 if restarts_primary_in_place {
                     // Switch over to the same node. Apart from the target, this is an ordinary switchover.
                     self.switchover = Some(Switchover {
-                        request: switchover,
+                        request: switchover_request,
                         from: *node,
                         to: *node,
                         epoch: self.epoch,
@@ -143,15 +147,16 @@ impl ClusterState {
         }
     }
 
+    /// Validates and stores a new restart. Only one that starts immediately is checked for conflicting procedures here.
     fn request_restart(&mut self, rolling: RollingRestart, at: WallTime) -> Outcome {
         if rolling.due.is_none() {
             self.check_no_conflict(ProcedureKind::Restart)?;
         }
-        let is_data = |node: &NodeId| {
+        let is_data_node = |node: &NodeId| {
             let member = self.members.get(node);
             member.is_some_and(|member| member.kind == MemberKind::Data)
         };
-        if rolling.left.is_empty() || !rolling.left.iter().all(is_data) {
+        if rolling.left.is_empty() || !rolling.left.iter().all(is_data_node) {
             return Err(conflict(
                 "not-a-data-node",
                 "only data nodes can be restarted; see \"pgctl list\"",

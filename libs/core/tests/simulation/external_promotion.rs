@@ -28,6 +28,7 @@ impl World {
             .filter(|node| state.holder != Some(id(*node)))
             .filter(|node| self.nodes[*node].server.run == RunState::Standby)
             .collect();
+        // The promotion makes the standby's data unusable, so the cluster must be able to do without it.
         if standbys.is_empty() || !self.may_lose_data() {
             return;
         }
@@ -65,6 +66,7 @@ impl World {
             true => "a standby was promoted manually",
             false => "a standby was promoted manually while its agent was down",
         });
+        // Start a new branch of the WAL history, and make the server a primary that belongs to no epoch.
         let branch = self.wal.begin_manual(timeline, data.position);
         let position = WalPoint {
             branch,
@@ -84,6 +86,7 @@ impl World {
             ..data
         });
         self.trace(|| format!("--- n{} is promoted manually at {position:?}", node + 1));
+        // Schedule the checkpoint that follows a promotion.
         let delay = self.draw_duration(5 * MS, 300 * MS);
         self.server_after(node, delay, Step::Checkpointed);
         self.wake_node_loop(node);
@@ -92,11 +95,11 @@ impl World {
     /// Returns whether `timeline` was granted with no unused number before it, as older agents did (docs/safety.md,
     /// section 6).
     fn was_granted_without_gap(&self, timeline: u32) -> bool {
-        let mut last = 1;
+        let mut latest_granted = 1;
         self.raft.newest().history.iter().any(|record| {
-            let is_consecutive = record.timeline.0 == last + 1;
-            last = record.timeline.0;
-            is_consecutive && last == timeline
+            let is_consecutive = record.timeline.0 == latest_granted + 1;
+            latest_granted = record.timeline.0;
+            is_consecutive && latest_granted == timeline
         })
     }
 
@@ -129,7 +132,7 @@ impl World {
     /// Checks that the agent kills a server promoted without a grant, regardless of earlier fences.
     pub fn check_manual_promotion_fenced(&mut self, node: usize) {
         let sim_node = &self.nodes[node];
-        let Some(since) = sim_node
+        let Some(promoted_at) = sim_node
             .server
             .manually_promoted_at
             .filter(|_| sim_node.server.run == RunState::Primary)
@@ -137,13 +140,13 @@ impl World {
             return;
         };
         // The timeout starts once no injected fault delays the agent or the kill.
-        let from = since
+        let timeout_start = promoted_at
             .max(sim_node.agent_since)
             .max(sim_node.lag_until)
             .max(sim_node.unkillable_until)
             .max(sim_node.server.hung_until);
         let agent_runs = sim_node.agent.is_some() && !sim_node.frozen;
-        if agent_runs && self.now > from + manual_promotion_kill_timeout() {
+        if agent_runs && self.now > timeout_start + manual_promotion_kill_timeout() {
             self.violation(&format!(
                 "n{} was promoted manually, and its agent leaves it writable",
                 node + 1

@@ -1,7 +1,10 @@
 //! Tests which of several existing data directories is chosen at bootstrap. Its node becomes the cluster's `creator`.
 //!
-//! Positions are `(timeline, lsn)` pairs. `primary` is a running primary, and takes a position, the LSN at which its
-//! timeline forked, an epoch (0 before the cluster has chosen a primary) and its standbys.
+//! A stopped server is described by the path of its WAL, as `(timeline, lsn)` pairs. For example, `[(1, 300), (5,
+//! 400)]` left timeline 1 at LSN 300, and ends at LSN 400 of timeline 5.
+//!
+//! `primary(at(2, 400), 300, 0, &[])` is a running primary at LSN 400 of timeline 2, which forked at LSN 300. Its epoch
+//! is 0, because the cluster has not chosen a primary yet, and it has no standbys.
 
 use crate::fixtures::*;
 use agent_core::cluster::{Command, SyncMode};
@@ -78,15 +81,19 @@ fn directories_that_may_have_diverged_are_refused() {
         end.last_crc = Some(2);
     }
     let cases = [
+        // One has WAL beyond the point where the other forked.
         (follower(&[(1, 900)]), writer(&[(1, 300), (5, 400)])),
+        // They forked to different timelines, or to the same timeline at different points.
         (follower(&[(1, 300), (2, 400)]), follower(&[(1, 300), (3, 400)])),
         (follower(&[(1, 200), (2, 400)]), follower(&[(1, 300), (2, 500)])),
+        // Both were primaries on one timeline, and differ in their end of WAL or in their last record.
         (writer(&[(1, 300)]), writer(&[(1, 400)])),
         (writer(&[(1, 300)]), other_record),
         (
             primary(at(2, 400), 300, 0, &[]),
             writer(&[(1, 300), (2, 400), (3, 500)]),
         ),
+        // Two primaries are running.
         (primary(at(2, 400), 300, 0, &[]), primary(at(2, 400), 300, 0, &[])),
     ];
     for (one, other) in cases {
@@ -126,6 +133,7 @@ fn nothing_is_chosen_until_every_directory_has_been_read() {
 fn the_first_epoch_waits_if_the_chosen_server_recovers_less_than_another_has() {
     let mut state = bootstrapped(SyncMode::Quorum);
     (state.creator, state.system_id) = (Some(N1), Some(SYSTEM));
+    // n2 has WAL up to LSN 300, so n1 must recover that far.
     for (recovered, rule) in [(200, "compare-data-directories"), (300, "first-epoch")] {
         let reports = vec![
             report(N1, standby(at(1, recovered), false)),

@@ -1,17 +1,18 @@
 //! Tests a node's decisions about its server. Each assertion names the decision rule that must fire, and its actions.
 //!
-//! A *grant* makes a node the *lease holder* of a new *epoch*: it may be primary while a majority keeps renewing its
-//! lease. A *pledge* is a node's commitment to the next epoch, after which it must not stream from the old primary. To
-//! *fence* is to kill the server, which the agent then confirms with a *receipt*. `lineage` is the epoch whose timeline
-//! history is known to include the node's data. See `docs/safety.md`, sections 2 and 3.
+//! A failover works as follows. The standbys *pledge* to the next *epoch*, and stop streaming from the old primary. A
+//! *grant* then makes one of them the `holder` of that epoch: it may be primary while a majority keeps renewing its
+//! lease. A primary that loses its lease is *fenced* (killed), which its agent confirms with a *receipt*. See
+//! `docs/safety.md`, sections 2 and 3.
 //!
-//! Rule IDs are released names. `adopting` means waiting for a lease for a primary that is already running,
-//! `open-the-gate` starting to accept writes, `ordered-to-yield` stopping for a manual failover, and
-//! `start-to-complete` starting in order to fetch the WAL that the data needs to become consistent.
+//! The fixtures are:
 //!
-//! In the fixtures, n1 is the primary of epoch 1, and `at(timeline, lsn)` is a WAL position. `primary` takes a
-//! position, the LSN at which its timeline forked, an epoch and each standby's flush LSN. `standby` takes a position
-//! and whether it is streaming. `rule(epoch, primary, k, members)` makes commits wait for `k` of `members`.
+//! * `serving(mode)`: a cluster in which n1 is the primary of epoch 1. Clearing `promotion` means that n1 has its
+//!   grant, but no acknowledged write yet.
+//! * `at(timeline, lsn)`: a WAL position.
+//! * `primary(position, fork_lsn, epoch, standbys)`: a running primary, with each standby's flush LSN.
+//! * `standby(position, is_streaming)`: a running standby.
+//! * `rule(epoch, primary, k, members)`: a synchronous rule that makes commits wait for `k` of `members`.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, bootstrapped, configured, down, node_view, observed, primary, report, request, rule,
@@ -157,6 +158,7 @@ fn after_the_fence_the_server_starts_as_a_standby_and_waits() {
     assert_decides(&view, "needs-a-new-epoch", &[]);
 }
 
+/// `adopting` means waiting for a lease for a primary that is already running.
 #[test]
 fn fences_primary_whose_lease_is_not_confirmed() {
     let state = serving(SyncMode::Quorum);
@@ -167,7 +169,6 @@ fn fences_primary_whose_lease_is_not_confirmed() {
     assert_decides(&view, "adopting", &[]);
     view.memory.adopting_since = Some(MonoTime(NOW.0 - 2_000));
     assert_decides(&view, "adoption-failed", &["Fence"]);
-    // The guard kills the server at the previous agent's deadline.
     // The guard (a separate process) kills the server at the previous agent's deadline, so this agent can wait longer.
     view.lease.inherited = true;
     assert_decides(&view, "adopting", &[]);
@@ -189,6 +190,8 @@ fn ungranted_writes_are_marked_then_rewound() {
     let control = view.pg.control.as_mut().expect("the server has a control file");
     (control.state, control.timeline) = (ControlState::InProduction, TimelineId(3));
     assert_decides(&view, "written-without-a-grant", &["MarkDiverged"]);
+    // Once marked, the data is rewound. `lineage` is the epoch whose timeline history is known to include the node's
+    // data.
     view.pg.diverged = Some("pg_promote".to_owned());
     view.memory.lineage = Some(Epoch(1));
     view.holder = Some(report(N1, primary(at(2, 400), 150, 1, &[])).into());
@@ -267,6 +270,7 @@ fn pledged_standby_disconnects_from_upstream() {
     assert_decides(&view, "cut-off-as-pledged", &["Configure"]);
 }
 
+/// The standby is at LSN 150, but the new timeline forked at 100. If the rewind fails, the standby gets a new copy.
 #[test]
 fn standby_ahead_of_the_new_primary_is_rewound() {
     let mut state = serving(SyncMode::Quorum);
@@ -364,6 +368,7 @@ fn with_all_standbys_there_is_nothing_to_do() {
     );
 }
 
+/// The timeout is 1,000 ms. One millisecond earlier, the node only schedules its next decision.
 #[test]
 fn lost_standby_leaves_sync_set_after_timeout() {
     let state = serving(SyncMode::Quorum);
@@ -437,6 +442,7 @@ fn old_rule_is_dropped_after_marker_is_confirmed() {
     assert_decides(&view, "synchronous-set-changed", &["Propose"]);
 }
 
+/// `open-the-gate` is the step with which a primary starts to accept writes.
 #[test]
 fn first_commit_precedes_accepting_writes() {
     let state = serving(SyncMode::Quorum);
@@ -472,6 +478,7 @@ fn switchover_checkpoints_then_stops_primary() {
     );
 }
 
+/// The primary stops (`ordered-to-yield`) only once the failover's target is running as a standby.
 #[test]
 fn manual_failover_fences_primary_once_target_is_ready() {
     let mut state = serving(SyncMode::Quorum);
@@ -492,6 +499,8 @@ fn manual_failover_fences_primary_once_target_is_ready() {
 
 #[test]
 fn partially_rewound_data_is_never_started() {
+    // Check three nodes in turn: the one that bootstraps the cluster, a standby, and a node that was just granted an
+    // epoch.
     let mut bootstrapping = bootstrapped(SyncMode::Quorum);
     bootstrapping.creator = Some(N1);
     let mut view = node_view(N1, &bootstrapping, down());
@@ -522,6 +531,7 @@ fn fences_holder_whose_server_cannot_start() {
     assert_decides(&view, "holder-cannot-start", &["Fence"]);
 }
 
+/// `start-to-complete` starts the server in order to fetch the WAL that its data needs to become consistent.
 #[test]
 fn rewound_standby_gets_wal_from_successor() {
     let mut state = serving(SyncMode::Quorum);

@@ -67,8 +67,7 @@ async fn is_plaintext(
             let (_, damaged) = repository.read(key).await?;
             Ok(envelope::header(&damaged).is_ok_and(|(header, _)| header.cipher.is_none()))
         }
-        // Ok(false), => Pins and markers are never encrypted, and a data key is protected by the repository key
-        // instead.
+        // Pins and markers are never encrypted, and a data key is protected by the repository key instead.
         Kind::Key | Kind::Pin | Kind::Mark => Ok(false),
         _ => Ok(true),
     }

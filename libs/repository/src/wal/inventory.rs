@@ -118,21 +118,21 @@ pub(crate) fn ranges_from_numbers(
 /// # Errors
 /// Fails if the listing fails or a history file cannot be read.
 pub async fn inventory(repository: &Repository, incarnation: &IncarnationKey) -> Result<Inventory, Error> {
-    let mut names = Vec::new();
-    let mut samples = Vec::new();
+    let mut listed_segments = Vec::new();
+    let mut sample_keys = Vec::new();
     for listed in repository.list(&incarnation.wal()).await? {
         let name = listed.key.rsplit('/').next().unwrap_or_default();
         if let Some(segment) = Segment::parse(name) {
-            names.push((segment, listed.modified_ms, listed.bytes));
+            listed_segments.push((segment, listed.modified_ms, listed.bytes));
             // Only an object that is large enough to have a header is used to detect the segment size.
             if listed.bytes > HEADER_MAX as u64 / 16 {
-                samples.push(listed.key);
+                sample_keys.push(listed.key);
             }
         }
     }
-    let segment_bytes = detect_segment_bytes(repository, &samples).await?;
+    let segment_bytes = detect_segment_bytes(repository, &sample_keys).await?;
     let mut inventory = without_segments(repository, incarnation, segment_bytes).await?;
-    for (segment, modified_ms, bytes) in names {
+    for (segment, modified_ms, bytes) in listed_segments {
         inventory.insert(segment, modified_ms, bytes);
     }
     Ok(inventory)
@@ -227,6 +227,7 @@ impl Inventory {
             .or(self.newest_timeline())
     }
 
+    /// Adds a segment with its modification time and stored size.
     pub(crate) fn insert(&mut self, segment: Segment, modified_ms: i64, bytes: u64) {
         let key = (segment.timeline, segment.number(self.segment_bytes));
         self.segments.entry(key.0).or_default().insert(key.1);
@@ -264,21 +265,23 @@ impl Inventory {
             .collect()
     }
 
-    /// Like [`Inventory::wal_gaps`], as ranges of segment numbers.
+    /// Returns the gaps of `wal_gaps` as ranges of segment numbers. On each timeline, it finds the first and the last
+    /// segment that should exist, and reports those in between that are neither archived nor expired.
     pub(crate) fn unexpected_missing_ranges(&self) -> Vec<SegmentRange> {
         let mut unexpected = Vec::new();
         for timeline in self.timelines() {
             let archived = self.segments.get(&timeline);
             // If a later timeline forked from this one, all segments before the fork must exist.
-            let before_forks = self
+            let last_segments_before_forks = self
                 .histories
                 .values()
                 .filter_map(parent_fork)
                 .filter(|(parent_timeline, _)| *parent_timeline == timeline)
                 .filter_map(|(_, end)| self.segment_number(end).checked_sub(1));
-            let last = before_forks
+            let last = last_segments_before_forks
                 .chain(archived.and_then(|archived| archived.last().copied()))
                 .max();
+            // A timeline starts where it forks from its parent or, without a history, at its oldest archived segment.
             let fork = self.histories.get(&timeline).and_then(parent_fork);
             let first = match fork {
                 Some((_, at)) => Some(self.segment_number(at)),
@@ -311,15 +314,16 @@ impl Inventory {
         let archived = self.segments.get(&span.timeline).unwrap_or(&empty);
         let mut expected = span.first;
         let inside = archived.range(span.first..=span.last.max(span.first));
-        for next in inside.copied().chain([span.last.saturating_add(1)]) {
-            if next > expected {
+        // Walk through the archived segments. An imaginary one just after `span` closes a gap at its end.
+        for archived_number in inside.copied().chain([span.last.saturating_add(1)]) {
+            if archived_number > expected {
                 gaps.push(SegmentRange {
                     timeline: span.timeline,
                     first: expected,
-                    last: next - 1,
+                    last: archived_number - 1,
                 });
             }
-            expected = next.saturating_add(1);
+            expected = archived_number.saturating_add(1);
         }
         gaps
     }
@@ -345,10 +349,10 @@ impl Inventory {
             first,
             last,
         };
-        let bytes = self.segment_bytes.max(1);
+        let segment_bytes = self.segment_bytes.max(1);
         let is_in_range = |name: &String| {
             let segment = Segment::parse(name);
-            segment.is_some_and(|segment| span.contains(segment.timeline, segment.number(bytes)))
+            segment.is_some_and(|segment| span.contains(segment.timeline, segment.number(segment_bytes)))
         };
         let record = self
             .discarded
@@ -357,6 +361,7 @@ impl Inventory {
         Some(format!("discarded by {}: {}", record.node, record.why))
     }
 
+    /// Returns a reason for a gap that a damaged record of discarded WAL might explain, if there is such a record.
     fn possible_discard_reason(&self) -> Option<String> {
         let record_key = self.damaged_discard_records.first()?;
         Some(format!(
@@ -382,16 +387,17 @@ impl Inventory {
                 last,
             }]);
         }
+        // Find `from` among the ancestors of `to`. Each switch names an ancestor and the LSN at which it ended.
         let history = self.histories.get(&to)?;
-        let begin = history
+        let from_index = history
             .switches
             .iter()
             .position(|switch| switch.timeline == from)?;
-        if history.switches[begin].end < start {
+        if history.switches[from_index].end < start {
             return None;
         }
         let mut spans = Vec::new();
-        for switch in &history.switches[begin..] {
+        for switch in &history.switches[from_index..] {
             let fork_segment = self.segment_number(switch.end);
             // The segment that contains a fork is read from the next timeline, which begins with a copy of it.
             if fork_segment > first {
@@ -415,6 +421,7 @@ impl Inventory {
     /// copy of that segment, which is valid up to the fork. Returns the child timeline and the fork LSN.
     #[must_use]
     pub fn fork_segment_copy(&self, timeline: TimelineId, number: u64) -> Option<(TimelineId, Lsn)> {
+        // Among the timelines that fork in this segment and have archived their copy of it, choose the latest fork.
         let later = self.histories.values().filter(|later| later.timeline != timeline);
         let forks = later.filter_map(|later| Some((later.timeline, later.end_of(timeline)?)));
         let forks =

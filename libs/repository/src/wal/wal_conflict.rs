@@ -1,5 +1,8 @@
-//! Resolves conflicts in which two nodes have different content for one WAL segment. If damage explains the difference,
-//! the intact copy wins.
+//! Resolves the conflict that arises when a node archives a WAL segment (`ours`) and the repository already has
+//! different content under that name (`archived`).
+//!
+//! The records of both copies are checked. If one copy is damaged and that explains the difference, the intact copy
+//! wins. Otherwise two servers may have written different WAL, and an operator must decide.
 
 use crate::error::Error;
 use crate::repository::Repository;
@@ -29,17 +32,19 @@ struct Neighbors {
 }
 
 impl Neighbors {
-    /// Checks the records of a segment, including those that cross into its neighbors.
+    /// Checks the records of a segment, including those that cross into its neighbors. Returns the record that
+    /// continues in the next segment, if any.
     fn check(&self, start: Lsn, content: &[u8]) -> Result<Option<OpenRecord>, WalDamage> {
-        let open = check_records(start, content, self.before.clone())?;
+        let open_record = check_records(start, content, self.before.clone())?;
         let end = Lsn(start.0 + content.len() as u64);
         let next = self
             .next
             .as_ref()
-            .map(|next| check_records(end, next, open.clone()));
+            .map(|next| check_records(end, next, open_record.clone()));
         match next {
+            // Damage found in the next segment counts only if the damaged record begins in this one.
             Some(Err(damage)) if damage.at < end => Err(damage),
-            _ => Ok(open),
+            _ => Ok(open_record),
         }
     }
 }
@@ -51,11 +56,12 @@ fn find_intact_copy(start: Lsn, ours: &[u8], archived: &[u8], neighbors: &Neighb
     let first_difference = ours.iter().zip(archived).position(differs)?;
     let last_difference = ours.iter().zip(archived).rposition(differs)?;
     // The damage explains the difference only if the copies are equal up to the damaged record.
-    let explains = |damage: WalDamage| {
+    let if_it_explains_difference = |damage: WalDamage| {
         let is_explained = match damage.at.0.checked_sub(start.0) {
+            // The damaged record begins in this segment, after `valid_bytes`.
             Some(valid_bytes) => valid_bytes <= first_difference as u64,
             // A record that began in the previous segment also fails if another server wrote that segment. The records
-            // after it would then differ too.
+            // after it would then differ too, so all differences must lie within the rest of that record.
             None => {
                 last_difference < LONG_HEADER_BYTES + continued_bytes(ours).min(continued_bytes(archived))
             }
@@ -63,20 +69,22 @@ fn find_intact_copy(start: Lsn, ours: &[u8], archived: &[u8], neighbors: &Neighb
         is_explained.then_some(damage)
     };
     match (neighbors.check(start, ours), neighbors.check(start, archived)) {
-        (Ok(_), Err(damage)) => explains(damage).map(IntactCopy::Ours),
-        (Err(damage), Ok(_)) => explains(damage).map(IntactCopy::Archived),
+        (Ok(_), Err(damage)) => if_it_explains_difference(damage).map(IntactCopy::Ours),
+        (Err(damage), Ok(_)) => if_it_explains_difference(damage).map(IntactCopy::Archived),
+        // Both copies are valid, and no record continues in the next segment. They may end in a switch record.
         (Ok(None), Ok(None)) => {
-            let mut common = ours.to_vec();
+            let mut overwritten = ours.to_vec();
             // Overwrite everything from the first difference on with bytes that are invalid in any page header or
             // record. If the check still passes, that part is never read.
-            common[first_difference..].fill(0xAA);
-            (neighbors.check(start, &common) == Ok(None)).then_some(IntactCopy::Both)
+            overwritten[first_difference..].fill(0xAA);
+            (neighbors.check(start, &overwritten) == Ok(None)).then_some(IntactCopy::Both)
         }
         _ => None,
     }
 }
 
-/// Returns `xlp_rem_len` of the first page.
+/// Returns how many bytes remain of the record that began in the previous segment. That is `xlp_rem_len`, at offset 16
+/// of the first page header.
 fn continued_bytes(segment: &[u8]) -> usize {
     let field = segment.get(16..).and_then(<[u8]>::first_chunk);
     field.map_or(0, |field| u32::from_le_bytes(*field) as usize)
@@ -119,15 +127,15 @@ impl Repository {
     }
 
     /// Fetches the adjacent segments. One that cannot be read is omitted; the archiver's next attempt may find it.
-    async fn neighbors(&self, segment: Segment, bytes: u64, source: &WalSource) -> Neighbors {
+    async fn neighbors(&self, segment: Segment, segment_bytes: u64, source: &WalSource) -> Neighbors {
         let read = |number: Option<u64>| async move {
-            let name = WalName::Segment(Segment::numbered(segment.timeline, number?, bytes));
+            let name = WalName::Segment(Segment::numbered(segment.timeline, number?, segment_bytes));
             Some(self.get_wal(&source.incarnation, name).await.ok()?.content)
         };
-        let number = segment.number(bytes);
+        let number = segment.number(segment_bytes);
         let previous = read(number.checked_sub(1)).await;
-        let before =
-            previous.and_then(|content| check_records(Lsn((number - 1) * bytes), &content, None).ok()?);
+        let before = previous
+            .and_then(|content| check_records(Lsn((number - 1) * segment_bytes), &content, None).ok()?);
         Neighbors {
             before,
             next: read(number.checked_add(1)).await,
@@ -153,7 +161,9 @@ mod tests {
         let (good, bad) = (segment(&[104], None), segment(&[104], Some(5_000)));
         assert!(matches!(resolve(&good, &bad), Some(IntactCopy::Ours(_))));
         assert!(matches!(resolve(&bad, &good), Some(IntactCopy::Archived(_))));
+        // Both copies are damaged.
         assert_eq!(resolve(&bad, &segment(&[104], Some(9_000))), None);
+        // The other copy holds different WAL, first intact and then damaged.
         assert_eq!(resolve(&good, &segment(&[200], None)), None);
         assert_eq!(resolve(&good, &segment(&[200], Some(5_000))), None);
     }
@@ -181,6 +191,7 @@ mod tests {
         let before =
             check_records(Lsn(0), &good[..SEGMENT], None).expect("the first segment should be valid");
         let next = Some(good[SEGMENT..].to_vec());
+        // Damage the record that crosses the boundary, first before the boundary and then after it.
         for (start, at, neighbors) in [
             (0, SEGMENT - 1, Neighbors { before: None, next }),
             (SEGMENT, 50, Neighbors { before, next: None }),

@@ -40,6 +40,7 @@ async fn subscriber_loses_rows(
     publisher: SocketAddr,
 ) -> Result<()> {
     let (lab, node) = (&cluster.lab().clone(), cluster.node(name));
+    // Freeze the subscriber's WAL sender, so that its standby receives nothing more.
     let sender = query_via_socket(
         lab,
         node,
@@ -53,6 +54,7 @@ async fn subscriber_loses_rows(
         .into_iter()
         .find(|process| process.inner_pid == sender);
     processes::signal(sender.context("a WAL sender")?.pid, Signal::SIGSTOP)?;
+    // Commit the rows, and wait until they have reached the subscriber's primary.
     sql::query(publisher, INSERT).await?;
     let end = sql::value(publisher, "SELECT pg_current_wal_lsn()").await?;
     let confirmed = format!(
@@ -72,6 +74,7 @@ async fn subscriber_loses_rows(
         },
     )
     .await?;
+    // Fail over to the standby, and bring the former primary back.
     cluster.node_mut(name).power_off()?;
     let other = cluster
         .data_nodes()
@@ -81,7 +84,8 @@ async fn subscriber_loses_rows(
     cluster.node_mut(name).start().await
 }
 
-/// Starts an upgrade whose old primary is on n2 and whose new primary is on n1.
+/// Starts an upgrade whose old primary is on n2 and whose new primary is on n1, and waits for the phase `following`.
+/// `old` and `new` select the PostgreSQL versions. Also returns the old primary's address.
 async fn following_across_nodes(lab: &Lab, old: &Path, new: &Path) -> Result<(Fixture, SocketAddr)> {
     let fixture = Fixture::start(lab, "gap", |cluster| upgradable_cluster(cluster, old)).await?;
     fixture
@@ -140,6 +144,7 @@ async fn a_rollback_after_a_failover_of_the_old_cluster_has_every_row() -> Resul
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;
     let (mut fixture, _) = following_across_nodes(&lab, old, new).await?;
+    // Cut over, and wait until the old cluster subscribes to the new one with synchronous commits.
     let old_servers = fixture.cluster.pg_addresses();
     fixture.cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
     let primary = writable_server(&new_servers(&old_servers)).await?;
@@ -151,6 +156,7 @@ async fn a_rollback_after_a_failover_of_the_old_cluster_has_every_row() -> Resul
     .await?;
     let mode = "SELECT obj_description('pgctl_upgrade.mark'::regclass)::json ->> 'commits'";
     until_locally(&lab, fixture.cluster.node("n2"), 5432, mode, "synchronous").await?;
+    // Despite the old cluster's failover, the rollback must bring back every row.
     subscriber_loses_rows(&mut fixture.cluster, "n2", 5432, primary).await?;
     fixture
         .cluster
@@ -178,14 +184,15 @@ async fn migrates_database_settings_and_compares_all_columns() -> Result<()> {
     .await?;
     let (cluster, old_server) = (&fixture.cluster, fixture.cluster.node("n1").pg_address()?);
     let new_server = new_servers(&[old_server])[0];
-    let before = r#"CREATE ROLE report; ALTER DATABASE "my app" SET timezone = 'Asia/Tokyo';
+    // Settings that exist before the upgrade are copied when it starts.
+    let settings_before_upgrade = r#"CREATE ROLE report; ALTER DATABASE "my app" SET timezone = 'Asia/Tokyo';
         ALTER DATABASE "my app" SET default_transaction_read_only = on; ALTER DATABASE postgres SET work_mem = '5MB';
         ALTER ROLE report IN DATABASE "my app" SET statement_timeout = '1s'"#;
     for statement in [
         TABLES,
         INSERT,
         r#"CREATE DATABASE "my app" CONNECTION LIMIT 20"#,
-        before,
+        settings_before_upgrade,
     ] {
         sql::query(old_server, statement).await?;
     }
@@ -194,13 +201,14 @@ async fn migrates_database_settings_and_compares_all_columns() -> Result<()> {
     let on_port = |port, query| query_via_socket(&lab, cluster.node("n1"), port, query);
     assert_eq!(on_port(5433, SETTINGS)?, on_port(5432, SETTINGS)?);
 
-    let during = r#"ALTER DATABASE "my app" SET search_path = "$user", "a, ""b", public; ALTER DATABASE postgres RESET work_mem;
+    // Later changes are carried over by the cutover, and by the rollback.
+    let change_before_cutover = r#"ALTER DATABASE "my app" SET search_path = "$user", "a, ""b", public; ALTER DATABASE postgres RESET work_mem;
         ALTER ROLE report IN DATABASE postgres SET search_path = ''; ALTER DATABASE "my app" SET app.rule = 'a=b, it''s'"#;
-    let after =
+    let change_before_rollback =
         r#"ALTER DATABASE "my app" CONNECTION LIMIT 7; ALTER DATABASE "my app" SET datestyle = ISO, DMY"#;
     for (from, to, change, command) in [
-        (old_server, new_server, during, "cutover"),
-        (new_server, old_server, after, "rollback"),
+        (old_server, new_server, change_before_cutover, "cutover"),
+        (new_server, old_server, change_before_rollback, "rollback"),
     ] {
         sql::query(from, change).await?;
         let expected = sql::query(from, SETTINGS).await?;
@@ -233,11 +241,13 @@ async fn upgrade_leaves_all_tables_publication_unchanged() -> Result<()> {
     sql::query(old_server, "CREATE PUBLICATION everything FOR ALL TABLES").await?;
     start_upgrade(&fixture, new, &[]).await?;
     wait_for_phase(&fixture, "following").await?;
+    // The subscription must not stream transactions that are still in progress.
     let streaming = "SELECT DISTINCT substream FROM pg_subscription";
     assert_eq!(
         query_via_socket(&lab, fixture.cluster.node("n1"), new_server.port(), streaming)?,
         "f"
     );
+    // In both directions, the rows arrive and the user's publication still covers only `public`.
     for (from, to, command, rows) in [
         (old_server, new_server, "cutover", "100"),
         (new_server, old_server, "rollback", "200"),
@@ -271,6 +281,7 @@ async fn a_failover_right_after_a_rollback_does_not_empty_the_old_cluster() -> R
     assert_eq!(cluster.wait_for_primary(RECOVERY_TIMEOUT).await?, "n1");
     cluster.node_mut("n2").start().await?;
     let node = fixture.cluster.node("n1");
+    // Wait until the new cluster has copied every table (state `r`). Both clusters must then have the rows.
     let copied = "SELECT count(*) > 0 AND bool_and(srsubstate = 'r') FROM pg_subscription_rel";
     until_locally(&lab, node, 5433, copied, "t").await?;
     wait_for_phase(&fixture, "following").await?;

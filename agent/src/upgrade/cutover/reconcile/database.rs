@@ -37,28 +37,30 @@ const MATERIALIZED_VIEWS: &str = "SET LOCAL search_path = pg_catalog; \
       WHERE d.refobjid <> source AND depth < 100) \
     SELECT view::regclass FROM reads GROUP BY view ORDER BY max(depth)";
 
-/// Returns the differences, and the [`large_objects::version`] that was copied.
+/// Reconciles one database. Returns the differences that remain, and the `large_objects::version` that was copied.
 pub(super) async fn check(
     link: &ReplicationLink<'_>,
     direction: Direction,
 ) -> Result<(Vec<Difference>, String), UpgradeError> {
     let name = &link.database.name;
     let (from, to) = tokio::try_join!(link.from.open(name), link.to.open(name))?;
-    // The source has run the application's event triggers for these changes already.
+    // Keep the application's event triggers from firing on the target. They have already run on the source.
     query_without_timeout(&to, "SET session_replication_role = replica").await?;
+    // Copy the compared objects and the large objects.
     let mut differences = Inventory::read(&from, OBJECTS)
         .await?
         .apply_to(&to, OBJECTS)
         .await?;
-    let version = large_objects::version(&from).await?;
+    let large_objects_version = large_objects::version(&from).await?;
     differences.extend(large_objects::synchronize(&from, &to).await?);
-    let mut exceptions = query_pairs(&from, NOT_REPLICATED).await?;
+    // Report the objects that cannot be copied.
+    let mut uncopied_objects = query_pairs(&from, NOT_REPLICATED).await?;
     if direction == Direction::Cutover {
-        exceptions.extend(query_pairs(&from, ONLY_ON_THE_OLD_CLUSTER).await?);
+        uncopied_objects.extend(query_pairs(&from, ONLY_ON_THE_OLD_CLUSTER).await?);
         differences.extend(copy_ledger(&from, &to).await?);
     }
     differences.extend(
-        exceptions
+        uncopied_objects
             .into_iter()
             .map(|(name, detail)| Difference::new(name, detail)),
     );
@@ -71,10 +73,11 @@ pub(super) async fn check(
     }
     Ok((
         differences.into_iter().map(|it| it.in_database(name)).collect(),
-        version,
+        large_objects_version,
     ))
 }
 
+/// Refreshes the target's materialized views that are populated on the source. Returns a difference for each failure.
 async fn refresh_materialized_views(
     link: &ReplicationLink<'_>,
     from: &Session,

@@ -1,9 +1,11 @@
 //! Reconciles the old and the new cluster of a major upgrade before clients are switched, in a cutover or a rollback.
-//! This check is called the upgrade gate.
+//! This check is called the upgrade gate, and it runs twice:
 //!
-//! While clients are still active, it copies everything that logical replication does not to the other cluster,
-//! including the "globals": cluster-wide objects such as roles. Each remaining difference blocks the operation unless
-//! the operator accepts it by name.
+//! * `pass` runs while clients are still active. It copies what logical replication leaves out, such as large objects
+//!   and the *globals* (cluster-wide objects such as roles).
+//! * `pass_again` runs while clients are paused, and copies only what has changed since.
+//!
+//! Each difference that remains blocks the operation unless the operator accepts it by name.
 
 mod configuration;
 mod database;
@@ -88,6 +90,7 @@ pub(in crate::upgrade) fn require_accepted(
     })
 }
 
+/// Lists the first few differences in one line, for a message.
 pub(in crate::upgrade) fn describe(differences: &[&Difference]) -> String {
     let shown = differences.iter().take(MAX_DIFFERENCES_SHOWN);
     let mut parts: Vec<String> = shown
@@ -117,6 +120,7 @@ pub(in crate::upgrade) struct GateSnapshot {
     session: Session,
     /// The version of each database's large objects, in the order of the databases.
     large_objects: Vec<String>,
+    /// Notes for the operator about what differs but did not block the operation.
     pub remarks: Vec<String>,
 }
 
@@ -128,6 +132,7 @@ impl UpgradeGate<'_> {
         // Apply the roles before the databases, whose objects need them. They are applied again below, because a role
         // can be dropped only after its objects.
         self.apply_globals(self.read_globals(&from).await?, &to).await?;
+        // Check the template databases with the new version's client programs. `upgrade.to` is that major version.
         let bin_dir =
             find_bin_dir(self.executor.upgrade.bin_dir.as_deref(), self.executor.upgrade.to).await?;
         let programs = ClientPrograms {
@@ -135,6 +140,7 @@ impl UpgradeGate<'_> {
             bin_dir: &bin_dir,
         };
         all_differences.extend(self.check_templates(&programs).await?);
+        // Reconcile the databases, four at a time.
         let mut large_objects = Vec::new();
         for batch in self.databases.chunks(4) {
             let check = |database| async move {
@@ -156,6 +162,7 @@ impl UpgradeGate<'_> {
         all_differences.extend(configuration.differences);
         let globals = self.read_globals(&from).await?;
         all_differences.extend(self.apply_globals(globals.clone(), &to).await?);
+        // Fail on what the operator has not accepted, and report the rest as remarks.
         self.require_accepted(&all_differences)?;
         let mut remarks = Vec::new();
         if !all_differences.is_empty() {
@@ -183,17 +190,19 @@ impl UpgradeGate<'_> {
         pairs: &[DatabasePair],
     ) -> Result<(), UpgradeError> {
         let mut differences = Vec::new();
+        // Globals are cluster-wide, so a session to any database can apply them.
         if let Some(pair) = pairs.first() {
             let globals = self.read_globals(&snapshot.session).await?;
             if globals != snapshot.globals {
                 differences = self.apply_globals(globals, &pair.to).await?;
             }
         }
+        // Copy the large objects of each database in which their version has changed.
         let copies = pairs
             .iter()
             .zip(&snapshot.large_objects)
-            .map(|(pair, copied)| async move {
-                if large_objects::version(&pair.from).await? == *copied {
+            .map(|(pair, copied_version)| async move {
+                if large_objects::version(&pair.from).await? == *copied_version {
                     return Ok(Vec::new());
                 }
                 let remaining = large_objects::synchronize(&pair.from, &pair.to).await?;
@@ -217,25 +226,28 @@ impl UpgradeGate<'_> {
         }
     }
 
+    /// Returns the query that lists the globals, for the major version of the cluster that clients are moving to.
     fn globals_query(&self) -> String {
-        let target = match self.direction {
+        let target_major = match self.direction {
             Direction::Cutover => self.executor.upgrade.to,
             Direction::Rollback => self.executor.server.version_num() / 10_000,
         };
-        include_str!("globals.sql").replace("$TARGET", &target.to_string())
+        include_str!("globals.sql").replace("$TARGET", &target_major.to_string())
     }
 
     async fn read_globals(&self, session: &Session) -> Result<Inventory, UpgradeError> {
         Inventory::read(session, &self.globals_query()).await
     }
 
+    /// Makes the globals of `to` match `wanted`, and returns the differences that remain.
     async fn apply_globals(
         &self,
         mut wanted: Inventory,
         to: &Session,
     ) -> Result<Vec<Difference>, UpgradeError> {
         if self.direction == Direction::Rollback && self.executor.upgrade.options.is_empty() {
-            // A cutover by release 0.2.0 lost these settings, so the old cluster has the only copy.
+            // Keep the target's `default:` settings even if `wanted` lacks them. A cutover by release 0.2.0 lost
+            // them, so the old cluster has the only copy.
             wanted.tolerate(&self.read_globals(to).await?, "default:");
         }
         wanted.apply_to(to, &self.globals_query()).await
@@ -251,6 +263,7 @@ impl UpgradeGate<'_> {
             Ok(session) => session,
             Err(_) => self.to.open("postgres").await?,
         };
+        // Retry while a difference blocks, because the agents may still be applying a recent change.
         let begun = Instant::now();
         loop {
             let compared = configuration::compare(from, &to).await?;

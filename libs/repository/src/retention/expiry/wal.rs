@@ -1,4 +1,8 @@
-//! The WAL part of retention: marks WAL that is no longer needed, and deletes it once the grace period has passed.
+//! The WAL part of retention: marks WAL that is no longer needed, and deletes (sweeps) it after the grace period.
+//!
+//! A `WalMark` object in the repository schedules ranges of segments (`spans`) for deletion. Each run first trims the
+//! existing marks to what is still expired, then marks the newly expired ranges, and finally deletes those that are
+//! due. An `ExpiredWalRecord` remembers what was deleted.
 
 use super::snapshot::RetentionSnapshot;
 use super::sweep::Sweeper;
@@ -46,6 +50,7 @@ pub(super) async fn mark_and_sweep(
     let (repository, incarnation) = (sweeper.repository, sweeper.incarnation);
     let expired_ranges: Vec<SegmentRange> = decision.wal.iter().map(|range| range.span).collect();
     let marks: Vec<(String, WalMark)> = repository.read_all(&incarnation.wal_marks()).await?;
+    // `marked` collects the ranges that have a mark. `due` collects the key and ranges of each mark that is due.
     let mut marked = Vec::new();
     let mut due = Vec::new();
     for (key, mark) in marks {
@@ -86,6 +91,7 @@ pub(super) async fn mark_and_sweep(
             due.push((key, unmarked));
         }
     }
+    // Delete the WAL that is due, and then its marks.
     let spans = merged(due.iter().flat_map(|(_, spans)| spans.iter().copied()));
     sweep(sweeper, snapshot, &spans).await?;
     for (key, _) in due {
@@ -94,6 +100,7 @@ pub(super) async fn mark_and_sweep(
     Ok(())
 }
 
+/// Stores `mark` under a new random name, and returns its key.
 async fn write_mark(sweeper: &Sweeper<'_>, mark: &WalMark) -> Result<String, Error> {
     let name = pins::random_marker_name(sweeper.repository)?;
     let key = sweeper.incarnation.wal_mark(&name);
@@ -185,6 +192,7 @@ async fn sweep_related_files(
         incarnation.repair_records(),
     ] {
         for listed in sweeper.repository.list(&dir).await? {
+            // Find the segment that the object belongs to. A `Label` is a backup history file.
             let wal_name = listed.key.split('/').rev().find_map(WalName::parse);
             let Some(WalName::Label(segment, _) | WalName::Partial(segment) | WalName::Segment(segment)) =
                 wal_name
@@ -224,23 +232,23 @@ impl RetentionSnapshot {
 
 /// Sorts the ranges, and merges those that overlap or are adjacent.
 fn merged(spans: impl IntoIterator<Item = SegmentRange>) -> Vec<SegmentRange> {
-    let mut all: Vec<SegmentRange> = spans.into_iter().collect();
-    all.sort_by_key(|span| (span.timeline, span.first, span.last));
-    let mut found: Vec<SegmentRange> = Vec::new();
-    for span in all {
-        match found.last_mut() {
+    let mut sorted: Vec<SegmentRange> = spans.into_iter().collect();
+    sorted.sort_by_key(|span| (span.timeline, span.first, span.last));
+    let mut result: Vec<SegmentRange> = Vec::new();
+    for span in sorted {
+        match result.last_mut() {
             Some(last) if last.timeline == span.timeline && span.first <= last.last.saturating_add(1) => {
                 last.last = last.last.max(span.last);
             }
-            _ => found.push(span),
+            _ => result.push(span),
         }
     }
-    found
+    result
 }
 
 fn intersection(one: &[SegmentRange], other: &[SegmentRange]) -> Vec<SegmentRange> {
-    let outside: Vec<SegmentRange> = one.iter().flat_map(|span| span.without(other)).collect();
-    merged(one.iter().flat_map(|span| span.without(&outside)))
+    let only_in_one: Vec<SegmentRange> = one.iter().flat_map(|span| span.without(other)).collect();
+    merged(one.iter().flat_map(|span| span.without(&only_in_one)))
 }
 
 #[cfg(test)]

@@ -43,6 +43,7 @@ pub(in crate::decide::cluster) fn request_scheduled_restart(
     {
         return None;
     }
+    // Plan the restart of the nodes that have settings waiting for one.
     let candidate = |(node, _)| {
         let pg = view.fresh_report(node).and_then(|report| report.pg.as_ref());
         RestartCandidate {
@@ -52,13 +53,13 @@ pub(in crate::decide::cluster) fn request_scheduled_restart(
             has_lowered: pg.is_some_and(|pg| !pg.lowered.is_empty()),
         }
     };
-    let all: Vec<_> = state.data_members().map(candidate).collect();
+    let candidates: Vec<_> = state.data_members().map(candidate).collect();
     let selection = RestartSelection {
         nodes: &[],
         only_pending: true,
         in_place: false,
     };
-    let plan = RestartPlan::new(&all, &selection);
+    let plan = RestartPlan::new(&candidates, &selection);
     if plan.nodes.is_empty() {
         return None;
     }
@@ -78,6 +79,7 @@ pub(in crate::decide::cluster) fn request_scheduled_restart(
     ))
 }
 
+/// Returns the next step: starts the turn of the next node, or follows the current turn.
 pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart) -> Step {
     match rolling.turn {
         None => start_next(view, holder, rolling),
@@ -86,6 +88,7 @@ pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, rolling: &Rolling
     }
 }
 
+/// Returns the step that begins the next node's turn, or the reason why no node can restart yet.
 fn start_next(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart) -> Step {
     let next = next_node(view, holder, rolling);
     Step::Start(Start {
@@ -107,9 +110,10 @@ fn restarting(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingResta
         .and_then(|report| report.restarted.as_ref())
         .filter(|restarted| restarted.request == rolling.request);
     let name = view.name(node);
-    let last = view.state.last_switchover.as_ref();
-    let has_switched_over =
-        last.is_some_and(|last| last.request == rolling.switchover_request_id() && last.succeeded);
+    let last_switchover = view.state.last_switchover.as_ref();
+    let has_switched_over = last_switchover.is_some_and(|last_switchover| {
+        last_switchover.request == rolling.switchover_request_id() && last_switchover.succeeded
+    });
     let is_back = if node == holder {
         is_serving(view, holder)
     } else if view.state.delay_ms(node) > 0 {
@@ -126,15 +130,18 @@ fn restarting(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingResta
             "node \"{name}\" is running with its previous settings: {held}"
         ));
     }
+    // `restarted` is the node's own report that it has restarted its server for this request.
     match restarted {
         Some(restarted) if is_back && restarted.killed => Step::Fail(format!(
             "could not restart node \"{name}\" cleanly: its shutdown stalled, so the server was killed and has \
              recovered"
         )),
         Some(_) if is_back => done(),
+        // A primary that is not restarted in place must first hand over its role.
         None if node == holder && !rolling.in_place => switch_over(view, rolling),
         // The node's agent was restarted afterward, and no longer reports the restart.
         None if node == holder && has_switched_over && is_back => done(),
+        // An in-place restart is a switchover to the same node, and that has not succeeded.
         None if node == holder && !has_switched_over && report.is_some() => {
             Step::Fail(format!("node \"{name}\" was not restarted"))
         }
@@ -190,9 +197,12 @@ fn has_missed_its_window(view: &CoordinatorView<'_>, rolling: &RollingRestart) -
 fn switch_over(view: &CoordinatorView<'_>, rolling: &RollingRestart) -> Step {
     const ID: &str = "another-node-takes-over";
     let request = rolling.switchover_request_id();
-    let last = view.state.last_switchover.as_ref();
-    if let Some(last) = last.filter(|last| last.request == request) {
-        return Step::Fail(format!("could not switch over: {}", last.message));
+    let last_switchover = view.state.last_switchover.as_ref();
+    // The switchover has ended, but this node is still the primary.
+    if let Some(last_switchover) =
+        last_switchover.filter(|last_switchover| last_switchover.request == request)
+    {
+        return Step::Fail(format!("could not switch over: {}", last_switchover.message));
     }
     // A repeated request gets its first result, so the switchover cannot be requested again.
     match view
@@ -259,7 +269,8 @@ fn next_node(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestar
     })
 }
 
-/// Returns whether the lease holder is a primary that accepts writes.
+/// Returns whether `holder` is a primary that accepts writes. `promotion` is set once the synchronous set has
+/// acknowledged its first write.
 fn is_serving(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
     primary(view, holder).is_some() && view.state.promotion.is_some()
 }
@@ -289,9 +300,14 @@ fn commits_continue_without(view: &CoordinatorView<'_>, holder: NodeId, node: No
     let Some(primary) = primary(view, holder) else {
         return false;
     };
-    let needed = rule.k as usize;
-    let mut streaming = view.state.members_streaming(&primary.standbys);
-    let is_streaming = streaming.remove(&node);
+    // `k` is the number of standbys that must confirm a commit.
+    let required_standbys = rule.k as usize;
+    let mut others_streaming = view.state.members_streaming(&primary.standbys);
+    let is_streaming = others_streaming.remove(&node);
+    // Wait while the synchronous rule is changing. Otherwise the node may go down if it confirms nothing anyway, if the
+    // rule has no member to spare, or if enough others are streaming.
     !view.state.has_multiple_sync_rules()
-        && (!is_streaming || rule.members.len() <= needed || streaming.len() >= needed)
+        && (!is_streaming
+            || rule.members.len() <= required_standbys
+            || others_streaming.len() >= required_standbys)
 }
