@@ -1,5 +1,9 @@
 //! Middleware for the agent's gRPC services. It checks the credential, role and size of each request, and writes its
 //! audit record.
+//!
+//! `required_role` maps each RPC to a role. `check_request` admits or rejects a request, and audits it with the outcome
+//! `STARTED` or the reason for the rejection. After the service has answered, `finish` writes the record again with the
+//! final outcome. Most RPCs that a viewer may call are audited only if they are rejected here.
 
 use super::audit_log::{AuditRecord, STARTED};
 use super::errors::refuse;
@@ -80,6 +84,7 @@ where
         let mut service = std::mem::replace(&mut self.service, spare);
         let request_state = self.request_state.clone();
         Box::pin(async move {
+            // gRPC reflection is open to viewers. It starts no operation, hence the `false` for `while_valid`.
             if is_reflection(service_and_method(request.uri().path()).0) {
                 // The request is a stream, so its body cannot be read in advance.
                 let permitted = match role_permits(client.caller.role, Role::Viewer) {
@@ -126,19 +131,23 @@ async fn check_request(
     // `CheckSettings` changes nothing, but runs PostgreSQL programs on the caller's input.
     let mut audited = required != Role::Viewer || method == "CheckSettings";
     let permitted = role_permits(client.caller.role, required);
+    // The caller's role is passed to the reader only if it may call this RPC and its credential is not revoked.
     let trusted = permitted && !request_state.is_revoked(&client.caller);
-    let read = arguments::read(head.uri.path(), body, trusted.then_some(client.caller.role)).await;
+    let read_result = arguments::read(head.uri.path(), body, trusted.then_some(client.caller.role)).await;
     // Comparing the two clusters of an upgrade (`Compare`) takes one request per table. Only the first request is
     // audited and counted against the rate limit.
-    let continues =
+    let continues_comparison =
         |fields: &serde_json::Value| fields["after_table"].as_str().is_some_and(|it| !it.is_empty());
-    audited &= !(method == "Compare" && read.as_ref().is_ok_and(|(_, decoded)| continues(&decoded.fields)));
+    audited &= !(method == "Compare"
+        && read_result
+            .as_ref()
+            .is_ok_and(|(_, decoded)| continues_comparison(&decoded.fields)));
     // Verify after reading: a client can delay the body until its credential has expired.
     let checked = request_state.verify(&client.caller).and_then(|()| {
         if !permitted {
             return Err(permission_denied(&client, required, &method));
         }
-        let (bytes, decoded) = read.as_ref().map_err(Status::clone)?;
+        let (bytes, decoded) = read_result.as_ref().map_err(Status::clone)?;
         arguments::check_sizes(&method, "", &decoded.fields)?;
         if audited && !request_state.try_acquire_token(&client, Instant::now()) {
             return Err(rate_limit_error());
@@ -147,7 +156,7 @@ async fn check_request(
     });
     // Decide whether to write a record, with which outcome, and at what size. A rejection is recorded only while the
     // client is within its rate limit.
-    let (recorded, outcome, limit) = match &checked {
+    let (should_record, outcome, max_argument_bytes) = match &checked {
         Ok(_) if required == Role::Viewer => (audited, STARTED, UNPRIVILEGED_RECORDED_BYTES),
         Ok(_) => (audited, STARTED, RECORDED_BYTES),
         Err(status) => (
@@ -156,15 +165,15 @@ async fn check_request(
             UNPRIVILEGED_RECORDED_BYTES,
         ),
     };
-    let record = recorded.then(|| {
-        let fields = read.map(|(_, decoded)| arguments::for_audit(decoded.fields));
+    let record = should_record.then(|| {
+        let fields = read_result.map(|(_, decoded)| arguments::for_audit(decoded.fields));
         AuditRecord {
             id: Some(uuid::Uuid::new_v4().to_string()),
             at_unix_ms: agent_ports::wall_time::stamp().0,
             by: client.caller.to_string(),
             from: client.from.ip().to_string(),
             method,
-            arguments: limits::truncate(&fields.unwrap_or_default(), limit),
+            arguments: limits::truncate(&fields.unwrap_or_default(), max_argument_bytes),
             what: String::new(),
             outcome: outcome.to_owned(),
         }
@@ -191,6 +200,8 @@ impl Call {
     async fn finish(self, response: http::Response<Body>) -> http::Response<Body> {
         // A rejection is reported in the headers. The cluster's events report the result of a streamed operation.
         let refused = Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok);
+        // In the audit log, the outcome `taken` means that the service accepted the request, and `what` describes the
+        // change.
         let is_audited = self.record.is_some();
         if let Some(mut record) = self.record {
             record.outcome = redact::text(refused.as_ref().map_or("taken", Status::message));

@@ -1,4 +1,8 @@
 //! Builds this node's archive report, which the cluster uses to assign backups and for metrics.
+//!
+//! Three loops run side by side: one counts the WAL files that wait to be archived, one checks this node's encryption
+//! key, and one searches the archive for gaps. Each holds the `Archive` only while it works, and ends once the archive
+//! is dropped.
 
 use super::{Archive, wal::ready_queue};
 use agent_core::time::WallTime;
@@ -75,21 +79,23 @@ async fn report_backlog(archive: Weak<Archive>) {
 
 /// Reports gaps in the WAL archive and the recoverable period. Only the primary's node searches for them.
 async fn report_gaps(archive: Weak<Archive>) {
-    let mut due = None;
+    let mut next_search_at = None;
+    // The state of the search in each repository, which is kept between searches.
     let mut searches = BTreeMap::new();
-    let mut last_backup = 0;
+    let mut seen_backup_event = 0;
     while let Some(archive) = archive.upgrade() {
         // Search again as soon as a backup has completed. The lease holder (`is_holder`) is the primary.
         let view = (archive.view)();
-        if std::mem::replace(&mut last_backup, view.last_backup_event) != last_backup {
-            due = None;
+        // Store the latest backup event, and test whether it differs from the previous one.
+        if std::mem::replace(&mut seen_backup_event, view.last_backup_event) != seen_backup_event {
+            next_search_at = None;
         }
         if !view.is_holder {
-            due = None;
+            next_search_at = None;
             archive
                 .reports
                 .send_if_modified(|report| report.missing_segments.take().is_some());
-        } else if due.is_none_or(|due| Instant::now() >= due) {
+        } else if next_search_at.is_none_or(|next_search_at| Instant::now() >= next_search_at) {
             let begun = Instant::now();
             if let Some((missing, recoverable)) = search_gaps(&archive, &mut searches).await {
                 archive.reports.send_modify(|report| {
@@ -98,7 +104,7 @@ async fn report_gaps(archive: Weak<Archive>) {
                 });
             }
             // Spend at most about 0.5% of the time searching.
-            due = Some(Instant::now() + GAP_SEARCH_INTERVAL.max(200 * begun.elapsed()));
+            next_search_at = Some(Instant::now() + GAP_SEARCH_INTERVAL.max(200 * begun.elapsed()));
         }
         drop(archive);
         tokio::time::sleep(REPORT_INTERVAL).await;
@@ -113,7 +119,9 @@ async fn search_gaps(
 ) -> Option<(u64, Option<Recoverable>)> {
     let incarnation = archive.incarnation_key().ok()?;
     let segment_bytes = archive.source.segment_bytes()?;
+    // This stays `None` unless at least one repository can be listed.
     let mut found: Option<(u64, Option<Recoverable>)> = None;
+    // The first element of the pair lists the repositories that could be opened.
     for opened in archive.repository_set.usable(&incarnation).await.0 {
         let search = searches
             .entry(format!("{}/{incarnation}", opened.plain.id()))
@@ -149,12 +157,13 @@ fn latest_period(backups: &[BackupMetadata], archived: &Inventory) -> Option<Rec
         .into_iter()
         .max_by_key(|window| (window.timeline, window.from_ms))?;
     let time = |ms: i64| WallTime(ms.unsigned_abs());
-    let inside = backups.iter().filter(|entry| window.backups.contains(&entry.id));
-    let mut ends: Vec<WallTime> = inside.map(|entry| time(entry.ended_ms)).collect();
-    ends.drain(..ends.len().saturating_sub(MAX_REPORTED_BACKUPS));
+    // Report the end times of the newest backups within that period.
+    let backups_in_window = backups.iter().filter(|entry| window.backups.contains(&entry.id));
+    let mut end_times: Vec<WallTime> = backups_in_window.map(|entry| time(entry.ended_ms)).collect();
+    end_times.drain(..end_times.len().saturating_sub(MAX_REPORTED_BACKUPS));
     Some(Recoverable {
         from: time(window.from_ms),
         to: window.to_ms.map(|to| time(to.max(window.from_ms))),
-        backups: ends,
+        backups: end_times,
     })
 }

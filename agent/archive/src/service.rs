@@ -149,6 +149,8 @@ impl From<DrillResult> for DrillOutcome {
 impl Wire for ArchiveService {
     type CreateBackupStream = ReceiverStream<Result<BackupProgress, Status>>;
 
+    /// Takes a backup on this node and streams its progress. A request with the ID of the running backup joins it. With
+    /// `order`, the backup is left to the cluster's scheduler instead.
     async fn create_backup(
         &self,
         request: Request<CreateBackupRequest>,
@@ -174,6 +176,7 @@ impl Wire for ArchiveService {
             ));
             progress
         };
+        // The backup runs on its own. The task below only forwards its progress, until it ends or the client leaves.
         let mut progress = archive.backups.join_or_begin(&id, begin).map_err(|busy| {
             refuse(
                 Code::FailedPrecondition,
@@ -243,6 +246,7 @@ impl Wire for ArchiveService {
         }))
     }
 
+    /// Makes the local server finish its current WAL segment, after a checkpoint if one is requested.
     async fn switch_wal(
         &self,
         request: Request<SwitchWalRequest>,
@@ -268,6 +272,8 @@ impl Wire for ArchiveService {
 
     type DrillStream = ReceiverStream<Result<DrillProgress, Status>>;
 
+    /// Runs a restore drill and streams its phases. The drill is canceled if the client leaves. `random` selects an
+    /// older backup instead of the newest.
     async fn drill(&self, request: Request<DrillRequest>) -> Result<Response<Self::DrillStream>, Status> {
         let DrillRequest { id, random } = request.into_inner();
         let archive = Arc::clone(self.archive()?);
@@ -277,6 +283,7 @@ impl Wire for ArchiveService {
         } else {
             DrillTarget::Newest
         };
+        // Drills take turns among the repositories.
         let rotation = drill::repository_rotation(&archive, &self.consensus.state());
         let (sender, receiver) = mpsc::channel(8);
         let consensus = Arc::clone(&self.consensus);
@@ -322,6 +329,7 @@ impl Wire for ArchiveService {
 
     type CreateDumpStream = ReceiverStream<Result<DumpProgress, Status>>;
 
+    /// Runs a logical dump and streams its progress. The dump is canceled if the client leaves.
     async fn create_dump(
         &self,
         request: Request<CreateDumpRequest>,
@@ -384,6 +392,7 @@ impl Wire for ArchiveService {
             ))
         };
         let (system_id, _) = archive.source.identity().ok_or_else(not_found)?;
+        // Limit the number of concurrent transfers. The permit is held until the last chunk has been sent.
         let permit = Arc::clone(&archive.peer_transfers).acquire_owned().await;
         let permit = permit.map_err(|error| Status::unavailable(error.to_string()))?;
         let data_dir = archive.config.data_dir.clone();

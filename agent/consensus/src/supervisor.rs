@@ -47,11 +47,12 @@ const ELECTION_TIME: Duration = Duration::from_millis(1_500);
 /// a slow disk would transfer leadership back.
 const MOVE_OFF_PRIMARY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Runs until Raft has stopped, which is its last report.
+/// Checks Raft periodically and publishes the result in `health`. Each round also applies changed Raft timeouts and
+/// transfers leadership if needed. Runs until Raft has stopped, which is its last report.
 pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingUpdater, health: watch::Sender<RaftHealth>) {
     let mut last_slow_disk_transfer: Option<Instant> = None;
     let mut last_response = Instant::now();
-    let mut moved_off_primary: Option<Instant> = None;
+    let mut last_move_off_primary: Option<Instant> = None;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         if let Some(detail) = node.stopped() {
@@ -62,6 +63,7 @@ pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingUpdater, health
             report_stopped(&node, &health, "the Raft task exited unexpectedly".to_owned());
             return;
         }
+        // Probe the core with a request that does nothing.
         match tokio::time::timeout(PROBE_TIMEOUT, node.raft().with_raft_state(|_| ())).await {
             Ok(Ok(())) => {
                 last_response = Instant::now();
@@ -86,11 +88,12 @@ pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingUpdater, health
                 health.send_replace(RaftHealth::Silent { since });
             }
         }
-        // A restart with new timeouts needs a responsive core and disk.
+        // If Raft's timeouts are due to change, restart it with the new ones. That needs a responsive core and disk.
+        // The slowest write is either the one in progress or the slowest one since the last round.
         let slowest_write = node.disk.pending().max(node.disk.take_slowest());
         let is_responsive = slowest_write < SLOW_WRITE_THRESHOLD && *health.borrow() == RaftHealth::Running;
-        if is_responsive && let Some(wanted) = timing.due(&node).await {
-            timing = match tokio::time::timeout(RESTART_TIMEOUT, timing.restart(&node, wanted)).await {
+        if is_responsive && let Some(new_timeouts) = timing.due(&node).await {
+            timing = match tokio::time::timeout(RESTART_TIMEOUT, timing.restart(&node, new_timeouts)).await {
                 Ok(Ok(timing)) => timing,
                 Ok(Err(error)) => return report_stopped(&node, &health, error.to_string()),
                 Err(_) => {
@@ -102,16 +105,18 @@ pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingUpdater, health
                 }
             };
         }
-        let offered_lately = last_slow_disk_transfer.is_some_and(|at| at.elapsed() < TRANSFER_INTERVAL);
+        // Transfer leadership if this node's disk is slow or, failing that, if this node is the primary. Both kinds of
+        // transfer are rate-limited.
+        let transferred_recently = last_slow_disk_transfer.is_some_and(|at| at.elapsed() < TRANSFER_INTERVAL);
         if slowest_write > SLOW_WRITE_THRESHOLD
-            && !offered_lately
+            && !transferred_recently
             && transfer_for_slow_disk(&node, slowest_write).await
         {
             last_slow_disk_transfer = Some(Instant::now());
-        } else if moved_off_primary.is_none_or(|at| at.elapsed() > MOVE_OFF_PRIMARY_INTERVAL)
+        } else if last_move_off_primary.is_none_or(|at| at.elapsed() > MOVE_OFF_PRIMARY_INTERVAL)
             && move_leadership_off_primary(&node).await
         {
-            moved_off_primary = Some(Instant::now());
+            last_move_off_primary = Some(Instant::now());
         }
     }
 }
@@ -124,7 +129,7 @@ async fn move_leadership_off_primary(node: &Node) -> bool {
     // is in progress.
     let is_settled =
         state.promotion.is_some() && state.switchover.is_none() && !state.has_multiple_sync_rules();
-    let applies = metrics.state == ServerState::Leader
+    let election_would_delay_failover = metrics.state == ServerState::Leader
         && state.holder == Some(node.id())
         && state.settings.timing.promise() < ELECTION_TIME;
     // The successor is chosen by log length, and in an idle cluster a dead node has the whole log too. Check its
@@ -133,8 +138,8 @@ async fn move_leadership_off_primary(node: &Node) -> bool {
         let answered = metrics.heartbeat.as_ref().and_then(|all| *all.get(&to.0)?);
         answered.is_some_and(|at| openraft::Instant::elapsed(&*at) < CHECK_INTERVAL)
     };
-    let Some(successor) =
-        best_successor(&metrics, node.id()).filter(|to| applies && is_settled && is_alive(to))
+    let Some(successor) = best_successor(&metrics, node.id())
+        .filter(|to| election_would_delay_failover && is_settled && is_alive(to))
     else {
         return false;
     };

@@ -22,6 +22,7 @@ const EXTRA_OPTIONS: [&str; 13] = [
     "keepalives_count",
     "tcp_user_timeout",
 ];
+/// Options that become separate fields of `SourceSite`.
 const CORE_OPTIONS: [&str; 4] = ["host", "port", "user", "password"];
 const DEFAULT_PORT: u16 = 5432;
 
@@ -74,11 +75,13 @@ fn unsupported_hint(option: &str) -> String {
 pub fn parse(text: &str, slot: &str) -> Result<SourceSite, SourceConninfoError> {
     let options = Options::parse(text).map_err(|error| {
         // The parser quotes the offending token, which can be a part of the password.
+        // Redaction masks all quoted text, so unquote the harmless equals sign first.
         let message = error.to_string().replace("\"=\"", "=");
         SourceConninfoError::Syntax {
             redacted: agent_core::redact::quoted(&message),
         }
     })?;
+    // Despite its name, the field `tls` holds all forwarded options.
     let tls = forwarded_options(&options)?;
     let required = |name: &'static str| {
         let value = options.get(name).filter(|value| !value.is_empty());
@@ -94,6 +97,7 @@ pub fn parse(text: &str, slot: &str) -> Result<SourceSite, SourceConninfoError> 
         number.ok_or_else(|| SourceConninfoError::InvalidPort(port.to_owned()))
     });
     let mut ports: Vec<u16> = ports.collect::<Result<_, _>>()?;
+    // As in libpq, a single port, or the default port, applies to every host.
     if ports.len() < 2 {
         ports = vec![ports.first().copied().unwrap_or(DEFAULT_PORT); hosts.len()];
     }
@@ -103,6 +107,7 @@ pub fn parse(text: &str, slot: &str) -> Result<SourceSite, SourceConninfoError> 
             ports: ports.len(),
         });
     }
+    // These are PostgreSQL's rules for a replication slot name.
     let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
     if !slot.chars().all(allowed) || slot.len() > 63 {
         return Err(SourceConninfoError::InvalidSlot(slot.to_owned()));
@@ -133,7 +138,8 @@ fn forwarded_options(options: &Options) -> Result<BTreeMap<String, String>, Sour
             name => return Err(SourceConninfoError::UnsupportedOption(name)),
         }
     }
-    // Version 0.2.0 checked no values, and a string that it accepted must not keep an agent from starting.
+    // Check the values only if one of `EXTRA_OPTIONS` is present. Any other string may have been accepted by version
+    // 0.2.0, which checked no values, and must not keep an agent from starting.
     if EXTRA_OPTIONS.iter().any(|name| forwarded.contains_key(*name)) {
         effective_options(options, &Environment::default())
             .and_then(|all| check(&all))

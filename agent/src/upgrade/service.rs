@@ -1,8 +1,13 @@
-//! The gRPC services for major upgrades: one for `pgctl`, and one between the agents of the old and the new cluster.
+//! The gRPC services for major upgrades: one for `pgctl` (this file), and one between the agents of the old and the new
+//! cluster (`clients`).
 //!
-//! Released protocol names: the RPC `Direct` passes an operator's request, such as a cutover, in the field `order`.
-//! `to` is the new major version. The feature level (`state.level`) is the protocol version that all agents understand.
-//! A witness is a node without PostgreSQL.
+//! An upgrade builds a second cluster on the same machines, with every port shifted by an offset. `plan` runs the
+//! checks. `start` repeats them and records the upgrade in the replicated cluster state. `direct` records an operator's
+//! later request, such as a cutover, which arrives in the field `order`. None of them executes the upgrade.
+//!
+//! Throughout, `to` is the new major version, and `transfer` is the file transfer mode of `pg_upgrade`, or `None` for
+//! an upgrade by logical replication. The feature level (`state.level`) is the protocol version that all agents
+//! understand. A request that needs a higher level is refused.
 
 mod clients;
 
@@ -36,6 +41,7 @@ use tonic::{Code, Request, Response, Status};
 
 /// How long the server may take to apply new `pg_hba.conf` entries.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(6);
+/// How often to check whether the new `pg_hba.conf` entries are in effect.
 const POLL: Duration = Duration::from_millis(1);
 /// The maximum length of a cluster name.
 const NAME_MAX: usize = 60;
@@ -46,6 +52,7 @@ const MAX_ACCEPTED: usize = 100;
 #[derive(Clone)]
 pub struct UpgradeService {
     upgrades: Arc<Upgrades>,
+    /// The last plan whose checks passed, so that `start` need not repeat them right away.
     passed_plan: Arc<PassedPlan>,
 }
 
@@ -115,6 +122,7 @@ impl UpgradeService {
         })?;
         let state = self.upgrades.consensus.state();
         let node = state.name_of(self.upgrades.consensus.node_id());
+        // The checks run programs from `bin_dir`, so only an administrator may name an arbitrary directory.
         let bin_dir = if is_admin || bin_dir.is_empty() {
             bin_dir
         } else {
@@ -156,7 +164,8 @@ impl UpgradeService {
         })
     }
 
-    /// Runs the checks of `Plan`. A witness forwards them to the primary's agent.
+    /// Runs the checks of `plan` before an upgrade starts, unless they have just passed, and fails if one blocks it. A
+    /// witness (a node without PostgreSQL) forwards them to the primary's agent.
     async fn preflight(
         &self,
         state: &ClusterState,
@@ -165,6 +174,7 @@ impl UpgradeService {
         if let Some(reply) = self.passed_plan.take(&request) {
             return Ok(reply);
         }
+        // The holder of the lease is the primary.
         let primary = state.holder.and_then(|holder| state.members.get(&holder));
         let reply = match (&self.upgrades.server, primary) {
             (None, Some(primary)) => {
@@ -181,6 +191,7 @@ impl UpgradeService {
                     .map_err(unreachable)?;
                 UpgradeClient::new(channel).plan(request).await?.into_inner()
             }
+            // The last argument is `is_admin`. Only an administrator can start an upgrade.
             _ => self.check(request, true).await?,
         };
         reject_blocked(&reply).map(|()| reply)
@@ -237,7 +248,9 @@ impl UpgradeService {
     }
 
     fn to_proto(&self, state: &ClusterState, upgrade: &Upgrade) -> wire::UpgradeState {
+        // Maps an address of this cluster to the corresponding address of the new cluster.
         let in_new_cluster = |address: &String| with_port_offset(address, upgrade.port_offset).ok();
+        // The name of the operator's pending request, or an empty string.
         let order = upgrade.pending_request.map_or("", |order| match order {
             UpgradeRequest::Cutover => "cutover",
             UpgradeRequest::Rollback => "rollback",
@@ -296,6 +309,7 @@ impl Wire for UpgradeService {
         Ok(Response::new(reply))
     }
 
+    /// Validates the request, runs the checks, records the upgrade and returns its status.
     async fn start(&self, request: Request<wire::StartRequest>) -> Result<Response<wire::Status>, Status> {
         let wire::StartRequest {
             request,
@@ -343,7 +357,7 @@ impl Wire for UpgradeService {
                 };
             }
         }
-        let upgrade_command = UpgradeCommand::Begin {
+        let begin_command = UpgradeCommand::Begin {
             to,
             bin_dir: Some(bin_dir).filter(|dir| !dir.is_empty()),
             port_offset,
@@ -352,7 +366,7 @@ impl Wire for UpgradeService {
             copies_files: copies_files && transfer.is_none(),
             options,
         };
-        self.propose(request.clone(), upgrade_command).await?;
+        self.propose(request.clone(), begin_command).await?;
         self.wait_until_applied(|state| {
             state
                 .upgrade
@@ -367,6 +381,7 @@ impl Wire for UpgradeService {
         Ok(Response::new(self.status()))
     }
 
+    /// Compares the next tables of the old and the new cluster, continuing after the given database and table.
     async fn compare(
         &self,
         request: Request<wire::CompareRequest>,
@@ -388,6 +403,7 @@ impl Wire for UpgradeService {
         Ok(Response::new(compared.unwrap_or_default()))
     }
 
+    /// Records an operator's request for the running upgrade: cutover, rollback, abort, finish, pause or resume.
     async fn direct(&self, request: Request<wire::DirectRequest>) -> Result<Response<wire::Status>, Status> {
         let wire::DirectRequest {
             request,
@@ -413,11 +429,11 @@ impl Wire for UpgradeService {
             }
         };
         let state = self.upgrades.consensus.state();
-        let loses_data = state
+        let rollback_loses_data = state
             .upgrade
             .as_ref()
             .is_some_and(|upgrade| upgrade.transfer.is_some());
-        if order == UpgradeRequest::Rollback && loses_data && !accept_data_loss {
+        if order == UpgradeRequest::Rollback && rollback_loses_data && !accept_data_loss {
             return Err(refuse(
                 Code::FailedPrecondition,
                 "loses-data",
@@ -436,14 +452,14 @@ impl Wire for UpgradeService {
         }
         let accept: BTreeSet<String> = accept.into_iter().collect();
         // Record the differences between the clusters that the operator accepts, unless this request is a retry.
-        let is_repeated = state
+        let is_retry = state
             .requests
             .iter()
             .any(|(known_request, _)| *known_request == request);
         if let Some(upgrade) = state
             .upgrade
             .as_ref()
-            .filter(|it| it.accepted != accept && !is_repeated)
+            .filter(|it| it.accepted != accept && !is_retry)
         {
             require_gate_level(&state, "--accept")?;
             let updated = self

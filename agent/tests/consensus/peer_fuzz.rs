@@ -122,8 +122,21 @@ fn field(name: &str, value: &str) -> Vec<u8> {
     bytes
 }
 
-/// Encodes an HTTP/2 frame. `kind` is 0 for DATA, 1 for HEADERS and 4 for SETTINGS. Flag 1 is END_STREAM, and flag 4 is
-/// END_HEADERS.
+// HTTP/2 frame types.
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const SETTINGS: u8 = 4;
+
+// HTTP/2 frame flags.
+const NO_FLAGS: u8 = 0;
+const END_STREAM: u8 = 1;
+const END_HEADERS: u8 = 4;
+
+// HTTP/2 stream IDs.
+const CONNECTION_STREAM: u32 = 0;
+const REQUEST_STREAM: u32 = 1;
+
+/// Encodes an HTTP/2 frame. It begins with the length of the payload in three bytes.
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("short").to_be_bytes();
     let mut bytes = length[1..].to_vec();
@@ -147,18 +160,20 @@ fn call(method: &str, message: &[u8]) -> Vec<u8> {
     .iter()
     .flat_map(|(name, value)| field(name, value))
     .collect();
+    // A gRPC message is preceded by a compression flag (0 means uncompressed) and its length.
     let mut body = vec![0];
     body.extend(u32::try_from(message.len()).expect("short").to_be_bytes());
     body.extend(message);
     [
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
-        frame(4, 0, 0, &[]),
-        frame(1, 4, 1, &headers),
-        frame(0, 1, 1, &body),
+        frame(SETTINGS, NO_FLAGS, CONNECTION_STREAM, &[]),
+        frame(HEADERS, END_HEADERS, REQUEST_STREAM, &headers),
+        frame(DATA, END_STREAM, REQUEST_STREAM, &body),
     ]
     .concat()
 }
 
+/// Sends `bytes` on a new connection, and returns what arrives until the server closes it or is silent for 5 ms.
 async fn send(address: SocketAddr, bytes: &[u8]) -> Vec<u8> {
     let mut received = Vec::new();
     let Ok(mut stream) = TcpStream::connect(address).await else {
@@ -188,6 +203,7 @@ async fn survives_corrupt_messages_and_frames() {
         // Valid frames around a corrupt message.
         3 => prop::sample::select(valid.clone())
             .prop_flat_map(|(method, message)| mangled::bytes(&message).prop_map(move |message| call(method, &message))),
+        // A corrupt byte stream, including the frames.
         2 => prop::sample::select(valid.clone())
             .prop_flat_map(|(method, message)| mangled::bytes(&call(method, &message))),
         1 => (prop::sample::select(valid), prop::collection::vec(any::<u8>(), 0..200))
@@ -199,6 +215,8 @@ async fn survives_corrupt_messages_and_frames() {
         let bytes = inputs.new_tree(&mut runner).expect("a case").current();
         answered += usize::from(!send(address, &bytes).await.is_empty());
     }
+    // Some requests must have reached the server. Afterward, the agent must still lead, commit and answer, and must not
+    // have applied the forged note.
     assert!(answered > 0, "no corrupt request got a response");
     assert!(handle.leads());
     propose_note(&handle, "after").await;

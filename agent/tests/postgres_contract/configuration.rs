@@ -2,7 +2,9 @@
 //! Each test runs on every installed PostgreSQL version.
 //!
 //! pgctl starts every server as a standby and then promotes it, even the first primary. `fixture.primary("n1", 2)` does
-//! that for a node named n1, on timeline 2. `conf(None)` is a configuration without an upstream server.
+//! that for a node named n1, on timeline 2. `conf(None)` is a configuration without an upstream server, and
+//! `until_standby(|_| true)` waits until the server runs as a standby. `node.value(sql)` returns a query's single
+//! value.
 
 use crate::fixture::{Node, TIMEOUT, conf, credentials, on_each_version};
 use agent_core::pg::TimelineId;
@@ -57,6 +59,7 @@ fn required_settings_override_and_are_reported() {
         assert_eq!(show("cluster_name").await, "contract");
         assert_eq!(show("wal_retrieve_retry_interval").await, "100ms");
 
+        // The agent reports each of the operator's settings that it has overridden.
         let mut names: Vec<String> = node
             .pg
             .config_files()
@@ -112,7 +115,7 @@ fn settings_in_server_files_are_respected() {
         assert_eq!(show("max_connections").await, "250");
         assert_eq!(show("max_worker_processes").await, "11");
 
-        // A standby could not start with a lower limit. A primary that restarts without a failover can.
+        // A standby could not start with a lower limit, so the old value stays in effect by default.
         append("postgresql.conf", "max_connections = 120\n");
         node.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
         node.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
@@ -120,6 +123,7 @@ fn settings_in_server_files_are_respected() {
         assert_eq!(show("max_connections").await, "250");
         node.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
         node.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
+        // A primary that restarts without a failover sets `lowers_limits`, and gets the lower value.
         let lowering = ServerConf {
             lowers_limits: true,
             ..conf(None)
@@ -139,16 +143,24 @@ fn alter_system_cannot_take_the_synchronous_set_away() {
             .sessions()
             .run_sql("ALTER SYSTEM SET synchronous_standby_names = ''")
             .await;
+        // On version 17 and later, `ALTER SYSTEM` is disabled. On older versions, the agent's value must prevail.
         if major_version(&primary) >= 17 {
             assert!(alter.is_err(), "ALTER SYSTEM is allowed");
             return;
         }
         alter.unwrap();
-        let set = ServerConf {
+        let with_synchronous_set = ServerConf {
             synchronous_standby_names: "ANY 1 (a, b)".to_owned(),
             ..conf(None)
         };
-        assert!(primary.pg.reloader().reconfigure(&set).await.unwrap());
+        assert!(
+            primary
+                .pg
+                .reloader()
+                .reconfigure(&with_synchronous_set)
+                .await
+                .unwrap()
+        );
         assert_eq!(
             primary.value("SHOW synchronous_standby_names").await,
             "ANY 1 (a, b)"
@@ -180,6 +192,7 @@ fn standby_raises_limits_to_match_primary() {
         let standby = fixture.standby_of(&primary, "n2").await;
         assert_eq!(standby.value("SHOW max_connections").await, "77");
         assert_eq!(standby.value("SHOW max_prepared_transactions").await, "5");
+        // The fixture configures `max_connections = 40`, which the standby had to override.
         let overridden = standby.pg.config_files().overridden();
         assert!(
             overridden
@@ -243,6 +256,7 @@ fn a_new_password_takes_effect() {
                     .any(|entry| entry.application_name == "renamed")
             })
             .await;
+        // Neither the password nor its SCRAM verifier may appear in the server log.
         let log = std::fs::read_dir(primary.config.data_dir.with_file_name("data.log"))
             .unwrap()
             .flatten();
@@ -279,6 +293,7 @@ fn refuses_to_set_a_superusers_password() {
 #[test]
 fn rejects_invalid_instance_config() {
     on_each_version(|fixture| async move {
+        // Applies `change` to a valid configuration, and returns the error message from opening the instance.
         let open = |change: &dyn Fn(&mut agent_postgres::InstanceConfig)| {
             let mut config = fixture.config("n1");
             change(&mut config);
@@ -317,6 +332,7 @@ fn reports_settings_pending_restart() {
         config
             .parameters
             .insert("max_locks_per_transaction".to_owned(), "111".to_owned());
+        // Simulate an agent that restarts with the changed configuration and takes over the running server.
         let changed = Node::open(config);
         changed.pg.lifecycle().adopt().await.expect("the running server");
         assert!(changed.pg.reloader().reconfigure(&conf(None)).await.unwrap());
@@ -343,6 +359,7 @@ fn replaced_binaries_are_pending_restart() {
         let dir = tempfile::tempdir().expect("create a temporary directory");
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
         let program = dir.path().join("postgres");
+        // Installs a wrapper script that reports `version` and otherwise runs the real `postgres`.
         let install_version = |version: &str| {
             let real = real.join("postgres");
             let text = format!(
@@ -354,12 +371,14 @@ fn replaced_binaries_are_pending_restart() {
             std::fs::set_permissions(&next, std::fs::Permissions::from_mode(0o755)).unwrap();
             std::fs::rename(&next, &program).unwrap();
         };
+        // All other programs are links to the real ones.
         for entry in std::fs::read_dir(&real).unwrap().flatten() {
             if entry.file_name() != "postgres" {
                 std::os::unix::fs::symlink(entry.path(), dir.path().join(entry.file_name())).unwrap();
             }
         }
         let (major, minor) = (node.pg.version_num() / 10_000, node.pg.version_num() % 10_000);
+        // While the installed version equals the running one, no restart is pending.
         install_version(&format!("{major}.{minor}"));
         let mut config = node.config.clone();
         config.bin_dir = Some(dir.path().to_owned());
@@ -370,6 +389,7 @@ fn replaced_binaries_are_pending_restart() {
                 observation.pending_restart.is_empty()
             })
             .await;
+        // A different minor version requires a restart.
         install_version(&format!("{major}.99"));
         let expected = [format!("PostgreSQL {major}.99")];
         agent

@@ -133,6 +133,7 @@ fn setup_error(message: String, hint: &str) -> Failure {
     }
 }
 
+/// Runs `pgctl init`: writes the configuration unless it exists, starts the agent, and prints the join command.
 pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
     let Options { node, config, .. } = &args.options;
     if node.witness {
@@ -141,6 +142,8 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
         ));
     }
     let cluster_name = args.cluster_name.as_deref().unwrap_or("main");
+    // Reuse the `node.toml` of an earlier run. Otherwise generate the secret, check the ports and the repository's
+    // encryption, and only then keep the new files.
     let mut file = match NodeFile::existing(config, node, args.cluster_name.as_deref())? {
         Some(file) => file,
         None => {
@@ -160,6 +163,7 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
             file
         }
     };
+    // Start the agent, and wait until the new cluster accepts writes.
     let session = session_with(&globals, file.peer()?, &file.secret_file())?;
     let is_started = service::start(&args.options)?;
     if is_started && !args.options.no_wait {
@@ -175,6 +179,7 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
         file.peer()?,
         token::issue(&file.secret_file())?
     );
+    // The S3 credentials are environment variables, which `sudo` must be told to preserve.
     let mut sudo = "sudo".to_owned();
     for (option, value) in file.shared_options() {
         command += &format!(" {option} {}", pg_quote::shell_word(&value));
@@ -215,8 +220,10 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
     output::line(format!("{sudo} {command}"))
 }
 
+/// Runs `pgctl join`: fetches the cluster secret, writes the configuration, registers the node and starts the agent.
 pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
     let Options { node, config, .. } = &args.options;
+    // Parse the argument as an agent's address.
     let member = crate::context::parse([args.member.as_str()])?.concat();
     let existing = NodeFile::existing(config, node, None)?;
     let secret_file = existing
@@ -233,6 +240,7 @@ pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
     }
     let session = session_with(&globals, &member, &secret_file)?;
     let cluster = session.cluster().await?;
+    // Reuse the `node.toml` of an earlier run or build a new one, and check it against the cluster.
     let is_new = existing.is_none();
     let mut file = match existing {
         Some(file) => file,
@@ -252,6 +260,7 @@ pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
     let incarnation = Some(cluster.system_id.as_str()).filter(|id| !id.is_empty());
     let incarnation_key = IncarnationKey::from_parts(&cluster.name, incarnation.unwrap_or("new"));
     encryption::check(&file.repositories()?, &incarnation_key).await?;
+    // Write `node.toml` with the cluster's current members, so that the agent joins them.
     file.list_members(&cluster)?;
     file.install()?;
     if file.could_bootstrap_alone()? {
@@ -263,6 +272,7 @@ pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
             "Add the cluster's nodes to cluster.members, or move the file away.",
         ));
     }
+    // The checks have passed, so keep the secret file.
     secret.map(NewFile::finish).transpose()?;
     let name = file.name()?;
     // Register the node with the cluster, unless an earlier run has done so.
@@ -296,6 +306,7 @@ pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
     }
 }
 
+/// Creates a session with one agent that authenticates with the credential in `secret_file`.
 fn session_with(globals: &Globals, agent: &str, secret_file: &Path) -> Result<Session, Failure> {
     let trust = crate::credentials::trust(Some(secret_file), None, false)?;
     Ok(Session::new(vec![agent.to_owned()], globals.timeout, trust))
@@ -349,7 +360,7 @@ async fn wait_until_ready(
     name: &str,
     is_ready: impl Fn(&Cluster, &Member) -> bool,
 ) -> Result<(), Failure> {
-    let (mut last_state, mut since) = (String::new(), Instant::now());
+    let (mut last_state, mut last_progress_at) = (String::new(), Instant::now());
     loop {
         let cluster = session.cluster().await;
         let member = cluster
@@ -366,10 +377,11 @@ async fn wait_until_ready(
             eprintln!("{name}: {state}");
             state.clone_into(&mut last_state);
         }
+        // These states without an error count as progress, and restart the timeout.
         if detail.is_empty() && ["busy", "catching-up"].contains(&state) {
-            since = Instant::now();
+            last_progress_at = Instant::now();
         }
-        if since.elapsed() > STALL_TIMEOUT {
+        if last_progress_at.elapsed() > STALL_TIMEOUT {
             let message = format!(
                 "node \"{name}\" is not ready ({state}): {}",
                 output::text_or_dash(&detail)

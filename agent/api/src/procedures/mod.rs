@@ -1,5 +1,9 @@
 //! The gRPC service that lists, watches, pauses and cancels procedures: long operations such as switchovers, restores
 //! and upgrades.
+//!
+//! Each procedure has a record in the replicated cluster state. Reads use this node's copy of the state. A pause,
+//! resume or cancel is proposed through Raft. A client selects a procedure by its numeric ID, or by the ID of the
+//! request that started it.
 
 mod describe;
 mod restart_plan;
@@ -32,7 +36,9 @@ const SAMPLE: Duration = Duration::from_millis(500);
 /// Serves procedure requests on any node.
 #[derive(Clone)]
 pub struct ProcedureService {
+    /// The replicated cluster state, and the means to propose changes to it.
     pub(crate) consensus: Arc<dyn Consensus>,
+    /// The agent's current view of the cluster.
     pub(crate) overview: Arc<dyn Overview>,
 }
 
@@ -67,6 +73,7 @@ impl ProcedureService {
             state.procedures.records.iter().rfind(selected).cloned()
         };
         let mut states = self.consensus.watch();
+        // Another agent may have just created the record, so give this one time to apply it.
         let _ = timeout(APPLIED_WITHIN, states.wait_for(|state| find(state).is_some())).await;
         let state = self.consensus.state();
         match find(&state) {
@@ -116,6 +123,7 @@ impl ProcedureService {
                 "Ask an administrator to run the command.",
             ));
         }
+        // A request that already has a result is a retry.
         if previous_result(&state, &request)?.is_none() {
             let procedure_command = Box::new(ProcedureCommand::Control { id, control });
             let command = Command::Procedure {
@@ -128,6 +136,8 @@ impl ProcedureService {
                 .await
                 .map_err(errors::from_propose_error)?;
             let mut states = self.consensus.watch();
+            // Wait until this node has applied the command and the others have acted on it, so that the reply shows its
+            // effect.
             let applied = states.wait_for(|state| {
                 state
                     .requests
@@ -146,19 +156,22 @@ impl ProcedureService {
             id,
             request: String::new(),
         };
-        let (mut states, mut last) = (self.consensus.watch(), None);
+        let (mut states, mut last_sent) = (self.consensus.watch(), None);
         loop {
             states.mark_unchanged();
             let current = self.get_one(&selector).await;
+            // An error also ends the stream, after it has been sent.
             let ended = current
                 .as_ref()
                 .map_or(true, |current| current.ended_unix_ms.is_some());
-            if ended || current.as_ref().ok() != last.as_ref() {
-                last = current.as_ref().ok().cloned();
+            if ended || current.as_ref().ok() != last_sent.as_ref() {
+                last_sent = current.as_ref().ok().cloned();
                 if sender.send(current).await.is_err() || ended {
                     return;
                 }
             }
+            // Wait for a state change or for the next sample. The inner error means that the state's channel has
+            // closed.
             if let Ok(Err(_)) = timeout(SAMPLE, states.changed()).await {
                 let _ = sender
                     .send(Err(Status::unavailable("this agent is stopping")))

@@ -60,6 +60,7 @@ pub(crate) async fn find_parent_chain(
     history: Option<TimelineHistory>,
     chain_max: usize,
 ) -> Result<Result<Vec<BackupMetadata>, NoParent>, Error> {
+    // List each repository's backups, and those of them that are marked for deletion.
     let mut listings = Vec::new();
     for repository in repositories {
         listings.push((
@@ -68,6 +69,7 @@ pub(crate) async fn find_parent_chain(
             deletion_due_times(repository, incarnation).await?,
         ));
     }
+    // A parent must be in every repository, so the first one's backups are the candidates. Try the newest first.
     let candidates = listings.first().map_or(&[][..], |(_, entries, _)| entries);
     'candidates: for candidate in candidates.iter().rev() {
         for (repository, entries, expiring) in &listings {
@@ -79,6 +81,7 @@ pub(crate) async fn find_parent_chain(
                 continue 'candidates;
             }
         }
+        // Only the newest usable backup is considered. If its chain must not be continued, the next backup is full.
         return Ok(match reason_for_full(candidates, &candidate.id, chain_max) {
             Some(why) => Err(why),
             None => Ok(chain(candidates, &candidate.id)

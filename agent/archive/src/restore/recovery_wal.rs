@@ -1,5 +1,8 @@
-//! Serves WAL to this node's server during an in-place restore (point-in-time recovery of the running cluster),
-//! according to the recovery plan, and prefetches the following segments.
+//! Serves WAL to this node's server during an in-place restore (point-in-time recovery of the running cluster).
+//!
+//! The server requests one file at a time. `RecoveryWalSource::fetch` reads it from the repository that the recovery
+//! plan names, or else from the old data directory, and prefetches the following segments. The pattern of requests also
+//! shows when the server has run out of WAL before its target, which `report_unreached_target` reports.
 //!
 //! The restored server archives nothing meanwhile, because its WAL is not yet part of the cluster's history.
 
@@ -30,6 +33,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The file's content, or `None` if recovery may treat it as nonexistent.
 type Outcome = Result<Option<Arc<Vec<u8>>>, Arc<Error>>;
+/// A prefetch, running or finished, that several tasks can await.
 type PendingFetch = Shared<BoxFuture<'static, Outcome>>;
 
 /// Holds the recovery plan while an in-place restore runs on this node.
@@ -62,8 +66,11 @@ struct ReplayProgress {
 
 impl ReplayProgress {
     fn record_served(&mut self, segment: Segment) {
-        let before = self.last.filter(|(last, _)| *last == segment);
-        self.last = Some((segment, before.map_or(1, |(_, times)| times.saturating_add(1))));
+        let same_segment = self.last.filter(|(last, _)| *last == segment);
+        self.last = Some((
+            segment,
+            same_segment.map_or(1, |(_, times)| times.saturating_add(1)),
+        ));
         self.ended = false;
     }
 
@@ -127,13 +134,13 @@ impl RecoveryWalSource {
     /// Fetches a file for the restored server. Returns `None` if no restore is active.
     pub(crate) async fn fetch(&self, name: WalName) -> Option<Outcome> {
         let active = self.active()?;
-        let ready = active.lock_ahead().remove(&name.to_string());
-        let ready = match ready {
+        let prefetched = active.lock_ahead().remove(&name.to_string());
+        let prefetched = match prefetched {
             Some(pending) => pending.await.ok().flatten(),
             None => None,
         };
         // A failed or empty prefetch may be outdated, so fetch again.
-        let fetched = match ready {
+        let fetched = match prefetched {
             Some(content) => Ok(Some(content)),
             None => fetch_by_plan(&self.repository_set, &active, name).await,
         };
@@ -142,6 +149,7 @@ impl RecoveryWalSource {
             none => none,
         };
         if let WalName::Segment(segment) = name {
+            // Track how far the server has replayed, and prefetch what it will request next.
             match &fetched {
                 Ok(Some(_)) => {
                     active.lock_progress().record_served(segment);
@@ -190,6 +198,7 @@ impl RecoveryWalSource {
             // If the task was aborted, the segment is fetched again on request.
             let pending = async move { task.await.unwrap_or(Ok(None)) }.boxed().shared();
             ahead.insert(key.clone(), pending.clone());
+            // Evict the segment if the server has not requested it within `CACHE_TTL`.
             let recovery = Arc::downgrade(active);
             tokio::spawn(async move {
                 drop(pending.await);
@@ -205,11 +214,13 @@ impl RecoveryWalSource {
 /// Reports to the cluster if the restored server has replayed all WAL without reaching its target, because a standby
 /// would wait forever. Runs until the archive is dropped.
 pub(crate) async fn report_unreached_target(archive: Weak<Archive>, consensus: Arc<dyn Consensus>) {
+    // `reported` is the restore ID and round that were last reported, so that each round is reported once.
     let (mut reported, mut confirmations) = (None, 0);
     loop {
         tokio::time::sleep(END_CHECK_INTERVAL).await;
         let Some(archive) = archive.upgrade() else { return };
         let state = consensus.state();
+        // Only a restore that is running on this node matters.
         let running = state.restores.running.as_ref().filter(|running| {
             running.node == consensus.node_id() && running.phase == RestorePhase::Restoring
         });
@@ -220,8 +231,8 @@ pub(crate) async fn report_unreached_target(archive: Weak<Archive>, consensus: A
             continue;
         };
         confirmations += 1;
-        let current = Some((running.id.clone(), running.round));
-        if confirmations < END_CONFIRMATIONS || reported == current {
+        let this_round = Some((running.id.clone(), running.round));
+        if confirmations < END_CONFIRMATIONS || reported == this_round {
             continue;
         }
         let why = format!(
@@ -240,7 +251,7 @@ pub(crate) async fn report_unreached_target(archive: Weak<Archive>, consensus: A
             at: stamp(),
         };
         match consensus.propose(command, PROPOSAL_TIMEOUT).await {
-            Ok(_) => reported = current,
+            Ok(_) => reported = this_round,
             Err(error) => {
                 tracing::warn!(%error, "could not report the restore error to the cluster; retrying")
             }
@@ -264,6 +275,7 @@ async fn plan_repository(
     active: &ActiveRecovery,
 ) -> Result<OpenRepository, Arc<Error>> {
     let plan = &active.plan;
+    // A repository files the cluster's data under its name and system identifier (its incarnation).
     let incarnation = IncarnationKey::from_parts(&plan.cluster, &plan.incarnation);
     let (usable, last_error) = repository_set.usable(&incarnation).await;
     let matching = usable
@@ -293,6 +305,7 @@ async fn read_set_aside_wal(active: &ActiveRecovery, name: WalName) -> Option<Ve
         WalName::Partial(_) | WalName::Label(..) => false,
     };
     let dir = active.aside_wal.clone().filter(|_| may_serve)?;
+    // The plan's `incarnation` is PostgreSQL's system identifier as text.
     let system_id = plan.incarnation.parse().ok().map(agent_core::pg::SystemId)?;
     let reading =
         tokio::task::spawn_blocking(move || os_account::read_large(dir.join(name.to_string())).ok());

@@ -63,11 +63,13 @@ impl DataCopy<'_> {
         self.instance.data_directory().require_absent()?;
         let tablespaces = self.instance.remote_servers().source_tablespaces(from).await?;
         let copied = self.copy_by_best_method(from, &tablespaces, progress).await;
+        // Remember what the outcome means for the next attempt.
         match &copied {
             Ok(_) => self.attempts.found_damage.store(false, Ordering::Relaxed),
             Err(PgError::DamagedPage { .. }) => self.attempts.found_damage.store(true, Ordering::Relaxed),
             // Discard the partial copy, because the agent may need the same volume.
             Err(error) if error.is_disk_full() => {
+                // Both calls are made only because they empty the staging directories.
                 self.instance.data_directory().create_staging_dir()?;
                 self.tablespace_mappings(&tablespaces)?;
             }
@@ -98,6 +100,7 @@ impl DataCopy<'_> {
             return self.full_copy(from, tablespaces, progress).await;
         }
         self.instance.data_directory().finish_deletion()?;
+        // Prefer to resume an interrupted copy, then to reuse an old data directory, and only then copy everything.
         let previous = self.reusable_data().await;
         if let Some(dir) = self.interrupted_copy(tablespaces.to_vec()).await {
             self.resume_copy(from, &dir, previous, &progress).await?;
@@ -124,7 +127,7 @@ impl DataCopy<'_> {
     ) -> Result<PathBuf, PgError> {
         self.attempts.refused_resumes.store(0, Ordering::Relaxed);
         let dir = self.instance.data_directory().create_staging_dir()?;
-        let tablespace_mappings = self.tablespace_mappings(tablespaces)?;
+        let mapping_options = self.tablespace_mappings(tablespaces)?;
         let credentials = self.instance.credentials();
         let program = Program::new("pg_basebackup")
             .arg("--pgdata")
@@ -141,7 +144,7 @@ impl DataCopy<'_> {
             .arg("--no-password")
             .arg("--progress")
             .env("PGPASSWORD", credentials.replication_password.expose().to_owned());
-        let program = tablespace_mappings.into_iter().fold(program, Program::arg);
+        let program = mapping_options.into_iter().fold(program, Program::arg);
         // The previous copy failed on a page checksum, and this attempt normally uses another source. Skip
         // verification, because even if that source is damaged too, a damaged standby is better than none.
         let program = match self.copy_found_damage() {
@@ -180,20 +183,20 @@ impl DataCopy<'_> {
 
     /// Empties the directories for the source's `tablespaces`, and returns the options of `pg_basebackup` for them.
     fn tablespace_mappings(self, tablespaces: &[String]) -> Result<Vec<String>, PgError> {
-        let mut tablespace_mappings = Vec::new();
+        let mut mapping_options = Vec::new();
         for location in tablespaces {
             let dir = self
                 .instance
                 .tablespaces()
                 .stage_tablespace(Path::new(location), false)?;
             let escaped = |path: &str| path.replace('=', r"\=");
-            tablespace_mappings.push(format!(
+            mapping_options.push(format!(
                 "--tablespace-mapping={}={}",
                 escaped(location),
                 escaped(&dir.display().to_string())
             ));
         }
-        Ok(tablespace_mappings)
+        Ok(mapping_options)
     }
 }
 

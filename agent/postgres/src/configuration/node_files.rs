@@ -1,8 +1,13 @@
 //! Files in the data directory that belong to the node rather than to the database: configuration, includes,
 //! certificates and keys.
 //!
-//! They are saved in the state directory before the data directory is rewound or moved, and written back before its
-//! replacement can be started. The saved copy therefore survives an interruption at any point.
+//! A rewind or a new copy would replace them with those of the source server. So they are saved in the state directory
+//! before the data directory is rewound or moved, and written back before its replacement can be started. The saved
+//! copy therefore survives an interruption at any point.
+//!
+//! `Collector` finds the files: it starts with `STANDARD_FILES` and follows their references. `NodeFiles` is the
+//! result, which is stored as JSON. `os_account::scope` runs a closure with the file permissions of the server's OS
+//! user.
 
 use crate::configuration::conf_text::parse_setting;
 use crate::{DataDirectory, PgError, data_directory::durable_file};
@@ -71,6 +76,7 @@ impl Handle {
                 .read(true)
                 .custom_flags(libc::O_PATH)
                 .open(&path)?;
+            // The kernel reports the real path of the descriptor. It differs from `path` if a link was followed.
             let handle = Handle(file);
             Ok((fs::read_link(handle.path())? == path).then_some(handle))
         };
@@ -111,6 +117,7 @@ impl Collector<'_> {
             let parent = self.data_dir.join(&name);
             name.push(component);
             let actual = self.root.join(&name);
+            // Record the link, then resolve its target followed by the remaining components.
             if let Ok(target) = fs::read_link(&actual) {
                 let next = parent.join(&target).join(components.as_path());
                 self.files.entries.insert(name, Entry::Link(target));
@@ -129,19 +136,22 @@ impl Collector<'_> {
     /// Records the file at `path` and, recursively, the files that it refers to. If an `optional` file is missing, its
     /// absence is recorded.
     fn add(&mut self, path: &Path, syntax: Syntax, optional: bool) -> Result<(), PgError> {
-        let (actual, name) = self.resolve(path, MAX_LINKS);
+        let (actual, saved_name) = self.resolve(path, MAX_LINKS);
         if !self.visited.insert(actual.clone()) {
             return Ok(());
         }
-        let name = name.filter(|name| !name.to_string_lossy().starts_with(GENERATED_PREFIX));
+        // From here on, the name is `None` for a file that is not saved, because it is generated or outside the data
+        // directory. Its references are still followed.
+        let saved_name =
+            saved_name.filter(|saved_name| !saved_name.to_string_lossy().starts_with(GENERATED_PREFIX));
         if !actual.is_file() {
-            if let Some(name) = name.filter(|_| optional && !actual.exists()) {
-                self.files.entries.insert(name, Entry::Absent);
+            if let Some(saved_name) = saved_name.filter(|_| optional && !actual.exists()) {
+                self.files.entries.insert(saved_name, Entry::Absent);
             }
             return Ok(());
         }
-        let content = match &name {
-            Some(name) => match Handle::open(self.root, name)? {
+        let content = match &saved_name {
+            Some(saved_name) => match Handle::open(self.root, saved_name)? {
                 Some(file) => fs::read(file.path()),
                 None => Err(io::Error::other("the file was replaced concurrently")),
             },
@@ -151,7 +161,9 @@ impl Collector<'_> {
             Ok(content) => content,
             // Ignore the error: a file outside the data directory is not replaced, and the server cannot use a file
             // without read permission either.
-            Err(error) if name.is_none() || error.kind() == ErrorKind::PermissionDenied => return Ok(()),
+            Err(error) if saved_name.is_none() || error.kind() == ErrorKind::PermissionDenied => {
+                return Ok(());
+            }
             Err(error) => return Err(PgError::file("read", &actual)(error)),
         };
         if syntax != Syntax::Opaque {
@@ -162,8 +174,8 @@ impl Collector<'_> {
                 }
             }
         }
-        if let Some(name) = name {
-            self.files.entries.insert(name, Entry::File(content));
+        if let Some(saved_name) = saved_name {
+            self.files.entries.insert(saved_name, Entry::File(content));
         }
         Ok(())
     }
@@ -172,6 +184,7 @@ impl Collector<'_> {
     /// contains the including file. Settings are relative to the data directory.
     fn follow(&mut self, directory: &Path, key: &str, value: &str, syntax: Syntax) -> Result<(), PgError> {
         let (included, configured) = (directory.join(value), self.data_dir.join(value));
+        // The last argument of `add` is `optional`, which is true only for `include_if_exists`.
         match key {
             _ if value.is_empty() => {}
             "include" => self.add(&included, syntax, false)?,
@@ -297,8 +310,10 @@ impl NodeFiles {
                 continue;
             };
             let path = parent.path().join(file_name);
-            let keep = matches!(entry, Entry::Directory) && path.is_dir() && !path.is_symlink();
-            if !keep {
+            // Remove whatever is at the path, unless it is a real directory and a directory was saved.
+            let is_existing_directory =
+                matches!(entry, Entry::Directory) && path.is_dir() && !path.is_symlink();
+            if !is_existing_directory {
                 remove(&path)?;
             }
             match entry {
@@ -313,6 +328,7 @@ impl NodeFiles {
             }
             durable_file::sync_parent(&path)?;
         }
+        // Remove the source server's additional `.conf` files, which `include_dir` would otherwise read.
         for directory in &self.include_dirs {
             let Some(handle) = Handle::open(root, directory)? else {
                 continue;
@@ -399,6 +415,8 @@ mod tests {
     fn referenced_files_replace_those_of_the_source() {
         let dir = tempfile::tempdir().expect("a directory");
         let [data, old, new] = ["data", "old", "new"].map(|name| dir.path().join(name));
+        // `old` is the data directory after it was moved from `data`. Its files refer to each other in every supported
+        // way, including a cycle, and the main file is not valid UTF-8.
         let main = b"# caf\xe9\ninclude_dir 'conf.d'\ninclude_if_exists 'local.conf'\ninclude 'pgctl.conf'\n";
         put(&old, "postgresql.conf", main);
         put(
@@ -428,6 +446,7 @@ mod tests {
         for name in own {
             put(&old, name, "own");
         }
+        // A database file must not be saved. `new` is the fresh copy from the source server.
         put(&old, "base/1", "own");
         for name in [
             "server.crt",

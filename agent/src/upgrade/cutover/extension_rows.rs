@@ -15,6 +15,7 @@ use crate::upgrade::replication::schema::UPGRADE_SCHEMA;
 use agent_postgres::{Session, quote_name, sql_literal};
 use std::collections::BTreeMap;
 
+/// Describes the failed action in the error of a query.
 const ACTION: &str = "read extension tables";
 /// The row limit per table. It is low because clients are paused during the copy.
 const MAX_ROWS: u32 = 10_000;
@@ -50,6 +51,7 @@ impl ExtensionRows {
     /// Finds the tables and copies them once, so that any rejection happens before clients are paused.
     pub async fn prepare(from: &Session, to: &Session) -> Result<ExtensionRows, UpgradeError> {
         let mut extension_rows = ExtensionRows::default();
+        // Select the tables that exist in both clusters and are small enough to copy.
         for row in query_without_timeout(from, &config_tables_query()).await? {
             let [Some(extension), Some(name), Some(condition)] = row.as_slice() else {
                 continue;
@@ -161,8 +163,11 @@ async fn record_received(extension: &str, session: &Session) -> Result<(), Upgra
 /// An SQL expression for the extensions whose rows this cluster has received, one per line.
 const RECEIVED_SQL: &str = "coalesce(obj_description(to_regnamespace('pgctl_upgrade'), 'pg_namespace'), '')";
 
-/// Returns the query for the tables to copy. The old cluster, recognized by its `other_side` table, has always had all
-/// rows.
+/// Returns the query for the tables that this cluster may be the source of. Each row has the extension, the table and
+/// its `WHERE` clause.
+///
+/// The old cluster has always had all rows, so all of its tables qualify. It is recognized by the table `other_side` in
+/// pgctl's upgrade schema. In the new cluster, only the extensions listed by `record_received` qualify.
 fn config_tables_query() -> String {
     format!(
         "SELECT e.extname, format('%I.%I', n.nspname, c.relname), coalesce(kept.condition, '') \
@@ -183,6 +188,7 @@ async fn is_referenced(session: &Session, table: &str) -> Result<bool, UpgradeEr
     Ok(query_text(session, ACTION, &sql).await?.is_some())
 }
 
+/// Returns the names of the table's columns, except generated ones. The list is empty if the table does not exist.
 async fn columns(session: &Session, table: &str) -> Result<Vec<String>, UpgradeError> {
     let sql = format!(
         "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped \

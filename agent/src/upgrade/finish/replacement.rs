@@ -51,6 +51,7 @@ fn candidate(state: &ClusterState, member: &Member) -> Candidate {
     Candidate {
         name: member.name.clone(),
         is_primary: member.holder,
+        // A node that has moved uses the old agent's address again, instead of the one with the port offset.
         has_moved: old.is_none_or(|(_, old)| old.peer == member.peer),
         is_healthy: is_reporting && is_working,
     }
@@ -67,6 +68,8 @@ impl Upgrades {
         self.seems_next_to_move(state, upgrade).await
     }
 
+    /// Checks once that the upgrade has reached the replacement, that the new cluster is stable, and that no other node
+    /// has to move first.
     async fn seems_next_to_move(&self, state: &ClusterState, upgrade: &Upgrade) -> bool {
         if !upgrade.options.replaces || upgrade.new_cluster_admission().refused.is_some() {
             return false;
@@ -76,7 +79,7 @@ impl Upgrades {
         };
         let members: Vec<_> = cluster.members.iter().map(|it| candidate(state, it)).collect();
         // Once a majority has left the old cluster, a lagging agent cannot learn from it that the upgrade is finished.
-        let has_begun = cluster.members.iter().any(|new| {
+        let some_node_has_moved = cluster.members.iter().any(|new| {
             state
                 .member_named(&new.name)
                 .is_some_and(|(_, old)| old.peer == new.peer)
@@ -84,10 +87,11 @@ impl Upgrades {
         // In a paused cluster, nothing would start the server again.
         let is_settled = cluster.pause.is_none() && cluster.sync.is_none_or(|sync| !sync.changing);
         // With `pg_upgrade`, the primary's node must first finish converting its data directory.
-        let converts = upgrade.transfer.is_some() && state.holder == Some(self.consensus.node_id());
-        (upgrade.phase == UpgradePhase::Finished || has_begun)
+        let converts_data_directory =
+            upgrade.transfer.is_some() && state.holder == Some(self.consensus.node_id());
+        (upgrade.phase == UpgradePhase::Finished || some_node_has_moved)
             && is_settled
-            && (!converts || self.has_finished_conversion(upgrade))
+            && (!converts_data_directory || self.has_finished_conversion(upgrade))
             && waits_for(&members, &self.file.config.node.name).is_none()
     }
 
@@ -98,6 +102,8 @@ impl Upgrades {
             Some(_) => Some(find_bin_dir(upgrade.bin_dir.as_deref(), upgrade.to).await?),
             None => None,
         };
+        // Remove the kernel lease of the new server's temporary port, mark the old server for retirement, and write
+        // `successor.toml` last.
         let offset = upgrade.port_offset;
         let record = move || {
             let state_dir = &config.node.state_dir;
@@ -124,6 +130,7 @@ impl Upgrades {
 /// already shut down.
 pub fn retire_old_server(loaded: &Loaded) -> anyhow::Result<()> {
     let config = &loaded.config;
+    // `loaded.replaced` is the state directory of the agent that this one has replaced.
     let (Some(state_dir), Some(postgres)) = (&loaded.replaced, &config.postgres) else {
         return Ok(());
     };

@@ -38,8 +38,11 @@ pub struct NodeFile {
 /// upgrade.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct PredecessorInfo {
-    /// `None` on a witness, with `--pg-upgrade`, which copies the configuration once, and if an earlier release has started
-    /// the upgrade: the operator has then configured the new servers.
+    /// The old server, from which the new one takes its configuration. It is `None` in three cases:
+    ///
+    /// * This node is a witness.
+    /// * The upgrade uses `--pg-upgrade`, which copies the configuration once.
+    /// * An earlier release started the upgrade, so the operator has configured the new servers.
     pub old_server: Option<OldServer>,
     /// The old cluster's PostgreSQL settings. Some take effect only at a server start, which happens before the old
     /// cluster first sends its state.
@@ -85,6 +88,7 @@ impl UpgradePaths {
             return Vec::new();
         };
         let list = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
+        // Look for siblings named like `DATA_DIR.suffix`, and for any content in the data directory itself.
         let prefix = format!("{}.", data_dir.file_name().unwrap_or_default().to_string_lossy());
         let siblings = list(data_dir.parent().unwrap_or(data_dir))
             .filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix))
@@ -122,6 +126,7 @@ impl NodeFile {
             .postgres
             .as_ref()
             .filter(|_| upgrade.transfer.is_none() && !upgrade.options.is_empty());
+        // Two clusters must not write to one WAL archive, so the archive parameters are not inherited.
         let mut settings = state.settings.postgres.clone();
         settings
             .parameters
@@ -149,6 +154,7 @@ impl NodeFile {
         let paths = self.paths(upgrade.to);
         let offset = upgrade.port_offset;
         let path = |path: &Path| Value::from(path.display().to_string());
+        // The new cluster has the same members on shifted ports. A member without a PostgreSQL address is a witness.
         let mut members = Vec::new();
         for member in state.members.values() {
             let mut entry = Table::new();
@@ -157,11 +163,12 @@ impl NodeFile {
             entry.insert("witness".to_owned(), member.postgres.is_empty().into());
             members.push(Value::Table(entry));
         }
-        // Record how far the ports of the old cluster, and of those that it replaced, are below the new ones.
-        let earlier = config.cluster.forward_port_offsets.iter();
-        let former_ports = [&0]
+        // Record how far the ports of the old cluster, and of those that it replaced, are below the new ones. Relative
+        // to the old cluster, its own distance is 0. This upgrade adds `offset` to every distance.
+        let earlier_offsets = config.cluster.forward_port_offsets.iter();
+        let former_port_offsets = [&0]
             .into_iter()
-            .chain(earlier)
+            .chain(earlier_offsets)
             .map(|it| i64::from(*it) + i64::from(offset));
         let mut changes = vec![
             ("node.state_dir", path(&paths.state_dir)),
@@ -171,9 +178,11 @@ impl NodeFile {
             ),
             (
                 "cluster.forward_port_offsets",
-                former_ports.collect::<Vec<_>>().into(),
+                former_port_offsets.collect::<Vec<_>>().into(),
             ),
             ("cluster.members", Value::Array(members)),
+            // With logical replication, the new cluster runs next to the old one, and starts out rejecting clients. If
+            // `pg_upgrade` supplies its data directory, it waits for that instead of running `initdb`.
             ("cluster.refuses_clients", upgrade.transfer.is_none().into()),
             (
                 "cluster.awaits_data",
@@ -193,6 +202,7 @@ impl NodeFile {
             ),
             ("bootstrap", Value::Table(bootstrap_settings(state))),
         ];
+        // Only a data node has PostgreSQL settings.
         if let (Some(postgres), Some(data_dir), Some(bin_dir)) = (&config.postgres, &paths.data_dir, bin_dir)
         {
             changes.extend([
@@ -235,6 +245,7 @@ fn replication_parameters(postgres: &Postgres, upgrade: &Upgrade) -> BTreeMap<St
     if upgrade.to >= FAILOVER_SLOTS_VERSION {
         parameters.insert("sync_replication_slots".to_owned(), "on".to_owned());
     }
+    // Start from the defaults for zero databases. The minimums recorded in the upgrade's options override them.
     let mut minimums = crate::upgrade::plan::capacity::default_parameters(0, upgrade.to);
     minimums.extend(upgrade.options.parameters.clone());
     for (name, minimums) in minimums {
@@ -288,6 +299,7 @@ fn bootstrap_settings(state: &ClusterState) -> Table {
     for setting in SETTING_KEYS.iter().filter(|setting| setting.name != "timing") {
         let value = setting.value(&settings);
         let value = value.parse().map_or_else(|_| Value::from(value), Value::Integer);
+        // A dotted name such as `timing.lease_ms` goes into a subtable.
         match setting.name.split_once('.') {
             None => drop(table.insert(setting.name.to_owned(), value)),
             Some((section, name)) => {

@@ -62,17 +62,18 @@ impl Analyzer<'_> {
         self.only = only;
         self.names = pending_names(parts);
         let mut replacements_by_part = Vec::new();
-        let mut strongest: Option<LockMode> = None;
+        let mut strongest_lock: Option<LockMode> = None;
         for part in parts {
             let findings_before = self.analysis.findings.len();
             let effect = if kind == AlteredKind::View {
                 self.view_action(&table, &part.action)
             } else if self.catalog.indexes.contains_key(&table) {
+                // The statement names an index instead of a table.
                 Effect::brief(AccessExclusive)
             } else {
                 self.action(&table, part)
             };
-            strongest = strongest.max(Some(effect.lock));
+            strongest_lock = strongest_lock.max(Some(effect.lock));
             // Some subcommands, such as renames and storage parameters, affect only the parent. The rest recurse to
             // every child.
             let recurses = match &part.action {
@@ -92,27 +93,31 @@ impl Analyzer<'_> {
                 | TableAction::SetLogged(_) => false,
                 _ => !only,
             };
+            // Apply the effect to the table and, if the subcommand recurses, to its children. A partitioned table has
+            // no rows of its own to scan or rewrite.
             for relation in self.tree(&table, !recurses) {
                 self.lock(&relation, effect.lock);
-                let parent_has_no_rows = self
+                let is_partitioned = self
                     .catalog
                     .table(&relation)
                     .is_some_and(|entry| entry.partition_by.is_some());
-                if effect.rewrite && !parent_has_no_rows {
+                if effect.rewrite && !is_partitioned {
                     self.rewrite(&relation);
                 }
-                if effect.scan && !parent_has_no_rows {
+                if effect.scan && !is_partitioned {
                     self.scan(&relation);
                 }
             }
+            // The index of the last finding that this subcommand added, if it added any.
             let last_finding = (findings_before..self.analysis.findings.len()).last();
             replacements_by_part.push((part, effect.replacement, last_finding));
         }
         if kind == AlteredKind::Table && !self.catalog.is_new(&table) {
             self.build_fix(&table, *if_exists, &replacements_by_part);
         }
+        // Warn if a lock that blocks writes is also taken on every child.
         let children = self.catalog.descendants(&table).len();
-        let blocks_writes = strongest >= Some(Share);
+        let blocks_writes = strongest_lock >= Some(Share);
         if children > 0
             && !only
             && blocks_writes
@@ -138,6 +143,7 @@ impl Analyzer<'_> {
         parts: &[(&TablePart, Replacement, Option<usize>)],
     ) {
         let mut combined = SafeSql::default();
+        // The reason why no automatic fix is possible, if there is one.
         let mut blocker = None;
         let mut finding_indexes = Vec::new();
         for (part, replacement, finding_index) in parts {
@@ -148,6 +154,8 @@ impl Analyzer<'_> {
                 }
                 Replacement::Unavailable(why) => blocker = Some(*why),
                 Replacement::SafeSql(recipe) => {
+                    // Preparatory statements run before all subcommands, so no other subcommand may depend on their
+                    // columns.
                     let mut others = parts.iter().filter(|(other, ..)| !std::ptr::eq(*other, *part));
                     if !recipe.before.is_empty()
                         && !others.all(|(other, ..)| is_independent(&other.action, &recipe.columns))
@@ -162,6 +170,8 @@ impl Analyzer<'_> {
             }
             finding_indexes.extend(*finding_index);
         }
+        // Some circumstances rule out a fix for any subcommand. The last condition means that `ONLY` is used on a table
+        // that has children or is partitioned.
         if self.context.in_transaction {
             blocker = Some(IN_TRANSACTION);
         } else if if_exists {
@@ -186,6 +196,7 @@ impl Analyzer<'_> {
         }
     }
 
+    /// Reports the findings for one subcommand of `ALTER VIEW` and returns its effect.
     fn view_action(&mut self, view: &Name, action: &TableAction) -> Effect {
         match action {
             TableAction::Rename(_) | TableAction::RenameColumn { .. } | TableAction::SetSchema(_) => {

@@ -15,6 +15,7 @@ pub fn rename_columns(sql: &str, mut new_name: impl FnMut(&str) -> Option<String
             '"' => quoted_identifier_len(rest),
             c if identifier::is_start(c) => {
                 let word = identifier_len(rest);
+                // A lone `E` before a quote starts an escape string.
                 if word == 1 && matches!(first, 'e' | 'E') && rest[1..].starts_with('\'') {
                     1 + escape_string_len(&rest[1..])
                 } else {
@@ -25,11 +26,13 @@ pub fn rename_columns(sql: &str, mut new_name: impl FnMut(&str) -> Option<String
             c => c.len_utf8(),
         };
         let (word, after) = rest.split_at(length);
+        // If the token is an identifier, get the name that it stands for: unquoted, or folded to lowercase.
         let folded = match first {
             '"' if length > 1 && word.ends_with('"') => Some(identifier::fold(word)),
             c if identifier::is_start(c) && !word.ends_with('\'') => Some(identifier::fold(word)),
             _ => None,
         };
+        // Exclude qualified names, types, collations and function calls.
         let may_be_column = !preceding.ends_with('.')
             && !preceding.ends_with("::")
             && !preceding.to_ascii_lowercase().ends_with("collate ")
@@ -76,6 +79,7 @@ fn escape_string_len(text: &str) -> usize {
     text.len()
 }
 
+/// Returns the length of a quoted identifier with its quotes. A doubled quote inside it does not end it.
 fn quoted_identifier_len(text: &str) -> usize {
     let bytes = text.as_bytes();
     let mut at = 1;

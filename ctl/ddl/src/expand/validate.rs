@@ -1,9 +1,15 @@
-//! Validates a change for `pgctl ddl expand` against the actual schema, and determines which objects must be migrated.
+//! Validates a change for `pgctl ddl expand` against the actual schema (`Facts`), and determines which objects must be
+//! migrated.
 //!
 //! The change creates a new version: a schema of views that the new application uses while the old one keeps using the
-//! tables. A column whose type changes gets a shadow column of the new type. Dependent indexes and constraints get
-//! replacements (`twin`) on that column. The `up` conversion computes a new value from an old one, and `down` does the
-//! reverse. Contracting the version later makes the change permanent.
+//! tables. Contracting the version later makes the change permanent.
+//!
+//! A rename needs only the views. A column whose type changes also gets a shadow column of the new type, which a
+//! backfill fills and triggers keep in sync. The `up` conversion computes a new value from an old one, and `down` does
+//! the reverse. Each index and constraint on the column gets a replacement (`twin`) on the shadow column.
+//!
+//! `TableValidator` builds this plan for one table. It continues after an error, so that all errors are reported
+//! together.
 
 use super::change::{Change, ColumnChange, TableChange};
 use super::facts::{ColumnFacts, ConstraintFacts, Facts, IndexFacts, State, TableFacts, Version};
@@ -127,8 +133,9 @@ impl TableValidator<'_> {
     /// Validates the changes to this table, and describes the table's two versions.
     fn table(&mut self, requested: &TableChange) -> Table {
         let facts = self.table;
-        let shadowed = requested.columns.values().any(|column| column.ty.is_some());
-        self.check_table(shadowed);
+        let changes_types = requested.columns.values().any(|column| column.ty.is_some());
+        self.check_table(changes_types);
+        // Describe every column, with a shadow column for each one whose type changes.
         let mut columns = Vec::new();
         let mut taken: Vec<String> = facts.columns.iter().map(|column| column.name.clone()).collect();
         for column in &facts.columns {
@@ -149,6 +156,7 @@ impl TableValidator<'_> {
                 self.reject(format!("column {name} does not exist"));
             }
         }
+        // A new name must differ from both the old and the new names of all other columns.
         for (at, column) in columns.iter().enumerate() {
             let taken = |other: &Column| other.new_name == column.new_name || other.name == column.new_name;
             if column.new_name != column.name
@@ -168,7 +176,8 @@ impl TableValidator<'_> {
             grants: facts.grants.clone(),
             ..Table::default()
         };
-        if shadowed {
+        // A type change also affects indexes, constraints and partitions, and has caveats for the operator.
+        if changes_types {
             self.migrate_dependents(&mut table);
             if facts.partitioned() {
                 self.plan_partitions(&mut table);
@@ -185,6 +194,7 @@ impl TableValidator<'_> {
                 ));
             }
         }
+        // Warn about trigger functions that mention a renamed column.
         for column in table
             .columns
             .iter()
@@ -207,6 +217,7 @@ impl TableValidator<'_> {
     /// Rejects tables that cannot have two versions. `shadowed` is whether a column's type changes.
     fn check_table(&mut self, shadowed: bool) {
         let facts = self.table;
+        // In `pg_class.relkind`, `r` is an ordinary table and `p` is a partitioned one.
         if !matches!(facts.kind.as_str(), "r" | "p") {
             self.reject("the relation is not a table");
         }
@@ -218,7 +229,8 @@ impl TableValidator<'_> {
                 "the table uses row security, which views preserve only in PostgreSQL 15 or later (security_invoker)",
             );
         }
-        let open = self.versions.iter().find(|version| {
+        // A table can be part of only one version that is not contracted yet.
+        let uncontracted = self.versions.iter().find(|version| {
             version.state != State::Contracted
                 && version
                     .expansion
@@ -226,12 +238,12 @@ impl TableValidator<'_> {
                     .iter()
                     .any(|table| table.schema == facts.schema && table.name == facts.name)
         });
-        if let Some(open) = open {
+        if let Some(uncontracted) = uncontracted {
             self.reject(format!(
                 "version {} of the table is {}; contract it first (`pgctl ddl contract --version {}`)",
-                open.version,
-                open.state.name(),
-                open.version
+                uncontracted.version,
+                uncontracted.state.name(),
+                uncontracted.version
             ));
         }
         if facts.partition {
@@ -239,6 +251,7 @@ impl TableValidator<'_> {
         } else if facts.related && !facts.partitioned() {
             self.reject("the table uses inheritance; expand supports only standalone and partitioned tables");
         }
+        // The remaining checks concern only shadow columns and their backfill.
         if !shadowed {
             return;
         }
@@ -264,7 +277,12 @@ impl TableValidator<'_> {
     }
 
     /// Validates a column's type change and describes its shadow column. `taken` holds the column names in use.
-    fn shadow(&mut self, column: &ColumnFacts, change: &ColumnChange, taken: &mut Vec<String>) -> Shadow {
+    fn shadow(
+        &mut self,
+        column: &ColumnFacts,
+        change: &ColumnChange,
+        used_names: &mut Vec<String>,
+    ) -> Shadow {
         let name = &column.name;
         let ty = change.ty.clone().unwrap_or_default();
         if column.generated {
@@ -289,6 +307,7 @@ impl TableValidator<'_> {
             }
         }
         let identity = self.identity(column, change);
+        // Choose the shadow column's default. The old default cannot be reused if the values are converted.
         let default = match (&change.default, &column.default) {
             // The new application draws values from the same sequence.
             _ if identity.is_some() => column
@@ -304,6 +323,7 @@ impl TableValidator<'_> {
             }
             (None, old) => old.clone(),
         };
+        // A NULL that one version allows must have a valid counterpart in the other.
         let not_null = change.not_null.unwrap_or(column.not_null);
         if column.default.is_some() && !not_null && !self.overrides.null_becomes_default {
             self.reject(format!(
@@ -325,9 +345,10 @@ impl TableValidator<'_> {
             ));
         }
         self.check_conversions(name, change);
-        let shadow = replacement_name(name, taken);
+        let shadow = replacement_name(name, used_names);
         let unprefixed = shadow.strip_prefix(PREFIX).unwrap_or(&shadow);
         Shadow {
+            // The name of the constraint that forbids NULL in the shadow column.
             not_null: not_null.then(|| format!("pgctl_nn_{unprefixed}")),
             name: shadow,
             ty,
@@ -425,6 +446,7 @@ impl TableValidator<'_> {
                 .find(|(old, _)| old == name)
                 .map(|(_, shadow)| shadow.clone())
         };
+        // Reject the dependents that cannot be migrated: first objects such as views, then incoming foreign keys.
         for dependent in &facts.dependents {
             let Some((column, _)) = changed.get(&dependent.column) else {
                 continue;
@@ -451,6 +473,7 @@ impl TableValidator<'_> {
                 ));
             }
         }
+        // Plan a replacement for each index and constraint that uses a changing column.
         let mut taken = Vec::new();
         for index in &facts.indexes {
             if let Some((column, _)) = first_changed_column(index.columns.as_deref().unwrap_or_default()) {
@@ -479,6 +502,7 @@ impl TableValidator<'_> {
         }
     }
 
+    /// Rejects an index on the changing column `column` if it cannot be replaced.
     fn check_index(&mut self, index: &IndexFacts, column: &str) {
         let name = &index.name;
         if index.exclusion {
@@ -518,6 +542,7 @@ impl TableValidator<'_> {
     }
 }
 
+/// Describes the primary key or unique constraint `name`, which `index` enforces.
 fn key(name: &str, index: &IndexFacts) -> Key {
     let kind = if index.primary { "PRIMARY KEY" } else { "UNIQUE" };
     let deferrable_clause = match (index.deferrable, index.deferred) {

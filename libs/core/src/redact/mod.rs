@@ -85,6 +85,8 @@ pub fn has_placeholder(input: &str) -> bool {
 
 /// Returns the number of words before the first one that contains a secret.
 fn public_words(name: &str, words: &[String]) -> usize {
+    // `public_len` is the length of the joined command before its first secret. Find the first word that ends beyond
+    // it.
     let public_len = scan::command(name, &words.join(" "));
     let mut word_start = 0;
     let secret = words.iter().position(|word| {
@@ -110,6 +112,7 @@ pub fn arguments(name: &str, words: &[String]) -> Vec<String> {
 pub fn program_output(output: &str, program: &Path, arguments: &[String]) -> String {
     let mut words = vec![program.display().to_string()];
     words.extend_from_slice(arguments);
+    // Every argument from the first secret onward may be secret. Of `--flag=value`, only the value is.
     let values = words[public_words("", &words)..]
         .iter()
         .map(|word| match word.split_once('=') {
@@ -139,6 +142,7 @@ pub fn quoted(message: &str) -> String {
 /// Redacts a TOML error. Keeps the position, but removes the source line and any string of the wrong type.
 #[must_use]
 pub fn toml_error(message: &str) -> String {
+    // The lines of a source excerpt start with an optional line number and `|`.
     let is_excerpt = |line: &str| {
         line.trim_start_matches(|c: char| c == ' ' || c.is_ascii_digit())
             .starts_with('|')
@@ -158,6 +162,7 @@ pub fn toml_error(message: &str) -> String {
 /// Redacts PostgreSQL's `message` about a setting, which may quote any fragment of its value.
 #[must_use]
 pub fn setting_error(name: &str, value: &str, message: &str) -> String {
+    // The quoted text is harmless if the value has no secret, or if the message quotes only the parameter's name.
     if scan::setting(name, value).is_empty() || message.starts_with("unrecognized configuration parameter") {
         return text(message);
     }
@@ -181,11 +186,13 @@ pub fn rejected_line(line: &str, message: &str) -> (String, String) {
 #[must_use]
 pub fn server_log(log: &str) -> String {
     let redact = |line: &str| {
+        // Hide everything after a label that introduces a statement, a command or a new value.
         for label in ["STATEMENT:  ", "statement: ", "command was: ", "\" changed to "] {
             if let Some((before, _)) = line.split_once(label) {
                 return format!("{}{label}{MASK}", text(before));
             }
         }
+        // A line such as `invalid value for parameter "NAME": VALUE` is redacted according to that parameter.
         let parameter = line
             .split_once("parameter \"")
             .and_then(|(_, rest)| rest.split_once("\": "));

@@ -1,12 +1,16 @@
 //! Simulates the coordinator, which makes the cluster-wide decisions. It runs on every node that believes it is the
 //! Raft leader.
 //!
-//! The primary (the *lease holder*) may write only while a majority of the voting nodes keeps renewing its lease. An
-//! *epoch* is one term of a primary. Before a failover, the coordinator asks the voters how long they are still *bound*
-//! to support the old lease. It then asks each node for a *release*: a durable *pledge* never to support the old epoch
-//! again, with the node's WAL position. See `docs/safety.md`, sections 2 and 3.
+//! The primary (the lease `holder`) may write only while a majority of the voting nodes keeps renewing its lease. Each
+//! term of a primary is a numbered epoch. A failover takes two rounds of messages (see `docs/safety.md`, sections 2 and
+//! 3):
 //!
-//! A `Mutant` is a deliberate bug that the simulator must detect.
+//! * `AskBound` asks each voter how much longer it must support the old lease. The replies arrive in `on_bound`.
+//! * `AskRelease` asks each node to pledge durably never to support the old epoch again, and to report its WAL
+//!   position. The replies arrive in `on_released`.
+//!
+//! A `Mutant` is a deliberate bug that the simulator must detect. `node` is an index into the simulated nodes, and
+//! `id(node)` is its node ID.
 
 use crate::event::Msg;
 use crate::mutants::Mutant;
@@ -31,15 +35,18 @@ impl World {
         let wall = self.wall();
         self.track_orphaned_pledges(node);
         self.track_silent_jobs(node, &state);
-        let mutated = Mutant::coordinators_state(self.mutant, &state);
+        // Some mutants show the coordinator a falsified cluster state. This is `None` for all others.
+        let falsified_state = Mutant::coordinators_state(self.mutant, &state);
         let uses_real_estimate = self.mutant != Some(Mutant::UnknownLagIsNone);
         let agent = self.agent(node);
         agent
             .coordinator
             .track_contact(id(node), &state, &agent.reports, now);
+        // The view owns its inputs, so the reports and the coordinator's memory are moved in, and moved back after the
+        // decision.
         let mut view = CoordinatorView {
             me: id(node),
-            state: mutated.map_or(Cow::Borrowed(&*state), Cow::Owned),
+            state: falsified_state.map_or(Cow::Borrowed(&*state), Cow::Owned),
             reports: std::mem::take(&mut agent.reports),
             now,
             wall,
@@ -59,6 +66,7 @@ impl World {
         let CoordinatorView { reports, memory, .. } = view;
         agent.reports = reports;
         agent.coordinator = memory;
+        // Check that the decision is properly explained.
         self.check_explained(
             node,
             &decision.rule,
@@ -81,6 +89,7 @@ impl World {
                     receipt,
                     wait_for,
                 } => {
+                    // Start a round of release requests for this epoch, or ask all members again in the existing one.
                     let recipients: std::collections::BTreeSet<_> = state.members.keys().copied().collect();
                     let round = &mut self.agent(node).coordinator.round;
                     match round.as_mut().filter(|round| round.epoch == epoch) {
@@ -125,6 +134,7 @@ impl World {
             .reports
             .values()
             .any(|(_, report)| report.pledge > state.epoch);
+        // The primary is healthy if it has reported within the last second that it has time left on this epoch's lease.
         let holder_healthy = state
             .holder
             .and_then(|holder| agent.reports.fresh(holder, now, Duration::from_secs(1)))

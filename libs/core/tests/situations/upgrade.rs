@@ -107,6 +107,7 @@ struct World {
 }
 
 impl World {
+    /// Writes a row to the new or the old cluster if it accepts clients, and asserts that it has all earlier rows.
     fn write(&mut self, new: bool) {
         let (cluster, has) = match new {
             true => (&self.new, &mut self.new_has),
@@ -122,6 +123,7 @@ impl World {
         }
     }
 
+    /// Sends the new cluster a message that says whether it should accept clients in the current phase.
     fn notify_new_cluster(&mut self) {
         self.to_new.push(Command::AdmitClients {
             request: None,
@@ -137,13 +139,19 @@ impl World {
         let next = match (upgrade_of(&self.old).phase, upgrade_of(&self.old).pending_request) {
             (UpgradePhase::Building, _) => UpgradePhase::Copying,
             (UpgradePhase::Copying, _) => UpgradePhase::Following,
+            // In `Following`, the new cluster replicates from the old one. In `Switched`, it serves the clients.
             (UpgradePhase::Following, Some(UpgradeRequest::Cutover)) => {
                 // The executor waits for its own log entry, whose number identifies the attempt.
-                let begins = reach(&self.old, UpgradePhase::CuttingOver);
-                self.begun = self.old.apply(&begins).ok().map(|_| self.old.clients.sequence);
+                let begin_command = reach(&self.old, UpgradePhase::CuttingOver);
+                self.begun = self
+                    .old
+                    .apply(&begin_command)
+                    .ok()
+                    .map(|_| self.old.clients.sequence);
                 return;
             }
             (UpgradePhase::CuttingOver, _) if self.begun == Some(sequence) => {
+                // Replication drains, so the new cluster has every row.
                 self.new_has = self.old_has;
                 UpgradePhase::Switched
             }
@@ -151,8 +159,12 @@ impl World {
             (UpgradePhase::Switched, action) => {
                 self.notify_new_cluster();
                 if action == Some(UpgradeRequest::Rollback) {
-                    let begins = reach(&self.old, UpgradePhase::RollingBack);
-                    self.begun = self.old.apply(&begins).ok().map(|_| self.old.clients.sequence);
+                    let begin_command = reach(&self.old, UpgradePhase::RollingBack);
+                    self.begun = self
+                        .old
+                        .apply(&begin_command)
+                        .ok()
+                        .map(|_| self.old.clients.sequence);
                     self.notify_new_cluster();
                 }
                 return;
@@ -163,6 +175,7 @@ impl World {
                     // The new cluster has not yet confirmed that it has no clients.
                     return self.notify_new_cluster();
                 }
+                // Reverse replication drains, so the old cluster has every row.
                 self.old_has = self.new_has;
                 UpgradePhase::Following
             }
@@ -173,6 +186,7 @@ impl World {
         self.to_old.push(reach(&self.old, next));
     }
 
+    /// Delivers one message. `index` counts through `to_old` and then `to_new`, and wraps around.
     fn deliver(&mut self, index: usize, duplicate: bool) {
         let all = self.to_old.len() + self.to_new.len();
         if all == 0 {

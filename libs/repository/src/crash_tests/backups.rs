@@ -1,4 +1,10 @@
 //! Crash tests for writing a backup to two repositories, and for finishing a backup whose metadata reached only one.
+//!
+//! Each test passes two closures to `crash_at_each_call`. It runs `operation` again and again on a fresh copy of the
+//! repositories, crashes it at a different store call each time, and then runs `check` on what is left.
+//!
+//! `back_up` takes the backup's ID, its end time in milliseconds and its content. `assert_intact` verifies a repository
+//! and returns the IDs of its backups. `incarnation()` identifies the test cluster's data in a repository.
 
 use super::*;
 use crate::backup::finish_backup::finish_backup;
@@ -26,6 +32,7 @@ async fn expire_all_but_newest(repositories: &[Repository]) {
         grace: RetentionPeriod { ms: 0 },
         ..RetentionPolicy::default()
     };
+    let (running_backups, dry_run) = ([], false);
     for repository in repositories {
         // The first run deletes the backups, and evaluates the WAL without them. The second run has nothing to do.
         for days in [3, 6] {
@@ -34,8 +41,8 @@ async fn expire_all_but_newest(repositories: &[Repository]) {
                 &incarnation(),
                 &policy,
                 days_from_now(days),
-                &[],
-                false,
+                &running_backups,
+                dry_run,
             )
             .await
             .expect("run retention");
@@ -65,6 +72,7 @@ async fn crash_during_backup(content: &[u8], stride: usize) -> u64 {
         for repository in &repositories {
             listed_ids.push(assert_intact(case, repository, content).await);
         }
+        // If the backup reached either repository, finishing must complete it in both. Otherwise neither may list it.
         let only_backup = vec!["b1".to_owned()];
         let finished = finish_backup(&repositories, &incarnation(), &only_backup)
             .await
@@ -108,6 +116,7 @@ async fn crashed_backup_is_atomic_and_does_not_block_the_next() {
 
 #[tokio::test]
 async fn crashed_multipart_backup_is_atomic() {
+    // 17 MiB of content needs a multipart upload. Only every seventh store call is crashed.
     let crashes = crash_during_backup(&vec![7; 17 << 20], 7).await;
     assert!(crashes > 5, "only {crashes} crash points");
 }

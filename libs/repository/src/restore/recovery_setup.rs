@@ -1,9 +1,12 @@
-//! Prepares a restored data directory for recovery. `pgctl restore` and restore drills both use this module, so a
-//! drill fails where a restore would.
+//! Prepares a restored data directory for recovery. `pgctl restore` and restore drills both use this module, so a drill
+//! fails where a restore would.
 //!
-//! The server's account cannot read `node.toml`, and never receives a repository's key or credentials. It reads an
-//! unencrypted directory repository directly if the file modes allow that. Otherwise the WAL is copied into the data
-//! directory.
+//! `configure` writes the recovery settings, and `hand_over` then gives the server access to the WAL. The second step
+//! is needed because the server's OS account cannot read `node.toml`, and never receives a repository's key or
+//! credentials. It reads an unencrypted directory repository directly if the file modes allow that. Otherwise the WAL
+//! is copied into the data directory.
+//!
+//! The `os_account` functions access files with the permissions of the server's account.
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::config::RepositoryConfig;
@@ -106,6 +109,7 @@ impl RecoverySetup<'_> {
         let kept = lines.filter(|text_line| !text_line.trim_ascii_start().starts_with(b"recovery_target"));
         let mut text: Vec<u8> = kept.flatten().copied().collect();
         text.extend(b"\n# Written by pgctl restore.\n");
+        // Append the generated settings, except those that the caller overrides, and then the caller's.
         let mut generated = self.settings(pgctl, config_file);
         generated.retain(|(name, _)| settings.iter().all(|(other, _)| other != name));
         for (name, value) in generated.into_iter().chain(settings) {
@@ -114,30 +118,32 @@ impl RecoverySetup<'_> {
         write("postgresql.auto.conf", &text)?;
 
         // Append overrides to the agent's settings file, if the backup has one.
-        let mut unreadable = None;
+        let mut unreadable_certificate = None;
         if let Some(mut text) = read(AGENT_SETTINGS)? {
             let old = String::from_utf8_lossy(&text).into_owned();
             // Certificates are stored outside the data directory, and the server does not start without them.
             let files = ["ssl_cert_file", "ssl_key_file", "ssl_ca_file", "ssl_crl_file"];
             let mut files = files.into_iter().filter_map(|name| value_of(&old, name));
-            unreadable = files
+            unreadable_certificate = files
                 .find(|file| os_account::open(self.data.join(file)).is_err())
                 .map(str::to_owned);
-            if unreadable.is_some() {
+            if unreadable_certificate.is_some() {
                 text.extend(b"ssl = 'off'\n");
             }
             if value_of(&old, "recovery_min_apply_delay").is_some() {
                 text.extend(b"recovery_min_apply_delay = '0'\n");
             }
+            // Without `config_file`, the server uses the handover directory, which is removed when recovery ends.
             if config_file.is_none() {
                 text.extend(format!("recovery_end_command = 'rm -rf {HANDOVER_DIR}'\n").bytes());
             }
             write(AGENT_SETTINGS, &text)?;
         }
         write("recovery.signal", b"")?;
-        Ok(unreadable)
+        Ok(unreadable_certificate)
     }
 
+    /// Returns the generated settings: the `restore_command`, the recovery target, and those that isolate the server.
     fn settings(&self, pgctl: &Path, config_file: Option<&Path>) -> Vec<(&'static str, String)> {
         let quoted = |path: &Path| pg_quote::wal_command_word(&path.to_string_lossy());
         // `--order` is the released name of the option that takes the recovery plan.
@@ -190,6 +196,8 @@ impl RecoverySetup<'_> {
         ignore_not_found(os_account::remove_dir_all(&directory))
             .map_err(Error::file("remove", &directory))?;
         os_account::create_dir_all(&directory).map_err(Error::file("create", &directory))?;
+        // Point the server at the repository itself if it can read it. Otherwise copy the WAL into the handover
+        // directory, which then serves as a repository.
         let readable = self.readable_path();
         let config = RepositoryConfig::directory(&self.config.name, readable.unwrap_or(&directory));
         let mut copied = 0;
@@ -228,6 +236,7 @@ impl RestorePlan {
     #[must_use]
     pub fn target_settings(&self, inventory: &Inventory) -> Vec<(&'static str, String)> {
         // The server rejects a timeline number without a history file. Such a timeline is the backup's own.
+        // Timeline 1 never has a history file, and needs none.
         let has_history = self.timeline.0 == 1 || inventory.histories.contains_key(&self.timeline);
         let timeline = if has_history {
             self.timeline.to_string()

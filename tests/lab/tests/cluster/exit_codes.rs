@@ -135,11 +135,13 @@ impl UnmanagedServer {
     }
 }
 
+/// A stopped server with a base backup, and a fake agent that serves its archived WAL.
 struct RecoveryFixture {
     server: UnmanagedServer,
     /// The base backup of the data directory.
     copy: PathBuf,
     socket: PathBuf,
+    /// The path of `pgctl-wal`.
     helper: PathBuf,
     script: Arc<Mutex<Script>>,
     /// The archived segments, oldest first. The last one contains the last rows.
@@ -163,6 +165,7 @@ impl RecoveryFixture {
             user,
             bin_dir,
         };
+        // Create and start a server that archives its WAL into a plain directory.
         let (data, archived) = (server.data.display().to_string(), home.join("archived"));
         server.run(
             "initdb",
@@ -196,6 +199,7 @@ impl RecoveryFixture {
             sql::value(address, "SELECT 1").await
         })
         .await?;
+        // Take a base backup without WAL, so that recovery must fetch all of it through the helper.
         let (socket_dir, port) = (home.display().to_string(), address.port().to_string());
         let copy_text = copy.display().to_string();
         server.run(
@@ -216,6 +220,7 @@ impl RecoveryFixture {
                 "fast",
             ],
         )?;
+        // Fill three segments, and wait until they are archived.
         sql::query(address, "CREATE TABLE rows AS SELECT 1 AS n LIMIT 0").await?;
         for _ in 0..3 {
             sql::query(
@@ -237,6 +242,7 @@ impl RecoveryFixture {
         .await?;
         server.stop("fast");
         server.remove_data()?;
+        // Hand the archived files to the fake agent. A segment's name has 24 characters, unlike other archived files.
         let mut files = BTreeMap::new();
         for entry in fs::read_dir(&archived)?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -316,22 +322,25 @@ impl RecoveryFixture {
         Ok(())
     }
 
+    /// Changes the fake agent's behavior.
     fn script(&self, change: impl FnOnce(&mut Script)) {
         change(&mut self.script.lock().expect("not poisoned"));
     }
 }
 
+/// Runs all cases against one PostgreSQL version. Recovery yields 3,000 rows with all segments, and 2,000 without the
+/// last one.
 async fn check_exit_codes(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<()> {
     let fixture = RecoveryFixture::new(lab, bin_dir, name).await?;
-    let last = fixture.segments[fixture.segments.len() - 1].clone();
-    let middle = fixture.segments[fixture.segments.len() - 2].clone();
+    let last_segment = fixture.segments[fixture.segments.len() - 1].clone();
+    let middle_segment = fixture.segments[fixture.segments.len() - 2].clone();
 
     // All segments are served, then "absent" ends recovery.
     fixture.recover("recovery.signal", "get", &[])?;
     fixture.expect_recovery_with_rows("3000").await?;
 
     // An error for an existing segment stops the server. Recovery continues once the error is gone.
-    fixture.script(|script| script.failing = vec![middle.clone()]);
+    fixture.script(|script| script.failing = vec![middle_segment.clone()]);
     fixture.recover("recovery.signal", "get", &[])?;
     fixture.expect_fatal_stop().await?;
     fixture.script(|script| script.failing.clear());
@@ -340,7 +349,7 @@ async fn check_exit_codes(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<()>
 
     // `get-or-stream` exits with 1 on an error, as other tools do during an outage. The server is then promoted and
     // loses rows. This is why `get` exits with 200.
-    fixture.script(|script| script.failing = vec![last.clone()]);
+    fixture.script(|script| script.failing = vec![last_segment.clone()]);
     fixture.recover("recovery.signal", "get-or-stream", &[])?;
     fixture.expect_recovery_with_rows("2000").await?;
 
@@ -359,7 +368,7 @@ async fn check_exit_codes(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<()>
     fixture.expect_fatal_stop().await?;
 
     // A recovery target that is not reached is fatal regardless of the exit code.
-    fixture.script(|script| script.failing = vec![last.clone()]);
+    fixture.script(|script| script.failing = vec![last_segment.clone()]);
     fixture.recover(
         "recovery.signal",
         "get-or-stream",
@@ -373,7 +382,7 @@ async fn check_exit_codes(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<()>
         "get-or-stream",
         &[("wal_retrieve_retry_interval", "100ms")],
     )?;
-    let reached = |rows: &'static str| {
+    let wait_for_standby_rows = |rows: &'static str| {
         let fixture = &fixture;
         async move {
             let seen = wait_until("the standby has the rows", DEADLINE, || async {
@@ -385,20 +394,20 @@ async fn check_exit_codes(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<()>
             seen.with_context(|| fixture.server.log())
         }
     };
-    reached("2000").await?;
+    wait_for_standby_rows("2000").await?;
     ensure!(
         fixture.server.value("SELECT pg_is_in_recovery()").await? == "t",
         "the standby was promoted"
     );
     fixture.script(|script| script.failing.clear());
-    reached("3000").await?;
+    wait_for_standby_rows("3000").await?;
     ensure!(
         fixture.server.value("SELECT pg_is_in_recovery()").await? == "t",
         "the standby was promoted"
     );
 
     // Exit code 200 stops a standby, which is why `get-or-stream` never returns it.
-    fixture.script(|script| script.failing = vec![last.clone()]);
+    fixture.script(|script| script.failing = vec![last_segment.clone()]);
     fixture.recover(
         "standby.signal",
         "get",
@@ -444,6 +453,7 @@ async fn check_push_exit_codes(fixture: &RecoveryFixture) -> Result<()> {
         Ok(())
     })
     .await?;
+    // The same archiver process must carry on once pushes succeed.
     let archiver = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'archiver'";
     let archiver_pid = server.value(archiver).await?;
     fixture.script(|script| script.accepts_pushes = true);

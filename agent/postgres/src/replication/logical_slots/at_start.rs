@@ -43,10 +43,13 @@ impl LogicalSlots<'_> {
         !self.instance.slot_copies().lock().staged.is_empty()
     }
 
+    /// Stages the slots of `upstream` that this data directory lacks, as far as `max_replication_slots` leaves room.
     async fn stage_all(self, upstream: &Upstream) -> Result<(), PgError> {
         let source = self.instance.remote_servers().open_source(upstream).await?;
         let primary_slots = self.list(&source).await?;
         let local_names = state_file::slot_names(self.config.data_dir.as_path()).unwrap_or_default();
+        // Comparing with an empty standby yields all slots that should be copied. The stopped server cannot be queried,
+        // so the slots that it already has are recognized by their names on disk.
         let mut missing = plan(&[], &primary_slots, false, &BTreeSet::new()).missing;
         missing.retain(|slot| !local_names.contains(&slot.name));
         if missing.is_empty() {
@@ -59,7 +62,8 @@ impl LogicalSlots<'_> {
         else {
             return Ok(());
         };
-        // Recovery passes through all WAL from the checkpoint on.
+        // Find the oldest WAL that this standby will have. Recovery passes through all WAL from the checkpoint's redo
+        // position on, and older segments may still be on disk.
         let redo = self.instance.data_directory().existing_control()?.file.redo;
         let oldest_wal_lsn = self.oldest_wal()?.map_or(redo, |oldest| oldest.min(redo));
         self.stage_files(
@@ -74,6 +78,7 @@ impl LogicalSlots<'_> {
 
     /// Reads the stopped server's slot settings. Returns `None` unless it is known to accept logical slots.
     fn configured_slot_settings(self) -> Option<SlotSettings> {
+        // `postgres -C` prints a setting's value without starting the server.
         let setting = |name: &str| {
             let mut command = self
                 .instance

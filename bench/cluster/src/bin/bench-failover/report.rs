@@ -54,19 +54,20 @@ pub fn print(samples: &Samples) {
     let summaries = samples.summaries();
     let was_measured = |system: &str| summaries.iter().any(|summary| summary.system == system);
     let systems: Vec<[&str; 2]> = PAIRS.map(|(ours, theirs)| [ours, theirs]).into();
-    let is_compared = |system: &str| {
+    let is_in_complete_pair = |system: &str| {
         systems
             .iter()
             .any(|pair| pair.contains(&system) && pair.iter().all(|label| was_measured(label)))
     };
-    // A pair is shown if it is complete, or if one of its systems would otherwise be missing.
+    // A pair is shown if both systems were measured, or if its one measured system appears in no complete pair.
     let is_shown = |pair: &&[&str; 2]| {
         pair.iter().all(|label| was_measured(label))
             || pair
                 .iter()
-                .any(|label| was_measured(label) && !is_compared(label))
+                .any(|label| was_measured(label) && !is_in_complete_pair(label))
     };
     let systems: Vec<[&str; 2]> = systems.iter().filter(is_shown).copied().collect();
+    // Print the header, then one row per measure with three columns per pair.
     print!("{:52}", "median (p99)");
     for [ours, theirs] in &systems {
         print!("{ours:>16}{theirs:>16}{:>8}", "ratio");
@@ -131,6 +132,7 @@ fn cell(summaries: &[Summary], measure: &str, system: &str) -> String {
 /// Returns how many times better pgctl is than the other system, or `None` if either value is missing or zero.
 fn ratio(summaries: &[Summary], measure: &str, ours: &str, theirs: &str) -> Option<f64> {
     let (ours, theirs) = (find(summaries, measure, ours)?, find(summaries, measure, theirs)?);
+    // More is better only for rates. For all other measures, such as durations, less is better.
     let more_is_better = ours.unit.ends_with("/s");
     let (ours, theirs) = (ours.median, theirs.median);
     let ratio = if more_is_better {

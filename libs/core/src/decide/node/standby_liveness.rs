@@ -1,5 +1,8 @@
 //! The primary's record of when each standby last confirmed WAL.
 //!
+//! A standby is *silent* if its connection is open, but for some time it has neither confirmed pending WAL nor has its
+//! agent sent a report. A member of the synchronous set is *absent* if it is silent or not streaming.
+//!
 //! The record only determines when an unresponsive standby leaves the synchronous set. Errors in it cannot lose
 //! commits, because the protocol in [`super::sync`] is safe whenever it runs.
 
@@ -20,6 +23,7 @@ const ROUND_TRIP: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct StandbyLiveness {
+    /// When the primary's server was last observed. A long gap means that it was unresponsive itself.
     observed_at: Option<MonoTime>,
     /// Each standby's flush position, and when it last advanced or had nothing to confirm.
     confirmed: BTreeMap<NodeId, (Lsn, MonoTime)>,
@@ -41,7 +45,7 @@ impl NodeMemory {
         let timing = state.settings.timing;
         let silence_limit = (timing.lease() / 2).max(MIN_SILENCE);
         let liveness = &mut self.standby_liveness;
-        let mut previous = std::mem::take(&mut liveness.confirmed);
+        let mut previous_confirmations = std::mem::take(&mut liveness.confirmed);
         // Silence proves nothing about a standby while this server is unresponsive or cut off from the majority.
         let was_unresponsive = liveness
             .observed_at
@@ -50,10 +54,12 @@ impl NodeMemory {
         // Renewals are late if more of the lease (the time-limited permission to be primary) has elapsed than one
         // renewal interval, with a margin of a quarter and a round trip.
         let is_cut_off = lease_left + timing.renew() * 5 / 4 + ROUND_TRIP < timing.lease();
-        // A short outage between sites must not end the replication to another site.
+        // Forgetting the previous confirmations restarts every standby's silence. With `SyncSite::Other` that always
+        // happens, because a short outage between sites must not end the replication to another site.
         if was_unresponsive || is_cut_off || state.settings.sync_site == SyncSite::Other {
-            previous.clear();
+            previous_confirmations.clear();
         }
+        // Record each streaming standby's flush position, and find the silent ones.
         liveness.silent.clear();
         for (node, _) in state.data_members() {
             let streaming = primary.standbys.iter().filter(|standby| standby.streaming);
@@ -66,7 +72,7 @@ impl NodeMemory {
                 continue;
             };
             // Keep the earlier time only if the standby has WAL to confirm and has not advanced.
-            let at = match previous.get(&node) {
+            let at = match previous_confirmations.get(&node) {
                 Some((previous_flush, at)) if *previous_flush == flush && flush < primary.position.lsn => *at,
                 _ => now,
             };
@@ -75,6 +81,7 @@ impl NodeMemory {
                 liveness.silent.insert(node);
             }
         }
+        // Update since when each member of the synchronous set has been absent, counting from its last confirmation.
         let present = &state.members_streaming(&primary.standbys) - &liveness.silent;
         let absent = state
             .sync_rule()
@@ -82,7 +89,7 @@ impl NodeMemory {
             .unwrap_or_default();
         self.absent_since.retain(|node, _| absent.contains(node));
         for node in absent {
-            let since = previous.get(&node).map_or(now, |(_, at)| *at);
+            let since = previous_confirmations.get(&node).map_or(now, |(_, at)| *at);
             self.absent_since.entry(node).or_insert(since);
         }
     }

@@ -40,6 +40,7 @@ enum Stage {
     Abort(&'static str),
 }
 
+/// The primary's task that prepares one switchover.
 #[derive(Debug)]
 pub struct Preparer {
     switchover: Switchover,
@@ -51,6 +52,7 @@ pub struct Preparer {
 }
 
 impl World {
+    /// Starts the preparation on `node`, unless one is running or `request` is not the current switchover.
     pub fn prepare_switchover(&mut self, node: usize, request: &RequestId) {
         let switchover = self.state(node).switchover.clone();
         let idle = self.tasks(node).preparer.is_none();
@@ -68,6 +70,7 @@ impl World {
         self.poll_soon(node);
     }
 
+    /// Returns the preparation's status, as the node reports it.
     pub fn preparation(&self, node: usize) -> Option<Preparation> {
         let preparer = self.nodes[node].agent.as_ref()?.tasks.preparer.as_ref()?;
         Some(Preparation {
@@ -84,20 +87,22 @@ impl World {
         }
     }
 
+    /// Advances the preparation by one step, or drops it if its switchover is no longer the current one.
     pub(super) fn run_preparer(&mut self, node: usize, state: &ClusterState) {
         let Some(mut preparer) = self.tasks(node).preparer.take() else {
             return;
         };
         // A pause that has started is never interrupted.
-        let current = state.switchover.as_ref() == Some(&preparer.switchover);
-        if !current && !matches!(preparer.stage, Stage::Pause) {
+        let is_current_switchover = state.switchover.as_ref() == Some(&preparer.switchover);
+        if !is_current_switchover && !matches!(preparer.stage, Stage::Pause) {
             self.release_pooler(node, Owner::Switchover);
             return;
         }
         preparer.stage = self.next_stage(node, state, &mut preparer);
-        let ready = matches!(preparer.stage, Stage::Confirm { since } if since == self.now);
+        // Report at once if this step has entered `Confirm`, so that the coordinator can proceed.
+        let just_became_ready = matches!(preparer.stage, Stage::Confirm { since } if since == self.now);
         self.tasks(node).preparer = Some(preparer);
-        if ready {
+        if just_became_ready {
             self.report(node);
         }
         self.poll_soon(node);
@@ -126,9 +131,13 @@ impl World {
                 let previous = preparer.previous.replace(took);
                 // The rehearsal is short enough, and took over half as long as the previous one, so another would gain
                 // little.
-                let steady = took <= deadline / DEADLINE_PER_PAUSE
+                let has_stopped_improving = took <= deadline / DEADLINE_PER_PAUSE
                     && previous.is_some_and(|previous_took| took * 2 > previous_took);
-                if took <= QUICK || steady || preparer.switchover.from == preparer.switchover.to {
+                // If `from` equals `to`, the primary only restarts in place, and one rehearsal is enough.
+                if took <= QUICK
+                    || has_stopped_improving
+                    || preparer.switchover.from == preparer.switchover.to
+                {
                     Stage::Pause
                 } else if deadline_passed {
                     Stage::Abort("writes would stop for too long")
@@ -141,6 +150,7 @@ impl World {
                 Pause::Pending => Stage::Pause,
                 Pause::Failed => Stage::Abort("could not pause client connections"),
                 Pause::Held => {
+                    // Setting `checkpoint_for` marks the switchover as prepared.
                     self.agent(node).memory.checkpoint_for = Some(request);
                     Stage::Confirm { since: now }
                 }
@@ -192,13 +202,14 @@ impl World {
                         .is_some()
             })
         };
-        let enough = state.sync_rule().is_none_or(|rule| {
+        // `rule.k` is the number of standbys that must confirm a commit.
+        let enough_standbys_replayed = state.sync_rule().is_none_or(|rule| {
             rule.members
                 .iter()
                 .filter(|standby| has_replayed(standby))
                 .count()
                 >= rule.k as usize
         });
-        has_replayed(&to) && enough
+        has_replayed(&to) && enough_standbys_replayed
     }
 }

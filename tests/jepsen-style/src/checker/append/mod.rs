@@ -79,6 +79,7 @@ pub fn check(txns: &[Txn], final_lists: &BTreeMap<u32, Vec<u64>>) -> Finding {
         ("unknown", count(TxnOutcome::Unknown)),
         ("lists", final_lists.len() as u64),
     ]);
+    // Maps each list and element to the index of the transaction that appended it.
     let mut appended: HashMap<(u32, u64), usize> = HashMap::new();
     for (index, txn) in txns.iter().enumerate() {
         for append in txn.appends() {
@@ -113,8 +114,11 @@ fn check_own_appends(txns: &[Txn], finding: &mut Finding) {
                 Step::Read { list, elements } => {
                     let (previous_read, appended_since) = expected.entry(*list).or_default();
                     let sees_own_appends = elements.ends_with(appended_since);
-                    let rest = &elements[..elements.len().saturating_sub(appended_since.len())];
-                    if !sees_own_appends || previous_read.is_some_and(|previous_read| previous_read != rest) {
+                    // What precedes the transaction's own appends must equal its previous read.
+                    let before_own_appends = &elements[..elements.len().saturating_sub(appended_since.len())];
+                    if !sees_own_appends
+                        || previous_read.is_some_and(|previous_read| previous_read != before_own_appends)
+                    {
                         finding.violated(format!(
                             "internal: {} read list {list} as {elements:?}, which contradicts its own steps {:?}",
                             txn.label, txn.steps
@@ -141,6 +145,7 @@ fn element_orders(
             finding.violated(format!("list {list} contains a duplicate element: {elements:?}"));
         }
     }
+    // Report each list only once.
     let mut reported = BTreeSet::new();
     for txn in txns.iter().filter(|txn| txn.outcome == TxnOutcome::Committed) {
         for (list, elements) in txn.reads() {
@@ -193,6 +198,7 @@ fn check_values(
             ));
         }
     }
+    // Examine every committed read, and each final list as a read without a transaction (`None`).
     let reads = txns
         .iter()
         .enumerate()
@@ -226,14 +232,14 @@ fn check_values(
         if Some(writer) == reader {
             continue;
         }
-        let later = txns[writer]
+        let later_append = txns[writer]
             .appends()
             .filter(|(other, _)| *other == list)
             .skip_while(|(_, other)| other != element)
             .nth(1);
-        if let Some((_, later)) = later {
+        if let Some((_, later_append)) = later_append {
             finding.violated(format!(
-                "G1b: {label} saw list {list} end with {element}, but {} had also appended {later}",
+                "G1b: {label} saw list {list} end with {element}, but {} had also appended {later_append}",
                 txns[writer].label
             ));
         }

@@ -18,15 +18,16 @@ pub(super) fn step(view: &CoordinatorView<'_>, node: NodeId, reinit: &Reinit) ->
         return Step::Idle;
     };
     let data_id = view.data_id_of(node);
-    let is_back = data_id.is_some() && view.is_streaming(node);
+    let is_streaming_with_data = data_id.is_some() && view.is_streaming(node);
     let wait =
         || Wait::on_node(view, node, None, Decision::idle("reinit-in-progress")).requiring_nodes([node]);
     match reinit.phase {
-        ReinitPhase::Replacing { old } if is_back && data_id != old => {
+        ReinitPhase::Replacing { old } if is_streaming_with_data && data_id != old => {
+            // `None` means that there is no error, so the reinitialization has succeeded.
             let (rule, command) = super::end_command(reinit.key(), None, view.wall);
             Step::propose(rule, command)
         }
-        ReinitPhase::Replacing { .. } if is_back && reinit.epoch != view.state.epoch => {
+        ReinitPhase::Replacing { .. } if is_streaming_with_data && reinit.epoch != view.state.epoch => {
             Step::Fail(PRIMARY_CHANGED.to_owned())
         }
         ReinitPhase::Requested if !record.paused => {
