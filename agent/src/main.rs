@@ -55,8 +55,10 @@ enum Command {
 
 fn main() -> ExitCode {
     let mut arguments = Arguments::parse();
-    let has_no_file = arguments.config.as_os_str() == DEFAULT_CONFIG && !arguments.config.exists();
-    if has_no_file && std::env::var_os("PGCTL_NODE__NAME").is_some() {
+    // A node can be configured through environment variables alone. `/dev/null` then serves as an empty file.
+    let default_file_is_missing =
+        arguments.config.as_os_str() == DEFAULT_CONFIG && !arguments.config.exists();
+    if default_file_is_missing && std::env::var_os("PGCTL_NODE__NAME").is_some() {
         arguments.config = "/dev/null".into();
     }
     if let Some(Command::Guard(arguments)) = &arguments.command {
@@ -90,6 +92,8 @@ fn main() -> ExitCode {
     if arguments.check_config {
         return check(&loaded);
     }
+    // In a container, this process supervises the agent as its child. `SUPERVISED` is set for that child, so that it
+    // does not become a supervisor too.
     if (arguments.container || std::process::id() == 1) && std::env::var_os(container::SUPERVISED).is_none() {
         return container::supervise().map_or_else(
             |error| {
@@ -131,6 +135,7 @@ fn run(arguments: Arguments, mut loaded: Loaded) -> anyhow::Result<()> {
         config: loaded.config,
     };
     match app::run(&file) {
+        // `Replaced` is not a failure: this node is moving to the upgraded cluster. `exec` returns only if it fails.
         Err(error) if error.is::<Replaced>() => {
             tracing::info!("{error}");
             let mut argv = std::env::args_os();
@@ -187,8 +192,8 @@ fn print(text: &str) -> ExitCode {
     }
 }
 
-/// Returns a distinct exit code if the agent must be upgraded first. systemd restarts the agent after any other
-/// failure.
+/// Returns a distinct exit code if a restart cannot help: the state directory is a clone of another node's, or the
+/// agent must be upgraded first. systemd restarts the agent after any other failure.
 fn exit_code(error: &anyhow::Error) -> ExitCode {
     if let Some(CloneError::Refused { .. }) = error.downcast_ref() {
         return ExitCode::from(CloneError::EXIT_CODE);

@@ -89,12 +89,15 @@ pub(super) fn cluster(consensus: &dyn Consensus, overview: &dyn Overview) -> wir
                 succeeded: last.succeeded,
                 message: last.message.clone(),
             }),
-        failover_order: state.manual_failover.as_ref().map(|order| wire::FailoverOrder {
-            request: order.request.0.clone(),
-            to: name(order.to),
-            accept_data_loss: order.accept_data_loss,
-            since_unix_ms: order.since.0,
-        }),
+        failover_order: state
+            .manual_failover
+            .as_ref()
+            .map(|failover| wire::FailoverOrder {
+                request: failover.request.0.clone(),
+                to: name(failover.to),
+                accept_data_loss: failover.accept_data_loss,
+                since_unix_ms: failover.since.0,
+            }),
         history: state.history.iter().map(epoch_record).collect(),
         answered_by: name(consensus.node_id()),
         applied_index: consensus.applied_index(),
@@ -118,6 +121,8 @@ pub(super) fn cluster(consensus: &dyn Consensus, overview: &dyn Overview) -> wir
     }
 }
 
+/// The sources of the status. `state` is replicated through Raft, `view` has each node's last report, and `overview`
+/// knows the age of each report.
 struct StatusInputs<'a> {
     state: &'a ClusterState,
     view: &'a ClusterView,
@@ -132,13 +137,17 @@ impl StatusInputs<'_> {
 
     /// Assesses which failures the cluster would survive and which period it can recover. Ignores outdated reports.
     fn safety(&self) -> wire::Safety {
-        let recent = self
+        let max_report_age = self
             .state
             .settings
             .timing
             .lease()
             .max(agent_core::health::PROBE_MAX_AGE);
-        let is_recent = |node| self.overview.report_age(node).is_some_and(|age| age <= recent);
+        let is_recent = |node| {
+            self.overview
+                .report_age(node)
+                .is_some_and(|age| age <= max_report_age)
+        };
         let safety =
             agent_core::health::assess(self.state, |node| self.report(node).filter(|_| is_recent(node)));
         let losses = safety.losses.into_iter().map(|loss| wire::Loss {
@@ -170,6 +179,7 @@ impl StatusInputs<'_> {
         let lease = self.report(holder).and_then(|report| report.holder);
         let age = self.overview.report_age(holder);
         lease.zip(age).is_some_and(|(lease, age)| {
+            // `left` is the lease time that remained when the report was made, so it must exceed the report's age.
             lease.epoch == self.state.epoch && lease.client_gate_open && lease.left > age
         })
     }
@@ -182,6 +192,8 @@ impl StatusInputs<'_> {
         }
     }
 
+    /// Builds the status of one member from the replicated state and its last report. Fields that come from the report
+    /// stay empty if the node has not reported.
     fn member(&self, node: NodeId, member: &Member) -> wire::Member {
         let report = self.report(node);
         let age = self.overview.report_age(node);
@@ -192,14 +204,19 @@ impl StatusInputs<'_> {
             Some(Server::Standby(standby)) => Some(standby),
             _ => None,
         };
-        let end = self.primary_wal_end();
-        let lag_of = |here: Option<Lsn>| end.zip(here).map(|(end, here)| end.bytes_since(here));
+        let primary_end = self.primary_wal_end();
+        let lag_of = |standby_lsn: Option<Lsn>| {
+            primary_end
+                .zip(standby_lsn)
+                .map(|(primary_end, standby_lsn)| primary_end.bytes_since(standby_lsn))
+        };
+        // Below, `report.holder` is the state of the node's own lease. It is current only if it belongs to this epoch.
         let lease = report
             .and_then(|report| report.holder)
             .filter(|lease| lease.epoch == self.state.epoch);
         let fencing = report.and_then(|report| report.fencing.as_ref());
         // The remaining lease time of a node that has been replaced, but whose last report still shows a primary.
-        let former_lease = report
+        let former_lease_left = report
             .and_then(|report| report.holder)
             .filter(|_| self.state.holder != Some(node) && matches!(server, Some(Server::Primary(_))))
             .map(|lease| lease.left);
@@ -209,7 +226,7 @@ impl StatusInputs<'_> {
             name: member.name.clone(),
             kind: kind_name(member.kind).to_owned(),
             role: role(member.kind, server).to_owned(),
-            state: member_state(member.kind, age, silent_after(former_lease), server).to_owned(),
+            state: member_state(member.kind, age, silent_after(former_lease_left), server).to_owned(),
             peer: member.peer.clone(),
             http: member.http.clone(),
             postgres: member.postgres.clone(),
@@ -262,6 +279,8 @@ impl StatusInputs<'_> {
             lowered: pg.map(|pg| pg.lowered.clone()).unwrap_or_default(),
             certified: pg.and_then(|pg| pg.certified),
             overridden_settings: pg.map(|pg| pg.overridden_settings.clone()).unwrap_or_default(),
+            // This is false without a report, and unknown if the agent does not report its progress. Otherwise a
+            // witness always counts as up to date.
             settings_applied: report.map_or(Some(false), |report| {
                 let current = report.progress?.settings_version >= Some(self.state.settings.version);
                 Some(current || member.kind == MemberKind::Witness)
@@ -284,6 +303,7 @@ fn disk(disk: &Disk) -> wire::Disk {
 
 /// Returns the health problems that the node derived from its probes.
 fn health_problems(report: &NodeReport) -> Vec<String> {
+    // `explain` lists the checks behind the node's current decision. A check that is not `open` has failed.
     let is_problem = |reason: &&Reason| HEALTH_CHECKS.contains(&reason.id.as_str()) && !reason.open;
     report
         .explain
@@ -295,6 +315,7 @@ fn health_problems(report: &NodeReport) -> Vec<String> {
 
 fn sync_set(state: &ClusterState) -> wire::SyncSet {
     let rule = state.sync_rule();
+    // `k` is the number of standbys that must have a commit. It is zero in asynchronous or degraded operation.
     let required = rule.map(|rule| rule.k).unwrap_or_default();
     wire::SyncSet {
         mode: sync_mode_name(state.settings.sync_mode).to_owned(),
@@ -439,12 +460,14 @@ fn role(kind: MemberKind, server: Option<&Server>) -> &'static str {
 
 /// The age at which a report is outdated. A replaced primary's report expires with the lease time that it had left. The
 /// lower bound keeps a server visible as running if its agent continues to report it as a primary.
-fn silent_after(former_lease: Option<Duration>) -> Duration {
-    former_lease.map_or(SILENT_AFTER, |left| {
+fn silent_after(former_lease_left: Option<Duration>) -> Duration {
+    former_lease_left.map_or(SILENT_AFTER, |left| {
         left.clamp(Duration::from_secs(1), SILENT_AFTER)
     })
 }
 
+/// Returns the state that is displayed for a member. `age` is the age of its last report, if there is one, and the
+/// member is `silent` if that exceeds `max_age`.
 fn member_state(
     kind: MemberKind,
     age: Option<Duration>,

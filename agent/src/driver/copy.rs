@@ -64,6 +64,7 @@ pub(super) fn start_backup_search(node: &Arc<Node>, state: &ClusterState) {
 pub(super) async fn copy(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), PerformError> {
     let server = server_of(&node)?;
     let mut applied = server.operation_lock.lock().await;
+    // The data directory is about to be replaced, so forget which configuration was applied.
     applied.conf = None;
     // The primary is represented by `None`, because it is never skipped.
     let copy_source = (!is_holder(&node.consensus.state(), &from)).then_some(CopySource::Standby);
@@ -134,12 +135,14 @@ async fn record_copy(node: &Node, epoch: Epoch, copy_source: Option<CopySource>)
     match copy_source {
         // A backup contains no WAL, so its server could not start without an upstream.
         Some(CopySource::Repository) => node.mark_rewound(epoch).await?,
+        // `false` means that the data directory is not broken.
         _ => node.set_data_state(Some(epoch), false).await?,
     }
     node.lock_state().record_copy(copy_source);
     Ok(())
 }
 
+/// Returns whether `from` is the replication address of the lease holder.
 fn is_holder(state: &ClusterState, from: &Upstream) -> bool {
     let address = state.holder.and_then(|holder| state.replication_address(holder));
     address == Some((from.host.as_str(), from.port))

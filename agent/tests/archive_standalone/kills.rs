@@ -186,6 +186,7 @@ fn acknowledged_segments_survive_random_kills() {
         assert_archived(&node, last_archived, "in the end").await;
         for config in node.repositories() {
             let repository = Repository::open(&config).await.expect("opens");
+            // The two `None` arguments select all objects instead of a sample, and all backups instead of one.
             let read = verify(
                 &repository,
                 &IncarnationKey::new("alone", SYSTEM),

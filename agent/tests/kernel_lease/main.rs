@@ -89,6 +89,7 @@ fn expiry_resets_waiting_client_without_reply() {
         for length in [10, 1_000_000] {
             filter.open_until(from_now(1_500)).expect("open");
             let mut client = Client::connect(server).expect("connect through the open filter");
+            // The echo server delays this reply by 2,000 ms, like a commit that waits. The lease expires before that.
             client
                 .send(&format!("later 2000 {}", "x".repeat(length)))
                 .expect("the timer still runs");
@@ -113,7 +114,7 @@ fn renewals_keep_connections_until_last_expires() {
         let mut client = Client::connect(server).expect("connect through the open filter");
         // Renew far more often than in production, to expose any gap between two timers.
         let until = Instant::now() + Duration::from_millis(2 * lease_ms);
-        let (mut answers, mut timers) = (0, 0);
+        let (mut answers, mut renewals) = (0, 0);
         while Instant::now() < until {
             let next = from_now(lease_ms);
             match filter.open_until(next) {
@@ -121,7 +122,7 @@ fn renewals_keep_connections_until_last_expires() {
                 // A renewal may fail on a busy machine. The previous timer then stays in effect.
                 Err(error) => assert_eq!(error, KernelLeaseError::TooSlow),
             }
-            timers += 1;
+            renewals += 1;
             for _ in 0..3 {
                 client
                     .round_trip("busy")
@@ -129,7 +130,8 @@ fn renewals_keep_connections_until_last_expires() {
                 answers += 1;
             }
         }
-        println!("{answers} answers through {timers} timers");
+        println!("{answers} answers through {renewals} timers");
+        // Stop renewing. The filter must reset the connection before any clock reaches the last deadline.
         let first_rejected_at = loop {
             let sent_at = clock::read();
             if let Err(error) = client.round_trip("after the last renewal") {

@@ -237,6 +237,7 @@ async fn send(
         if !transient || wait.has_expired() {
             return Err(failure);
         }
+        // Back off: wait a tenth of the time spent so far, which counts only up to `timeout`.
         tokio::time::sleep(POLL_INTERVAL.max(started.elapsed().min(timeout) / 10)).await;
     }
     Ok(())

@@ -5,6 +5,10 @@
 //! first acts as the account. If permission is denied, root repeats the operation relative to an open parent directory,
 //! which either belongs to the account or is reached without following a symbolic link of any user but root.
 //!
+//! `scope` runs a closure with only the account's rights, and `crate::uid` returns the account's user ID.
+//! `account_to_switch_to` returns `None` if no account is registered or the thread already acts as it, so that there is
+//! no fallback to root. To *transfer* a file means to make the account its owner.
+//!
 //! The last component of each path must be chosen by pgctl or by an administrator, never by the account.
 
 use crate::protected::MAX_LINKS;
@@ -129,6 +133,7 @@ fn denied(reason: &str) -> io::Error {
     )
 }
 
+/// Fails unless `path` itself, rather than the target of a link, belongs to root or to the account.
 fn reject_other_owner(path: &Path) -> io::Result<()> {
     if ![0, crate::uid()].contains(&path.symlink_metadata()?.uid()) {
         return Err(denied("the owner is another user"));
@@ -213,10 +218,11 @@ pub fn provide_dir(path: &Path) -> io::Result<()> {
 /// only the account's rights in system directories and hidden directories, and if `location` is shared like `/tmp` or
 /// belongs to another user.
 pub fn at_untrusted_location<T>(location: &Path, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    let existing = location
+    // Resolve the links in the longest part of the path that exists, to see where the directory would really be.
+    let existing_ancestor = location
         .ancestors()
         .find_map(|path| Some((path, path.canonicalize().ok()?)));
-    let is_ordinary = existing.is_some_and(|(path, resolved)| {
+    let is_outside_restricted_dirs = existing_ancestor.is_some_and(|(path, resolved)| {
         let missing = location.strip_prefix(path).unwrap_or(location);
         let target = resolved.join(missing);
         let is_hidden = |part: Component<'_>| part.as_os_str().as_encoded_bytes().starts_with(b".");
@@ -224,10 +230,11 @@ pub fn at_untrusted_location<T>(location: &Path, work: impl FnOnce() -> io::Resu
             && !location.components().any(is_hidden)
             && !SYSTEM_DIRECTORIES.iter().any(|system| target.starts_with(system))
     });
-    let is_foreign = location.metadata().is_ok_and(|metadata| {
+    // The sticky bit (`S_ISVTX`) marks a shared directory such as `/tmp`.
+    let is_shared_or_foreign = location.metadata().is_ok_and(|metadata| {
         metadata.mode() & libc::S_ISVTX != 0 || ![0, crate::uid()].contains(&metadata.uid())
     });
-    if is_ordinary && !is_foreign {
+    if is_outside_restricted_dirs && !is_shared_or_foreign {
         work()
     } else {
         scope(work)

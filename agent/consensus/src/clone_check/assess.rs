@@ -3,6 +3,15 @@
 //!
 //! Each reply contains *sightings*: the last status report that the replying agent has seen from each member, and
 //! whether that member may still hold the lease (the permission to be primary).
+//!
+//! The start is refused if another agent runs with this node's ID, or if a member has seen a newer state of this node
+//! than the directory contains. Otherwise, the wait depends on how this start relates to the previous one (`Start`):
+//!
+//! * After a `Restart` during the same boot, or if the previous agent was too old to record its location
+//!   (`Unrecorded`), the agent starts at once.
+//! * After a `Reboot`, it waits until the previous agent is silent and holds no lease.
+//! * After a `Move`, in which the directory, the machine or the address has changed, it also needs replies from enough
+//!   members, and must reach itself at its own address.
 
 use super::location::Start;
 use proto::peer::{HelloReply, Sighting};
@@ -77,6 +86,7 @@ impl IdentityClaim {
 
     /// Finds proof that another copy of this state directory is in use, or has been.
     pub fn conflict(&self, replies: &Replies) -> Option<Conflict> {
+        // Look for another process that claims this node's ID in this cluster.
         let duplicate = replies.iter().find(|(address, reply)| {
             (&reply.cluster_id, reply.node_id) == (&self.cluster_id, self.node_id)
                 && reply.start_id != self.start_id
@@ -87,6 +97,7 @@ impl IdentityClaim {
             let address = address.clone();
             return Some(Conflict::Duplicate { address });
         }
+        // Look for a member that has seen a later start of this node, or a log index beyond the local log.
         let (witness, _) = self.sightings(replies).find(|(_, sighting)| {
             let report = sighting.report.as_ref();
             report.is_some_and(|it| it.incarnation > self.incarnation || it.applied > self.last_index)
@@ -107,17 +118,19 @@ impl IdentityClaim {
             return Verdict::Proceed;
         }
         // After a reboot or a move, wait until the previous agent of this node has stopped reporting and has no lease.
-        let recent = self.sightings(replies).find(|(_, sighting)| {
+        let recent_sighting = self.sightings(replies).find(|(_, sighting)| {
             let report = sighting.report.as_ref();
             report.is_some_and(|it| Duration::from_millis(it.age_ms) < QUIET_PERIOD)
         });
-        if let Some((_, sighting)) = recent.filter(|_| reporting_for >= STILL_REPORTING) {
+        if let Some((_, sighting)) = recent_sighting.filter(|_| reporting_for >= STILL_REPORTING) {
             let address = sighting.peer.clone();
             return Verdict::Refuse(Conflict::Duplicate { address });
         }
-        if recent.is_some() || self.sightings(replies).any(|(_, sighting)| sighting.holds_lease) {
+        if recent_sighting.is_some() || self.sightings(replies).any(|(_, sighting)| sighting.holds_lease) {
             return Verdict::AwaitSilence;
         }
+        // A moved directory needs replies from a majority of the members. This node counts toward it, hence the `+ 1`
+        // below.
         let responding: BTreeSet<u64> = self.members(replies).map(|reply| reply.node_id).collect();
         // The Raft leader relays all reports, so one member that has a leader is as informative as a majority.
         let is_conclusive =
@@ -125,6 +138,7 @@ impl IdentityClaim {
         if start == Start::Move && !is_conclusive {
             return Verdict::AwaitMembers;
         }
+        // A reply with this process's own `start_id` shows that the advertised address leads to this agent.
         if start == Start::Move && !replies.values().any(|reply| reply.start_id == self.start_id) {
             return Verdict::AwaitOwnAddress;
         }

@@ -79,8 +79,10 @@ impl TimerSlot {
     }
 }
 
+/// Each method appends netlink messages to the batch `m`, and sends nothing itself. Within a rule, `e` builds its
+/// expressions. In `m.change(kind, flags, ...)`, `flags` are netlink flags, and 0 means none.
 impl TableId {
-    /// Creates the whole table, unarmed.
+    /// Creates the whole table, unarmed. `flags` are the table's nftables flags.
     pub(super) fn create(&self, m: &mut Messages, flags: u32) {
         self.table_message(m, CREATE_NEW, flags);
         self.install_rules(m);
@@ -90,7 +92,8 @@ impl TableId {
     /// preserved.
     pub(super) fn install_rules(&self, m: &mut Messages) {
         reset_rules(m, &self.table);
-        // Add the sets, and one chain per timer. The numbers identify the sets within this batch.
+        // Add the sets, and one chain per timer. The arguments of `add_set` are a number that identifies the set within
+        // this batch, its name, its nftables flags, and whether it is a map to verdicts.
         self.add_set(m, 1, ARMED, 0, false);
         self.add_set(m, 2, LEASE, libc::NFT_SET_MAP as u32, true);
         for (id, slot) in [(3, TimerSlot::A), (4, TimerSlot::B)] {
@@ -146,19 +149,20 @@ impl TableId {
     /// Adds the rules that drop packets instead of resetting their connections.
     fn add_suspension(&self, m: &mut Messages) {
         self.add_set(m, 5, SUSPENDED, libc::NFT_SET_TIMEOUT as u32, false);
-        for (chain, held, port) in [
+        for (chain, held_chain, port) in [
             ("requests", "held_requests", Port::Destination),
             ("replies", "held_replies", Port::Source),
         ] {
-            self.add_chain(m, held, None);
-            self.rule(m, held, None, |e| e.port_not_in(port, ARMED).accept());
-            self.rule(m, held, None, |e| {
+            self.add_chain(m, held_chain, None);
+            self.rule(m, held_chain, None, |e| e.port_not_in(port, ARMED).accept());
+            self.rule(m, held_chain, None, |e| {
                 e.verdict_by_port(port, LEASE);
             });
-            self.rule(m, held, None, |e| e.is_reset().accept());
-            self.rule(m, held, None, |e| e.discard());
+            self.rule(m, held_chain, None, |e| e.is_reset().accept());
+            self.rule(m, held_chain, None, |e| e.discard());
+            // Without the append flag, this rule comes first, ahead of the rules that reset connections.
             self.rule_with(m, 0, chain, None, |e| {
-                e.port_in(port, SUSPENDED).continues_connection().jump(held)
+                e.port_in(port, SUSPENDED).continues_connection().jump(held_chain)
             });
         }
     }
@@ -241,8 +245,9 @@ impl TableId {
         m.query(message::GETSETELEM, |m| self.element_body(m, LEASE, |_| {}));
     }
 
-    fn table_message(&self, m: &mut Messages, create: i32, flags: u32) {
-        m.change(message::NEWTABLE, create, |m| {
+    /// Creates or updates the table. `netlink_flags` decides which, and `flags` are the table's nftables flags.
+    fn table_message(&self, m: &mut Messages, netlink_flags: i32, flags: u32) {
+        m.change(message::NEWTABLE, netlink_flags, |m| {
             m.text(nf::NFTA_TABLE_NAME, &self.table);
             m.number(nf::NFTA_TABLE_FLAGS, flags);
             comment(m, nf::NFTA_TABLE_USERDATA, COMMENT);
@@ -250,20 +255,22 @@ impl TableId {
     }
 
     /// Adds a set of ports. With `verdicts`, it is a map from ports to verdicts.
-    fn add_set(&self, m: &mut Messages, id: u32, name: &str, flags: u32, verdicts: bool) {
+    fn add_set(&self, m: &mut Messages, id: u32, name: &str, flags: u32, is_verdict_map: bool) {
         m.change(message::NEWSET, CREATE, |m| {
             m.text(nf::NFTA_SET_TABLE, &self.table);
             m.text(nf::NFTA_SET_NAME, name);
             m.number(nf::NFTA_SET_FLAGS, flags);
             m.number(nf::NFTA_SET_KEY_TYPE, nf::NFT_TYPE_INET_SERVICE);
             m.number(nf::NFTA_SET_KEY_LEN, 2);
-            if verdicts {
+            if is_verdict_map {
                 m.number(nf::NFTA_SET_DATA_TYPE, nf::NFT_DATA_VERDICT);
             }
             m.number(nf::NFTA_SET_ID, id);
         });
     }
 
+    /// Adds a chain. With `hook`, the kernel passes it the packets at that netfilter hook. Without one, only a jump
+    /// reaches it.
     fn add_chain(&self, m: &mut Messages, name: &str, hook: Option<i32>) {
         m.change(message::NEWCHAIN, CREATE, |m| {
             m.text(nf::NFTA_CHAIN_TABLE, &self.table);

@@ -1,5 +1,7 @@
-//! Tests STONITH against working and faulty devices. The fence agents are shell scripts, and the HTTP devices are local
-//! listeners.
+//! Tests STONITH, which powers off another node's machine, against working and faulty devices. The fence agents are
+//! shell scripts, and the HTTP devices are local listeners.
+//!
+//! For a status query, a fence agent exits with 0 if the machine is on and with 2 if it is off.
 
 use super::{DeviceError, Power, Stonith};
 use crate::{FenceDevice, FenceMethod, HttpCall};
@@ -274,6 +276,8 @@ fn call(base: &str) -> Stonith {
     call_with_ca(base, None)
 }
 
+/// Configures an HTTP device at the URL `base`. It must accept a power-off request with status 202, and the machine
+/// counts as off once a status query returns 200 with `power=off`.
 fn call_with_ca(base: &str, ca_file: Option<std::path::PathBuf>) -> Stonith {
     Stonith::new(vec![device(FenceMethod::Http(Box::new(HttpCall {
         method: "POST".to_owned(),

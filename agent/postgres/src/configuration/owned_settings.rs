@@ -107,6 +107,7 @@ pub fn managed_settings(
     let text = |value: &str| value.to_owned();
     let in_data = |name: &str| config.data_dir.join(name).display().to_string();
 
+    // The server's identity and client access.
     manage(
         "listen_addresses",
         config.listen_addresses.clone(),
@@ -190,7 +191,8 @@ pub fn managed_settings(
             "pg_rewind requires it when data checksums are disabled",
         );
     }
-    // Minimum numbers of connections and slots, and the limits that a standby must take from its primary.
+
+    // Minimum numbers of connections and slots. `max_wal_senders` also stays at least at the control file's value.
     let senders = control
         .map_or(0, |control| control.limits.max_wal_senders)
         .max(MIN_WAL_SENDERS);
@@ -216,6 +218,7 @@ pub fn managed_settings(
             REASON_CAPACITY,
         );
     }
+    // If the operator has lowered a limit such as `max_connections`, keep the value that the control file records.
     if let Some(control) = control {
         for (name, recorded) in
             lowered_limits(user_settings, control).filter(|(name, _)| *name != "max_wal_senders")
@@ -225,19 +228,19 @@ pub fn managed_settings(
     }
 
     // WAL retention.
-    let keep = user_value("wal_keep_size")
+    let wal_keep_mib = user_value("wal_keep_size")
         .and_then(|size| size_in_mib(&size))
         .unwrap_or(0)
         .max(WAL_KEEP_MIB);
     manage(
         "wal_keep_size",
-        format!("{keep}MB"),
+        format!("{wal_keep_mib}MB"),
         "pg_rewind needs the WAL back to the last common checkpoint",
     );
-    let budget = conf.slot_budget_bytes.div_ceil(1 << 20);
+    let slot_budget_mib = conf.slot_budget_bytes.div_ceil(1 << 20);
     manage(
         "max_slot_wal_keep_size",
-        format!("{budget}MB"),
+        format!("{slot_budget_mib}MB"),
         "a slot must not fill the disk; set slot_budget_bytes instead",
     );
     // Timeouts and recovery behavior.
@@ -341,6 +344,7 @@ pub fn managed_settings(
         manage("restore_command", String::new(), REASON_NO_UPSTREAM);
     }
 
+    // The replication topology: the upstream, and the standbys that commits wait for.
     manage(
         "primary_conninfo",
         primary_conninfo(config, conf, credentials, major, timeout_s),
@@ -471,21 +475,24 @@ fn on_off(on: bool) -> String {
 
 /// Parses a size into MiB, rounded down. A number without a unit is in MiB, as for the parameters concerned.
 fn size_in_mib(value: &str) -> Option<u64> {
-    let digits = value
+    let number_len = value
         .find(|c: char| !(c.is_ascii_digit() || c == '.'))
         .unwrap_or(value.len());
-    let kib = match value[digits..].trim().to_ascii_lowercase().as_str() {
+    // Determine how many KiB one unit has. The final shift converts the total from KiB to MiB.
+    let kib_per_unit = match value[number_len..].trim().to_ascii_lowercase().as_str() {
         "kb" => 1,
         "" | "mb" => 1 << 10,
         "gb" => 1 << 20,
         "tb" => 1 << 30,
         _ => return None,
     };
-    let (integer, fraction) = value[..digits].split_once('.').unwrap_or((&value[..digits], ""));
+    let (integer, fraction) = value[..number_len]
+        .split_once('.')
+        .unwrap_or((&value[..number_len], ""));
     let integer: u64 = integer.parse().ok()?;
     // Three decimal places are enough.
     let thousandths: u64 = format!("{fraction:0<3}").get(..3)?.parse().ok()?;
-    Some((integer.checked_mul(kib)? + thousandths * kib / 1_000) >> 10)
+    Some((integer.checked_mul(kib_per_unit)? + thousandths * kib_per_unit / 1_000) >> 10)
 }
 
 #[cfg(test)]

@@ -18,12 +18,12 @@ use std::path::Path;
 
 /// Runs the checks against the local server, and computes the new cluster's parameters.
 ///
-/// `to` is the new major version. `transfer` is the mode of `pg_upgrade`, or `None` for logical replication. With
+/// `to_major` is the new version. `transfer` is the mode of `pg_upgrade`, or `None` for logical replication. With
 /// `copies_files`, the initial copy is a base backup instead of a copy of the rows.
 pub(in crate::upgrade) async fn plan(
     server: &Instance,
     state: &ClusterState,
-    to: u32,
+    to_major: u32,
     bin_dir: Option<&str>,
     transfer: Option<TransferMode>,
     copies_files: bool,
@@ -31,35 +31,37 @@ pub(in crate::upgrade) async fn plan(
 ) -> Result<PlanReply, UpgradeError> {
     let cluster_session = open(server, "postgres").await?;
     let mut results = vec![
-        check_new_version(server, to, bin_dir).await,
+        check_new_version(server, to_major, bin_dir).await,
         check_agents(state),
         check_watchdog(state, view),
     ];
+    // List the databases with their total size, and check their extensions.
     let databases = "SELECT datname, pg_database_size(oid) FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY oid";
     let databases = cluster_session.rows(databases).await?;
     let mut bytes = 0;
-    let mut names: Vec<String> = Vec::new();
+    let mut database_names: Vec<String> = Vec::new();
     for row in databases {
         if let [Some(name), Some(size)] = row.as_slice() {
             bytes += size.parse::<u64>().unwrap_or_default();
-            names.push(name.clone());
+            database_names.push(name.clone());
         }
     }
-    if let Ok(new_bin_dir) = find_bin_dir(bin_dir, to).await {
-        results.push(check_extensions(server, &new_bin_dir, to, &names).await?);
+    if let Ok(new_bin_dir) = find_bin_dir(bin_dir, to_major).await {
+        results.push(check_extensions(server, &new_bin_dir, to_major, &database_names).await?);
     }
+    // Check the disk space for the part of the data that is not in a tablespace.
     let tablespaces = "SELECT coalesce(sum(pg_tablespace_size(oid)), 0) FROM pg_tablespace WHERE pg_tablespace_location(oid) <> ''";
     let tablespaces = query_column(cluster_session.as_ref(), tablespaces).await?;
     let tablespaces: u64 = tablespaces
         .first()
         .and_then(|bytes| bytes.parse().ok())
         .ok_or(UpgradeError::UnexpectedRows("read the size of the tablespaces"))?;
-    let in_data_dir = bytes.saturating_sub(tablespaces);
+    let data_dir_bytes = bytes.saturating_sub(tablespaces);
     results.push(check_result(
         "room",
         "every data node has disk space for both clusters",
         Severity::Warn,
-        disk_space::check_space(state, view, in_data_dir, transfer),
+        disk_space::check_space(state, view, data_dir_bytes, transfer),
         "Free disk space, or mount another volume for the new data directory. Copying pauses before a disk is full.",
     ));
     // Run the single-query checks: first those of the cluster, then those of each database.
@@ -70,7 +72,7 @@ pub(in crate::upgrade) async fn plan(
         .map(|it| (it, Vec::new()))
         .collect();
     let query = |check: &Check| {
-        let sql = check.sql.replace("$TO", &to.to_string());
+        let sql = check.sql.replace("$TO", &to_major.to_string());
         sql.replace("$MAX_TEMPLATE_BYTES", &MAX_TEMPLATE_BYTES.to_string())
     };
     for (check, findings) in checks
@@ -80,11 +82,11 @@ pub(in crate::upgrade) async fn plan(
         *findings = query_column(cluster_session.as_ref(), &query(check)).await?;
     }
     let mut scale = ClusterScale {
-        databases: names.len() as u64,
+        databases: database_names.len() as u64,
         bytes,
         ..ClusterScale::default()
     };
-    for name in &names {
+    for name in &database_names {
         let session = open(server, name).await?;
         for (check, findings) in checks
             .iter_mut()
@@ -108,23 +110,32 @@ pub(in crate::upgrade) async fn plan(
                 .map(|count: u64| count.max(*max_count))?;
         }
     }
+    // Turn the findings of each query into a result.
     for (check, findings) in checks {
-        let verdict = match copies_files && check.id == "subscriptions" {
+        let severity = match copies_files && check.id == "subscriptions" {
             // A file copy would include the subscriptions, which would then run in both clusters.
             true => Severity::Block,
             false => check.verdict,
         };
-        results.push(check_result(check.id, check.title, verdict, findings, check.hint));
+        results.push(check_result(
+            check.id,
+            check.title,
+            severity,
+            findings,
+            check.hint,
+        ));
     }
     let mut reply = PlanReply {
         bytes,
         ..PlanReply::default()
     };
+    // With logical replication, also check the capacity for it, and compute the new cluster's parameters and `initdb`
+    // options.
     if transfer.is_none() {
         let parameters = Parameters::read(cluster_session.as_ref()).await?;
         results.extend(capacity::checks(cluster_session.as_ref(), &parameters, scale, copies_files).await?);
-        reply.parameters = parameters.for_new_servers(scale, to)?.into_iter().collect();
-        reply.initdb_options = server.pg_upgrade().matching_initdb_options(to).await?;
+        reply.parameters = parameters.for_new_servers(scale, to_major)?.into_iter().collect();
+        reply.initdb_options = server.pg_upgrade().matching_initdb_options(to_major).await?;
         // Drop the old cluster's checksum option, because copying rows is an opportunity to enable data checksums.
         reply
             .initdb_options
@@ -134,6 +145,7 @@ pub(in crate::upgrade) async fn plan(
     Ok(reply)
 }
 
+/// Opens a session in `database`, with a statement timeout of 30 seconds.
 async fn open(server: &Instance, database: &str) -> Result<Box<dyn SqlSession>, UpgradeError> {
     let settings = ["statement_timeout=30000"];
     Ok(server.open(database, SqlRole::Agent, &settings).await?)

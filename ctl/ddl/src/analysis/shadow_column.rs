@@ -9,15 +9,23 @@ use crate::model::{Column, ConstraintKind, Expr, Generated, Name, TypeName, iden
 const IN_BATCHES: &str = "-- in batches, each committed:";
 
 impl Analyzer<'_> {
-    /// Returns SQL that adds the column with its default and constraints, in steps that each hold locks only briefly.
-    /// `costly_default` is whether the default may be volatile, which would force a table rewrite.
-    pub(super) fn column_in_steps(&mut self, table: &Name, column: &Column, costly_default: bool) -> String {
+    /// Returns SQL that adds the column with its default and constraints, in steps that each hold locks only briefly:
+    /// add the column, fill it, make it NOT NULL, and add the other constraints.
+    ///
+    /// `default_forces_rewrite` is whether the default may be volatile, which would force a table rewrite.
+    pub(super) fn column_in_steps(
+        &mut self,
+        table: &Name,
+        column: &Column,
+        default_forces_rewrite: bool,
+    ) -> String {
         self.names.columns.push(column.name.clone());
         let name = quote(&column.name);
         let collation = column
             .collation
             .as_ref()
             .map_or_else(String::new, |collation| format!(" COLLATE {collation}"));
+        // A domain with constraints would force a table rewrite, so the column gets the domain's base type instead.
         let domain = self
             .catalog
             .domain_of(&column.ty)
@@ -26,7 +34,7 @@ impl Analyzer<'_> {
             || column.ty.without_serial().to_owned(),
             |domain| domain.base.to_string(),
         );
-        let add = format!("ADD COLUMN {name} {ty}{collation}");
+        let add_column = format!("ADD COLUMN {name} {ty}{collation}");
         let default = column.default.as_ref().filter(|default| !default.is_null());
         let not_null = column
             .constraints
@@ -34,35 +42,41 @@ impl Analyzer<'_> {
             .any(|constraint| matches!(constraint.kind, ConstraintKind::NotNull { .. }));
         // Track whether every row has a value from the start, and whether the column must end up NOT NULL.
         let (mut filled_from_start, mut needs_not_null) = (false, not_null);
-        // First add the column and fill it. The steps depend on where its values come from.
+
         let mut steps = Vec::new();
+        // First add the column and fill it. There is one branch for each source of its values: a sequence, a stored or
+        // virtual generation expression, a default that may be volatile, and finally a constant default or none.
         if column.ty.is_serial() || column.generated == Some(Generated::Identity) {
             let sequence =
                 table.in_same_schema(self.catalog.choose_name(table, &column.name, "seq", &self.names));
-            let next = format!("nextval({})", pg_quote::literal(&sequence.to_string()));
+            let next_value = format!("nextval({})", pg_quote::literal(&sequence.to_string()));
             steps.push(format!("CREATE SEQUENCE {sequence} AS {ty};"));
-            steps.push(self.alter(table, &[add]));
+            steps.push(self.alter(table, &[add_column]));
             steps.push(format!("ALTER SEQUENCE {sequence} OWNED BY {table}.{name};"));
-            steps.push(self.alter(table, &[format!("ALTER COLUMN {name} SET DEFAULT {next}")]));
-            steps.push(backfill_sql(table, &name, &next));
+            steps.push(self.alter(table, &[format!("ALTER COLUMN {name} SET DEFAULT {next_value}")]));
+            steps.push(backfill_sql(table, &name, &next_value));
             needs_not_null = true;
         } else if let Some(Generated::Stored(value)) = &column.generated {
-            steps.push(self.alter(table, &[add]));
+            steps.push(self.alter(table, &[add_column]));
             steps.extend(self.sync_trigger_sql(table, &column.name, &value.sql));
             steps.push(backfill_sql(table, &name, &value.sql));
         } else if let Some(Generated::Virtual(value)) = &column.generated {
             steps.push(self.alter(
                 table,
-                &[format!("{add} GENERATED ALWAYS AS ({}) VIRTUAL", value.sql)],
+                &[format!(
+                    "{add_column} GENERATED ALWAYS AS ({}) VIRTUAL",
+                    value.sql
+                )],
             ));
-        } else if let Some(default) = default.filter(|_| costly_default) {
-            steps.push(self.alter(table, &[add]));
+        } else if let Some(default) = default.filter(|_| default_forces_rewrite) {
+            steps.push(self.alter(table, &[add_column]));
             steps.push(self.alter(
                 table,
                 &[format!("ALTER COLUMN {name} SET DEFAULT {}", default.sql)],
             ));
             steps.push(backfill_sql(table, &name, &default.sql));
         } else {
+            // A constant default applies to the existing rows at once, so NOT NULL can be part of the same statement.
             filled_from_start = default.is_some();
             let default = default.map_or_else(String::new, |default| format!(" DEFAULT {}", default.sql));
             let not_null = if filled_from_start && not_null {
@@ -70,7 +84,7 @@ impl Analyzer<'_> {
             } else {
                 ""
             };
-            steps.push(self.alter(table, &[format!("{add}{default}{not_null}")]));
+            steps.push(self.alter(table, &[format!("{add_column}{default}{not_null}")]));
             if !filled_from_start && needs_not_null {
                 steps.push("-- backfill in batches, each committed; then:".to_owned());
             }
@@ -80,17 +94,18 @@ impl Analyzer<'_> {
                 .push("-- add the domain's constraint as a CHECK ... NOT VALID, then VALIDATE it".to_owned());
         }
         // The steps for a primary key already make its column NOT NULL.
-        let primary = column
+        let is_primary_key = column
             .constraints
             .iter()
             .any(|constraint| matches!(constraint.kind, ConstraintKind::PrimaryKey { .. }));
-        if needs_not_null && !filled_from_start && !primary {
-            let recipe = self.not_null(table, &column.name);
-            steps.extend(self.statements(table, &recipe));
+        if needs_not_null && !filled_from_start && !is_primary_key {
+            // Add NOT NULL without a blocking scan, by first validating a NOT VALID constraint.
+            let nonblocking_form = self.not_null(table, &column.name);
+            steps.extend(self.statements(table, &nonblocking_form));
         }
         // Finally add the remaining constraints, each in its nonblocking form.
         for constraint in &column.constraints {
-            let recipe = match &constraint.kind {
+            let nonblocking_form = match &constraint.kind {
                 ConstraintKind::Check(_) | ConstraintKind::ForeignKey { .. } => {
                     self.not_valid_first(table, constraint)
                 }
@@ -105,7 +120,7 @@ impl Analyzer<'_> {
                 }
                 ConstraintKind::NotNull { .. } | ConstraintKind::Exclude { .. } => continue,
             };
-            steps.extend(self.statements(table, &recipe));
+            steps.extend(self.statements(table, &nonblocking_form));
         }
         steps.join("\n")
     }
@@ -172,6 +187,7 @@ impl Analyzer<'_> {
         steps.extend(self.sync_trigger_sql(table, &new, &value.sql));
         steps.push(backfill_sql(table, &quote(&new), &value.sql));
         steps.extend(self.swap_columns_sql(table, column, &new));
+        // After the swap the new column has the original name, so redefine the trigger's function to set that name.
         let function = table.in_same_schema(format!("{}_{new}", table.name));
         steps.push(sync_function_sql(
             "CREATE OR REPLACE",
@@ -183,6 +199,7 @@ impl Analyzer<'_> {
         steps.join("\n")
     }
 
+    /// Returns SQL that renames `column` by appending `_old`, and gives its name to the column `new`.
     fn swap_columns_sql(&self, table: &Name, column: &str, new: &str) -> Vec<String> {
         let (old, column) = (quote(&identifier::with_suffix(column, "_old")), quote(column));
         vec![

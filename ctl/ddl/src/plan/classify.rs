@@ -66,7 +66,8 @@ pub fn classify(
             ),
         });
     }
-    // Run an UPDATE in batches if it is outside a transaction and batching cannot change its result.
+    // Run an UPDATE in batches if it is outside a transaction, need not run as written, and batching cannot change its
+    // result.
     if let (StatementKind::Update { table, .. }, false, false) = (&statement.kind, in_transaction, as_written)
         && let table = catalog.resolve(table)
         && let Ok(parts) = batches::split_update(&statement.sql, &table, catalog)
@@ -90,7 +91,8 @@ pub fn classify(
     })
 }
 
-/// Returns whether an update can be batched by primary key. Fails if it cannot and the table may be in use.
+/// Returns whether an update can be batched by primary key. If it cannot, returns `false` for a table that the current
+/// file created, which no other session can be using yet, and fails for any other table.
 fn can_batch(table: &Name, updated_columns: &[String], catalog: &Catalog) -> Result<bool, Unsupported> {
     if catalog.table(table).is_none() {
         // The table is not in the catalog, so leave the check to the server.
@@ -120,6 +122,7 @@ fn primary_key<'c>(table: &Name, catalog: &'c Catalog) -> Option<&'c [String]> {
             ConstraintKind::PrimaryKey { columns, .. } => Some(columns.as_slice()),
             _ => None,
         });
+    // Only a partition has a `bound`. A table that merely inherits from another does not share its key.
     let inherited = || {
         let inherited = entry.parents.first().filter(|_| entry.bound.is_some());
         primary_key(inherited?, catalog)
@@ -127,7 +130,8 @@ fn primary_key<'c>(table: &Name, catalog: &'c Catalog) -> Option<&'c [String]> {
     declared.or_else(inherited)
 }
 
-/// Classifies a statement that must run outside a transaction. Returns `None` for other statements.
+/// Returns the class and the SQL to run for a statement that must run outside a transaction, and `None` for other
+/// statements. Fails for forms that a rollout does not support, such as those that cover several tables.
 fn classify_non_transactional(
     statement_kind: &StatementKind,
     sql: &str,
@@ -192,6 +196,7 @@ fn classify_non_transactional(
             _ => None,
         }),
         StatementKind::Vacuum { .. } => Some((Class::NonTransactional, sql.to_owned())),
+        // `Repack` covers CLUSTER, VACUUM FULL and REPACK. An empty list means all tables.
         StatementKind::Repack {
             command,
             tables,

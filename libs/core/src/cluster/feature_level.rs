@@ -1,8 +1,12 @@
-//! Compatibility between agent versions.
+//! Keeps agents of different versions in agreement about the replicated state.
 //!
-//! The *feature level* is the protocol version that all agents of a cluster understand. A *grant* is the log entry that
-//! names a new primary. It carries the result of its safety checks (the *promotion gate*), so that all versions apply
-//! it alike.
+//! The *feature level* is the protocol version that all agents of a cluster understand. It is raised once every agent
+//! supports the new level.
+//!
+//! Agreement matters most for a *grant* (`EpochChange`), the log entry that names a new primary, because versions may
+//! differ in the safety checks before it (the *promotion gate*). At level 0, every agent runs these checks when it
+//! applies the grant. From level 1 on, only the coordinator, which proposes the grant, runs them and attaches the
+//! result. The state's `revision` counts changes to the inputs of the checks, so that an outdated result is rejected.
 
 use super::outcome::{Outcome, conflict};
 use super::{
@@ -97,6 +101,7 @@ impl ClusterState {
                 steps: Vec::new(),
             });
         }
+        // From level 1 on, accept the coordinator's attached decision if the state has not changed since it was made.
         match &change.decided {
             Some(decided) if decided.revision == self.revision && change.from == self.epoch => {
                 Ok(decided.clone())
@@ -114,8 +119,11 @@ impl ClusterState {
     /// promotion gets a new one.
     fn timeline_for(&self, change: &EpochChange) -> Result<TimelineId, Rejected> {
         match change.cause {
+            // The same primary continues in a new epoch without interruption.
             Cause::PledgeRepair => Ok(self.timeline),
             Cause::Adoption => {
+                // A running server is adopted on the timeline that it reported. `released` has the position of each
+                // node that has pledged to the new epoch.
                 let reported = change
                     .released
                     .get(&change.to)
@@ -131,11 +139,14 @@ impl ClusterState {
         }
     }
 
+    /// Applies `Command::RaiseLevel`. The level never decreases. `auto_standbys` means that the cluster was
+    /// bootstrapped with `sync_standbys = auto`, which had to wait until every agent supports it.
     pub(super) fn raise_level(&mut self, level: u64, auto_standbys: bool, at: WallTime) -> Outcome {
         if level <= self.level {
             return Ok(Applied::Unchanged);
         }
         self.level = level;
+        // The field only remembers that `auto` is still pending, so clear it now that the setting can take effect.
         self.auto_standbys = false;
         if auto_standbys {
             self.settings.sync_standbys = AUTO;

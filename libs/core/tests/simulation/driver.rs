@@ -1,14 +1,12 @@
 //! Simulates the node loop, in which an agent observes its server, decides and executes. Mirrors the agent's driver.
 //!
-//! * An *epoch* is a numbered period with at most one primary, the *lease holder*.
-//! * A *pledge* is a node's durable commitment not to support an earlier epoch.
-//! * To open the *client gate* is to start accepting writes, once the epoch's first commit is acknowledged.
-//! * To *fence* a server is to kill it, so that it acknowledges no more writes.
-//! * A node's *lineage* is the epoch whose primary's timeline history is known to include the node's data.
-//! * An `incarnation` counts the starts of an agent, and a `generation` the starts and exits of its server.
-//! * A `Mutant` is a deliberate bug that the simulator must detect.
+//! Timers and newly applied Raft entries wake the loop. `run_node_loop` then builds a `NodeView`, passes it to the real
+//! decision code of `agent_core`, and hands each resulting action to `perform`. Branches that test for a `Mutant`
+//! inject a deliberate bug that the simulator must detect; skip them to read the correct behavior.
 //!
-//! See `docs/safety.md`, sections 2 and 3.
+//! Each *epoch* has at most one primary, the lease holder. It accepts writes (opens its *client gate*) once the epoch's
+//! first commit is acknowledged. In a failover, nodes *pledge*: they durably commit not to support an earlier epoch. To
+//! *fence* a server is to kill it. See `docs/safety.md`, sections 2 and 3.
 
 use crate::clock::MS;
 use crate::event::Timer;
@@ -34,6 +32,12 @@ use std::time::Duration;
 
 /// The interval of the node loop when no event wakes it.
 const TICK: u64 = 150 * MS;
+/// The size of the commits that the agent itself writes: the first of an epoch, and the marker of a synchronous rule.
+const AGENT_COMMIT_BYTES: u64 = 100;
+/// The delay before the agent first tries to write the marker of a synchronous rule, in microseconds.
+const SYNC_MARKER_DELAY: u64 = 100;
+/// The delay until the agent learns that the first commit of an epoch was acknowledged, in microseconds.
+const ACK_DELAY: u64 = 200;
 /// Decisions ignore reports that are older than this.
 const REPORT_FRESH: Duration = Duration::from_secs(3);
 
@@ -42,10 +46,11 @@ impl World {
     pub fn start_agent(&mut self, node: usize) {
         let reading = self.reading(node);
         let now = self.nodes[node].clock.mono(self.now);
-        let last = self.raft.last_index();
+        let last_log_index = self.raft.last_index();
         // The commit index is durable before an entry is applied. Agents up to 0.3.0 saved it only with the next entry,
-        // so the decisions for a stopped server must still tolerate an older state.
-        let floor = self.nodes[node].applied_floor.min(last);
+        // so the decisions for a stopped server must still tolerate an older state. Such an agent therefore starts up
+        // to five entries before the one that it had applied when it stopped.
+        let previously_applied = self.nodes[node].applied_floor.min(last_log_index);
         let lost_entries = if self.nodes[node].server.run == RunState::Down {
             self.rng.index(6)
         } else if self.mutant == Some(Mutant::CommitIndexSavedLate) {
@@ -53,7 +58,7 @@ impl World {
         } else {
             0
         };
-        let start_index = floor.saturating_sub(lost_entries);
+        let start_index = previously_applied.saturating_sub(lost_entries);
         let mutant = self.mutant;
         let sim_node = &mut self.nodes[node];
         sim_node.incarnation += 1;
@@ -121,10 +126,11 @@ impl World {
             self.coverage.count("a copy was interrupted");
         }
         sim_node.applied_floor = agent.applied;
-        // A guard (the process that kills the server when the lease expires) on a frozen machine acts only now. A
-        // server that the agent had not killed yet keeps running until then.
+        // The guard is the process that kills the server when the lease expires. A writable server counts as unguarded
+        // if it already was, if it has no guard, or if the machine was frozen, because the guard can then act only now.
         let unprotected = sim_node.unguarded || sim_node.guard.is_none() || sim_node.host_frozen;
         sim_node.unguarded = sim_node.server.writable() && unprotected;
+
         sim_node.resumed = sim_node.host_frozen.then_some(self.now).or(sim_node.resumed);
         sim_node.frozen = false;
         sim_node.host_frozen = false;
@@ -157,29 +163,30 @@ impl World {
         let from = agent.applied;
         agent.applied = to;
         self.check_readable(node, to);
-        let before = self.raft.states[from].epoch;
+        let epoch_before = self.raft.states[from].epoch;
         let rule_before = self.raft.states[from].sync_rule().cloned();
         let state = self.raft.states[to].clone();
         let agent = self.agent(node);
         // A new epoch resets the coordinator's memory, except for the count of consecutive short epochs that ended in a
         // failover.
-        if state.epoch != before {
+        if state.epoch != epoch_before {
             let pause = Duration::from_millis(state.settings.failover_pause_ms);
             let lasted = agent.coordinator.epoch_since.map(|since| now.since(since));
-            let short = before > Epoch(0) && lasted.is_some_and(|lasted| lasted < pause);
-            let automatic = state
+            let was_short_epoch = epoch_before > Epoch(0) && lasted.is_some_and(|lasted| lasted < pause);
+            let ended_in_failover = state
                 .history
                 .back()
                 .is_some_and(|last| last.cause == Cause::Failover);
             agent.coordinator = CoordinatorMemory {
                 epoch_since: Some(now),
-                short_epochs: match short && automatic {
+                short_epochs: match was_short_epoch && ended_in_failover {
                     true => agent.coordinator.short_epochs + 1,
                     false => 0,
                 },
                 ..CoordinatorMemory::default()
             };
         }
+
         if state.sync_rule() != rule_before.as_ref() && agent.memory.sync_mark.is_some() {
             agent.memory.sync_mark = None;
         }
@@ -299,7 +306,7 @@ impl World {
         let reading = self.reading(node);
         let me = id(node);
         let agent = self.agent(node);
-        let valid = agent
+        let has_valid_lease = agent
             .holder
             .as_ref()
             .is_some_and(|holder| holder.is_valid(reading) && holder.epoch() == state.epoch);
@@ -313,7 +320,7 @@ impl World {
             Server::Primary(primary) => {
                 memory.not_streaming_since = None;
                 memory.track_standbys(state, primary, &agent.reports, lease_left, now);
-                if state.holder == Some(me) && !valid {
+                if state.holder == Some(me) && !has_valid_lease {
                     memory.adopting_since.get_or_insert(now);
                 } else {
                     memory.adopting_since = None;
@@ -379,7 +386,7 @@ impl World {
                     let generation = self.nodes[node].server.generation;
                     self.agent_after(
                         node,
-                        100,
+                        SYNC_MARKER_DELAY,
                         Timer::SyncMarker {
                             rule,
                             from_zero,
@@ -426,6 +433,7 @@ impl World {
         if self.may_attach(node, &conf) {
             self.start_server(node, &conf);
             self.agent(node).conf = Some(conf);
+
             if let Some(restart) = self
                 .state(node)
                 .restart
@@ -439,6 +447,8 @@ impl World {
         }
     }
 
+    /// Applies `conf`, unless a pledge forbids its upstream. `lineage` is stored durably first: it is the epoch whose
+    /// primary's timeline history is known to include this node's data.
     fn perform_configure(&mut self, node: usize, conf: Conf, lineage: Option<Epoch>) {
         if !self.may_attach(node, &conf) {
             return;
@@ -457,7 +467,7 @@ impl World {
             return;
         }
         self.agent(node).opening = Some(epoch);
-        let point = self.commit(node, 100, CommitOrigin::FirstOfEpoch(epoch));
+        let point = self.commit(node, AGENT_COMMIT_BYTES, CommitOrigin::FirstOfEpoch(epoch));
         match point {
             None => self.agent(node).opening = None,
             Some(point) if self.mutant == Some(Mutant::GateBeforeFirstCommit) => {
@@ -468,7 +478,8 @@ impl World {
     }
 
     pub fn schedule_first_commit_ack(&mut self, node: usize, epoch: Epoch, point: WalPoint) {
-        self.agent_after(node, 200, Timer::FirstCommitAcknowledged { epoch, place: point });
+        let timer = Timer::FirstCommitAcknowledged { epoch, place: point };
+        self.agent_after(node, ACK_DELAY, timer);
     }
 
     pub fn on_first_commit_acknowledged(&mut self, node: usize, epoch: Epoch, point: WalPoint) {
@@ -495,6 +506,7 @@ impl World {
         }
         let state = self.state(node);
         let server = &self.nodes[node].server;
+        // Give up if the server has restarted, exited or stopped being writable, or if the rule is no longer current.
         if server.generation != generation || !server.writable() || state.sync_rule() != Some(&rule) {
             self.agent(node).marking = None;
             return;
@@ -503,6 +515,7 @@ impl World {
         if self.mutant == Some(Mutant::NameWithoutEpoch) {
             wanted.clone_from(&server.names.text);
         }
+        // `k` is the number of standbys that a commit must wait for. If the rule is not active yet, try again shortly.
         let rule_active = server.names.text == wanted && (!from_zero || server.commits_wait == (rule.k > 0));
         let skips_marker = self.mutant == Some(Mutant::SyncDoneWithoutMarker);
         if !rule_active && !skips_marker {
@@ -520,7 +533,7 @@ impl World {
         let lsn = if skips_marker {
             Some(0)
         } else {
-            self.commit(node, 100, CommitOrigin::Client)
+            self.commit(node, AGENT_COMMIT_BYTES, CommitOrigin::Client)
                 .map(|point| point.lsn)
         };
         let agent = self.agent(node);
@@ -550,6 +563,7 @@ impl World {
         self.on_proposed(node, ticket, false);
     }
 
+    /// Handles the result of the proposal with the ID `ticket`, unless that proposal has already ended.
     pub fn on_proposed(&mut self, node: usize, ticket: u64, accepted: bool) {
         let agent = self.agent(node);
         let Some(at) = agent.proposals.iter().position(|(running, _)| *running == ticket) else {

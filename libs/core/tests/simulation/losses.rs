@@ -14,12 +14,14 @@ use std::collections::BTreeMap;
 /// The maximum age of a primary's last reported end of WAL when it fails. Later writes are unknown to the cluster.
 const MAX_REPORT_AGE: Time = 1_500 * MS;
 
+/// The loss that one grant allows. The order matters: `Anything` is greater than every number of bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum AllowedLoss {
     Bytes(u64),
     Anything,
 }
 
+/// A commit that a client saw succeed: its position in the WAL, and when it was acknowledged.
 #[derive(Debug, Clone, Copy)]
 struct Acknowledged {
     point: WalPoint,
@@ -44,12 +46,13 @@ impl Losses {
         self.kept.push(Acknowledged { point, at });
     }
 
-    /// Records the loss that the grant `change` allows.
+    /// Records the loss that the grant `change` allows. `before` is the cluster state to which the grant is applied.
     pub fn granted(&mut self, before: &ClusterState, change: &EpochChange) {
         let epoch = before.epoch.next();
         let operator_accepted = change.cause == Cause::ManualFailover && change.may_lose_bytes.is_some();
-        // Rules that list only node names forget earlier acknowledgments once a loss is accepted (docs/safety.md,
-        // section 6).
+        // At feature level 0, synchronous rules list only node names, so they forget earlier acknowledgments once a
+        // loss is accepted (docs/safety.md, section 6). The accepted loss then carries over to the following grants,
+        // until an epoch has had a write acknowledged by the synchronous set, which sets `promotion`.
         let loss_carries_over = self.loss_carries_over == Some(before.epoch) && before.promotion.is_none();
         if (operator_accepted && before.level == 0) || loss_carries_over {
             self.loss_carries_over = Some(epoch);
@@ -89,10 +92,12 @@ impl World {
     /// Checks that the latest primary has a newly acknowledged commit, and records that the commit must survive.
     pub fn check_commit_kept(&mut self, node: usize, point: WalPoint) {
         let epoch = self.nodes[node].server.epoch;
-        // Only the lease stops an asynchronous primary from acknowledging more commits.
+        // Only the lease stops an asynchronous primary from acknowledging more commits. So ignore the commit if a later
+        // grant allows a loss and nothing enforces this server's lease (`unguarded`).
         if self.checks.losses.lossy > epoch && self.nodes[node].unguarded {
             return;
         }
+        // If a later epoch has already promoted a server, the commit must be somewhere on that promotion's WAL branch.
         if let Some((newest, branch)) = self.checks.newest
             && newest > epoch
         {
@@ -113,6 +118,7 @@ impl World {
     /// Checks the commits that are lost by a promotion in `epoch` at `point`. The promotion may happen late, after the
     /// next grant.
     pub fn check_nothing_lost(&mut self, epoch: Epoch, point: WalPoint) {
+        // This promotion uses up the allowances of all grants through `epoch`. Those of later grants remain.
         let later = self.checks.losses.allowed.split_off(&epoch.next());
         let allowed = std::mem::replace(&mut self.checks.losses.allowed, later);
         let (lost, kept): (Vec<_>, Vec<_>) = std::mem::take(&mut self.checks.losses.kept)
@@ -123,7 +129,7 @@ impl World {
             return;
         };
         // The allowed losses of consecutive grants add up. `None` means that there is no limit.
-        let bound = match allowed.values().max() {
+        let max_lost_bytes = match allowed.values().max() {
             None => {
                 self.violation(&format!(
                     "lost: the new primary at {point:?} does not have {:?}",
@@ -142,7 +148,7 @@ impl World {
                     .sum::<u64>(),
             ),
         };
-        let Some(bound) = bound else {
+        let Some(max_lost_bytes) = max_lost_bytes else {
             self.coverage.count("an operator accepted the loss of commits");
             return;
         };
@@ -150,17 +156,21 @@ impl World {
             .count("an asynchronous failover lost commits within max_lag_bytes");
         // The primary may keep committing after its last report, until its lease ends. Those commits do not count
         // toward the limit.
-        let lease = self.nodes.iter().map(|node| node.disk.promise_limit).max();
-        let unreported_window =
-            MAX_REPORT_AGE + lease.map_or(0, |lease| Time::try_from(lease.as_micros()).unwrap_or(Time::MAX));
+        // `promise_limit` is the longest lease that a voter may have promised to support.
+        let longest_lease = self.nodes.iter().map(|node| node.disk.promise_limit).max();
+        let unreported_window = MAX_REPORT_AGE
+            + longest_lease.map_or(0, |longest_lease| {
+                Time::try_from(longest_lease.as_micros()).unwrap_or(Time::MAX)
+            });
+        // Find the newest lost commit that is old enough for the primary to have reported it.
         let last_knowable = lost
             .iter()
             .rev()
             .find(|commit| commit.at + unreported_window < last.at);
         let bytes = last_knowable.map_or(0, |commit| self.wal.missing(point, commit.point));
-        if bytes > bound {
+        if bytes > max_lost_bytes {
             self.violation(&format!(
-                "lost: the new primary at {point:?} lacks {bytes} bytes that the cluster could have known about; the limit is {bound}"
+                "lost: the new primary at {point:?} lacks {bytes} bytes that the cluster could have known about; the limit is {max_lost_bytes}"
             ));
         }
     }

@@ -22,6 +22,8 @@ fn exclusion(rng: &mut Rng) -> (&'static str, &'static str) {
 }
 
 impl Plan {
+    /// Assigns random tags, and sometimes `sync_site`, in 40% of the runs that have at least three data nodes. The
+    /// argument of `chance` is a probability per thousand.
     pub fn draw_tags(&mut self, rng: &mut Rng) {
         let data_nodes = self.data_nodes();
         if data_nodes < 3 || !rng.chance(400) {
@@ -107,9 +109,11 @@ impl World {
         let others = || (0..self.plan.data_nodes()).filter(|node| *node != failed);
         let candidates = || others().filter(|node| !excluded.contains(node));
         match state.settings.sync_mode {
+            // The candidates must be guaranteed to have every acknowledged commit.
             SyncMode::Quorum => self.can_recover_without(&excluded),
+            // In addition, every candidate must have enough standbys left that can confirm its commits.
             SyncMode::Strict => {
-                let has_standbys = |primary: usize| {
+                let has_enough_standbys = |primary: usize| {
                     let confirms = |node: &usize| {
                         *node != primary
                             && state.may_be_synchronous(id(*node))
@@ -119,8 +123,9 @@ impl World {
                     };
                     others().filter(confirms).count() >= state.required_standbys() as usize
                 };
-                self.can_recover_without(&excluded) && candidates().all(has_standbys)
+                self.can_recover_without(&excluded) && candidates().all(has_enough_standbys)
             }
+            // Some candidate must be within `max_lag_bytes` of the failed primary.
             SyncMode::Async => candidates().any(|node| {
                 let data_and_primary_end = self.usable_data(node).zip(self.nodes[failed].server.position());
                 data_and_primary_end.is_some_and(|(data, end)| {

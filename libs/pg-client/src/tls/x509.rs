@@ -1,6 +1,13 @@
 //! Supports certificates that libpq accepts and the webpki crate does not: X.509 version 1, and host names in the
 //! common name. The commands in PostgreSQL's manual produce both.
 //!
+//! A certificate is a DER sequence of the signed part, the signature algorithm and the signature. In version 3, the
+//! fields of the signed part are, from index 0: version, serial number, algorithm, issuer, validity, subject and public
+//! key. Any extensions come last.
+//!
+//! `element` splits DER input into the content of its first element (`.0`) and the bytes after that element (`.1`).
+//! `elements` instead lists all elements, each as its tag (`.0`) and its content (`.1`).
+//!
 //! The `u8` constants are DER tags. `VERSION_3` is an encoded version field, and the other byte strings are object
 //! identifiers.
 
@@ -43,6 +50,7 @@ pub(crate) struct OriginalSignature<'a> {
 
 impl SignatureVerificationAlgorithm for OriginalSignature<'_> {
     fn verify_signature(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
+        // If webpki asks about the converted certificate, substitute the original. Other signatures are checked as is.
         let message = match signed_part(self.converted) == Some(message) {
             true => signed_part(self.original).ok_or(InvalidSignature)?,
             false => message,
@@ -65,7 +73,7 @@ pub(crate) fn names_host(certificate: &[u8], host: &str) -> bool {
     let Some(names) = alternative_names(certificate) else {
         return false;
     };
-    let kind = match host.parse::<std::net::IpAddr>() {
+    let host_tag = match host.parse::<std::net::IpAddr>() {
         Ok(_) => IP_ADDRESS,
         Err(_) => DNS_NAME,
     };
@@ -75,7 +83,7 @@ pub(crate) fn names_host(certificate: &[u8], host: &str) -> bool {
     {
         return true;
     }
-    names.iter().all(|(tag, _)| *tag != kind)
+    names.iter().all(|(tag, _)| *tag != host_tag)
         && common_name(certificate).is_some_and(|name| matches_host(name, host))
 }
 
@@ -98,6 +106,7 @@ pub(crate) fn has_unsupported_key(certificate: &[u8]) -> bool {
         }
         // The key is a bit string. After the byte that counts unused bits, it holds the modulus and the exponent.
         let (numbers, _) = element(element(key)?.0.get(1..)?)?;
+        // Compare the length of the modulus in bytes.
         Some(element(numbers)?.0.len() < 2048 / 8)
     });
     unsupported == Some(true)
@@ -106,8 +115,8 @@ pub(crate) fn has_unsupported_key(certificate: &[u8]) -> bool {
 /// Compares a certificate name with `host`, ignoring case. A leading `*.` matches exactly one label.
 fn matches_host(name: &[u8], host: &str) -> bool {
     match (name.strip_prefix(b"*."), host.split_once('.')) {
-        (Some(wanted), Some((_, domain))) => {
-            !wanted.is_empty() && wanted.eq_ignore_ascii_case(domain.as_bytes())
+        (Some(wildcard_domain), Some((_, domain))) => {
+            !wildcard_domain.is_empty() && wildcard_domain.eq_ignore_ascii_case(domain.as_bytes())
         }
         _ => name.eq_ignore_ascii_case(host.as_bytes()),
     }
@@ -141,6 +150,7 @@ fn extensions<'a>(certificate: &'a [u8], wanted: &[u8]) -> Option<Vec<&'a [u8]>>
         for (_, extension) in elements(element(list)?.0)? {
             let (id, rest) = element(extension)?;
             if id == wanted {
+                // The value is the extension's last element, after an optional "critical" flag.
                 found.push(elements(rest)?.pop()?.1);
             }
         }

@@ -15,18 +15,20 @@ async fn crashed_restore_is_unstartable_and_can_be_repeated() {
         .await
         .expect("take the backup");
     // Restore from the unencrypted repository, then from the encrypted one.
-    for index in [0, 1] {
+    for repository_index in [0, 1] {
         for is_delta in [false, true] {
+            // Each run gets a new temporary directory, which `operation` and `check` share.
             let dir: Mutex<TempDir> = Mutex::new(fast_temp_dir());
             let into = || {
                 let dir = dir.lock().expect("the lock should not be poisoned");
                 dir.path().join("data")
             };
+            // The restore that is crashed. `&[]` means no tablespace mappings, and `|_| {}` ignores the progress.
             let operation = async |repositories: &[Repository]| {
                 *dir.lock().expect("the lock should not be poisoned") = fast_temp_dir();
                 let into = into();
                 fs::create_dir_all(into.join("global")).expect("create the destination");
-                let source = &repositories[index];
+                let source = &repositories[repository_index];
                 if is_delta {
                     // A delta restore starts from an old data directory, whose control file is recognizable by the byte
                     // 9.
@@ -42,6 +44,7 @@ async fn crashed_restore_is_unstartable_and_can_be_repeated() {
                     .await
                     .map(drop)
             };
+            // After a crash, the destination must be empty, complete, or repairable by another restore.
             let check = async |case: &str, fixture: &Fixture| {
                 let into = into();
                 let has_files = into.exists()
@@ -60,7 +63,7 @@ async fn crashed_restore_is_unstartable_and_can_be_repeated() {
                 // The restore was interrupted, so running it again must complete it.
                 let repositories = fixture.open().await;
                 let plain_restore = restore_into(
-                    &repositories[index],
+                    &repositories[repository_index],
                     &backup,
                     &into,
                     &[],
@@ -75,7 +78,7 @@ async fn crashed_restore_is_unstartable_and_can_be_repeated() {
                 );
                 if has_old_control_file {
                     let again = restore_delta(
-                        &repositories[index],
+                        &repositories[repository_index],
                         &backup,
                         &into,
                         &[],
@@ -87,7 +90,10 @@ async fn crashed_restore_is_unstartable_and_can_be_repeated() {
                 }
                 assert!(is_startable(case, &into, &content), "{case}");
             };
-            let crashes = base.crash_at_each_call(1, operation, check).await;
+            let calls_between_crashes = 1;
+            let crashes = base
+                .crash_at_each_call(calls_between_crashes, operation, check)
+                .await;
             assert!(crashes >= 4, "only {crashes} crash points");
         }
     }

@@ -110,6 +110,7 @@ pub fn decide(policy: &RetentionPolicy, input: &RetentionInput<'_>) -> Retention
         current: input.inventory.current_timeline(),
         restorable,
     };
+    // After a major upgrade, the newest backups are those of the successor cluster.
     if input.successors.is_empty() {
         selector.keep_newest();
     }
@@ -204,12 +205,13 @@ impl Selector<'_> {
             .copied()
             .filter(|entry| self.is_in_current_history(entry))
             .collect();
-        let newer_than = |full: &BackupMetadata| {
+        let count_newer_fulls = |full: &BackupMetadata| {
             current_fulls
                 .iter()
                 .filter(|entry| entry.ended_ms > full.ended_ms)
                 .count()
         };
+        // The full backups of upgraded clusters are newer, so they use up part of `last`.
         let successor_fulls = self
             .input
             .successors
@@ -220,7 +222,7 @@ impl Selector<'_> {
             .unwrap_or(usize::MAX)
             .saturating_sub(successor_fulls);
         let kept: Vec<String> = fulls
-            .filter(|full| newer_than(full) < last)
+            .filter(|full| count_newer_fulls(full) < last)
             .map(|full| full.id.clone())
             .collect();
         for id in kept {
@@ -297,6 +299,7 @@ impl Selector<'_> {
                 *best_so_far = entry;
             }
         }
+        // A period in which an upgraded cluster has a backup is already represented, and uses up part of `count`.
         let successor_periods: BTreeSet<i64> = self
             .input
             .successors
@@ -329,6 +332,7 @@ impl Selector<'_> {
         let since = self.input.now_ms.saturating_sub(WAL_WAIT_MS);
         let newest = self.restorable.last().map(|entry| entry.ended_ms);
         let waiting = self.input.backups.iter().filter(|entry| {
+            // The WAL is still expected if the backup is recent, or if no restorable backup is as new.
             let may_arrive = entry.ended_ms > since || newest.is_none_or(|newest| newest < entry.ended_ms);
             may_arrive && !entry.missing_wal(self.input.inventory).is_empty()
         });
@@ -352,6 +356,7 @@ impl Selector<'_> {
         for id in kept {
             // If a chain is broken, keep the ancestors that remain.
             let mut next_parent = self.parent_of(&id);
+            // Limit the steps, so that a cycle of parents cannot cause an endless loop.
             let mut steps = 0;
             while let Some(parent) = next_parent.filter(|_| steps <= self.input.backups.len()) {
                 self.keep(&parent, KeepReason::NeededBy(id.clone()));
@@ -369,6 +374,10 @@ impl Selector<'_> {
     }
 
     /// Returns the expired WAL and the needed ranges.
+    ///
+    /// Every kept backup needs the WAL that makes it consistent. A backup that is kept as `Last`, `Within`,
+    /// `BeginsWindow` or `Newest` also *opens a restore window*: it needs all later WAL, on every timeline that it can
+    /// reach.
     ///
     /// A segment expires if no kept backup needs it and it was archived before the horizon: the start time of the
     /// oldest backup that opens a restore window. Segments archived later may belong to a timeline whose history file
@@ -401,11 +410,13 @@ impl Selector<'_> {
                 }
             }
         }
-        // Without a restorable backup, no WAL is known to be unneeded.
-        let superseded = (!self.input.successors.is_empty()).then_some(i64::MAX);
-        let Some(horizon) = horizon.or(superseded) else {
+        // Without a horizon, no WAL is known to be unneeded. The exception is a cluster that an upgrade has replaced:
+        // all of its WAL counts as old enough.
+        let horizon_after_upgrade = (!self.input.successors.is_empty()).then_some(i64::MAX);
+        let Some(horizon) = horizon.or(horizon_after_upgrade) else {
             return (Vec::new(), needed);
         };
+        // On each timeline, collect the segments that are unneeded and older than the horizon into ranges.
         let mut expired_wal = Vec::new();
         for (timeline, numbers) in &inventory.segments {
             let stored_before = |number: &u64| {

@@ -20,8 +20,9 @@ use tokio::time::{sleep, timeout};
 /// Performs one action, including the commands that undo it.
 pub async fn perform(session: &Session, action: Action, mut rng: Rng) {
     let setup = session.setup();
+    // Pick the possible targets in advance: any data node, and a standby.
     let node = &setup.nodes[rng.below(setup.nodes.len() as u64) as usize].0;
-    let standby = &standby(session, &mut rng).await;
+    let standby = &random_standby(session, &mut rng).await;
     // The time between a command and the command that undoes it.
     let hold = Duration::from_millis(rng.between(500, 8_000));
     let rng = &mut rng;
@@ -108,7 +109,7 @@ pub async fn perform(session: &Session, action: Action, mut rng: Rng) {
             let _ = remove_set_aside(&setup.standby_data);
             on_standby_cluster(session, &["reinit", "n1", "--yes"]).await;
         }
-        Action::Procedure => procedure(session, hold / 2, rng).await,
+        Action::Procedure => interrupt_procedure(session, hold / 2, rng).await,
     }
 }
 
@@ -119,6 +120,7 @@ async fn temporarily(session: &Session, command: &[&str], hold: Duration, undo: 
     session.undo(undo).await;
 }
 
+/// Runs a main command against the standby cluster instead of the cluster under test.
 async fn on_standby_cluster(session: &Session, args: &[&str]) {
     session
         .call(&session.setup().standby_cluster, Purpose::Main, args, None)
@@ -143,7 +145,7 @@ async fn standbys(session: &Session) -> Vec<&str> {
 }
 
 /// Picks a random standby, or the first node if there is none.
-async fn standby(session: &Session, rng: &mut Rng) -> String {
+async fn random_standby(session: &Session, rng: &mut Rng) -> String {
     let standbys = standbys(session).await;
     let chosen = standbys.get(rng.below(standbys.len() as u64) as usize);
     chosen.map_or_else(|| session.setup().nodes[0].0.clone(), |name| (*name).to_owned())
@@ -213,7 +215,7 @@ async fn failover(session: &Session, rng: &mut Rng) {
     if paused {
         session.support(&["pause", "--reason", "manual-failover"]).await;
     }
-    let target = standby(session, rng).await;
+    let target = random_standby(session, rng).await;
     let no_primary =
         || async { (standbys(session).await.len() == session.setup().nodes.len()).then_some(()) };
     if session
@@ -229,6 +231,7 @@ async fn failover(session: &Session, rng: &mut Rng) {
     }
 }
 
+/// Restarts only `node`, schedules a rolling restart a few seconds ahead, or (in half of the cases) starts one now.
 async fn restart(session: &Session, node: &str, rng: &mut Rng) {
     match rng.below(4) {
         0 => drop(session.run(&["restart", "--yes", node]).await),
@@ -259,6 +262,7 @@ async fn rollout(session: &Session, rng: &mut Rng) {
     session
         .run(&["ddl", "apply", "--yes", &file.display().to_string()])
         .await;
+    // An empty phase means that no rollout is in progress.
     let ended = || async {
         let phase = rollout_phase(session).await?;
         // A step can fail for good reasons, such as a full disk or the schema freeze of an upgrade.
@@ -274,6 +278,7 @@ async fn rollout(session: &Session, rng: &mut Rng) {
 /// Starts an in-place restore of the running cluster, and aborts it.
 async fn restore(session: &Session, node: &str, rng: &mut Rng) {
     let time = time_in(session, -(rng.between(2, 10) as i64)).await;
+    // The recovery target is either a time a few seconds ago or the end of the backup.
     let mut args = vec!["restore", "--in-place", "--yes"];
     match &time {
         Some(time) if rng.chance(50) => {
@@ -294,7 +299,8 @@ async fn restore(session: &Session, node: &str, rng: &mut Rng) {
     if rng.chance(30) {
         args.extend(["--node", node]);
     }
-    // Writes are unavailable until the abort, so the restore gets only a part of the budget.
+    // Kill the command after `limit`, sometimes early. Writes are unavailable until the abort, so the restore gets only
+    // a part of the time that a command may normally take.
     let limit = Duration::from_millis(if rng.chance(30) {
         rng.between(500, 4_000)
     } else {
@@ -330,6 +336,8 @@ async fn upgrade(session: &Session, rng: &mut Rng) {
         .run(&[&start, methods[rng.below(4) as usize]].concat())
         .await
     {
+        // Stop waiting early once the new cluster follows the old one or is ready, or the upgrade has ended (empty
+        // phase).
         let ready = || async {
             let phase = upgrade_phase(session).await.ok()?;
             ["following", "ready", ""].contains(&phase.as_str()).then_some(())
@@ -348,7 +356,8 @@ async fn upgrade(session: &Session, rng: &mut Rng) {
 
 /// Pauses or cancels another action's procedure (a long operation). If none is in progress, starts a rolling restart to
 /// get one.
-async fn procedure(session: &Session, hold: Duration, rng: &mut Rng) {
+async fn interrupt_procedure(session: &Session, hold: Duration, rng: &mut Rng) {
+    // Draw the random values first. `pick` selects one of the procedures that are listed at each poll.
     let (pick, cancel) = (rng.next_u64(), rng.chance(35));
     let pick_procedure = || async {
         let list = procedures(session).await.ok()?;

@@ -27,7 +27,8 @@ fn number(value: &Value, name: &str) -> Result<u64> {
         .with_context(|| format!("no {name} in {value}"))
 }
 
-/// Returns the backups in `repository` that have at least `count` block indexes.
+/// Returns the backups in `repository` that have at least `count` block indexes. A backup is stored in parts, so this
+/// shows how far an unfinished backup has come.
 fn backups_with_indexes(repository: &Path, count: usize) -> Result<Vec<String>> {
     let incarnation = incarnations(repository)?.pop().context("an incarnation")?;
     let backups = fs::read_dir(incarnation.join("backups"))?.flatten();
@@ -58,7 +59,7 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
     sql::query(address, "CHECKPOINT").await?;
 
     // The machine loses power during a backup. The next backup resumes that one.
-    let slow = [
+    let slow_backup = [
         "backup",
         "create",
         "--node",
@@ -66,16 +67,16 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
         "--max-rate-mb",
         "10",
     ];
-    let indexed = wait_until("two parts are stored", RECOVERY_TIMEOUT, || async {
+    let two_parts_stored = wait_until("two parts are stored", RECOVERY_TIMEOUT, || async {
         backups_with_indexes(&repository, 2)?
             .pop()
             .context("no backup has two block indexes yet")
     });
     let interrupted_id = tokio::select! {
-        result = cluster.pgctl(&slow) => anyhow::bail!("the backup ended early: {result:?}"),
-        id = indexed => id?,
+        result = cluster.pgctl(&slow_backup) => anyhow::bail!("the backup ended early: {result:?}"),
+        id = two_parts_stored => id?,
     };
-    let other = cluster
+    let other_node = cluster
         .names()
         .into_iter()
         .find(|name| *name != first_primary)
@@ -90,12 +91,13 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
     cluster.pgctl_ok(&["switchover", "--yes"]).await?;
     let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let address = cluster.node(&primary).pg_address()?;
+    // Update the first row of every hundredth page.
     let update = "UPDATE goods SET id = -id WHERE ctid = ANY (ARRAY(SELECT format('(%s,1)', g)::tid \
                   FROM generate_series(0, pg_relation_size('goods') / 8192, 100) g))";
     sql::query(address, update).await?;
     sql::query(address, "CHECKPOINT").await?;
     // The incremental backup may store at most 3% as much as the full backup.
-    let incremental = back_up(&cluster, &["--incremental", "--node", &other]).await?;
+    let incremental = back_up(&cluster, &["--incremental", "--node", &other_node]).await?;
     ensure!(
         incremental["parent"] == full["id"] && incremental["timeline"] != full["timeline"],
         "{incremental}"
@@ -151,6 +153,7 @@ async fn backups_restores_and_new_standbys_reuse_blocks() -> Result<()> {
     cluster.pgctl_ok(&["reinit", &first_primary, "--yes"]).await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let log = fs::read_to_string(cluster.node(&first_primary).host().dir().join("agent.log"))?;
+    // The last `reused=` field in the log must cover most of the table, which has about 110 MB.
     let reused = log.lines().rev().find_map(|line| {
         line.split_once("reused=")?
             .1

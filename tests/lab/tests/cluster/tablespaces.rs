@@ -10,6 +10,7 @@ use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+/// Summarizes the rows of `goods`, which is in the tablespace, and of `plain`, which is not, in one comparable value.
 const CONTENT: &str =
     "SELECT (SELECT count(*) || ' ' || sum(id) || ' ' || md5(string_agg(t, ',' ORDER BY id)) FROM goods)
     || ' ' || (SELECT count(*) FROM plain)";
@@ -19,6 +20,7 @@ struct TablespaceFixture {
     cluster: Cluster,
     primary: String,
     tablespace_dir: PathBuf,
+    /// The path of a node's configuration file, for commands that read the repository directly.
     config: String,
 }
 
@@ -86,6 +88,7 @@ impl TablespaceFixture {
         sql::value(self.cluster.node(&self.primary).pg_address()?, query).await
     }
 
+    /// Runs `pgctl` with `arguments`, which must succeed, and returns its JSON output.
     async fn json(&self, arguments: &[&str]) -> Result<Value> {
         let all = [arguments, &["-o", "json"]].concat();
         let output = self.cluster.pgctl_ok(&all).await.with_context(|| self.logs())?;
@@ -146,6 +149,7 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
         !refused.status.success() && output.contains("would create tablespace"),
         "{output}"
     );
+    // Take a full and an incremental backup with the tablespace. Incremental backups need PostgreSQL 17.
     let full = fixture.json(&["backup", "create"]).await?;
     fixture
         .sql("UPDATE goods SET t = 'changed' WHERE id % 100 = 0")
@@ -173,18 +177,22 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
             fixture.json(&args).await
         }
     };
+    // The repository has three backups. Only the two that were taken after CREATE TABLESPACE contain the tablespace.
     ensure_verified(&read(&["backup", "verify"]).await?, 3, 2)?;
     let listed = read(&["backup", "list"]).await?;
-    let (oldest_backup, spaces) = (&listed[0], &listed[1]["tablespaces"]);
+    let (oldest_backup, full_backup_tablespaces) = (&listed[0], &listed[1]["tablespaces"]);
     ensure!(
         oldest_backup["tablespaces"].as_array().is_some_and(Vec::is_empty),
         "{listed}"
     );
     ensure!(
-        spaces[0]["location"] == fixture.tablespace_dir.to_str().unwrap_or_default(),
+        full_backup_tablespaces[0]["location"] == fixture.tablespace_dir.to_str().unwrap_or_default(),
         "{listed}"
     );
-    ensure!(spaces[0]["bytes"].as_u64() > Some(1 << 20), "{listed}");
+    ensure!(
+        full_backup_tablespaces[0]["bytes"].as_u64() > Some(1 << 20),
+        "{listed}"
+    );
 
     let drilled = fixture.json(&["backup", "drill"]).await?;
     ensure!(
@@ -192,11 +200,11 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
         "{drilled}"
     );
 
-    // Restore on another machine, which lacks the tablespace's path.
+    // Restore on another machine, which lacks the tablespace's path. `restore_host.into` is the data directory there.
     let restore_host = RestoreHost::new(&lab, &fixture.cluster, "bare").await?;
     let mapped_dir = restore_host.into.with_file_name("other");
     let map = format!("{}={}", fixture.tablespace_dir.display(), mapped_dir.display());
-    let in_data = format!(
+    let map_into_data_dir = format!(
         "{}={}",
         fixture.tablespace_dir.display(),
         restore_host.into.join("x").display()
@@ -208,7 +216,8 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
     // A tablespace may be mapped neither to a directory that has files nor into the data directory.
     lab.servers_run_as().make_dir(&mapped_dir)?;
     fs::write(mapped_dir.join("somebodys"), "x")?;
-    for (invalid_map, expected_error) in [(&map, "is not empty"), (&in_data, "the data directory")] {
+    for (invalid_map, expected_error) in [(&map, "is not empty"), (&map_into_data_dir, "the data directory")]
+    {
         let refused = restore_host.restore(&["--tablespace-map", invalid_map]).err();
         let output = format!(
             "{:#}",
@@ -221,6 +230,7 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
         "the refused restore created the data directory"
     );
     fs::remove_file(mapped_dir.join("somebodys"))?;
+    // With a valid map, the preview names the new location, and both backups are restored to it.
     let preview = restore_host.restore(&["--preview", "--tablespace-map", &map])?;
     ensure!(
         preview.contains(&mapped_dir.display().to_string())
@@ -255,6 +265,7 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
         Ok(())
     })
     .await?;
+    // Once the other server's directory is gone, the recovery completes.
     fs::remove_dir(&foreign_dir)?;
     restore_host
         .start()
@@ -276,12 +287,13 @@ async fn tablespace_survives_in_place_restore_and_reinit() -> Result<()> {
         return Ok(());
     };
     fixture.json(&["backup", "create"]).await?;
+    // Record the content and the WAL position to restore to, and then delete most rows.
     let (original, original_lsn) = (
         fixture.value(CONTENT).await?,
         fixture.value("SELECT pg_current_wal_lsn()").await?,
     );
     fixture.sql("DELETE FROM goods WHERE id > 500").await?;
-    let later = fixture.value(CONTENT).await?;
+    let after_delete = fixture.value(CONTENT).await?;
     wait_until_archived(&fixture.cluster, &fixture.primary).await?;
     let (node, target) = (fixture.primary.clone(), ["--yes", "--to-lsn", &original_lsn]);
 
@@ -306,7 +318,7 @@ async fn tablespace_survives_in_place_restore_and_reinit() -> Result<()> {
         .wait_all_in_sync(RECOVERY_TIMEOUT)
         .await
         .with_context(|| fixture.logs())?;
-    fixture.wait_until_all_nodes_have(&later).await?;
+    fixture.wait_until_all_nodes_have(&after_delete).await?;
     let entries = fixture.listing(&node)?;
     ensure!(
         entries.len() == 1 && !entries[0].contains(".before"),

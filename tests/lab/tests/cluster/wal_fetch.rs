@@ -83,15 +83,16 @@ async fn lagging_standby_catches_up_from_archive() -> Result<()> {
         .parent()
         .context("the segment has no parent directory")?
         .to_owned();
-    let mut names: Vec<PathBuf> = fs::read_dir(&dir)?
+    let mut archived_segments: Vec<PathBuf> = fs::read_dir(&dir)?
         .map(|it| Ok(it?.path()))
         .collect::<Result<_>>()?;
-    names.sort();
-    let start_index = names
+    archived_segments.sort();
+    let start_index = archived_segments
         .iter()
         .position(|name| name.ends_with(&start_segment))
         .context("the start segment is not archived")?;
-    let needed = &names[start_index + 3];
+    // The lagging standby stopped at about `start_segment`, so it still needs a segment that comes a few later.
+    let needed = &archived_segments[start_index + 3];
     // Peers are tried before repositories, so the segment must be gone from them.
     let name = needed.file_name().and_then(|name| name.to_str());
     wait_until_recycled(name.context("a name")?).await?;
@@ -99,6 +100,7 @@ async fn lagging_standby_catches_up_from_archive() -> Result<()> {
     let middle = damaged.len() / 2;
     damaged[middle] ^= 1;
     fs::write(needed, &damaged)?;
+    // The standby must catch up despite the damage, and the damaged copy must be repaired.
     fixture.cluster.node_mut(&lagging).start().await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     wait_until("the damaged segment is repaired", RECOVERY_TIMEOUT, || async {
@@ -119,6 +121,7 @@ async fn lagging_standby_catches_up_from_archive() -> Result<()> {
         "the standby did not catch up from the archive: {status}"
     );
     let log = fs::read_to_string(fixture.cluster.node(&lagging).log_path())?;
+    // The only base backup must be the one that created the standby.
     let copies = log.matches("started job=\"base backup\"").count();
     ensure!(
         copies == 1,
@@ -168,6 +171,7 @@ async fn a_node_that_lost_its_data_is_restored_from_a_backup() -> Result<()> {
     let mut fixture = Fixture::from_cluster(cluster).await?;
     fixture.cluster.pgctl_ok(&["backup", "create"]).await?;
     fixture.writer.wait_for_acks(50, RECOVERY_TIMEOUT).await?;
+    // A standby that loses its data directory is restored from the backup.
     let lost = fixture.standbys[1].clone();
     fixture.cluster.node_mut(&lost).power_off()?;
     fs::remove_dir_all(fixture.cluster.node(&lost).data_dir()?)?;
@@ -186,14 +190,14 @@ async fn a_node_that_lost_its_data_is_restored_from_a_backup() -> Result<()> {
     fixture.cluster.node_mut(&lost).start().await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let log = fs::read_to_string(fixture.cluster.node(&lost).log_path())?;
-    let from = log
+    let copy_log_line = log
         .lines()
         .rfind(|line| line.contains("base backup from a running server"));
-    let from = from.context("the node took no base backup from a running server")?;
-    let other = fixture.cluster.node(&fixture.standbys[0]).pg_address()?;
+    let copy_log_line = copy_log_line.context("the node took no base backup from a running server")?;
+    let other_standby = fixture.cluster.node(&fixture.standbys[0]).pg_address()?;
     ensure!(
-        from.contains(&other.port().to_string()),
-        "the node was copied from the primary: {from}"
+        copy_log_line.contains(&other_standby.port().to_string()),
+        "the node was copied from the primary: {copy_log_line}"
     );
     fs::rename(repository.with_extension("away"), &repository)?;
     fixture.finish().await?;
@@ -211,16 +215,16 @@ async fn a_rewind_fetches_wal_that_its_node_has_recycled() -> Result<()> {
     let mut fixture = Fixture::from_cluster(cluster).await?;
     let first_primary = fixture.first_primary.clone();
     let address = fixture.cluster.node(&first_primary).pg_address()?;
-    let newest = "SELECT pg_walfile_name(pg_current_wal_lsn())";
+    let current_segment_sql = "SELECT pg_walfile_name(pg_current_wal_lsn())";
     // The last common checkpoint is a few segments before the timelines diverge.
     sql::query(address, "CHECKPOINT").await?;
-    let from = sql::value(address, newest).await?;
+    let checkpoint_segment = sql::value(address, current_segment_sql).await?;
     for _ in 0..3 {
         fixture.writer.wait_for_acks(20, RECOVERY_TIMEOUT).await?;
         sql::query(address, "SELECT pg_switch_wal()").await?;
     }
     wait_until_archived(&fixture.cluster, &first_primary).await?;
-    let to = sql::value(address, newest).await?;
+    let divergence_segment = sql::value(address, current_segment_sql).await?;
     diverge(&fixture).await?;
     // Make the node's crash recovery start after the divergence, so that it needs none of the removed segments.
     sql::query(address, "CHECKPOINT").await?;
@@ -229,12 +233,17 @@ async fn a_rewind_fetches_wal_that_its_node_has_recycled() -> Result<()> {
     let mut removed = 0;
     for entry in fs::read_dir(&dir)?.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        if name.len() == 24 && name >= from && name < to {
+        // A segment's name has 24 hexadecimal digits, and the names sort in WAL order.
+        if name.len() == 24 && name >= checkpoint_segment && name < divergence_segment {
             fs::remove_file(entry.path())?;
             removed += 1;
         }
     }
-    ensure!(removed >= 3, "{removed} segments from {from} to {to}");
+    ensure!(
+        removed >= 3,
+        "{removed} segments from {checkpoint_segment} to {divergence_segment}"
+    );
+    // The node must rejoin through a rewind that fetches the removed segments, without setting its data aside.
     fixture.cluster.node_mut(&first_primary).start().await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     ensure_diverged_table_is_gone(&fixture).await?;
@@ -274,6 +283,8 @@ async fn a_standby_that_crosses_a_promotion_through_the_repository_keeps_archivi
 
     // Write WAL until the standby has recycled segments.
     until_wal_is_removed(&cluster, &first_primary, &[&lagging]).await?;
+    // While the standby is off, switch to a new timeline and remove the WAL around the fork from both running nodes.
+    // The standby must then fetch it from the repository.
     cluster.node_mut(&lagging).power_off()?;
     let switchover = ["switchover", "--to", &new_primary, "--yes"];
     wait_until("the switchover succeeds", RECOVERY_TIMEOUT, || {
@@ -301,8 +312,9 @@ async fn a_standby_that_crosses_a_promotion_through_the_repository_keeps_archivi
 /// Writes WAL until `nodes` have removed every segment up to the primary's current one, on all timelines.
 async fn until_wal_is_removed(cluster: &Cluster, primary: &str, nodes: &[&str]) -> Result<()> {
     let primary = cluster.node(primary).pg_address()?;
+    // Drop the first eight digits of a segment's name, which are its timeline.
     let current = sql::value(primary, "SELECT substr(pg_walfile_name(pg_current_wal_lsn()), 9)").await?;
-    let left = format!(
+    let count_old_segments_sql = format!(
         "SELECT count(*) FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{{24}}$' AND substr(name, 9) <= '{current}' COLLATE \"C\""
     );
     for node in nodes {
@@ -318,7 +330,10 @@ async fn until_wal_is_removed(cluster: &Cluster, primary: &str, nodes: &[&str]) 
                 for address in [primary, address] {
                     sql::query(address, "CHECKPOINT").await?;
                 }
-                ensure!(sql::value(address, &left).await? == "0", "old segments remain");
+                ensure!(
+                    sql::value(address, &count_old_segments_sql).await? == "0",
+                    "old segments remain"
+                );
                 Ok(())
             },
         )

@@ -29,7 +29,11 @@ fn describe_lag(bytes: Option<u64>) -> String {
 
 /// Returns the node that would probably take over. The coordinator makes the actual decision.
 ///
+/// The candidate is the most advanced standby that is eligible and healthy. In asynchronous mode, it must be within
+/// `max_lag_bytes` of this primary. Otherwise, the running standbys together must have every acknowledged commit.
+///
 /// # Errors
+///
 /// No node could take over.
 pub(super) fn successor(view: &NodeView<'_>) -> Result<NodeId, NoSuccessor> {
     let standbys: Vec<(&Shared<NodeReport>, Position)> = view
@@ -46,20 +50,22 @@ pub(super) fn successor(view: &NodeView<'_>) -> Result<NodeId, NoSuccessor> {
     if standbys.is_empty() {
         return Err(NoSuccessor::NoRunningServer);
     }
-    let reserve = view.state.settings.disk_reserve_bytes;
+    let disk_reserve_bytes = view.state.settings.disk_reserve_bytes;
     let is_eligible =
         |node: NodeId| view.state.is_auto_promotable(node) && !view.state.maintenance.contains(&node);
     let is_healthy = |report: &NodeReport| {
         report
             .pg
             .as_ref()
-            .is_some_and(|pg| pg.probes.is_fit_for_primary(reserve))
+            .is_some_and(|pg| pg.probes.is_fit_for_primary(disk_reserve_bytes))
     };
     let own_disk_is_full = view
         .pg
         .probes
         .wal_disk()
-        .is_some_and(|disk| disk.is_full(reserve));
+        .is_some_and(|disk| disk.is_full(disk_reserve_bytes));
+    // If this node's WAL disk is full, skip standbys whose disks are also filling up with unarchived WAL. Among equally
+    // advanced standbys, the lowest node ID wins.
     let best = standbys
         .iter()
         .filter(|(report, _)| is_eligible(report.node) && is_healthy(report))
@@ -69,8 +75,8 @@ pub(super) fn successor(view: &NodeView<'_>) -> Result<NodeId, NoSuccessor> {
         return Err(NoSuccessor::NoneEligible);
     };
     if view.state.settings.sync_mode == SyncMode::Async {
-        let end = view.pg.position().unwrap_or(*position);
-        let behind = view.state.missing_bytes(*position, end);
+        let primary_end = view.pg.position().unwrap_or(*position);
+        let behind = view.state.missing_bytes(*position, primary_end);
         if behind.is_none_or(|behind| behind > view.state.settings.max_lag_bytes) {
             return Err(NoSuccessor::Lagging {
                 name: view.state.name_of(report.node),

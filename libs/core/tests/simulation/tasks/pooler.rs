@@ -64,19 +64,20 @@ impl World {
 
     /// Starts the pause, or returns its progress. The owner must call `release_pooler` afterward.
     pub(super) fn pause_pooler(&mut self, node: usize, owner: Owner, state: &ClusterState) -> Pause {
-        // Below this feature level, agents pause the whole pooler, which is not modeled.
         // Below this feature level (protocol version), agents pause the whole pooler, which is not modeled.
         if state.level < POOLER_PAUSE_LEVEL {
             return Pause::Held;
         }
         let hold = self.tasks(node).pooler.hold;
+        // Only one procedure holds the pause at a time, and a new pause waits for any pending proposal.
         match hold {
             Some((current_owner, pause)) if current_owner == owner => return pause,
             Some(_) => return Pause::Pending,
             None if self.is_recording(node) => return Pause::Pending,
             None => {}
         }
-        // The agent attributes a pause without a record to an operator, and does not resume it.
+        // The agent attributes a pause without a record to an operator, and does not resume it. Its own record then
+        // lists no database.
         let may_resume = !self.effects.pooler_paused || state.pooler_pauses.values().any(names_the_database);
         let client = &mut self.tasks(node).pooler;
         client.paused |= may_resume;
@@ -115,6 +116,7 @@ impl World {
         }
     }
 
+    /// Ends the hold of `owner`, if it has one. `resume_pooler` resumes the database later.
     pub(super) fn release_pooler(&mut self, node: usize, owner: Owner) {
         self.tasks(node)
             .pooler
@@ -133,6 +135,8 @@ impl World {
         if recording || client.hold.is_some() || !(state.accepts_clients() || clients_use_new_cluster) {
             return;
         }
+        // This agent must end its own recorded pauses and those of former primaries, which may be dead. It resumes the
+        // pooler if it paused it, or if there is a record that it has not acted on yet.
         let pauses = || state.pooler_pauses_for(id(node));
         let has_unresumed_record = pauses()
             .any(|(owner, pause)| names_the_database(pause) && client.resumed.get(&owner) != Some(pause));
@@ -143,6 +147,7 @@ impl World {
             self.effects.pooler_paused = false;
             self.trace(|| format!("n{} resumes the pooler", node + 1));
         }
+        // Record in the log that the pauses of other agents have ended.
         for (owner, pause) in
             pauses().filter(|(owner, pause)| *owner != id(node) && names_the_database(pause))
         {

@@ -1,9 +1,13 @@
 //! The coordinator's steps in a switchover (a planned change of primary), until the old primary has shut down. The
 //! failover rules then promote the target.
 //!
-//! `holder` is the old primary. It holds the *lease*, the time-limited permission to be primary, for the current
-//! *epoch*, a numbered period. A majority of the voters must *release* that lease, that is, stop supporting it, before
-//! the target is promoted. A `Reason` is the result of one check, and is `open` if it passed.
+//! In the phase `Preparing`, the old primary runs a checkpoint, and the coordinator waits until the target is
+//! reporting, caught up and synchronous. If that takes too long, the switchover fails and the primary is unchanged. In
+//! the phase `Stopping`, the old primary shuts down.
+//!
+//! The old primary is called `holder`, because it holds the *lease*, the time-limited permission to be primary. A
+//! majority of the voters must *release* that lease (stop supporting it) before the target is promoted. A `Reason` is
+//! the result of one check, and is `open` if it passed.
 
 use super::step::{Step, Wait};
 use crate::cluster::{
@@ -24,11 +28,11 @@ use std::time::Duration;
 const MAX_TARGET_LAG: u64 = 16 << 20;
 
 /// Orders the primary to stop once it has finished preparing and all checks pass, and waits otherwise.
-pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, running: &Switchover) -> Step {
-    if running.epoch != view.state.epoch {
+pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, switchover: &Switchover) -> Step {
+    if switchover.epoch != view.state.epoch {
         return Step::Fail("the epoch in which the switchover was requested has ended".to_owned());
     }
-    if running.phase == SwitchoverPhase::Stopping {
+    if switchover.phase == SwitchoverPhase::Stopping {
         let reason = Reason::blocked(
             "old-primary-stopped",
             format!("primary \"{}\" is shutting down", view.name(holder)),
@@ -37,12 +41,12 @@ pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, running: &Switcho
         );
         return Step::Wait(Wait::in_progress(Decision::wait("switchover-stopping", reason)));
     }
-    let reasons = switchover_checks(&view.state, &view.reports, view.now, holder, running.to);
+    let reasons = switchover_checks(&view.state, &view.reports, view.now, holder, switchover.to);
     let report = view.fresh_report(holder);
-    let prepared = report.is_some_and(|report| report.prepared_for.as_ref() == Some(&running.request));
+    let prepared = report.is_some_and(|report| report.prepared_for.as_ref() == Some(&switchover.request));
     if prepared && reasons.iter().all(|reason| reason.open) {
         let command = Command::StopForSwitchover {
-            request: running.request.clone(),
+            request: switchover.request.clone(),
             at: view.wall,
         };
         let decision = Decision::execute("switchover-stop", ClusterAction::Propose(command));
@@ -52,9 +56,11 @@ pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, running: &Switcho
         reasons,
         ..Decision::idle("switchover-preparing")
     });
-    // The primary limits its own preparation.
+
+    // While the primary reports that it is preparing, show what it waits for. No deadline applies here, because the
+    // primary limits its own preparation.
     let preparation = report.and_then(|report| report.preparation.as_ref());
-    if let Some(preparation) = preparation.filter(|preparation| preparation.request == running.request) {
+    if let Some(preparation) = preparation.filter(|preparation| preparation.request == switchover.request) {
         wait.decision.reasons.push(Reason::blocked(
             "switchover-is-quick",
             &preparation.obstacle,
@@ -62,6 +68,7 @@ pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, running: &Switcho
         ));
         return Step::Wait(wait);
     }
+    // Otherwise, the switchover fails if it is not ready by its deadline.
     let limit = Duration::from_millis(view.state.settings.switchover_deadline_ms);
     let failure = format!(
         "not ready within {} s: {}; the primary is unchanged",
@@ -121,7 +128,7 @@ pub fn switchover_checks(
         // In an in-place restart the target is the primary itself, which has all its WAL.
         return vec![voters_can_release(view, to)];
     }
-    let target = view.name(to);
+    let target_name = view.name(to);
     let primary = view
         .fresh(holder)
         .and_then(|report| report.pg.as_ref())
@@ -139,6 +146,8 @@ pub fn switchover_checks(
             "Wait for the node to report, or for a failover.",
         )];
     };
+    // Find the target's replication connection on the primary. Its `application_name` identifies the target's replica,
+    // which is the node together with its data directory.
     let connection = primary
         .standbys
         .iter()
@@ -153,13 +162,13 @@ pub fn switchover_checks(
     let streaming_check = match lag_bytes {
         None => Reason::blocked(
             "target-streams",
-            format!("node \"{target}\" is not streaming from the primary"),
-            format!("Start node \"{target}\" and check \"pgctl explain\"."),
+            format!("node \"{target_name}\" is not streaming from the primary"),
+            format!("Start node \"{target_name}\" and check \"pgctl explain\"."),
         ),
         Some(bytes) if bytes > MAX_TARGET_LAG => Reason::blocked(
             "target-streams",
             format!(
-                "node \"{target}\" is {} behind (limit: {})",
+                "node \"{target_name}\" is {} behind (limit: {})",
                 Size(bytes),
                 Size(MAX_TARGET_LAG)
             ),
@@ -167,9 +176,11 @@ pub fn switchover_checks(
         ),
         Some(bytes) => Reason::passed(
             "target-streams",
-            format!("node \"{target}\" is {} behind", Size(bytes)),
+            format!("node \"{target_name}\" is {} behind", Size(bytes)),
         ),
     };
+    // In synchronous mode, the synchronous set must not be changing, and must list the target's replica. As an
+    // exception, the target need not be listed if `sync_site` has left only unpromotable nodes in the set.
     let in_sync = view.state.settings.sync_mode == SyncMode::Async
         || (!view.state.has_multiple_sync_rules()
             && view
@@ -182,22 +193,22 @@ pub fn switchover_checks(
     let sync_check = if in_sync {
         Reason::passed(
             "target-in-sync",
-            format!("node \"{target}\" is in the synchronous set"),
+            format!("node \"{target_name}\" is in the synchronous set"),
         )
     } else {
         Reason::blocked(
             "target-in-sync",
-            format!("node \"{target}\" is not in the synchronous set, or the set is changing"),
+            format!("node \"{target_name}\" is not in the synchronous set, or the set is changing"),
             "A streaming standby joins the set automatically unless it is in maintenance.",
         )
     };
     let reporting_check = if view.fresh(to).is_some() {
-        Reason::passed("target-reports", format!("node \"{target}\" is reporting"))
+        Reason::passed("target-reports", format!("node \"{target_name}\" is reporting"))
     } else {
         Reason::blocked(
             "target-reports",
-            format!("node \"{target}\" has not reported recently"),
-            format!("Start the agent on node \"{target}\"."),
+            format!("node \"{target_name}\" has not reported recently"),
+            format!("Start the agent on node \"{target_name}\"."),
         )
     };
     vec![
@@ -217,14 +228,14 @@ fn voters_can_release(view: &CheckInputs<'_>, to: NodeId) -> Reason {
         view.fresh(*node)
             .is_some_and(|report| report.voter.quarantine.is_zero())
     };
-    let voters: BTreeSet<NodeId> = view.state.voters.all().into_iter().filter(can_release).collect();
-    if can_release(&to) && view.state.voters.is_majority(&voters) {
+    let ready_voters: BTreeSet<NodeId> = view.state.voters.all().into_iter().filter(can_release).collect();
+    if can_release(&to) && view.state.voters.is_majority(&ready_voters) {
         return Reason::passed(
             ID,
             "the target and a majority of the voters can release the lease immediately",
         );
     }
-    let restarted: Vec<String> = view
+    let unready_nodes: Vec<String> = view
         .state
         .voters
         .all()
@@ -239,7 +250,7 @@ fn voters_can_release(view: &CheckInputs<'_>, to: NodeId) -> Reason {
         ID,
         format!(
             "agents that just restarted or are not reporting cannot release the lease yet: {}",
-            restarted.join(", ")
+            unready_nodes.join(", ")
         ),
         "Wait for their promises to expire. \"pgctl config check\" shows the promise duration.",
     )

@@ -16,6 +16,8 @@ pub(super) fn wait_for_startup(view: &NodeView<'_>, holder: NodeId, pledged: boo
     if let Some(conf) = with_shorter_delay(view).filter(|_| !pledged) {
         return Decision::execute("shorten-the-delay", NodeAction::Configure { conf, lineage: None });
     }
+    // A diagnosis exists only for a standby that has an upstream but is not streaming or is stalled. Without one, just
+    // wait, and explain the wait if no upstream is configured yet.
     let Some(diagnosis) = &view.pg.not_streaming else {
         let starting = Decision::idle("server-starting");
         if view.conf.as_ref().is_some_and(|conf| conf.upstream.is_some()) {
@@ -31,10 +33,11 @@ pub(super) fn wait_for_startup(view: &NodeView<'_>, holder: NodeId, pledged: boo
             ),
         ));
     };
+    // Describe how far replay has come. `replays` is the replay progress, if it is known.
     let stalled_for = diagnosis
         .replays
         .map_or(Duration::ZERO, |replay| Duration::from_millis(replay.stalled_ms));
-    let min_recovery = view
+    let consistent_at = view
         .pg
         .control
         .map_or(crate::pg::Lsn(0), |control| control.min_recovery);
@@ -42,14 +45,15 @@ pub(super) fn wait_for_startup(view: &NodeView<'_>, holder: NodeId, pledged: boo
     let progress = Reason::blocked(
         "server-has-replayed",
         match segment {
-            Some(segment) if segment.lsn < min_recovery => {
-                format!("recovery is at {segment} and reaches a consistent state at {min_recovery}")
+            Some(segment) if segment.lsn < consistent_at => {
+                format!("recovery is at {segment} and reaches a consistent state at {consistent_at}")
             }
             Some(segment) => format!("the server is replaying local WAL, currently at {segment}"),
             None => "the server is replaying local WAL".to_owned(),
         },
         "Wait for replay to finish. Until then, the server accepts no connections and confirms no commits.",
     );
+    // If replay is stalled or its progress is unknown, look for a remedy for the diagnosed cause.
     let is_stalled = diagnosis.replays.is_none() || stalled_for > REPLAY_STALL_THRESHOLD;
     let remedy_decision = is_stalled
         .then(|| apply_remedy(view, holder, stalled_for, RULE))
@@ -72,6 +76,8 @@ fn with_shorter_delay(view: &NodeView<'_>) -> Option<Conf> {
         .not_streaming
         .as_ref()
         .and_then(|it| it.replay_wait_event.as_deref());
+    // `conf` is `None` until this agent has written the configuration. The server's delay is then unknown, but its wait
+    // event shows whether it has one.
     match &view.conf {
         Some(conf) => (conf.apply_delay_ms > desired.apply_delay_ms).then(|| Conf {
             apply_delay_ms: desired.apply_delay_ms,
