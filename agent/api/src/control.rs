@@ -1,8 +1,7 @@
-//! The gRPC control service that `pgctl` calls.
+//! The gRPC control service that `pgctl` calls. Reads are served from this node's applied state and its peers' reports.
 //!
-//! Reads are served from this node's applied state and the reports it has received. Writes go through
-//! `Consensus::propose`, which forwards them to the Raft leader. Each write includes the client's request ID, so a
-//! retry on any agent is executed only once.
+//! Writes go to the Raft leader: `propose` commits a command, and `change` also waits until it is visible and builds
+//! the reply. Each write has the client's request ID (the field `request`), so a retry on any agent executes only once.
 
 pub use super::control_service::ControlService;
 
@@ -227,7 +226,7 @@ impl Control for ControlService {
         &self,
         request: Request<wire::ChangeSettingsRequest>,
     ) -> Result<Response<wire::Settings>, Status> {
-        let by = request
+        let author = request
             .extensions()
             .get::<ClientIdentity>()
             .map(ToString::to_string);
@@ -261,7 +260,9 @@ impl Control for ControlService {
             settings: Box::new(changed.clone()),
             at: now(),
             // Older agents would drop this field, and a log entry must be identical on every node.
-            by: by.filter(|_| state.level >= UPGRADE_LEVEL).unwrap_or_default(),
+            by: author
+                .filter(|_| state.level >= UPGRADE_LEVEL)
+                .unwrap_or_default(),
         })
         .await?;
         self.wait_until_visible().await;

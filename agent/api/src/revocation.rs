@@ -14,10 +14,11 @@ use trust::Caller;
 /// How often the credential of an idle stream is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Whether a revocation covers the caller's certificate. Names are DNS names, so case is ignored.
+/// Returns whether a revocation covers the caller's certificate. Names are DNS names, so case is ignored.
 ///
-/// An external CA may renew certificates automatically. Its newer certificates therefore count only after the name
-/// has been registered again.
+/// A revocation covers the certificates that pgctl issued for that name up to its time. An external CA may renew
+/// certificates automatically. A newer certificate of such a CA is therefore valid only after the name has been
+/// registered again.
 pub fn is_revoked(registry: &CredentialRegistry, caller: &Caller) -> bool {
     let Some(name) = &caller.name else {
         return false;
@@ -26,34 +27,44 @@ pub fn is_revoked(registry: &CredentialRegistry, caller: &Caller) -> bool {
     revocations.any(|(revoked_name, revoked_at)| {
         let mut grants = registry.granted.iter();
         // `granted_ms` is the issue time that pgctl records in its own certificates. It is zero for an external CA's.
-        let registered = caller.granted_ms == 0
+        let is_external_and_registered_again = caller.granted_ms == 0
             && caller.not_before_ms.is_some_and(|start| start > revoked_at.0)
             && grants.any(|(granted_name, grant)| {
                 granted_name.eq_ignore_ascii_case(name) && grant.at > *revoked_at
             });
-        revoked_name.eq_ignore_ascii_case(name) && caller.granted_ms <= revoked_at.0 && !registered
+        revoked_name.eq_ignore_ascii_case(name)
+            && caller.granted_ms <= revoked_at.0
+            && !is_external_and_registered_again
     })
 }
 
-/// Forwards `body` while the caller's credential is valid. `changes` is true if the stream reports on an operation,
-/// which may continue after the stream ends.
-pub fn while_valid(body: Body, request_state: Arc<RequestState>, caller: Caller, changes: bool) -> Body {
+/// Forwards `body` while the caller's credential is valid, and then ends it with an error status. With
+/// `reports_on_operation`, that status says that the operation may continue after the stream ends.
+pub fn while_valid(
+    body: Body,
+    request_state: Arc<RequestState>,
+    caller: Caller,
+    reports_on_operation: bool,
+) -> Body {
+    // Each step yields a frame and the state for the next step. A state of `None` ends the stream.
     let frames = futures::stream::unfold(
         Some((body, request_state, caller)),
         move |stream_state| async move {
             let (mut body, request_state, caller) = stream_state?;
             loop {
-                let next = tokio::time::timeout(CHECK_INTERVAL, body.frame()).await;
+                let frame_or_timeout = tokio::time::timeout(CHECK_INTERVAL, body.frame()).await;
                 if let Err(mut status) = request_state.verify(&caller) {
-                    if changes {
+                    if reports_on_operation {
                         status = unknown_outcome(format!("{}; the operation may continue", status.message()));
                     }
+                    // gRPC sends the final status in the HTTP trailers.
                     let mut trailers = HeaderMap::new();
                     let added = status.add_header(&mut trailers);
-                    let end = added.map(|()| Frame::trailers(trailers));
-                    return Some((end, None));
+                    let last_frame = added.map(|()| Frame::trailers(trailers));
+                    return Some((last_frame, None));
                 }
-                if let Ok(frame) = next {
+                // After a timeout, only check the credential again. `frame?` ends the stream when `body` ends.
+                if let Ok(frame) = frame_or_timeout {
                     return Some((frame?, Some((body, request_state, caller))));
                 }
             }

@@ -36,6 +36,8 @@ pub(super) async fn find_index_state(worker: &Db, spec: IndexSpec<'_>) -> Result
         unique,
         definition,
     } = spec;
+    // The columns are the index's quoted name (0), whether it is usable (1), whether it is unique (2), and its
+    // definition (3).
     let find_index = format!(
         "SELECT i.indexrelid::pg_catalog.regclass::text, i.indisvalid AND i.indisready AND i.indislive, i.indisunique, \
          pg_catalog.pg_get_indexdef(i.indexrelid) FROM pg_catalog.pg_index i JOIN pg_catalog.pg_class c ON c.oid = i.indexrelid \
@@ -57,19 +59,21 @@ pub(super) async fn find_index_state(worker: &Db, spec: IndexSpec<'_>) -> Result
         "BEGIN; CREATE TEMPORARY TABLE pgctl_twin ON COMMIT DROP AS SELECT * FROM {table} WITH NO DATA; \
          CREATE {kind} pgctl_twin_index ON pg_temp.pgctl_twin {definition}"
     );
-    let compared = async {
+    let read_twin_definition = async {
         worker.rows(&twin).await?;
         let sql = "SELECT pg_catalog.pg_get_indexdef('pg_temp.pgctl_twin_index'::pg_catalog.regclass)";
         Ok::<_, StepFailure>(first_value(worker.rows(sql).await?).unwrap_or_default())
     };
-    let twin = compared.await;
+    // Roll back before returning any error, so that the session does not stay in the transaction.
+    let twin = read_twin_definition.await;
     worker.rows("ROLLBACK").await?;
-    let (real, twin) = (field(row, 3), twin?);
-    let same = definition_suffix(real) == definition_suffix(&twin) && (field(row, 2) == "t") == unique;
-    Ok(if same {
+    let (existing_definition, twin) = (field(row, 3), twin?);
+    let matches_step = definition_suffix(existing_definition) == definition_suffix(&twin)
+        && (field(row, 2) == "t") == unique;
+    Ok(if matches_step {
         IndexState::Done
     } else {
-        IndexState::Conflicting(real.to_owned())
+        IndexState::Conflicting(existing_definition.to_owned())
     })
 }
 
@@ -84,6 +88,7 @@ fn definition_suffix(definition: &str) -> &str {
 /// given an index, checks the index's table.
 pub(super) async fn reindex_leftovers(worker: &Db, relation_name: &str) -> Result<Vec<String>, StepFailure> {
     let oid = format!("{}::oid", regclass_sql(relation_name));
+    // In the query, `it` is the table. PostgreSQL gives the transient indexes the suffixes `_ccnew` and `_ccold`.
     let sql = format!(
         "WITH it AS (SELECT t.oid, t.reltoastrelid FROM pg_catalog.pg_class t WHERE t.oid IN \
          (SELECT {oid} UNION SELECT x.indrelid FROM pg_catalog.pg_index x WHERE x.indexrelid = {oid})) \

@@ -47,7 +47,8 @@ pub(super) async fn trace_steps(
         .await?;
     load(loader.as_ref(), &dump, &privileges.memberships).await?;
     grant(loader.as_ref(), role, &privileges).await?;
-    // Use the rollout role, so that the script has the same privileges as in the cluster.
+    // Use the rollout role, so that the script has the same privileges as in the cluster. At the level `debug1`, the
+    // server sends notices about rewrites and scans.
     let mut session = temp_server
         .open(
             SqlRole::Rollout,
@@ -128,6 +129,7 @@ async fn load(session: &dyn SqlSession, dump: &str, memberships: &[String]) -> R
         script.push_str(line);
         script.push('\n');
     }
+    // Allow one timeout for each MiB of the script, rounded up.
     let timeout = LOAD_TIMEOUT_PER_MIB * u32::try_from(1 + (script.len() >> 20)).unwrap_or(u32::MAX);
     let loaded = tokio::time::timeout(timeout, session.rows(&script)).await;
     loaded
@@ -148,6 +150,7 @@ fn roles(dump: &str) -> BTreeSet<String> {
         if !relevant {
             continue;
         }
+        // A role name follows each marker, either quoted or as a plain word.
         for marker in [" TO ", " FROM ", " FOR ROLE "] {
             for (at, _) in line.match_indices(marker) {
                 let rest = &line[at + marker.len()..];
@@ -168,9 +171,10 @@ fn roles(dump: &str) -> BTreeSet<String> {
     roles
 }
 
+/// Runs one step and returns its trace. A failure of the step is recorded in the trace.
 async fn trace_step(session: &mut dyn SqlSession, step: &RolloutStep) -> wire::Traced {
     let mut traced = wire::Traced::default();
-    let why = match &step.class {
+    let untraceable_reason = match &step.class {
         StepClass::Transaction | StepClass::Backfill { .. } => None,
         StepClass::CreateIndex { .. } => {
             Some("CREATE INDEX CONCURRENTLY runs outside a transaction, so its locks cannot be traced")
@@ -186,9 +190,9 @@ async fn trace_step(session: &mut dyn SqlSession, step: &RolloutStep) -> wire::T
         }
         StepClass::Outside => Some("the statement runs outside a transaction, so its locks cannot be traced"),
     };
-    if let Some(why) = why {
+    if let Some(untraceable_reason) = untraceable_reason {
         // Run the step anyway, to detect errors and because later steps depend on its effect.
-        why.clone_into(&mut traced.not_traced);
+        untraceable_reason.clone_into(&mut traced.not_traced);
         if let Err(error) = run_with_timeout(session, &step.sql.join("; ")).await {
             traced.error = error.message;
         }
@@ -214,7 +218,7 @@ async fn trace_transaction(
         run_with_timeout(session, setting).await?;
     }
     session.rows("BEGIN").await?;
-    let before = relations(session).await?;
+    let relations_before = relations(session).await?;
     let scans_before = scans(session).await?;
     session.take_notices();
     for sql in &step.sql {
@@ -231,7 +235,7 @@ async fn trace_transaction(
     let held = "SELECT relation, mode FROM pg_catalog.pg_locks WHERE pid = pg_catalog.pg_backend_pid() \
                 AND locktype = 'relation' AND granted";
     for row in session.rows(held).await? {
-        let Some(old_relation) = before.get(field(&row, 0)) else {
+        let Some(old_relation) = relations_before.get(field(&row, 0)) else {
             continue;
         };
         let mode = field(&row, 1).to_owned();
@@ -248,11 +252,16 @@ async fn trace_transaction(
         .filter(|(_, mode)| lock_strength(mode) > lock_strength("RowShareLock"))
         .map(|(relation, mode)| wire::Lock { relation, mode })
         .collect();
-    let after = relations(session).await?;
+    // A table (`r`) or materialized view (`m`) was rewritten if its file changed, and scanned if its counter rose.
+    let relations_after = relations(session).await?;
     let scans_after = scans(session).await?;
-    for (oid, old_relation) in &before {
-        let table = matches!(old_relation.kind.as_str(), "r" | "m");
-        if table && after.get(oid).is_some_and(|now| now.file != old_relation.file) {
+    for (oid, old_relation) in &relations_before {
+        let is_table = matches!(old_relation.kind.as_str(), "r" | "m");
+        if is_table
+            && relations_after
+                .get(oid)
+                .is_some_and(|now| now.file != old_relation.file)
+        {
             traced.rewrites.push(old_relation.name.clone());
         }
         if scans_after.get(oid).unwrap_or(&0) > scans_before.get(oid).unwrap_or(&0) {

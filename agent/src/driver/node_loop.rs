@@ -1,9 +1,11 @@
 //! The control loop for the local PostgreSQL server: observes it, calls the pure function `decide`, starts the
 //! resulting actions, and sleeps until woken.
 //!
-//! An *epoch* is a numbered period in which at most one node, the lease *holder*, may be primary. To *fence* a server
-//! is to kill it so that it accepts no more writes. This module also issues *fence receipts*, which confirm to the
-//! other agents that the server has stopped.
+//! Actions run in a separate task, so that the loop keeps observing. While they run, the only decision that it can make
+//! is to *fence* the server, that is, to kill it so that it accepts no more writes. This module also issues *fence
+//! receipts*, which confirm to the other agents that the server has stopped.
+//!
+//! An *epoch* is a numbered period in which at most one node, the lease *holder*, may be primary.
 
 use super::action_task::{self, ActionTask};
 use super::actions::background::spawn_background;
@@ -51,31 +53,36 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     {
         tracing::error!(%error, "could not adopt the running server");
     }
-    let mut state = node.consensus.watch();
+    // A change in any of these three wakes the loop.
+    let mut state_updates = node.consensus.watch();
     let mut lease = node.lease.watch();
     let mut postmaster = server.instance.postmaster();
     let mut next_slot_check = node.clock.now();
     let mut last_epoch = Epoch(0);
-    let mut stream_first_until = None;
+    let mut prefer_streaming_until = None;
     let mut action_task = ActionTask::default();
     loop {
         let now = node.clock.now();
         node.heartbeat.send_replace(now);
         // Read the index first, so that the state is at least as new.
-        let index = node.consensus.applied_index();
-        let current = state.borrow_and_update().clone();
+        let applied_index = node.consensus.applied_index();
+        let cluster_state = state_updates.borrow_and_update().clone();
+        // Mark the current values as seen, so that only later changes wake the loop.
         lease.borrow_and_update();
         postmaster.borrow_and_update();
-        server
-            .instance
-            .standby()
-            .set_granted(current.granted_at.filter(|_| current.holder == Some(node.id())));
+        server.instance.standby().set_granted(
+            cluster_state
+                .granted_at
+                .filter(|_| cluster_state.holder == Some(node.id())),
+        );
         // `doing` describes the actions that are still running from an earlier decision, if any.
         let doing = action_task.describe(&node);
         let pg = observe_server(&node, server, now, doing.is_some()).await;
-        if current.epoch != last_epoch {
-            stream_first_until = Some(now.plus(PREFER_STREAMING_WINDOW)).filter(|_| last_epoch != Epoch(0));
-            last_epoch = current.epoch;
+        // A new epoch means a change of primary, unless it is the first one that this agent sees.
+        if cluster_state.epoch != last_epoch {
+            prefer_streaming_until =
+                Some(now.plus(PREFER_STREAMING_WINDOW)).filter(|_| last_epoch != Epoch(0));
+            last_epoch = cluster_state.epoch;
             node.lock_state().reset_epoch_memory();
         }
         let not_streaming = match &pg.server {
@@ -85,42 +92,46 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
                 .is_some_and(|receiver| receiver.streaming),
             _ => false,
         };
-        if not_streaming && stream_first_until.is_some_and(|until| now < until) {
+        if not_streaming && prefer_streaming_until.is_some_and(|until| now < until) {
             server.instance.standby().interrupt_restore_command();
         }
         if doing.is_none() && matches!(pg.server, Server::Standby(_) | Server::Primary(_)) {
             node.lock_state().memory.stopped_by_agent = false;
         }
-        update_memory(&node, &current, &pg);
+        update_memory(&node, &cluster_state, &pg);
         // Catch up on a demotion hook that did not run when the server stopped being the primary.
         let is_not_primary = matches!(pg.server, Server::Down | Server::NoData | Server::Standby(_));
         if is_not_primary && node.hooks.get().is_some_and(|hooks| hooks.take_missed_demotion()) {
             let node = node.clone();
             tokio::spawn(async move { node.run_hooks(HookEvent::Demotion).await });
         }
-        super::replay_conflicts::resolve(&node, &current, &pg);
+        super::replay_conflicts::resolve(&node, &cluster_state, &pg);
         let is_standby = matches!(pg.server, Server::Standby(_));
         // An earlier agent may have left the packet filter (kernel lease) blocking clients. A standby that should be
         // readable needs no lease: it was not promoted, and any epoch that its node still holds has ended.
-        let restored = current.restores.running.is_some() && node.lock_state().memory.restored.is_some();
-        let other_node_is_holder = current.holder.is_some_and(|holder| holder != node.id());
-        let must_be_readable = restored || other_node_is_holder || current.is_standby_cluster();
+        let has_restored_data =
+            cluster_state.restores.running.is_some() && node.lock_state().memory.restored.is_some();
+        let other_node_is_holder = cluster_state.holder.is_some_and(|holder| holder != node.id());
+        let must_be_readable =
+            has_restored_data || other_node_is_holder || cluster_state.is_standby_cluster();
         if doing.is_none() && matches!(pg.server, Server::Standby(_)) && must_be_readable {
-            node.lease.disarm_kernel_lease(current.epoch);
+            node.lease.disarm_kernel_lease(cluster_state.epoch);
         }
         let mut sleep = decide_and_start(
             &node,
             server,
-            &current,
-            index,
+            &cluster_state,
+            applied_index,
             pg,
             doing.as_deref(),
             &mut action_task,
         );
-        super::promote::archive_history(&node, server, &current);
+        super::promote::archive_history(&node, server, &cluster_state);
+        // Periodic upkeep: maintain the slots, and restore the agent's lines in configuration files that were replaced.
+        // A standby also opens the session for its first commit, in case it is promoted.
         if doing.is_none() && node.clock.now() >= next_slot_check {
             next_slot_check = node.clock.now().plus(SLOT_INTERVAL);
-            maintain_slots(&node, server, &current);
+            maintain_slots(&node, server, &cluster_state);
             spawn_background(
                 &node,
                 BackgroundTask::RestoreAgentLines,
@@ -136,7 +147,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
                 () = tokio::time::sleep(sleep) => break true,
                 pause = action_task.finished() => sleep = pause,
                 () = node.wake_loop.notified() => break true,
-                changed = state.changed() => break changed.is_ok(),
+                changed = state_updates.changed() => break changed.is_ok(),
                 _ = lease.changed() => break true,
                 _ = postmaster.changed() => break true,
                 _ = stop.wait_for(|stop| *stop) => break false,
@@ -170,6 +181,7 @@ async fn observe_server(
         return last.as_ref().clone();
     }
     let state = node.consensus.state();
+    // A holder without a recorded `promotion` is still being promoted. That needs the answer, so wait longer for it.
     let mut pg = match state.holder.is_some() && state.promotion.is_none() {
         true => server.instance.observer().observe_with_long_timeout().await,
         false => server.instance.observer().observe().await,
@@ -184,6 +196,7 @@ async fn observe_server(
         pg.last_error.clone_from(&driver_state.work.last_error);
     }
     drop(driver_state);
+    // Always store the observation, but wake its watchers and report at once only after a significant change.
     let changed = node.observed.send_if_modified(|observed| {
         let differs = observed
             .as_ref()
@@ -230,19 +243,21 @@ fn decide_and_start(
     action_task: &mut ActionTask,
 ) -> Duration {
     // A job holds the operation lock for minutes. No decision that depends on the configuration is made meanwhile.
-    let busy = node.lock_state().work.has_job();
+    let job_running = node.lock_state().work.has_job();
     // A standby's configuration depends on the primary's values of some settings.
-    let outdated =
+    let conf_is_outdated =
         matches!(pg.server, Server::Standby(_)) && server.instance.observer().limits_have_changed();
+    // The operation lock holds the configuration that was last applied. An error means that the lock is taken.
     let applied = server.operation_lock.try_lock();
-    let applied = applied.map(|applied| applied.conf.clone().filter(|_| !outdated));
+    let applied = applied.map(|applied| applied.conf.clone().filter(|_| !conf_is_outdated));
     // Outside actions and jobs, the lock's only user is a pledge, which disconnects the standby from the old primary
     // before a failover.
-    let is_pledging = doing.is_none() && applied.is_err() && !busy;
+    let is_pledging = doing.is_none() && applied.is_err() && !job_running;
+    // Determine what is in progress, and the server's configuration if it is known. A pledge counts like an action.
     let (doing, conf) = match (doing, applied) {
         (Some(doing), _) => (Some(doing), None),
         (None, Ok(conf)) => (None, conf),
-        (None, Err(_)) if busy => (None, None),
+        (None, Err(_)) if job_running => (None, None),
         (None, Err(_)) => (Some("a pledge"), None),
     };
     let decision = {
@@ -256,6 +271,7 @@ fn decide_and_start(
             }
         }
     };
+    // While something is in progress, the decision can only be to fence the server.
     if let Some(doing) = doing {
         node.lock_state().explanation.record_while_busy(&decision.reasons);
         if !decision.actions.is_empty() {
@@ -271,6 +287,7 @@ fn decide_and_start(
         return if is_pledging { BUSY_INTERVAL } else { IDLE_INTERVAL };
     }
     let now = node.clock.now();
+    // Nothing is in progress. Record the decision, choose the sleep time, and start the actions.
     let mut sleep = match &decision.wake_at {
         Some((at, _)) => at.since(now).max(Duration::from_millis(1)).min(IDLE_INTERVAL),
         None => IDLE_INTERVAL,
@@ -290,7 +307,7 @@ fn decide_and_start(
     }
     // These released rule IDs mean that the decision waits for something that raises no event. "The mark" is the WAL
     // position that standbys must confirm to complete a change of the synchronous standbys.
-    let in_transition = matches!(
+    let must_poll = matches!(
         decision.rule.as_str(),
         "server-starting" | "wait-for-the-mark" | "no-lease-yet" | "server-not-free"
     );
@@ -302,7 +319,7 @@ fn decide_and_start(
             .connecting_for(now)
             .is_some_and(|elapsed| elapsed < FAST_POLL_WINDOW);
     // Do not poll fast while a standby is silent, because its WAL sender exits only at its timeout.
-    if (in_transition && node.lock_state().memory.standby_liveness.silent.is_empty()) || connecting {
+    if (must_poll && node.lock_state().memory.standby_liveness.silent.is_empty()) || connecting {
         sleep = sleep.min(BUSY_INTERVAL);
     }
     if !decision.actions.is_empty() {
@@ -313,13 +330,13 @@ fn decide_and_start(
 
 /// Records that the log up to `index` has taken effect, unless the server still has to be reconfigured or stopped.
 fn record_progress(node: &Node, view: &NodeView<'_>, actions: &[NodeAction], index: u64) {
-    let pending = |action: &NodeAction| {
+    let changes_server = |action: &NodeAction| {
         matches!(
             action,
             NodeAction::Configure { .. } | NodeAction::Stop | NodeAction::Fence { .. }
         )
     };
-    if actions.iter().any(pending) || super::passwords::are_pending(node, view) {
+    if actions.iter().any(changes_server) || super::passwords::are_pending(node, view) {
         return;
     }
     let settings = &view.state.settings;
@@ -377,6 +394,7 @@ fn update_memory(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
     driver_state.retain_sync_mark_for(state.sync_rule());
     driver_state.memory.removed = node.consensus.membership() == Membership::Removed;
     driver_state.memory.recovery_stall.track(pg, now);
+    // A rewound or restored data directory is consistent once its server accepts sessions. Record that on disk.
     if driver_state.memory.needs_wal && matches!(pg.server, Server::Standby(_) | Server::Primary(_)) {
         drop(driver_state);
         // A failure is retried. Until it succeeds, a restart would merely wait for a primary.
@@ -421,8 +439,8 @@ fn maintain_slots(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState
         return;
     }
     let reports = node.reports.view();
-    // The primary retains WAL for any node that may have diverged. A node that streams on the current timeline, even
-    // through another standby, has not.
+    // Each member's physical slot is advanced to its reported position. But the primary retains WAL for any node that
+    // may have diverged. A node that streams on the current timeline, even through another standby, has not.
     let may_advance_slot = |pg: &PgObservation| match &pg.server {
         Server::Standby(standby) if state.holder == Some(node.id()) => {
             let streams = standby
@@ -433,13 +451,14 @@ fn maintain_slots(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState
         }
         _ => state.holder != Some(node.id()),
     };
-    let observed = reports.reports.iter().filter_map(|(id, (_, report))| {
+    let advanceable = reports.reports.iter().filter_map(|(id, (_, report))| {
         let pg = report.pg.as_ref().filter(|pg| may_advance_slot(pg))?;
         Some((*id, pg.position()?.lsn))
     });
-    let positions = observed.collect();
+    let positions = advanceable.collect();
     let wanted = agent_core::decide::node::wanted_slots(node.id(), state, &positions);
     let instance = server.instance.clone();
+    // On a standby, also pass on the external slots that the primary reports.
     let holder = state.holder.filter(|holder| *holder != node.id());
     let holder = holder.and_then(|holder| reports.fresh(holder, node.clock.now(), MAX_REPORT_AGE));
     let external_slots = holder.and_then(|report| report.pg.as_ref()?.external_slots.clone());
@@ -449,6 +468,7 @@ fn maintain_slots(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState
             .maintain_slots(&wanted, external_slots.as_ref())
             .await?)
     });
+    // On a standby, synchronize the copies of the primary's logical slots.
     let primary = state.holder.filter(|holder| *holder != node.id());
     let primary = primary.and_then(|holder| Some((holder, state.replication_address(holder)?)));
     if let Some((holder, (host, port))) = primary {

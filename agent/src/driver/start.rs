@@ -1,7 +1,4 @@
 //! Starts the local PostgreSQL server, and completes a pending restart.
-//!
-//! In a standby cluster, the upstream is `outside`: it is a server of the source cluster, which `following.site`
-//! describes.
 
 use super::error::PerformError;
 use super::node::{ManagedServer, Node, startup_conf};
@@ -18,25 +15,28 @@ pub(super) async fn start(node: &Arc<Node>, server: &ManagedServer, conf: Conf) 
         // an upstream would break that pledge.
         return Ok(());
     }
+    // The server's configuration is unknown until the start has succeeded.
     applied.conf = None;
     let state = node.consensus.state();
     let mut start_conf = startup_conf(&conf, restore::recovery(node));
-    // When the primary restarts in place (a switchover to itself), no other node takes over. WAL written before the
-    // next promotion therefore stays in the cluster's timeline history, and the start may lower limits such as
-    // `max_connections`.
-    start_conf.lowers_limits = state.switchover.as_ref().is_some_and(|running| {
-        (running.from, running.to) == (node.id(), node.id()) && running.epoch == state.epoch
+    // Limits such as `max_connections` may be lowered only when the primary restarts in place, which is recorded as a
+    // switchover to itself. No other node takes over then, so WAL written before the next promotion stays in the
+    // cluster's timeline history.
+    start_conf.lowers_limits = state.switchover.as_ref().is_some_and(|switchover| {
+        (switchover.from, switchover.to) == (node.id(), node.id()) && switchover.epoch == state.epoch
     });
-    // The configuration cannot be changed before recovery is consistent, and that may need WAL from whichever server of
-    // the source cluster is the primary.
-    if let Some((first, following)) = conf
+    // A standby cluster replicates another cluster, the source, whose servers are listed in `following.site`. If the
+    // upstream is one of them (`outside`), add the others as fallbacks. Recovery may need WAL from whichever of them is
+    // the primary to become consistent, and the configuration cannot be changed before then.
+    if let Some((first_upstream, following)) = conf
         .upstream
         .as_ref()
         .filter(|upstream| upstream.outside)
         .zip(state.following.as_ref())
     {
         let servers = following.site.servers.iter();
-        let others = servers.filter(|(host, port)| (host, *port) != (&first.host, first.port));
+        let others =
+            servers.filter(|(host, port)| (host, *port) != (&first_upstream.host, first_upstream.port));
         start_conf.other_upstreams = others.cloned().collect();
     }
     // If it is this node's turn in a rolling restart, this start counts as its restart.
@@ -51,9 +51,10 @@ pub(super) async fn start(node: &Arc<Node>, server: &ManagedServer, conf: Conf) 
     node.lock_state().memory.job_failed_at = start_result.is_err().then(|| node.clock.now());
     start_result?;
     let pid = *server.instance.postmaster().borrow();
-    let restarted = node.lock_state().restart.record_start(pid);
+    let completes_restart = node.lock_state().restart.record_start(pid);
+    // With fallback upstreams, the server's configuration differs from `conf`, so `conf` is not recorded as applied.
     applied.conf = Some(conf).filter(|_| start_conf.other_upstreams.is_empty());
-    if restarted {
+    if completes_restart {
         node.run_hooks(HookEvent::Restart).await;
     }
     Ok(())

@@ -34,10 +34,11 @@ fn refused_with(code: &str) -> impl Fn(&StreamingDiagnosis) -> bool {
 
 /// Terminates all WAL senders. Standbys reconnect immediately if they can.
 async fn disconnect_standbys(primary: &Node) {
-    let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication";
-    primary.pg.sessions().run_sql(end).await.unwrap();
+    let terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication";
+    primary.pg.sessions().run_sql(terminate).await.unwrap();
 }
 
+/// Returns the node's WAL segments, oldest first. They are the files in `pg_wal` whose names have 24 characters.
 fn segments(node: &Node) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(node.config.data_dir.join("pg_wal")).unwrap();
     let mut all: Vec<PathBuf> = entries
@@ -197,6 +198,7 @@ fn reports_low_limits_and_restart_fixes_them() {
         }
         let standby = fixture.standby_of(&primary, "n2").await;
         stop_server(&primary).await;
+        // Restart the primary with a higher `max_connections`. It starts as a standby, so it must be promoted again.
         let mut config = primary.config.clone();
         config
             .parameters
@@ -219,6 +221,7 @@ fn reports_low_limits_and_restart_fixes_them() {
             diagnosis.too_low,
             ["max_connections is 40 here and 77 on the primary"]
         );
+        // After a restart, the standby has the higher limit and replays again.
         stop_server(&standby).await;
         standby
             .pg
@@ -246,6 +249,7 @@ fn archive(dir: &Path, broken: bool) -> agent_ports::WalCommands {
     agent_ports::WalCommands {
         push: "exit 0".to_owned(),
         follow: not_found.clone(),
+        // Of the three restore commands, only this one reads the directory.
         exact,
         recover: not_found,
     }
@@ -261,34 +265,42 @@ fn searches_archive_for_removed_wal() {
         std::fs::create_dir(&archive_dir).unwrap();
         crate::fixture::make_world_readable(&archive_dir);
         // Move the WAL that the stopped standby needs from the primary to the archive directory.
-        let before = segments(&primary).len();
+        let initial_segment_count = segments(&primary).len();
         for _ in 0..3 {
             let fill = "SELECT pg_logical_emit_message(false, 'fill', 'x'), pg_switch_wal()";
             primary.pg.sessions().run_sql(fill).await.unwrap();
         }
         primary.pg.checkpoints().checkpoint().await.unwrap();
-        for segment in segments(&primary).iter().take(before + 1) {
+        for segment in segments(&primary).iter().take(initial_segment_count + 1) {
             std::fs::rename(segment, archive_dir.join(segment.file_name().unwrap())).unwrap();
         }
-        let upstream = conf(Some(primary.upstream("n2")));
-        let restores = standby.pg.version_num() >= 140_000;
+        let standby_conf = conf(Some(primary.upstream("n2")));
+        let supports_archive_search = standby.pg.version_num() >= 140_000;
         let mut config = standby.config.clone();
         drop(standby);
         // Each case has the standby's WAL commands, and whether the diagnosis finds the removed WAL in the archive.
         // `None` means that this is unknown.
         let cases = [
+            // No archive is configured.
             (None, Some(false)),
-            (Some(archive(&archive_dir, false)), Some(restores)),
+            // The archive has the WAL.
+            (Some(archive(&archive_dir, false)), Some(supports_archive_search)),
+            // The archive is broken.
             (
                 Some(archive(&archive_dir, true)),
-                if restores { None } else { Some(false) },
+                if supports_archive_search {
+                    None
+                } else {
+                    Some(false)
+                },
             ),
+            // The archive works but lacks the WAL.
             (Some(archive(Path::new("/nowhere"), false)), Some(false)),
         ];
         for (commands, expected) in cases {
             config.wal_commands = commands;
             let standby = Node::open(config.clone());
-            standby.pg.lifecycle().start(&upstream).await.unwrap();
+            standby.pg.lifecycle().start(&standby_conf).await.unwrap();
             let removed = |diagnosis: &StreamingDiagnosis| {
                 matches!(diagnosis.answer, Some(UpstreamAnswer::WalRemoved { .. }))
             };
@@ -306,7 +318,7 @@ fn searches_archive_for_removed_wal() {
         for segment in segments(&standby) {
             std::fs::remove_file(segment).unwrap();
         }
-        standby.pg.lifecycle().start(&upstream).await.unwrap();
+        standby.pg.lifecycle().start(&standby_conf).await.unwrap();
         let stuck = standby
             .until("a diagnosis of removed WAL", |observation| {
                 let diagnosis = observation.not_streaming.as_ref();
@@ -330,7 +342,7 @@ fn concurrent_first_commits_do_not_conflict() {
         for round in 0..3 {
             let primary = fixture.primary(&format!("n{round}"), 2).await;
             // `write_epoch_row` is the first commit of a new primary. It runs concurrently with the commit probes here.
-            let rows = (1..=6).map(|epoch| {
+            let commits = (1..=6).map(|epoch| {
                 let pg = primary.pg.clone();
                 tokio::spawn(async move {
                     pg.promotion()
@@ -343,9 +355,9 @@ fn concurrent_first_commits_do_not_conflict() {
                 let pg = primary.pg.clone();
                 tokio::spawn(async move { CommitProbe::default().probe(&pg, Duration::from_secs(30)).await })
             });
-            let (rows, probes): (Vec<_>, Vec<_>) = (rows.collect(), probes.collect());
-            for row in rows {
-                row.await.unwrap().unwrap();
+            let (commits, probes): (Vec<_>, Vec<_>) = (commits.collect(), probes.collect());
+            for commit in commits {
+                commit.await.unwrap().unwrap();
             }
             for probe in probes {
                 assert_eq!(probe.await.unwrap(), agent_postgres::ProbeOutcome::Answered);

@@ -100,6 +100,7 @@ fn compare(args: &Args) -> Result<()> {
         workspace.segments,
         workspace.data_bytes >> 20
     );
+    // The optional load test runs in addition to the other scenarios, first without a tool and then with each.
     let mut samples = Samples::default();
     let load = (args.load_seconds > 0)
         .then(|| Load::calibrate(&workspace, args.load_seconds))
@@ -110,6 +111,7 @@ fn compare(args: &Args) -> Result<()> {
             args.rounds,
             measure::load_average()
         );
+        // Two reference values for archiving: with a command that does nothing, and with a stub archiver.
         workspace
             .drain_baseline(&mut samples)
             .context("could not measure archiving with a no-op command")?;
@@ -124,7 +126,7 @@ fn compare(args: &Args) -> Result<()> {
         let pgctl_first = round % 2 == 1;
         let runs = encryption_modes
             .iter()
-            .flat_map(|it| [(*it, pgctl_first), (*it, !pgctl_first)]);
+            .flat_map(|encrypted_mode| [(*encrypted_mode, pgctl_first), (*encrypted_mode, !pgctl_first)]);
         for (encrypted, is_pgctl) in runs {
             // Each constructor writes the tool's configuration file.
             let tool: Box<dyn BackupTool> = if is_pgctl {
@@ -145,6 +147,7 @@ fn compare(args: &Args) -> Result<()> {
                     .with_context(|| format!("{name}: load"))?;
             }
         }
+        // Barman and `pg_basebackup` do not take part in the archiving scenario.
         if let Some(barman) = Barman::new(&workspace)? {
             eprintln!("   Barman: backup and restore");
             scenarios::prepare_without_backlog(&workspace, &barman).context("Barman")?;

@@ -1,5 +1,5 @@
-//! Analyzes a set of scripts. It tracks the objects that earlier statements created, the locks that the open
-//! transaction holds, and suppression comments. Strings such as `H46` are lint rule IDs (see `docs/ddl-rules.md`).
+//! Lints SQL scripts. Each statement is analyzed against the `Catalog` (the schema) and then applied to it. A `Session`
+//! adds findings that depend on earlier statements. Strings such as `H46` are rule IDs (see `docs/ddl-rules.md`).
 
 mod savepoints;
 mod suppression;
@@ -31,8 +31,7 @@ pub struct Options {
     pub ignore: Vec<String>,
     /// Severity overrides, by rule ID or name.
     pub severity: BTreeMap<String, Severity>,
-    /// If true, the files are a migration history that a migration tool applies one by one. Otherwise pgctl runs them
-    /// together.
+    /// Whether the files are a history that a migration tool applies one by one. Otherwise pgctl runs them together.
     #[serde(skip)]
     pub history: bool,
     /// The number of leading files that are already deployed. They update the schema but produce no findings.
@@ -135,8 +134,7 @@ pub fn schema(dump: &str) -> Catalog {
     read_schema(dump).0
 }
 
-/// Reads a schema dump supplied by the user. Also returns a remark if the dump seems incomplete, in which case objects
-/// missing from it may still exist.
+/// Reads the user's schema dump. Also returns a remark if it seems incomplete, so that objects it lacks may exist.
 ///
 /// # Errors
 /// Fails if the file contains no schema.
@@ -160,7 +158,7 @@ fn read_schema(dump: &str) -> (Catalog, Option<Remark>) {
     catalog.complete = true;
     let mut incomplete = None;
     for statement in script(dump).statements {
-        let missing = match &statement.kind {
+        let problem = match &statement.kind {
             StatementKind::Unparsed { line, reason } => Some((*line, reason.clone())),
             StatementKind::AlterTable { table, .. } | StatementKind::CreateIndex { table, .. } => {
                 let table = catalog.resolve(table);
@@ -174,7 +172,7 @@ fn read_schema(dump: &str) -> (Catalog, Option<Remark>) {
             }
             _ => None,
         };
-        if let (None, Some((line, message))) = (&incomplete, missing) {
+        if let (None, Some((line, message))) = (&incomplete, problem) {
             incomplete = Some(Remark { line, message });
         }
         catalog.apply(&statement.kind);
@@ -189,9 +187,9 @@ pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options)
     files
         .iter()
         .enumerate()
-        .map(|(number, (path, text))| {
+        .map(|(index, (path, text))| {
             let parsed = script(text);
-            if number < options.deployed {
+            if index < options.deployed {
                 for statement in &parsed.statements {
                     catalog.apply(&statement.kind);
                 }
@@ -202,8 +200,9 @@ pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options)
                     remarks: Vec::new(),
                 };
             }
-            let file = if options.history { number + 1 } else { 1 };
-            catalog.file = u32::try_from(file).unwrap_or(u32::MAX);
+            // Objects count as new only under the file number that created them. Files that run together share one.
+            let file_number = if options.history { index + 1 } else { 1 };
+            catalog.file = u32::try_from(file_number).unwrap_or(u32::MAX);
             catalog.search_path = None;
             let down_section_remarks = parsed.down_sections.iter().map(|line| Remark {
                 line: *line,
@@ -224,8 +223,7 @@ pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options)
         .collect()
 }
 
-/// Reports a lookalike character, such as a curly quote, in a statement that is valid but probably names the wrong
-/// object.
+/// Reports a lookalike character, such as a curly quote, in a valid statement that probably names the wrong object.
 fn lookalike(statement: &Statement) -> Option<Remark> {
     if matches!(
         statement.kind,
@@ -297,15 +295,13 @@ struct Session<'o> {
     /// The migration tool that wraps the file in a transaction.
     runner: Option<MigrationTool>,
     explicit_transaction: bool,
-    /// Whether the script has set the time zone to UTC.
-    utc: bool,
+    utc: bool, // Whether the script has set the time zone to UTC.
     /// The statement that set `lock_timeout`, while that setting is in effect.
     lock_timeout: Option<String>,
     /// Whether the missing `lock_timeout` has been reported. It is reported once per file.
     advised: bool,
     /// Tables that the open transaction has locked against writes, in locking order.
     held: Vec<Name>,
-    /// Enum values added in the open transaction.
     new_values: Vec<String>,
 }
 
@@ -363,7 +359,7 @@ impl<'o> Session<'o> {
                 }
             }
             if let Some(relation) = analysis.earlier.take() {
-                // Offer no fix, because rewriting is unnecessary if the earlier file is not deployed yet.
+                // An earlier file creates the relation. Offer no fix: none is needed if that file is not deployed yet.
                 analysis.fix = None;
                 for finding in &mut analysis.findings {
                     finding.message.push_str(&format!(
@@ -387,17 +383,17 @@ impl<'o> Session<'o> {
         analyzed
     }
 
-    /// Applies the rules that depend on earlier statements or settings: uncommitted enum values, locks held by the
-    /// transaction, and `lock_timeout`. Also warns about the WAL volume of a table rewrite.
+    /// Applies the rules that depend on earlier statements or settings, and warns about the WAL of a table rewrite.
     fn check_across_statements(&mut self, statement: &Statement, analysis: &mut Analysis, catalog: &Catalog) {
-        let mut report = |rule, severity, message: String, safe: &str| {
+        let mut report = |rule, severity, message: String, safe_sql: &str| {
             analysis.findings.push(Finding {
                 rule,
                 severity,
                 message,
-                safe_sql: safe.to_owned(),
+                safe_sql: safe_sql.to_owned(),
             });
         };
+        // H64: an enum value cannot be used in the transaction that adds it.
         match &statement.kind {
             StatementKind::Commit | StatementKind::Rollback | StatementKind::Begin => {
                 self.held.clear();
@@ -421,27 +417,29 @@ impl<'o> Session<'o> {
                 }
             }
         }
-        let existing_locks: Vec<(Name, LockMode)> = analysis
+        // Find the tables that this statement locks against writes. New tables have no other users, so skip them.
+        let locks_on_existing_relations: Vec<(Name, LockMode)> = analysis
             .locks
             .iter()
             .filter(|(name, _)| !catalog.is_new(name))
             .map(|(name, mode)| (name.clone(), *mode))
             .collect();
-        let write_locked: Vec<Name> = existing_locks
+        let write_locked: Vec<Name> = locks_on_existing_relations
             .iter()
             .filter(|(name, mode)| {
                 *mode >= LockMode::ShareRowExclusive && !catalog.indexes.contains_key(name)
             })
             .map(|(name, _)| name.clone())
             .collect();
-        let mut report = |rule, severity, message: String, safe: &str| {
+        let mut report = |rule, severity, message: String, safe_sql: &str| {
             analysis.findings.push(Finding {
                 rule,
                 severity,
                 message,
-                safe_sql: safe.to_owned(),
+                safe_sql: safe_sql.to_owned(),
             });
         };
+        // H75: a transaction that has locked a table should not go on to lock another one or to write rows.
         if self.in_transaction() {
             let writes_rows = matches!(
                 statement.kind,
@@ -450,17 +448,17 @@ impl<'o> Session<'o> {
                     | StatementKind::Insert { from_query: true, .. }
                     | StatementKind::With { .. }
             );
-            if let Some(first) = self.held.first() {
-                let another = write_locked.iter().find(|name| !self.held.contains(name));
-                if let Some(another) = another {
+            if let Some(already_locked) = self.held.first() {
+                let newly_locked = write_locked.iter().find(|name| !self.held.contains(name));
+                if let Some(newly_locked) = newly_locked {
                     let message = format!(
-                        "The transaction holds a lock on {first} while waiting for {another}, which blocks both tables and can \
+                        "The transaction holds a lock on {already_locked} while waiting for {newly_locked}, which blocks both tables and can \
                          deadlock with a transaction that locks them in the opposite order. Change one table per transaction."
                     );
                     report("H75", Severity::Warning, message, "COMMIT;\nBEGIN;");
                 } else if writes_rows {
                     let message = format!(
-                        "The lock that earlier DDL took on {first} blocks other sessions until these rows are written. Commit \
+                        "The lock that earlier DDL took on {already_locked} blocks other sessions until these rows are written. Commit \
                          the DDL first."
                     );
                     report("H75", Severity::Warning, message, "COMMIT;\nBEGIN;");
@@ -472,11 +470,12 @@ impl<'o> Session<'o> {
                 }
             }
         }
-        let ddl = !matches!(
+        // H76: DDL that blocks writes should run with a `lock_timeout`.
+        let is_ddl = !matches!(
             statement.kind,
             StatementKind::Insert { .. } | StatementKind::Update { .. } | StatementKind::Delete { .. }
         );
-        if ddl && !write_locked.is_empty() && self.lock_timeout.is_none() && !self.advised {
+        if is_ddl && !write_locked.is_empty() && self.lock_timeout.is_none() && !self.advised {
             self.advised = true;
             let message = format!(
                 "Without a lock_timeout, waiting for the lock on {} blocks later queries until the longest transaction ends.",
@@ -485,8 +484,7 @@ impl<'o> Session<'o> {
             report("H76", Severity::Advice, message, "SET lock_timeout = '100ms';");
         }
         if let (Some(timeout), Some(fix)) = (&self.lock_timeout, &mut analysis.fix) {
-            // Disable the lock timeout around each CONCURRENTLY command. A timeout would cancel it and leave an invalid
-            // index.
+            // Disable the timeout around each CONCURRENTLY command: it would cancel it and leave an invalid index.
             *fix = std::mem::take(fix)
                 .into_iter()
                 .flat_map(|step| {
@@ -498,12 +496,14 @@ impl<'o> Session<'o> {
                 })
                 .collect();
         }
+        // H46: a `CONCURRENTLY` command should run without a `lock_timeout`.
         if self.lock_timeout.is_some() && is_concurrent(&statement.kind) {
             let message = "A lock_timeout can cancel a CONCURRENTLY command while it waits for old transactions, leaving an \
                 invalid index. Disable the timeout, because this wait does not block reads or writes."
                 .to_owned();
             report("H46", Severity::Advice, message, "SET lock_timeout = 0;");
         }
+        // H78: a table rewrite also affects the standbys.
         if let Some(table) = analysis.rewrites.iter().next() {
             let message = format!(
                 "All of {table} is written to WAL, which causes replication lag, and standby queries are canceled when the \
@@ -538,7 +538,6 @@ impl<'o> Session<'o> {
     }
 }
 
-/// Returns the string literals of a statement that could use an enum value.
 fn strings_of(kind: &StatementKind) -> &[String] {
     match kind {
         StatementKind::Insert { strings, .. }
@@ -570,17 +569,20 @@ fn is_concurrent(kind: &StatementKind) -> bool {
 #[must_use]
 pub fn apply_fixes(text: &str, file: &AnalyzedFile) -> (String, usize) {
     let mut out = String::new();
-    let (mut at, mut count) = (0, 0);
+    let (mut copied_up_to, mut count) = (0, 0);
     let newline = line_ending(text);
     for analyzed in &file.statements {
         let (Some(steps), false) = (&analyzed.verdict.fix, analyzed.verdict.findings.is_empty()) else {
             continue;
         };
-        out.push_str(text.get(at..analyzed.statement.start).unwrap_or_default());
+        out.push_str(
+            text.get(copied_up_to..analyzed.statement.start)
+                .unwrap_or_default(),
+        );
         out.push_str(&steps.join(newline));
-        at = analyzed.statement.end;
+        copied_up_to = analyzed.statement.end;
         count += 1;
     }
-    out.push_str(text.get(at..).unwrap_or_default());
+    out.push_str(text.get(copied_up_to..).unwrap_or_default());
     (out, count)
 }

@@ -41,7 +41,8 @@ pub fn load(
     let toc = selection.toc;
     let mut report = Report::default();
     let replaced = if clean { selection.relations() } else { Vec::new() };
-    let absent = target.absent(toc, &[selection.prerequisites(), replaced.clone()].concat())?;
+    let absent_from_target = target.absent(toc, &[selection.prerequisites(), replaced.clone()].concat())?;
+    // A table whose rows the source lacks is restored empty, unless that would replace an existing table.
     for table in selection.tables() {
         let has_rows = match rows {
             Rows::Archive => selection.data_of(table).is_some(),
@@ -50,7 +51,7 @@ pub fn load(
         if has_rows {
             continue;
         }
-        if clean && !absent.contains(&table.id) {
+        if clean && !absent_from_target.contains(&table.id) {
             return Err(Failure::Refused {
                 id: "no-table-data".to_owned(),
                 message: format!("cannot replace {}: the source does not contain its rows", table.describe()),
@@ -69,11 +70,15 @@ pub fn load(
     }
     // Adapt to objects that the target lacks: create them if possible, or omit links to them, such as foreign keys.
     let prerequisites = selection.prerequisites().into_iter().map(|entry| entry.id);
-    let (added, removed) = selection.adapt(&prerequisites.filter(|id| absent.contains(id)).collect());
-    for (link, needed) in removed {
-        let (link, needed) = (link.describe(), needed.describe());
+    let (added, removed) = selection.adapt(
+        &prerequisites
+            .filter(|id| absent_from_target.contains(id))
+            .collect(),
+    );
+    for (omitted_link, needed) in removed {
+        let (omitted_link, needed) = (omitted_link.describe(), needed.describe());
         report.warn(format!(
-            "{link} is not restored: {needed} does not exist in the target database"
+            "{omitted_link} is not restored: {needed} does not exist in the target database"
         ));
     }
     for entry in added {
@@ -90,6 +95,7 @@ pub fn load(
         }
     }
 
+    // Run the transaction.
     let (mut psql, input) = target.start(Stdio::null())?;
     // Without the final COMMIT, the server rolls everything back.
     let sent = send(archive, &selection, rows, &replaced, BufWriter::new(input));
@@ -136,7 +142,8 @@ fn send<'a>(
             psql.count(toc, &selection.tables())?
         }
     };
-    // Hash values can differ between databases, so pg_dump may route such rows through the partitioned table.
+    // With hash partitioning, check only the total count. Hash values can differ between databases, so `pg_dump` may
+    // route the rows through the partitioned table, and they may land in other partitions.
     let is_hashed = |entry: &&Entry| entry.definition.contains("\nPARTITION BY HASH ");
     let check = check_counts(toc, &counts, !before_rows.iter().any(is_hashed));
     // Check the counts before the post-data entries enable row security, which could hide rows.

@@ -24,13 +24,14 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long the socket's directory may be missing after startup before a warning is logged.
 const DIRECTORY_GRACE: Duration = Duration::from_secs(60);
 
-/// Serves requests forever. Binding is retried, because the socket's directory may be created later.
+/// Serves requests forever. Binding is retried, because the socket's directory may be created later. `owner` is the
+/// user ID and group ID of the server's account. `restore_source` supplies the WAL while an in-place restore runs.
 pub(crate) async fn serve(
     path: PathBuf,
     owner: (u32, u32),
     pusher: Arc<Pusher>,
     fetcher: Arc<Fetcher>,
-    recovering: Arc<RecoveryWalSource>,
+    restore_source: Arc<RecoveryWalSource>,
 ) {
     let mut warned = false;
     let started = tokio::time::Instant::now();
@@ -38,9 +39,9 @@ pub(crate) async fn serve(
         match listen(&path, owner) {
             Ok(listener) => break listener,
             Err(error) => {
-                let expected =
+                let directory_may_still_appear =
                     error.kind() == std::io::ErrorKind::NotFound && started.elapsed() < DIRECTORY_GRACE;
-                if !warned && !expected {
+                if !warned && !directory_may_still_appear {
                     warned = true;
                     tracing::warn!(socket = %path.display(), %error, "could not listen on the WAL archiving socket; retrying");
                 }
@@ -49,12 +50,12 @@ pub(crate) async fn serve(
         }
     };
     // Only root, the server's user (`owner`) and the agent's own user may connect.
-    let allowed = [0, owner.0, nix::unistd::Uid::effective().as_raw()];
+    let allowed_uids = [0, owner.0, nix::unistd::Uid::effective().as_raw()];
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
                 let whose = stream.peer_cred().map(|peer| peer.uid());
-                if !whose.as_ref().is_ok_and(|uid| allowed.contains(uid)) {
+                if !whose.as_ref().is_ok_and(|uid| allowed_uids.contains(uid)) {
                     tracing::warn!(
                         whose = whose.ok(),
                         "rejected WAL request from an unauthorized user"
@@ -62,9 +63,9 @@ pub(crate) async fn serve(
                     continue;
                 }
                 let (pusher, fetcher) = (Arc::clone(&pusher), Arc::clone(&fetcher));
-                let recovering = Arc::clone(&recovering);
+                let restore_source = Arc::clone(&restore_source);
                 tokio::spawn(async move {
-                    let handling = handle_connection(stream, &pusher, &fetcher, &recovering);
+                    let handling = handle_connection(stream, &pusher, &fetcher, &restore_source);
                     let result = tokio::time::timeout(REPLY_TIMEOUT, handling).await;
                     if let Ok(Err(error)) = result {
                         tracing::debug!(%error, "lost connection to pgctl-wal");
@@ -94,7 +95,7 @@ async fn handle_connection(
     stream: UnixStream,
     pusher: &Arc<Pusher>,
     fetcher: &Arc<Fetcher>,
-    recovering: &RecoveryWalSource,
+    restore_source: &RecoveryWalSource,
 ) -> std::io::Result<()> {
     let (reader, mut writer) = stream.into_split();
     let mut line = String::new();
@@ -103,7 +104,7 @@ async fn handle_connection(
     read.map_err(|_| std::io::Error::other("timed out waiting for a request"))??;
     let request = line.trim_end_matches('\n');
     let reply = match request.split_once(' ') {
-        Some(("push", _)) if recovering.is_active() => {
+        Some(("push", _)) if restore_source.is_active() => {
             "WAL archiving is suspended until the in-place restore on this node is committed".to_owned()
         }
         Some(("push", path)) => match pusher.push(path).await {
@@ -111,13 +112,14 @@ async fn handle_connection(
             Err(error) => error.to_string(),
         },
         Some((verb @ ("get" | "follow"), name)) => {
-            let erase = |error: Arc<FetchError>| error as Arc<dyn Error + Send + Sync>;
+            let into_dyn_error = |error: Arc<FetchError>| error as Arc<dyn Error + Send + Sync>;
             let outcome = match WalName::parse(name) {
                 None => Ok(None),
-                Some(name) => match recovering.fetch(name).await {
+                // During an in-place restore, the recovery plan answers every fetch.
+                Some(name) => match restore_source.fetch(name).await {
                     Some(from_plan) => from_plan.map_err(|error| error as Arc<dyn Error + Send + Sync>),
-                    None if verb == "get" => fetcher.fetch_for_rewind(name).await.map_err(erase),
-                    None => fetcher.fetch_for_standby(name).await.map_err(erase),
+                    None if verb == "get" => fetcher.fetch_for_rewind(name).await.map_err(into_dyn_error),
+                    None => fetcher.fetch_for_standby(name).await.map_err(into_dyn_error),
                 },
             };
             match outcome {

@@ -1,7 +1,8 @@
 //! Property tests with corrupted Raft logs and snapshots. Reading must return only data that was once written, or an
 //! error that names the file and a way to recover.
 //!
-//! `mangled::bytes` generates corrupted versions of valid input. The tests call such a version `found`.
+//! A log file is a header followed by checksummed frames, each of which holds a batch of records. `mangled::bytes`
+//! generates corrupted versions of valid input.
 
 use super::content::{self, LogContent, MAGIC};
 use super::frame;
@@ -66,8 +67,8 @@ fn write_log(steps: &[Step]) -> (Vec<u8>, Vec<LogContent>) {
     let mut bytes = frame::header(MAGIC).to_vec();
     let mut stages = vec![LogContent::default()];
     for step in steps {
-        let mut after = stages.last().expect("the list starts with the empty log").clone();
-        let next = after.last().map_or(0, |last| last.index + 1);
+        let mut new_content = stages.last().expect("the list starts with the empty log").clone();
+        let next_index = new_content.last().map_or(0, |last| last.index + 1);
         let record = match step {
             Step::Vote(term) => {
                 let vote = Vote {
@@ -77,25 +78,27 @@ fn write_log(steps: &[Step]) -> (Vec<u8>, Vec<LogContent>) {
                     },
                     committed: term % 2 == 0,
                 };
-                after.vote = Some(vote);
+                new_content.vote = Some(vote);
                 content::vote_record(&vote)
             }
             Step::Note(text) => {
                 let note = Command::Note {
                     kind: "test".to_owned(),
                     text: text.clone(),
-                    at: WallTime(next),
+                    at: WallTime(next_index),
                 };
-                put(&mut after, next, Payload::Normal(Proposal(note)))
+                append_entry(&mut new_content, next_index, Payload::Normal(Proposal(note)))
             }
-            Step::Members => put(&mut after, next, Payload::Membership(membership())),
-            Step::Truncate(back) => {
-                let last = next.checked_sub(1 + back).map(|index| log_id(1, index));
-                after.truncate_after(last);
+            Step::Members => append_entry(&mut new_content, next_index, Payload::Membership(membership())),
+            Step::Truncate(removed_count) => {
+                let last = next_index
+                    .checked_sub(1 + removed_count)
+                    .map(|index| log_id(1, index));
+                new_content.truncate_after(last);
                 content::truncate_record(last.as_ref())
             }
             Step::Committed(index) => {
-                after.committed = Some(log_id(1, *index));
+                new_content.committed = Some(log_id(1, *index));
                 content::committed_record(&log_id(1, *index))
             }
         };
@@ -103,12 +106,13 @@ fn write_log(steps: &[Step]) -> (Vec<u8>, Vec<LogContent>) {
             records: vec![record],
         };
         bytes.extend(frame::frame(&batch.encode_to_vec()).expect("fits"));
-        stages.push(after);
+        stages.push(new_content);
     }
     (bytes, stages)
 }
 
-fn put(content: &mut LogContent, index: u64, payload: Payload) -> peer::Record {
+/// Appends an entry to `content`, and returns the record that stores it in the log file.
+fn append_entry(content: &mut LogContent, index: u64, payload: Payload) -> peer::Record {
     let entry = Entry {
         log_id: log_id(1, index),
         payload,
@@ -118,6 +122,8 @@ fn put(content: &mut LogContent, index: u64, payload: Payload) -> peer::Record {
     record
 }
 
+/// Returns whether the error names the file and either explains how to recover or reports an unsupported format
+/// version.
 fn has_recovery_hint(error: &OpenError, path: &str) -> bool {
     let message = error.to_string();
     let has_hint =
@@ -165,12 +171,12 @@ fn any_record() -> impl Strategy<Value = peer::Record> {
 /// Returns whether the indexes are consecutive, starting after `purged`.
 fn is_contiguous(content: &LogContent) -> bool {
     let indices: Vec<u64> = content.entries.keys().copied().collect();
-    let follows = indices.windows(2).all(|pair| pair[0] + 1 == pair[1]);
-    let starts = match (content.purged, indices.first()) {
+    let has_no_gaps = indices.windows(2).all(|pair| pair[0] + 1 == pair[1]);
+    let starts_after_purged = match (content.purged, indices.first()) {
         (Some(purged), Some(first)) => purged.index + 1 == *first,
         _ => true,
     };
-    follows && starts
+    has_no_gaps && starts_after_purged
 }
 
 /// Returns the contents of the leading valid frames.
@@ -186,7 +192,7 @@ fn frames(bytes: &[u8]) -> Vec<&[u8]> {
 proptest! {
     #[test]
     fn corrupted_log_is_rejected_or_read_as_a_prefix(
-        (intact, stages, found) in vec(step(), 0..12).prop_flat_map(|steps| {
+        (intact, stages, corrupted) in vec(step(), 0..12).prop_flat_map(|steps| {
             let (bytes, stages) = write_log(&steps);
             (Just(bytes.clone()), Just(stages), mangled::bytes(&bytes))
         }),
@@ -194,12 +200,14 @@ proptest! {
         let (content, length) = LogContent::read(&intact, PATH).expect("the intact log is readable");
         prop_assert_eq!((&content, length), (stages.last().expect("the list starts with the empty log"), intact.len()));
         // Skip cases that remove or duplicate exactly one frame. No disk does that, and all checksums would stay valid.
-        let (written_frames, remaining_frames) = (frames(&intact), frames(&found));
-        prop_assume!(written_frames.starts_with(&remaining_frames) || remaining_frames.iter().any(|frame| !written_frames.contains(frame)));
-        match LogContent::read(&found, PATH) {
+        let (written_frames, remaining_frames) = (frames(&intact), frames(&corrupted));
+        let is_prefix = written_frames.starts_with(&remaining_frames);
+        let has_unknown_frame = remaining_frames.iter().any(|frame| !written_frames.contains(frame));
+        prop_assume!(is_prefix || has_unknown_frame);
+        match LogContent::read(&corrupted, PATH) {
             Ok((content, valid_len)) => {
                 prop_assert!(stages.contains(&content), "{:?} was never written", content);
-                prop_assert!(valid_len <= found.len() && intact.starts_with(&found[..valid_len]));
+                prop_assert!(valid_len <= corrupted.len() && intact.starts_with(&corrupted[..valid_len]));
             }
             Err(error) => prop_assert!(has_recovery_hint(&error, PATH), "{}", error),
         }
@@ -233,6 +241,7 @@ proptest! {
 
     #[test]
     fn corrupted_records_with_valid_checksums_are_read_or_rejected(
+        // Corrupt the contents of the first frame. The test frames them again, which gives them a valid checksum.
         contents in vec(step(), 1..6).prop_flat_map(|steps| {
             let (bytes, _) = write_log(&steps);
             let frame::FrameRead::Frame { contents, .. } = frame::read_frame(&bytes, frame::HEADER_LEN) else {
@@ -251,7 +260,7 @@ proptest! {
 
     #[test]
     fn corrupted_snapshot_is_unchanged_or_rejected(
-        (snapshot, found) in vec(any::<u8>(), 0..900).prop_flat_map(|state| {
+        (snapshot, corrupted) in vec(any::<u8>(), 0..900).prop_flat_map(|state| {
             let snapshot = Snapshot {
                 meta: SnapshotMeta {
                     last_log_id: Some(log_id(3, 17)),
@@ -263,7 +272,7 @@ proptest! {
             (Just(snapshot), mangled::bytes(&bytes))
         }),
     ) {
-        match snapshot_file::read(&found, "state/raft.snapshot") {
+        match snapshot_file::read(&corrupted, "state/raft.snapshot") {
             Ok(read) => prop_assert!((&read.meta, &read.snapshot) == (&snapshot.meta, &snapshot.snapshot)),
             Err(error) => prop_assert!(has_recovery_hint(&error, "state/raft.snapshot"), "{}", error),
         }

@@ -30,8 +30,8 @@ impl ConfigFiles<'_> {
     /// Fails if no configuration refers to this data directory, or on an I/O error.
     pub(crate) fn import_external_configuration(self) -> Result<(), PgError> {
         let data_dir = &self.config.data_dir;
-        let main = data_dir.join("postgresql.conf");
-        if main.exists() {
+        let main_conf = data_dir.join("postgresql.conf");
+        if main_conf.exists() {
             return Ok(());
         }
         let Some((config_file, settings)) = find_configuration(data_dir, Path::new(DEBIAN_CONFIG_DIR)) else {
@@ -52,25 +52,25 @@ impl ConfigFiles<'_> {
                 durable_file::replace(&data_dir.join(name), content, FILE_MODE)?;
             }
         }
-        durable_file::replace(&main, render_imported(&config_file, &settings), FILE_MODE)?;
+        durable_file::replace(&main_conf, render_imported(&config_file, &settings), FILE_MODE)?;
         tracing::info!(from = %config_file.display(), "imported the server configuration");
         Ok(())
     }
 
     /// Copies the operator's configuration to the data directory `new`. Settings that the new server rejects are
     /// disabled when that server starts.
-    pub(crate) fn copy_configuration_to(self, new: &Path) -> Result<(), PgError> {
+    pub(crate) fn copy_configuration_to(self, new_data_dir: &Path) -> Result<(), PgError> {
         let data_dir = &self.config.data_dir;
-        let main = data_dir.join("postgresql.conf");
-        let text = render_imported(&main, &portable_settings(&main));
-        durable_file::replace(&new.join("postgresql.conf"), text, FILE_MODE)?;
+        let main_conf = data_dir.join("postgresql.conf");
+        let text = render_imported(&main_conf, &portable_settings(&main_conf));
+        durable_file::replace(&new_data_dir.join("postgresql.conf"), text, FILE_MODE)?;
         for name in ["postgresql.auto.conf", "pg_hba.conf", "pg_ident.conf"] {
             let old = data_dir.join(name);
             let content = os_account::read(&old).map_err(PgError::file("read", &old))?;
-            durable_file::replace(&new.join(name), content, FILE_MODE)?;
+            durable_file::replace(&new_data_dir.join(name), content, FILE_MODE)?;
         }
         for (name, content) in operator_files(data_dir)? {
-            write_operator_file(data_dir, new, &name, &content)?;
+            write_operator_file(data_dir, new_data_dir, &name, &content)?;
         }
         Ok(())
     }
@@ -113,8 +113,8 @@ pub(crate) fn render_imported(from: &Path, settings: &BTreeMap<String, String>) 
 }
 
 /// Returns the settings of a configuration file and its includes, except those in the agent's files.
-fn settings_in(main: &Path) -> BTreeMap<String, String> {
-    let lines = setting_lines(main).into_iter();
+fn settings_in(main_conf: &Path) -> BTreeMap<String, String> {
+    let lines = setting_lines(main_conf).into_iter();
     lines
         .filter(|line| {
             line.file
@@ -127,9 +127,9 @@ fn settings_in(main: &Path) -> BTreeMap<String, String> {
 
 /// Like [`settings_in`], for a file in a data directory. Paths into that directory are made relative, so that a copy
 /// does not depend on it.
-pub(crate) fn portable_settings(main: &Path) -> BTreeMap<String, String> {
-    let prefix = format!("{}/", main.parent().unwrap_or(main).display());
-    let mut settings = settings_in(main);
+pub(crate) fn portable_settings(main_conf: &Path) -> BTreeMap<String, String> {
+    let prefix = format!("{}/", main_conf.parent().unwrap_or(main_conf).display());
+    let mut settings = settings_in(main_conf);
     for (name, value) in &mut settings {
         if let Some(relative) = value
             .strip_prefix(&prefix)
@@ -151,10 +151,10 @@ fn find_configuration(data_dir: &Path, dir: &Path) -> Option<(PathBuf, BTreeMap<
     let clusters = subdirs(dir).into_iter().flat_map(|version| subdirs(&version));
     clusters
         .map(|cluster| cluster.join("postgresql.conf"))
-        .find_map(|main| {
-            let settings = settings_in(&main);
+        .find_map(|main_conf| {
+            let settings = settings_in(&main_conf);
             let named = Path::new(settings.get("data_directory")?).canonicalize().ok()?;
-            (named == wanted).then_some((main, settings))
+            (named == wanted).then_some((main_conf, settings))
         })
 }
 

@@ -63,7 +63,7 @@ impl Tablespaces<'_> {
         }
     }
 
-    /// Moves the tablespaces of `data_path`, which `pg_upgrade` converted from a copy, to this server's tablespace
+    /// Moves the tablespaces of `converted_dir`, which `pg_upgrade` converted from a copy, to this server's tablespace
     /// locations.
     ///
     /// Each link is updated before its files move, so that [`Tablespaces::remove_tablespaces_of`] finds them after an

@@ -24,14 +24,14 @@ impl Upgrades {
     /// even without a primary.
     pub async fn forward_state(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
         let mut states = self.consensus.watch();
-        let mut sent = None;
+        let mut last_sent = None;
         loop {
             let state = states.borrow_and_update().clone();
             let upgrade = state
                 .upgrade
                 .as_ref()
                 .filter(|it| it.phase != UpgradePhase::Aborting);
-            let mut failed = false;
+            let mut send_failed = false;
             if let Some((upgrade, predecessor)) = upgrade.zip(state.as_predecessor()) {
                 // Compare without the sequence number, so that only a change of the contents is sent.
                 let content = Predecessor {
@@ -39,26 +39,30 @@ impl Upgrades {
                     ..predecessor.clone()
                 };
                 let content = Some((upgrade.id.clone(), content));
-                let agent =
+                // The new cluster's agent on this node has this agent's address, with the port shifted by the upgrade's
+                // offset.
+                let new_agent =
                     with_port_offset(&self.file.config.peer.advertise.to_string(), upgrade.port_offset);
-                if let (true, Ok(agent)) = (sent != content, agent) {
+                if let (true, Ok(new_agent)) = (last_sent != content, new_agent) {
                     let result = tokio::select! {
-                        result = self.send_state(&agent, &predecessor) => result,
+                        result = self.send_state(&new_agent, &predecessor) => result,
                         _ = stop.wait_for(|stop| *stop) => return,
                     };
-                    failed = result.is_err();
-                    sent = content.filter(|_| !failed);
+                    send_failed = result.is_err();
+                    // After a failure, forget what was sent, so that the next iteration sends again.
+                    last_sent = content.filter(|_| !send_failed);
                 }
             }
             tokio::select! {
                 changed = states.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(RETRY_INTERVAL), if failed => {}
+                () = tokio::time::sleep(RETRY_INTERVAL), if send_failed => {}
                 _ = stop.wait_for(|stop| *stop) => return,
             }
         }
     }
 
-    /// Sends `state` to `agent`. Returns the new cluster's state as inherited, and as it is now.
+    /// Sends `state` to the new cluster's agent at the address `agent`. Returns two versions of the new cluster's
+    /// state: as it was inherited, and as it is now. They differ if operators have changed the new cluster directly.
     async fn send_state(
         &self,
         agent: &str,
@@ -75,13 +79,15 @@ impl Upgrades {
         let reply = tokio::time::timeout(INHERIT_TIMEOUT, client.inherit(request)).await;
         let reply = reply.map_err(|_| failed("timed out"))?;
         let reply = reply.map_err(|status| failed(status.message()))?.into_inner();
-        let read = |json: &str| serde_json::from_str(json).map_err(|_| failed("invalid reply"));
-        Ok((read(&reply.inherited)?, read(&reply.current)?))
+        let parse = |json: &str| serde_json::from_str(json).map_err(|_| failed("invalid reply"));
+        Ok((parse(&reply.inherited)?, parse(&reply.current)?))
     }
 }
 
 impl UpgradeExecutor<'_> {
-    /// Returns once the new cluster has committed the newest state of this one.
+    /// Sends this cluster's newest state to the new cluster's `agent`, and waits until the new cluster has committed
+    /// it. Returns the result of `send_state`, or `None` if nothing is sent because there is no upgrade or some agents
+    /// are too old.
     pub(in crate::upgrade) async fn confirm_inheritance(
         &self,
         agent: &str,
@@ -103,8 +109,9 @@ impl UpgradeExecutor<'_> {
         }
     }
 
+    /// Records `update` in this cluster's replicated state of the upgrade. Does nothing while the cluster's feature
+    /// level shows that some agents are too old to apply it.
     pub(in crate::upgrade) async fn update(&self, update: UpgradeUpdate) -> Result<(), UpgradeError> {
-        // Older agents could not apply the entry.
         if self.state.level < UPGRADE_OPTIONS_LEVEL {
             return Ok(());
         }

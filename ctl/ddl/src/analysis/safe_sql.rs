@@ -2,8 +2,9 @@
 //! shows it in findings and uses it for automatic fixes. Only this module quotes names, preserves `ONLY` and chooses
 //! unused names for that SQL.
 //!
-//! `context.version` is the server's major version, and `context.fix_version` is the oldest one that must accept the
-//! SQL.
+//! The methods extend `Analyzer`, which analyzes one statement. Its `names` field holds the names that the statement
+//! assigns or frees. `context.version` is the server's major version, and `context.fix_version` is the oldest one that
+//! must accept the SQL.
 
 use super::Analyzer;
 use crate::catalog::PendingNames;
@@ -65,10 +66,10 @@ impl Analyzer<'_> {
         name
     }
 
-    /// Chooses an unused name of the form `table_second_label`, and reserves it. `second` is usually a column name, and
-    /// `label` a suffix such as `idx`.
-    fn reserve_name(&mut self, table: &Name, second: &str, label: &str) -> String {
-        let name = self.catalog.choose_name(table, second, label, &self.names);
+    /// Chooses an unused name of the form `table_middle_suffix`, and reserves it. `middle` is usually a column name,
+    /// and `suffix` is a word such as `idx`.
+    fn reserve_name(&mut self, table: &Name, middle: &str, suffix: &str) -> String {
+        let name = self.catalog.choose_name(table, middle, suffix, &self.names);
         self.names.assigned.push(name.clone());
         name
     }
@@ -86,11 +87,16 @@ impl Analyzer<'_> {
     /// Makes a column NOT NULL without a blocking scan, by first validating a NOT VALID constraint.
     pub(super) fn not_null(&mut self, table: &Name, column: &str) -> SafeSql {
         // On PostgreSQL 18, a temporary CHECK must not take the name that the server gives to the NOT NULL constraint.
-        let reserved = self.context.version >= 18 && self.context.fix_version < 18;
-        let label = if reserved { "not_null_check" } else { "not_null" };
-        let name = quote(&self.reserve_name(table, column, label));
+        let server_needs_default_name = self.context.version >= 18 && self.context.fix_version < 18;
+        let suffix = if server_needs_default_name {
+            "not_null_check"
+        } else {
+            "not_null"
+        };
+        let name = quote(&self.reserve_name(table, column, suffix));
         let validate = self.alter(table, &[format!("VALIDATE CONSTRAINT {name}")]);
         let quoted = quote(column);
+        // From PostgreSQL 18 on, a NOT NULL constraint can itself be added as NOT VALID.
         if self.context.fix_version >= 18 {
             return SafeSql {
                 actions: vec![format!("ADD CONSTRAINT {name} NOT NULL {quoted} NOT VALID")],
@@ -98,6 +104,7 @@ impl Analyzer<'_> {
                 ..SafeSql::default()
             };
         }
+        // On older versions, a temporary validated CHECK constraint lets SET NOT NULL skip the scan.
         let check = format!("ADD CONSTRAINT {name} CHECK ({quoted} IS NOT NULL) NOT VALID");
         SafeSql {
             before: vec![self.alter(table, &[check]), validate],
@@ -120,19 +127,19 @@ impl Analyzer<'_> {
         let name = self.name_for(table, constraint);
         // The name may still belong to a constraint that the same statement drops. The index then gets a temporary
         // name, and USING INDEX renames it.
-        let taken = self.names.dropped.contains(&name)
+        let name_is_taken = self.names.dropped.contains(&name)
             || self.catalog.is_relation(&table.in_same_schema(name.as_str()));
-        let primary = matches!(constraint.kind, ConstraintKind::PrimaryKey { .. });
-        let (keyword, label) = if primary {
+        let is_primary_key = matches!(constraint.kind, ConstraintKind::PrimaryKey { .. });
+        let (keyword, suffix) = if is_primary_key {
             ("PRIMARY KEY", "pkey")
         } else {
             ("UNIQUE", "key")
         };
-        let index = if taken {
+        let index = if name_is_taken {
             // The index is built before the drop, so treat the dropped names as in use while choosing its name.
             let dropped = std::mem::take(&mut self.names.dropped);
             self.names.assigned.extend(dropped.iter().cloned());
-            let index = self.reserve_name(table, "", label);
+            let index = self.reserve_name(table, "", suffix);
             self.names.assigned.retain(|given| !dropped.contains(given));
             self.names.dropped = dropped;
             index
@@ -148,6 +155,7 @@ impl Analyzer<'_> {
             columns: parts.columns,
             ..SafeSql::default()
         };
+        // A primary key needs NOT NULL columns. Prepare those too, so that adding it does not scan the table.
         if let ConstraintKind::PrimaryKey { columns, .. } = &constraint.kind {
             for column in columns {
                 if !self.is_not_null(table, column) {
@@ -235,6 +243,7 @@ impl Analyzer<'_> {
     /// Adds a UNIQUE or PRIMARY KEY constraint to the partitioned table alone (`ONLY`), then adds the constraint to
     /// each partition and attaches its index.
     pub(super) fn partitioned_key_sql(&mut self, table: &Name, constraint: &Constraint) -> Vec<String> {
+        // There is no replacement if an index cannot express the constraint, or if the statement already has `ONLY`.
         let (Some(parts), false) = (key_parts(&constraint.body), self.only) else {
             return Vec::new();
         };

@@ -1,5 +1,8 @@
 //! Applies statements to the catalog, the DDL linter's in-memory model of the schema. Only details that the analysis of
 //! later statements needs are tracked.
+//!
+//! `resolve` finds the existing object that a name refers to, and `qualify_new` gives a new object's name its schema.
+//! New objects record `self.file`, the number of the migration file that creates them.
 
 use super::{Catalog, Domain, Index, Kind, PendingNames, Sequence, Table, Trigger};
 use crate::model::{DomainAction, DroppedKind, IndexAction, Name, StatementKind, TypeAction, identifier};
@@ -7,6 +10,7 @@ use crate::model::{DomainAction, DroppedKind, IndexAction, Name, StatementKind, 
 impl Catalog {
     /// Updates the catalog with the effects of a statement.
     pub fn apply(&mut self, statement: &StatementKind) {
+        // Note the tables that may no longer be empty.
         self.track_rows(statement);
         match statement {
             StatementKind::CreateTable { .. } => self.create_table(statement),
@@ -191,6 +195,7 @@ impl Catalog {
                     self.published.insert(self.resolve(table), name.clone());
                 }
             }
+            // Apply the data-modifying statements of the `WITH` clause, and then the main statement.
             StatementKind::With { changes, query } => {
                 for statement in changes.iter().chain([&**query]) {
                     self.apply(statement);
@@ -201,6 +206,7 @@ impl Catalog {
                 for table in tables {
                     self.rename_table(&table, &Name::new(Some(to.clone()), table.name.clone()));
                 }
+                // `Name::new` stores the schema `public` as `None`, so normalize the old name in the same way.
                 let old_schema = Name::new(Some(from.clone()), "").schema;
                 let types = self.types.keys().chain(self.domains.keys());
                 let types: Vec<Name> = types.filter(|name| name.schema == old_schema).cloned().collect();
@@ -208,16 +214,19 @@ impl Catalog {
                     self.move_type(&ty, to);
                 }
             }
+            // Only the first schema of the path is tracked.
             StatementKind::Set { name, value, .. } if name == "search_path" => {
-                let first = value
+                let first_schema = value
                     .split(',')
                     .next()
                     .unwrap_or_default()
                     .trim()
                     .trim_matches(['\'', '"']);
-                let is_default_path =
-                    first.is_empty() || first == "public" || first == "default" || first == "pg_catalog";
-                self.search_path = (!is_default_path).then(|| identifier::truncate(first).to_owned());
+                let is_default_path = first_schema.is_empty()
+                    || first_schema == "public"
+                    || first_schema == "default"
+                    || first_schema == "pg_catalog";
+                self.search_path = (!is_default_path).then(|| identifier::truncate(first_schema).to_owned());
             }
             _ => {}
         }

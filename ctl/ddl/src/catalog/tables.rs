@@ -1,5 +1,8 @@
 //! Applies statements that create, alter or drop tables, columns and sequences to the catalog, the DDL linter's
 //! in-memory model of the schema.
+//!
+//! A table's `parents` are the tables that it inherits from or is a partition of, and only a partition has a `bound`.
+//! `self.file` is the number of the migration file being analyzed. `take_table` and `take_index` remove an entry.
 
 use super::naming::object_name;
 use super::{Catalog, Index, Kind, PendingNames, Sequence, Table};
@@ -39,19 +42,21 @@ impl Catalog {
             table.parents.push(self.resolve(parent));
             table.bound = Some(bound.clone());
         }
-        let sources: Vec<Name> = like
+        // Copy the columns of the tables named in `LIKE`, `INHERITS` and `PARTITION OF`.
+        let column_sources: Vec<Name> = like
             .iter()
             .chain(inherits)
             .chain(partition_of)
             .map(|name| self.resolve(name))
             .collect();
-        for source in sources {
+        for source in column_sources {
             if let Some(from) = self.tables.get(&source) {
                 table.columns.extend(from.columns.iter().cloned());
             }
         }
         self.put_table(name.clone(), table);
         for column in columns {
+            // An entry without a type declares no new column.
             if !column.ty.base.is_empty() {
                 self.add_column(&name, column);
             }
@@ -93,6 +98,7 @@ impl Catalog {
         }
         match &mut constraint.kind {
             ConstraintKind::Unique { columns, index } | ConstraintKind::PrimaryKey { columns, index } => {
+                // With `USING INDEX`, the constraint takes its columns from that index.
                 if let Some(old) = index
                     .as_ref()
                     .and_then(|old| self.take_index(&table.in_same_schema(old.clone())))
@@ -152,6 +158,7 @@ impl Catalog {
                     }
                 });
             }
+            // PostgreSQL also accepts ALTER TABLE ... RENAME for an index.
             TableAction::Rename(to) if self.indexes.contains_key(table) => {
                 let indexed_table = self.indexes[table].table.clone();
                 self.rename_constraint(&indexed_table, &table.name, to);
@@ -222,7 +229,7 @@ impl Catalog {
         });
         match action {
             TableAction::DropColumn { column, .. } => {
-                let uses = |index: &Index| {
+                let uses_column = |index: &Index| {
                     index.keys.contains(&Some(column.clone()))
                         || index
                             .expressions
@@ -232,7 +239,7 @@ impl Catalog {
                 };
                 let dropped_indexes: Vec<Name> = self
                     .indexes_of(table)
-                    .filter(|(_, index)| uses(index))
+                    .filter(|(_, index)| uses_column(index))
                     .map(|(name, _)| name.clone())
                     .collect();
                 for index in dropped_indexes {
@@ -284,7 +291,8 @@ impl Catalog {
             | DroppedKind::ForeignTable
             | DroppedKind::View
             | DroppedKind::MaterializedView => {
-                let children: Vec<Name> = self
+                // Partitions are dropped with their table. Tables that merely inherit from it are not removed here.
+                let partitions: Vec<Name> = self
                     .descendants(name)
                     .into_iter()
                     .filter(|child| self.tables.get(child).is_some_and(|table| table.bound.is_some()))
@@ -294,15 +302,17 @@ impl Catalog {
                 for view in views {
                     self.drop_object(DroppedKind::View, &view);
                 }
-                let referring: Vec<Name> = self.referencing(name).map(|(other, _)| other.clone()).collect();
-                for other in referring {
+                // Remove the foreign keys that reference the table.
+                let referencing_tables: Vec<Name> =
+                    self.referencing(name).map(|(other, _)| other.clone()).collect();
+                for other in referencing_tables {
                     self.update_table(&other, |entry| {
                         entry.constraints.retain(|constraint| {
                             !matches!(&constraint.kind, ConstraintKind::ForeignKey { parent, .. } if parent == name)
                         });
                     });
                 }
-                for table in children.iter().chain([name]) {
+                for table in partitions.iter().chain([name]) {
                     self.take_table(table);
                     let indexes: Vec<Name> = self.indexes_of(table).map(|(name, _)| name.clone()).collect();
                     for index in indexes {
@@ -310,13 +320,14 @@ impl Catalog {
                     }
                 }
                 self.triggers
-                    .retain(|trigger| trigger.table != *name && !children.contains(&trigger.table));
+                    .retain(|trigger| trigger.table != *name && !partitions.contains(&trigger.table));
             }
             DroppedKind::Schema => {
                 let members: Vec<Name> = self.in_schema(&name.name).cloned().collect();
                 for table in members {
                     self.drop_object(DroppedKind::Table, &table);
                 }
+                // `Name::new` stores the schema `public` as `None`, so normalize the name in the same way.
                 let schema = Name::new(Some(name.name.clone()), "").schema;
                 self.types.retain(|ty, _| ty.schema != schema);
                 self.domains.retain(|domain, _| domain.schema != schema);

@@ -1,11 +1,16 @@
 //! Generates the steps that open a new schema version, so that the new application can use it while the old one keeps
-//! running. The steps leave the old version unchanged, and each can be undone. The old version is the tables
-//! themselves, and the new version is a schema of views.
+//! running. The old version is the tables themselves, and the new version is a schema of views. The steps leave the old
+//! version unchanged, and each can be undone.
 //!
-//! A column whose type changes gets a shadow column of the new type, which is backfilled (filled for existing rows, in
-//! batches). A `twin` is the replacement of an index or constraint for the shadow columns. Two triggers, named "first"
-//! and "last" for their firing order, keep the columns in sync. The `up` conversion computes the new value from the old
-//! one, and `down` does the reverse.
+//! A column whose type changes gets a *shadow column* of the new type. The steps are, in order:
+//!
+//! * Register the version.
+//! * Add the shadow columns, and a trigger that computes them with the `up` conversion, from the old type to the new.
+//!   This trigger is called "last", because it fires after the table's own triggers.
+//! * Backfill the shadow columns, that is, fill them in the existing rows, in batches.
+//! * Give each index and constraint of a changed column a `twin`, its counterpart on the shadow column.
+//! * Create the views, and the "first" trigger, which copies the new application's writes to the old columns with the
+//!   `down` conversion.
 
 use super::functions::{self, backfill_function, conversion_sql, first_function, last_function};
 use super::{Expansion, Index, IndexPart, NO_UNDO, Table, basic_step, literal, transaction, views};
@@ -17,10 +22,11 @@ use crate::plan::{Class, Step};
 /// # Errors
 /// Fails if the expansion cannot be serialized.
 pub fn steps(expansion: &Expansion) -> Result<Vec<Step>, serde_json::Error> {
+    // Prepare the shadow columns of every table before any table is opened to the new version.
     let mut steps = vec![register(expansion)?];
-    for (number, table) in expansion.tables.iter().enumerate() {
+    for (table_index, table) in expansion.tables.iter().enumerate() {
         if table.has_shadows() {
-            steps.push(add_shadow_columns(expansion, table, number));
+            steps.push(add_shadow_columns(expansion, table, table_index));
             steps.push(backfill_step(table));
             for index in &table.indexes {
                 match table.partitioned {
@@ -30,7 +36,7 @@ pub fn steps(expansion: &Expansion) -> Result<Vec<Step>, serde_json::Error> {
                         &index.twin,
                         index.unique,
                         &index.definition,
-                        false,
+                        false, // `if_exists`: unlike a partition, the table must still exist.
                     )),
                 }
             }
@@ -39,9 +45,10 @@ pub fn steps(expansion: &Expansion) -> Result<Vec<Step>, serde_json::Error> {
             steps.push(verify(table));
         }
     }
-    for (number, table) in expansion.tables.iter().enumerate() {
-        steps.push(open_table_step(expansion, table, number));
+    for (table_index, table) in expansion.tables.iter().enumerate() {
+        steps.push(open_table_step(expansion, table, table_index));
     }
+    // Mark the version as open. The arguments of `transaction` are the SQL, the locks that it takes, and its undo.
     let version = literal(&expansion.version);
     steps.push(transaction(
         vec![format!(
@@ -60,6 +67,7 @@ fn register(expansion: &Expansion) -> Result<Step, serde_json::Error> {
     let schema = expansion.schema();
     let version = literal(&expansion.version);
     let mut sql = vec![format!("CREATE SCHEMA {schema}")];
+    // A usage marker is a sequence that stores the time of one version's last write.
     for side in ["old", "new"] {
         sql.push(format!(
             "CREATE SEQUENCE {} MINVALUE 0",
@@ -77,9 +85,11 @@ fn register(expansion: &Expansion) -> Result<Step, serde_json::Error> {
     Ok(transaction(sql, Vec::new(), undo))
 }
 
-/// Adds the shadow columns and the trigger that maintains them. `number` is the table's position in `expansion.tables`.
-fn add_shadow_columns(expansion: &Expansion, table: &Table, number: usize) -> Step {
+/// Adds the shadow columns and the trigger that maintains them. `table_index` is the table's position in
+/// `expansion.tables`.
+fn add_shadow_columns(expansion: &Expansion, table: &Table, table_index: usize) -> Step {
     let name = table.sql();
+    // Only the "last" trigger is created here.
     let (_, trigger) = functions::trigger_names(expansion);
     let added: Vec<String> = table
         .shadows()
@@ -111,10 +121,10 @@ fn add_shadow_columns(expansion: &Expansion, table: &Table, number: usize) -> St
             sql.push(format!("EXPLAIN UPDATE {name} AS it SET {old} = {down}"));
         }
     }
-    sql.push(backfill_function(expansion, table, number));
+    sql.push(backfill_function(expansion, table, table_index));
     sql.push(format!(
         "CREATE TRIGGER {trigger} BEFORE INSERT OR UPDATE ON {name} FOR EACH ROW EXECUTE FUNCTION {}()",
-        functions::function_name(expansion, number, "last")
+        functions::function_name(expansion, table_index, "last")
     ));
     // The trigger must also fire for rows applied by a subscription.
     sql.push(format!("ALTER TABLE {name} ENABLE ALWAYS TRIGGER {trigger}"));
@@ -135,11 +145,11 @@ fn add_shadow_columns(expansion: &Expansion, table: &Table, number: usize) -> St
 /// time of each version's last write.
 pub fn drop_helper_objects(expansion: &Expansion) -> Vec<String> {
     let mut sql = Vec::new();
-    for (number, _) in expansion.tables.iter().enumerate() {
+    for (table_index, _) in expansion.tables.iter().enumerate() {
         for which in ["first", "last"] {
             sql.push(format!(
                 "DROP FUNCTION IF EXISTS {}()",
-                functions::function_name(expansion, number, which)
+                functions::function_name(expansion, table_index, which)
             ));
         }
     }
@@ -254,6 +264,7 @@ fn create_parent_indexes(table: &Table, index: &Index) -> Vec<String> {
         format!("CREATE {kind} {} ON ONLY {on} {definition}", quote(twin))
     };
     let mut sql = vec![create_empty_index(&index.twin, &table.sql(), &index.definition)];
+    // A partition that is itself partitioned also gets an empty index, attached to its parent's index (`above`).
     for part in index.parts.iter().filter(|part| !part.leaf) {
         sql.push(create_empty_index(&part.twin_name, &part.table, &part.definition));
         sql.push(format!(
@@ -334,7 +345,7 @@ fn constraint_steps(table: &Table) -> Vec<Step> {
             true,
         ))
     });
-    let migrated = table.constraints.iter().map(|constraint| {
+    let twins = table.constraints.iter().map(|constraint| {
         (
             quote(&constraint.twin),
             constraint.definition.clone(),
@@ -343,12 +354,12 @@ fn constraint_steps(table: &Table) -> Vec<Step> {
         )
     });
     let mut steps = Vec::new();
-    for (constraint, definition, parent, validated) in not_null.chain(migrated) {
+    for (constraint, definition, referenced_table, validated) in not_null.chain(twins) {
         // Adding a foreign key briefly blocks writes to both tables. Adding a CHECK also blocks reads of its table.
-        let locks = match &parent {
-            Some(parent) => vec![
+        let locks = match &referenced_table {
+            Some(referenced_table) => vec![
                 (name.clone(), "ShareRowExclusiveLock".to_owned()),
-                (parent.clone(), "ShareRowExclusiveLock".to_owned()),
+                (referenced_table.clone(), "ShareRowExclusiveLock".to_owned()),
             ],
             None => exclusive_locks(table),
         };
@@ -406,25 +417,27 @@ fn non_blocking_step(sql: String) -> Step {
 
 /// Builds the step that makes the new version writable. Its lock waits for running writers, so that none still uses the
 /// one-way backfill function.
-fn open_table_step(expansion: &Expansion, table: &Table, number: usize) -> Step {
+fn open_table_step(expansion: &Expansion, table: &Table, table_index: usize) -> Step {
     let name = table.sql();
+    // This step adds the "first" trigger.
     let (trigger, _) = functions::trigger_names(expansion);
     let mut sql = Vec::new();
     let mut undo = vec![format!("DROP VIEW {}", expansion.view(table))];
     let mut locks = Vec::new();
     if table.has_shadows() {
         locks.extend(with_partitions(table, "ShareRowExclusiveLock"));
-        let function = functions::function_name(expansion, number, "first");
-        sql.push(first_function(expansion, table, number));
+        let function = functions::function_name(expansion, table_index, "first");
+        sql.push(first_function(expansion, table, table_index));
         sql.push(format!(
             "CREATE TRIGGER {trigger} BEFORE INSERT OR UPDATE ON {name} FOR EACH ROW EXECUTE FUNCTION {function}()"
         ));
         sql.push(format!("ALTER TABLE {name} ENABLE ALWAYS TRIGGER {trigger}"));
-        sql.push(last_function(expansion, table, number));
+        // This replaces the backfill function of the existing "last" trigger.
+        sql.push(last_function(expansion, table, table_index));
         // Check after creating the trigger, whose lock prevents new partitions from being added.
         sql.extend(check_indexes_valid(table));
         undo.push(format!("DROP TRIGGER {trigger} ON {name}"));
-        undo.push(backfill_function(expansion, table, number));
+        undo.push(backfill_function(expansion, table, table_index));
     }
     sql.extend(views::create_view(expansion, table));
     transaction(sql, locks, undo)

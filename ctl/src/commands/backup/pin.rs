@@ -79,6 +79,7 @@ pub async fn pin(format: Format, args: &PinArgs) -> Result<(), Failure> {
             }
         }
     }
+    // If no repository pinned the backup, any error is fatal, even that the backup does not exist.
     if pinned.is_empty()
         && let Some(error) = errors.pop()
     {
@@ -88,13 +89,13 @@ pub async fn pin(format: Format, args: &PinArgs) -> Result<(), Failure> {
     if format == Format::Json {
         return output::json(&pinned);
     }
-    let status = match (args.hold, until_ms) {
+    let retention = match (args.hold, until_ms) {
         (true, _) => "on legal hold until removed with `pgctl backup unpin --hold`".to_owned(),
         (_, Some(until)) => format!("kept until {}", utc(u64::try_from(until).unwrap_or(0))),
         _ => "kept until unpinned with `pgctl backup unpin`".to_owned(),
     };
     for result in &pinned {
-        output::line(format!("{} in {}: {status}", args.id, result.repository))?;
+        output::line(format!("{} in {}: {retention}", args.id, result.repository))?;
     }
     Ok(())
 }

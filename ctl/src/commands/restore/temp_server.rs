@@ -19,11 +19,14 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const LOG_LINES: usize = 8;
 
 /// Returns settings that disable TCP and durability and use little memory.
-pub(super) fn settings(data: &Path) -> Vec<(&'static str, String)> {
+pub(super) fn settings(data_dir: &Path) -> Vec<(&'static str, String)> {
     let text = str::to_owned;
     vec![
         ("listen_addresses", String::new()),
-        ("hba_file", data.with_file_name(HBA_FILE).display().to_string()),
+        (
+            "hba_file",
+            data_dir.with_file_name(HBA_FILE).display().to_string(),
+        ),
         ("ssl", text("off")),
         ("logging_collector", text("off")),
         ("log_destination", text("stderr")),
@@ -46,8 +49,8 @@ pub(super) struct RestoredServer {
 impl RestoredServer {
     /// Restores a backup into a new directory under `parent_dir`, and recovers it to the target.
     pub(super) async fn restore(args: &Args, parent_dir: &Path) -> Result<RestoredServer, Failure> {
-        let opened = args.which.open().await?;
-        let plan = plan_restore(args, &opened).await?;
+        let repository = args.which.open().await?;
+        let plan = plan_restore(args, &repository).await?;
         let postgres = args.which.postgres()?;
         let account = Account::resolve(args.os_user.as_deref(), postgres.os_user.as_deref())?;
         let dir = parent_dir
@@ -59,13 +62,15 @@ impl RestoredServer {
                 ))
             })?
             .join(format!("pgctl-scratch-{}", std::process::id()));
-        let failed = |error: std::io::Error| {
+        let prepare_error = |error: std::io::Error| {
             Failure::local(format!(
                 "could not prepare directory \"{}\": {error}",
                 dir.display()
             ))
         };
-        os_account::managed::create_dir(&dir, 0o700).map_err(failed)?;
+        os_account::managed::create_dir(&dir, 0o700).map_err(prepare_error)?;
+        // From here on, an early return removes the directory. Without `--bin-dir`, use the binaries of the backup's
+        // major version, which is `server_version / 10_000`.
         let mut temp_server = RestoredServer {
             dir: dir.clone(),
             server: TempServer::owning_dir(&dir, |dir, error| {
@@ -82,23 +87,33 @@ impl RestoredServer {
             postgres,
         };
         if let Some(account) = &account {
-            // This call fails with a clear error if the account cannot enter a parent directory.
+            // Give the directory to the server's account. This fails with a clear error if the account cannot enter a
+            // parent directory. `false` means that the path does not come from the backup, so it is trusted.
             account.provide_dir(&dir, false)?;
         }
+        // Run an ordinary restore, configured so that the server uses the private socket and is promoted at the target.
         let temp_args = Args {
             port: PORT,
             socket_dir: dir.clone(),
             action: super::Action::Promote,
             ..args.clone()
         };
-        let data = temp_server.server.data_dir().to_owned();
+        let data_dir = temp_server.server.data_dir().to_owned();
         // Put all tablespaces in the temporary directory, so that they are removed with it.
         let mappings = tablespaces::map_under(&dir.join("tablespaces"), &plan)?;
-        tablespaces::check(&temp_args, &data, &plan, &mappings)?;
+        tablespaces::check(&temp_args, &data_dir, &plan, &mappings)?;
         // Only the server's account can reach the socket directory.
-        os_account::write(dir.join(HBA_FILE), "local all all trust\n").map_err(failed)?;
-        temp_server.server.create_log().map_err(failed)?;
-        restore(&temp_args, &data, &opened, &plan, &mappings, account.as_ref()).await?;
+        os_account::write(dir.join(HBA_FILE), "local all all trust\n").map_err(prepare_error)?;
+        temp_server.server.create_log().map_err(prepare_error)?;
+        restore(
+            &temp_args,
+            &data_dir,
+            &repository,
+            &plan,
+            &mappings,
+            account.as_ref(),
+        )
+        .await?;
         temp_server.start(account.as_ref()).await?;
         Ok(temp_server)
     }

@@ -25,24 +25,25 @@ pub async fn run(
     path: &Path,
     is_background: bool,
 ) -> Result<(), Failure> {
-    let stop = |message: String| Failure::StopRecovery { message };
+    let stop_recovery = |message: String| Failure::StopRecovery { message };
     let name = match WalName::parse(name) {
         Some(name) => name,
         None => return Err(Failure::WalNotFound),
     };
     let text = limits::read(plan_file).map_err(|error| {
-        stop(format!(
+        stop_recovery(format!(
             "could not read restore plan \"{}\": {error}",
             plan_file.display()
         ))
     })?;
     let plan: RecoveryPlan = serde_json::from_slice(&text).map_err(|error| {
-        stop(format!(
+        stop_recovery(format!(
             "invalid restore plan \"{}\": {error}",
             plan_file.display()
         ))
     })?;
     let data_dir = plan_file.parent().unwrap_or(Path::new("."));
+    // A background process prefetches segments. Start it if recovery will need more of them, and ask it for this one.
     if let WalName::Segment(segment) = name {
         if is_background {
             return prefetch_process::serve(repository_args, plan, segment, data_dir).await;
@@ -54,27 +55,29 @@ pub async fn run(
             return Ok(());
         }
     }
+    // The file was not prefetched. Fetch it directly, and retry while the repository is unavailable.
     let begun = Instant::now();
-    let mut pause = FIRST_PAUSE;
+    let mut retry_delay = FIRST_PAUSE;
     loop {
         match fetch(repository_args, &plan, name, data_dir).await {
             Ok(Some(fetched)) => {
-                return write_atomically(path, &fetched)
-                    .map_err(|error| stop(format!("could not write file \"{}\": {error}", path.display())));
+                return write_atomically(path, &fetched).map_err(|error| {
+                    stop_recovery(format!("could not write file \"{}\": {error}", path.display()))
+                });
             }
             Ok(None) => return Err(Failure::WalNotFound),
             Err(error) if !error.is_retryable() || begun.elapsed() >= RETRY_TIMEOUT => {
-                return Err(stop(error.to_string()));
+                return Err(stop_recovery(error.to_string()));
             }
             Err(error) => {
                 eprintln!(
                     "pgctl: {error}; retrying in {}",
-                    agent_core::units::HumanDuration(pause)
+                    agent_core::units::HumanDuration(retry_delay)
                 )
             }
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        tokio::time::sleep(retry_delay).await;
+        retry_delay = (retry_delay * 2).min(LONGEST_PAUSE);
     }
 }
 
@@ -100,6 +103,7 @@ impl FetchError {
     }
 }
 
+/// Makes one attempt to fetch and validate a file. Returns `None` if the plan does not include it.
 async fn fetch(
     repository_args: &RepositoryArgs,
     plan: &RecoveryPlan,

@@ -1,15 +1,13 @@
 //! The commands that are written to the Raft log, and the evidence that justifies a new primary.
 //!
-//! Terms (see `docs/safety.md`, sections 2 to 4):
+//! Time is divided into numbered *epochs*. In each, only one node, the *lease holder*, may be primary. To change the
+//! primary, the *coordinator* (the part of the Raft leader that makes cluster-wide decisions) collects *pledges*, which
+//! are durable commitments of nodes never to support an earlier epoch again. It then proposes a *grant* of the next
+//! epoch (`ChangeEpoch`), which must pass the checks of the *promotion gate*. The new primary's commits wait for `k`
+//! standbys out of a set, as its *synchronous rule* specifies. See `docs/safety.md`, sections 2 to 4.
 //!
-//! * An *epoch* is a numbered period in which only one node, the *lease holder*, may be primary. A *grant* starts one.
-//! * A *pledge* is a node's durable commitment never to support an earlier epoch again.
-//! * The *promotion gate* is the set of checks that must pass before a grant.
-//! * A *synchronous rule* makes commits wait for `k` standbys out of a set.
-//! * The *feature level* is the protocol version that all agents understand.
-//! * The *coordinator* is the part of the Raft leader that makes cluster-wide decisions.
-//!
-//! The `serde` renames keep the names under which released versions store the commands.
+//! Some commands and fields require a *feature level*, the protocol version that all agents understand. The `serde`
+//! renames keep the names under which released versions store the commands.
 
 use super::{JobCommand, Member, Secrets, Settings, StonithProof, SyncRule};
 use crate::ids::{DataId, Epoch, NodeId, RequestId};
@@ -407,7 +405,7 @@ pub struct EpochChange {
     pub decided: Option<super::GateDecision>,
 }
 
-/// Matches the commands that store their time in the field `at`.
+/// Expands to a pattern that matches every command with the field `at`, and binds that field to the given name.
 macro_rules! with_time {
     ($at:ident) => {
         Command::AddMember { at: $at, .. }

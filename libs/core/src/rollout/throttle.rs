@@ -64,6 +64,7 @@ pub fn throttle_reason(load: &ServerLoad, limits: &RolloutLimits) -> Option<Stri
             load.lag_ms, limits.lag_ms
         ));
     }
+    // A logical slot may lag four times as far as a standby.
     if load.slot_lag_bytes > limits.lag_bytes.saturating_mul(4) {
         return Some(format!(
             "a logical slot is {} behind (limit: {})",
@@ -113,9 +114,11 @@ pub fn throttle_reason(load: &ServerLoad, limits: &RolloutLimits) -> Option<Stri
 pub fn next_batch_size(rows: u64, update_ms: u64, overhead_ms: u64, limits: &RolloutLimits) -> u64 {
     let target_ms = limits.batch_ms.max(1);
     let rows_for_target = |took_ms: u64| rows.saturating_mul(target_ms) / took_ms.max(1);
-    let without_overhead = rows_for_target(update_ms.saturating_sub(overhead_ms));
+    let rows_without_overhead = rows_for_target(update_ms.saturating_sub(overhead_ms));
     rows_for_target(update_ms)
-        .max(without_overhead.min(rows.max(INITIAL_BATCH_ROWS)))
+        // Discounting the overhead may keep the current size, or restore the initial one, but not exceed both.
+        .max(rows_without_overhead.min(rows.max(INITIAL_BATCH_ROWS)))
+        // From one batch to the next, at most double the size, and keep at least a quarter of it.
         .min(rows.saturating_mul(2))
         .max(rows / 4)
         .clamp(MIN_BATCH_ROWS, MAX_BATCH_ROWS)

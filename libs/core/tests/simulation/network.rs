@@ -16,6 +16,7 @@ pub enum DatagramPolicy {
 #[derive(Debug, Clone)]
 pub struct Network {
     nodes: usize,
+    /// Whether each directed link is cut.
     cut: Vec<bool>,
     /// The treatment of datagrams on each directed link. Other traffic is unaffected.
     datagrams: Vec<DatagramPolicy>,
@@ -111,6 +112,7 @@ impl Network {
         }
     }
 
+    /// Removes all cuts, loss, datagram policies and extra delay. Outdated addresses remain.
     pub fn heal(&mut self) {
         self.cut.fill(false);
         self.datagrams.fill(DatagramPolicy::Pass);
@@ -120,6 +122,7 @@ impl Network {
 
     /// Draws the latency of one message: usually under a millisecond, occasionally up to `max_delay`.
     pub fn delay(&self, rng: &mut Rng) -> Time {
+        // The chance is per thousand, and the times are in microseconds.
         if rng.chance(950) {
             rng.between(100, 900)
         } else {

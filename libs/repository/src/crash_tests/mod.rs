@@ -98,8 +98,10 @@ impl Fixture {
         opened
     }
 
-    /// Runs `operation` repeatedly, crashing it at every `stride`th store call. `check` checks the resulting state. Returns
-    /// the number of crashes.
+    /// Runs `operation` on a fresh copy of the repositories again and again, with the crash `stride` store calls later
+    /// each time, until a run completes. This is done twice: the call that crashes first has no effect, and then takes
+    /// effect. After each run, `check` gets a label for the case and the resulting state. Returns the number of
+    /// crashes.
     async fn crash_at_each_call(
         &self,
         stride: usize,
@@ -108,9 +110,9 @@ impl Fixture {
     ) -> u64 {
         let mut crashes = 0;
         for takes_effect in [false, true] {
-            for calls in (1..).step_by(stride) {
+            for crash_at_call in (1..).step_by(stride) {
                 let fixture = self.fork();
-                let calls_left = Arc::new(AtomicU64::new(calls));
+                let calls_left = Arc::new(AtomicU64::new(crash_at_call));
                 let run = async {
                     let mut faulty = Vec::new();
                     for (config, store) in fixture.configs.iter().zip(&fixture.stores) {
@@ -120,7 +122,7 @@ impl Fixture {
                     operation(&faulty).await
                 };
                 let result = run.await;
-                let case = format!("killed at call {calls}, effect {takes_effect}");
+                let case = format!("killed at call {crash_at_call}, effect {takes_effect}");
                 let crashed = calls_left.load(Ordering::Relaxed) == 0;
                 assert_eq!(crashed, result.is_err(), "{case}: {result:?}");
                 check(&case, &fixture).await;
@@ -159,10 +161,12 @@ fn segment(number: u64, fill: u8) -> WalFileContent {
     file(WalName::Segment(name), segment_file(name, SYSTEM.0, fill))
 }
 
+/// Returns a validated WAL file of the test cluster.
 fn file(name: WalName, content: Vec<u8>) -> WalFileContent {
     WalFileContent::check(name, SYSTEM, content).expect("the content matches the name")
 }
 
+/// Returns the description of `node` as the archiver of a WAL file.
 fn source(node: &str) -> WalSource {
     WalSource {
         incarnation: incarnation(),
@@ -173,46 +177,49 @@ fn source(node: &str) -> WalSource {
     }
 }
 
+/// Archives `file` in `repository` as `node`.
 async fn put(repository: &Repository, file: &WalFileContent, node: &str) -> Result<(), Error> {
     let archiver = repository.with_wal_data_key(&incarnation()).await?;
     archiver.put_wal(file, &source(node)).await.map(drop)
 }
 
-/// Returns a tar archive of a data directory whose recovery needs segments 4 and 5. `base` is the content of the file
-/// `base/1`.
-fn archive(base: &[u8]) -> Vec<u8> {
-    let sum: String = crc32c::crc32c(base)
+/// Returns a tar archive of a data directory whose recovery needs segments 4 and 5. Its only data file is `base/1`.
+fn archive(base_file_content: &[u8]) -> Vec<u8> {
+    let checksum: String = crc32c::crc32c(base_file_content)
         .to_le_bytes()
         .iter()
         .map(|byte| format!("{byte:02x}"))
         .collect();
     let manifest = format!(
-        r#"{{"Files": [{{"Path": "base/1", "Size": {}, "Checksum-Algorithm": "CRC32C", "Checksum": "{sum}"}}],
+        r#"{{"Files": [{{"Path": "base/1", "Size": {}, "Checksum-Algorithm": "CRC32C", "Checksum": "{checksum}"}}],
             "WAL-Ranges": [{{"Timeline": 1, "Start-LSN": "{}", "End-LSN": "{}"}}]}}"#,
-        base.len(),
+        base_file_content.len(),
         Lsn(4 * MIB + 40),
         Lsn(5 * MIB + 40)
     );
+    // The control file begins with the system identifier. The rest is filler.
     let mut control = vec![3; 512];
     control[..8].copy_from_slice(&SYSTEM.0.to_le_bytes());
     [
-        // A real server sends the control file last, but the order must not matter.
+        // The tar type flag is `5` for a directory and `0` for a file. A real server sends the control file last, but
+        // the order must not matter.
         tar::tests::entry("global", b'5', b""),
         tar::tests::entry("global/pg_control", b'0', &control),
         tar::tests::entry("base", b'5', b""),
-        tar::tests::entry("base/1", b'0', base),
+        tar::tests::entry("base/1", b'0', base_file_content),
         tar::tests::entry("backup_manifest", b'0', manifest.as_bytes()),
+        // Two zeroed blocks end a tar archive.
         vec![0; 1024],
     ]
     .concat()
 }
 
-/// Stores a full backup whose file `base/1` has the content `base`.
+/// Stores a full backup whose file `base/1` has the given content.
 async fn back_up(
     repositories: &[Repository],
     id: &str,
     ended_ms: i64,
-    base: &[u8],
+    base_file_content: &[u8],
 ) -> Result<BackupMetadata, Error> {
     let identity = BackupIdentity {
         id: id.to_owned(),
@@ -226,7 +233,7 @@ async fn back_up(
         parent: None,
     };
     let mut writer = BackupWriter::begin(repositories, identity).await?;
-    writer.write(&archive(base)).await?;
+    writer.write(&archive(base_file_content)).await?;
     writer.finish(ended_ms).await
 }
 
@@ -240,29 +247,29 @@ fn fast_temp_dir() -> TempDir {
     created.expect("create a temporary directory")
 }
 
-fn write_recovery_signal(into: &Path) -> std::io::Result<()> {
-    fs::write(into.join(RECOVERY_SIGNAL), "")
+fn write_recovery_signal(data_dir: &Path) -> std::io::Result<()> {
+    fs::write(data_dir.join(RECOVERY_SIGNAL), "")
 }
 
 /// Returns whether a server could start on the directory. If so, asserts that the restore is complete.
-fn is_startable(case: &str, into: &Path, base: &[u8]) -> bool {
-    if !into.join("global/pg_control").exists() {
+fn is_startable(case: &str, data_dir: &Path, base_file_content: &[u8]) -> bool {
+    if !data_dir.join("global/pg_control").exists() {
         return false;
     }
     assert!(
-        into.join(RECOVERY_SIGNAL).exists(),
+        data_dir.join(RECOVERY_SIGNAL).exists(),
         "{case}: the server could start without recovery.signal"
     );
-    let found = fs::read(into.join("base/1")).unwrap_or_default();
+    let found = fs::read(data_dir.join("base/1")).unwrap_or_default();
     assert!(
-        found == base,
+        found == base_file_content,
         "{case}: the server could start with the wrong content"
     );
     true
 }
 
 /// Asserts that all objects verify and that every listed backup restores and has its WAL. Returns the backup IDs.
-async fn assert_intact(case: &str, repository: &Repository, base: &[u8]) -> Vec<String> {
+async fn assert_intact(case: &str, repository: &Repository, base_file_content: &[u8]) -> Vec<String> {
     let verified = verify(repository, &incarnation(), None, None, |_, _| {}).await;
     let verified = verified.expect("verify the repository");
     assert_eq!(verified.findings, [], "{case}: {}", repository.name());
@@ -276,11 +283,15 @@ async fn assert_intact(case: &str, repository: &Repository, base: &[u8]) -> Vec<
     {
         assert_eq!(entry.missing_wal(&archived), [], "{case}: {} lacks WAL", entry.id);
         let dir = fast_temp_dir();
-        let into = dir.path().join("data");
-        fs::create_dir(&into).expect("create the destination");
-        let restored = restore_into(repository, &entry, &into, &[], |_| {}, write_recovery_signal).await;
+        let data_dir = dir.path().join("data");
+        fs::create_dir(&data_dir).expect("create the destination");
+        let restored = restore_into(repository, &entry, &data_dir, &[], |_| {}, write_recovery_signal).await;
         assert!(restored.is_ok(), "{case}: {}: {restored:?}", entry.id);
-        assert!(is_startable(case, &into, base), "{case}: {}", entry.id);
+        assert!(
+            is_startable(case, &data_dir, base_file_content),
+            "{case}: {}",
+            entry.id
+        );
         ids.push(entry.id);
     }
     ids

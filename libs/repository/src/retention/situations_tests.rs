@@ -2,6 +2,9 @@
 //!
 //! One WAL segment is written per hour, so a segment's number is also its hour. `backup` takes an ID, a timeline and an
 //! hour. `outcome` returns the kept backups and the expired WAL as (timeline, first segment, last segment).
+//!
+//! `inventory_with` builds the archive from two lists: the segment ranges of each timeline, and each timeline's
+//! history, which consists of pairs of parent timeline and fork LSN. A segment has the size `MIB`.
 
 use super::*;
 use crate::backup::backup_metadata::BackupMetadata;
@@ -60,6 +63,7 @@ struct Fixture {
     backups: Vec<BackupMetadata>,
     inventory: Inventory,
     pins: Vec<Pin>,
+    /// The records of successful restore drills, which are test restores of a backup.
     proofs: Vec<DrillProof>,
     now_hour: u64,
 }
@@ -106,6 +110,7 @@ impl Fixture {
     }
 }
 
+/// Returns the policy that keeps the newest `count` backups.
 fn last(count: u32) -> RetentionPolicy {
     RetentionPolicy {
         last: Some(count),
@@ -113,6 +118,7 @@ fn last(count: u32) -> RetentionPolicy {
     }
 }
 
+/// Returns the policy that keeps a period, such as `3d`, restorable.
 fn within(text: &str) -> RetentionPolicy {
     RetentionPolicy {
         within: Some(text.parse().expect("the period should parse")),
@@ -120,7 +126,7 @@ fn within(text: &str) -> RetentionPolicy {
     }
 }
 
-/// Returns a fixture with daily backups `b0` to `b6`, starting at hour 10.
+/// Returns a fixture at hour 168, with the daily backups `b0` to `b6` at hours 10, 34, 58, 82, 106, 130 and 154.
 fn week() -> Fixture {
     let backups = (0..7).map(|day| backup(&format!("b{day}"), 1, day * HOURS_PER_DAY + 10));
     Fixture::new(7 * HOURS_PER_DAY, backups.collect())
@@ -128,10 +134,10 @@ fn week() -> Fixture {
 
 #[test]
 fn last_keeps_newest_backups_and_wal_since() {
-    let first_hour = |day: u64| day * HOURS_PER_DAY + 10;
+    let backup_hour = |day: u64| day * HOURS_PER_DAY + 10;
     assert_eq!(
         week().outcome(&last(2)),
-        ("b5 b6".to_owned(), vec![(1, 0, first_hour(5) - 1)])
+        ("b5 b6".to_owned(), vec![(1, 0, backup_hour(5) - 1)])
     );
     assert_eq!(week().outcome(&last(1)).0, "b6");
     assert_eq!(
@@ -180,16 +186,16 @@ fn calendar_rules_keep_one_backup_per_period() {
     let (kept, wal) = fixture.outcome(&policy);
     assert_eq!(kept, "d30 d45 d52 d57 d58 d59");
     let hour = |day: u64| day * HOURS_PER_DAY + 1;
-    let between = |from: u64, to: u64| (1, hour(from) + 1, hour(to) - 1);
+    let wal_between_days = |from: u64, to: u64| (1, hour(from) + 1, hour(to) - 1);
     assert_eq!(
         wal,
         [
             (1, 0, hour(30) - 1),
-            between(30, 45),
-            between(45, 52),
-            between(52, 57),
-            between(57, 58),
-            between(58, 59)
+            wal_between_days(30, 45),
+            wal_between_days(45, 52),
+            wal_between_days(52, 57),
+            wal_between_days(57, 58),
+            wal_between_days(58, 59)
         ],
         "all WAL since the newest backup must be kept"
     );
@@ -205,6 +211,8 @@ fn pins_and_holds_keep_backups_until_they_end() {
     let mut fixture = week();
     let now = i64::try_from(fixture.now_hour).expect("the hour should fit into an i64") * HOUR;
     fixture.pins = vec![
+        // The pins are: permanent, about to end, just ended, a legal hold whose end time is ignored, and a hold on a
+        // backup that does not exist.
         pin("b0", None, false),
         pin("b1", Some(now + 1), false),
         pin("b2", Some(now), false),
@@ -290,6 +298,7 @@ fn chain_counts_once_and_is_kept_complete() {
     pinned.pins = vec![pin("i1", None, false)];
     assert_eq!(pinned.outcome(&last(1)).0, "f1 i1 f2 i3 i4");
     let mut broken = Fixture::new(70, backups);
+    // Remove `f2`.
     broken.backups.remove(3);
     // i3 and i4 have lost their parent. Only restorable backups count.
     assert_eq!(broken.outcome(&last(1)).0, "f1 i1 i2");
@@ -316,11 +325,11 @@ fn the_calendar_prefers_full_backups() {
 fn abandoned_timelines_expire_by_time_not_number() {
     // A failover at hour 40 began timeline 2. A recovery to hour 20 of timeline 1 then abandoned it, and began timeline
     // 3.
-    let second: &[(u32, u64)] = &[(1, 40 * MIB + 5)];
-    let third: &[(u32, u64)] = &[(1, 20 * MIB + 5)];
+    let timeline_2_history: &[(u32, u64)] = &[(1, 40 * MIB + 5)];
+    let timeline_3_history: &[(u32, u64)] = &[(1, 20 * MIB + 5)];
     let mut inventory = with_hourly_timestamps(inventory_with(
         &[(1, 0..=39), (2, 40..=59), (3, 20..=29)],
-        &[(2, second), (3, third)],
+        &[(2, timeline_2_history), (3, timeline_3_history)],
     ));
     // Timeline 3 was written after the others.
     for number in 20..=29 {
@@ -357,12 +366,15 @@ fn abandoned_timelines_expire_by_time_not_number() {
 
 #[test]
 fn backups_before_failover_count_for_new_timeline() {
-    let second: &[(u32, u64)] = &[(1, 40 * MIB + 5)];
+    let timeline_2_history: &[(u32, u64)] = &[(1, 40 * MIB + 5)];
     let mut fixture = Fixture::new(
         60,
         vec![backup("a", 1, 10), backup("b", 1, 30), backup("c", 2, 50)],
     );
-    fixture.inventory = with_hourly_timestamps(inventory_with(&[(1, 0..=39), (2, 40..=59)], &[(2, second)]));
+    fixture.inventory = with_hourly_timestamps(inventory_with(
+        &[(1, 0..=39), (2, 40..=59)],
+        &[(2, timeline_2_history)],
+    ));
     assert_eq!(
         fixture.outcome(&last(1)),
         ("c".to_owned(), vec![(1, 0, 39), (2, 40, 49)])
@@ -429,13 +441,14 @@ fn keeps_wal_archived_after_window_began() {
 
 #[test]
 fn windows_show_what_can_be_restored() {
-    let second: &[(u32, u64)] = &[(1, 40 * MIB + 5)];
+    let timeline_2_history: &[(u32, u64)] = &[(1, 40 * MIB + 5)];
     let backups = vec![backup("a", 1, 10), backup("b", 1, 30), backup("c", 2, 50)];
     let inventory = with_hourly_timestamps(inventory_with(
         &[(1, 10..=10), (1, 30..=39), (2, 40..=59)],
-        &[(2, second)],
+        &[(2, timeline_2_history)],
     ));
     let found = windows(&backups, &inventory);
+    // Each restorable window is summarized as its timeline, its start and end hours, and its backups.
     let summary: Vec<(u32, i64, Option<i64>, String)> = found
         .iter()
         .map(|window| {

@@ -62,13 +62,16 @@ impl ReadAfterWrite {
             "SELECT count(*) FROM jepsen_read_after_write WHERE client = {} AND seq = {}",
             self.number, self.seq
         );
-        let end = Instant::now() + REPLAY_TIMEOUT;
+        let deadline = Instant::now() + REPLAY_TIMEOUT;
+        // Poll until the standby has replayed the commit, or the deadline has passed.
         let standby = loop {
             match standby_position(connection, timing).await {
                 Some(Some(standby)) if standby.is_past(timeline, commit_lsn) => break standby,
-                Some(Some(standby)) if Instant::now() >= end => break standby,
+                Some(Some(standby)) if Instant::now() >= deadline => break standby,
                 Some(Some(_)) => sleep(POLL).await,
+                // The server is not a standby.
                 Some(None) => return,
+                // The server did not respond.
                 None => {
                     target.connection = None;
                     return;

@@ -64,7 +64,7 @@ struct CopyState {
     last_sync: Option<Instant>,
     /// The postmaster whose slots were last compared with the primary's.
     compared: Option<i32>,
-    /// The primary that was last queried, and every slot name that has been seen on it.
+    /// The primary that was last queried (`.0`), and the names of all slots that it is known to have had (`.1`).
     seen_on_primary: (Option<Upstream>, BTreeSet<String>),
     /// Since when each of the primary's slots has had no local copy.
     missing: BTreeMap<String, Instant>,
@@ -85,14 +85,16 @@ struct SlotCopy {
 }
 
 impl SlotCopy {
-    /// Describes a copy installed at `at`. A recent `previous` copy in the same data directory counts as a failure.
+    /// Describes a copy installed at `at`. If the `previous` copy was installed in the same data directory within twice
+    /// the longest retry delay, it counts as lost, which lengthens the next delay.
     fn after(previous: Option<&SlotCopy>, data: Option<DataId>, at: Instant) -> SlotCopy {
-        let longest = RETRY_DELAYS[RETRY_DELAYS.len() - 1];
-        let failed = previous.filter(|previous| previous.data == data && at - previous.at < 2 * longest);
+        let longest_delay = RETRY_DELAYS[RETRY_DELAYS.len() - 1];
+        let lost_copy =
+            previous.filter(|previous| previous.data == data && at - previous.at < 2 * longest_delay);
         SlotCopy {
             at,
             data,
-            failures: failed.map_or(0, |previous| previous.failures + 1),
+            failures: lost_copy.map_or(0, |previous| previous.failures + 1),
         }
     }
 
@@ -141,6 +143,7 @@ impl LogicalSlots<'_> {
     /// On a standby of `primary`, advances or drops the copies of its logical slots, and stages the missing ones for
     /// the next start.
     pub async fn synchronize_logical_slots(self, primary: &Upstream) -> Result<(), PgError> {
+        // Run at most once per `SYNC_INTERVAL`.
         {
             let mut state = self.instance.slot_copies().lock();
             if state
@@ -153,17 +156,19 @@ impl LogicalSlots<'_> {
         }
         let postmaster = self.instance.process().pid();
         let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
+        // A primary, or a server without `wal_level = logical`, has no slots to copy.
         let Some(slot_settings) = read_slot_settings(&session).await? else {
             self.instance.slot_copies().reset();
             self.instance.slot_copies().lock().compared = postmaster;
             return Ok(());
         };
-        let source = self.instance.remote_servers().open_source(primary).await?;
+        let primary_session = self.instance.remote_servers().open_source(primary).await?;
         let local_slots = self.list(&session).await?;
-        let primary_slots = self.list(&source).await?;
+        let primary_slots = self.list(&primary_session).await?;
         // Compare both lists, and record since when each slot has been missing.
         let sync_plan = {
             let mut state = self.instance.slot_copies().lock();
+            // Remember the primary's slot names, and start over if the primary has changed.
             if state.seen_on_primary.0.as_ref() != Some(primary) {
                 state.seen_on_primary = (Some(primary.clone()), BTreeSet::new());
             }
@@ -175,8 +180,8 @@ impl LogicalSlots<'_> {
             state
                 .installed
                 .retain(|name, _| primary_slots.iter().any(|slot| slot.name == *name));
-            // The primary may have dropped a slot while this node was down. A leftover copy would hold back vacuum
-            // forever.
+            // A local copy also shows that the primary had the slot. It may have dropped it while this node was down,
+            // and a leftover copy would hold back vacuum forever.
             let data_dir = &self.config.data_dir;
             let copies = local_slots.iter().filter(|slot| {
                 self.instance.major() < STANDBY_DECODING_VERSION || state_file::is_copy(data_dir, &slot.name)
@@ -191,10 +196,11 @@ impl LogicalSlots<'_> {
                 slot_settings.syncs_natively,
                 &state.seen_on_primary.1,
             );
+            // Pair each missing slot with the time since which it has been missing.
             let missing = sync_plan.missing.iter().map(|slot| slot.name.clone());
             let since = |name: String| {
-                // If the slot had a copy that was invalidated, it is old enough already, so skip the wait for
-                // `MIN_SLOT_AGE`.
+                // If the slot had a copy that was invalidated, it is old enough already. Backdate the time to skip the
+                // wait for `MIN_SLOT_AGE`.
                 let had_copy = local_slots.iter().any(|copy| copy.name == name);
                 let since = state.missing.get(&name).copied();
                 let since = since.or_else(|| {
@@ -208,7 +214,7 @@ impl LogicalSlots<'_> {
             state.compared = postmaster;
             sync_plan
         };
-        // Execute the plan.
+        // Execute the plan: drop stale copies, stage missing ones, and advance the rest.
         for name in &sync_plan.remove {
             tracing::info!(
                 slot = name,
@@ -219,7 +225,7 @@ impl LogicalSlots<'_> {
         }
         let free_slots = slot_settings.max_slots.saturating_sub(local_slots.len());
         self.stage(
-            &source,
+            &primary_session,
             &sync_plan.missing,
             slot_settings.syncs_natively,
             free_slots,
@@ -241,7 +247,7 @@ impl LogicalSlots<'_> {
         // Older versions have no logical slots of their own on a standby.
         let all_are_copies = self.instance.major() < STANDBY_DECODING_VERSION;
         // A copy that was made after the list may be of a newer slot.
-        let is_newer = |name: &String| {
+        let is_newer_than_list = |name: &String| {
             self.instance
                 .slot_copies()
                 .lock()
@@ -249,20 +255,22 @@ impl LogicalSlots<'_> {
                 .get(name)
                 .is_some_and(|installed| installed.at.elapsed() <= age)
         };
-        let deleted: Vec<String> = slot_names(data_dir)
+        let stale_name_literals: Vec<String> = slot_names(data_dir)
             .iter()
             .flatten()
-            .filter(|name| !name.starts_with(crate::SLOT_PREFIX) && !names.contains(name) && !is_newer(name))
+            .filter(|name| {
+                !name.starts_with(crate::SLOT_PREFIX) && !names.contains(name) && !is_newer_than_list(name)
+            })
             .filter(|name| all_are_copies || is_copy(data_dir, name))
             .map(|name| sql_literal(name))
             .collect();
-        if deleted.is_empty() {
+        if stale_name_literals.is_empty() {
             return Ok(());
         }
         let sql = format!(
             "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
              WHERE slot_type = 'logical' AND NOT active AND slot_name IN ({})",
-            deleted.join(", ")
+            stale_name_literals.join(", ")
         );
         self.instance
             .control_queries()
@@ -289,7 +297,7 @@ impl LogicalSlots<'_> {
     /// Stages the missing slots that have existed for long enough.
     async fn stage(
         self,
-        source: &Session,
+        primary_session: &Session,
         missing: &[LogicalSlot],
         syncs_natively: bool,
         free_slots: usize,
@@ -308,14 +316,20 @@ impl LogicalSlots<'_> {
             };
             missing.iter().filter(is_eligible).cloned().collect::<Vec<_>>()
         };
-        self.stage_files(source, eligible, syncs_natively, free_slots, self.oldest_wal()?)
-            .await
+        self.stage_files(
+            primary_session,
+            eligible,
+            syncs_natively,
+            free_slots,
+            self.oldest_wal()?,
+        )
+        .await
     }
 
     /// Stages the state files of at most `free_slots` slots whose WAL is not older than `oldest_wal_lsn`.
     async fn stage_files(
         self,
-        source: &Session,
+        primary_session: &Session,
         slots: Vec<LogicalSlot>,
         syncs_natively: bool,
         free_slots: usize,
@@ -341,8 +355,12 @@ impl LogicalSlots<'_> {
             }
             let path = sql_literal(&format!("pg_replslot/{}/state", slot.name));
             let sql = format!("SELECT encode(pg_read_binary_file({path}, 0, 65536, false), 'hex')");
-            let text = source.text(ACTION, &sql, SQL_TIMEOUT).await?.unwrap_or_default();
+            let text = primary_session
+                .text(ACTION, &sql, SQL_TIMEOUT)
+                .await?
+                .unwrap_or_default();
             let file = from_hex(&text);
+            // Flag the copy of a `failover` slot as synced, so that PostgreSQL keeps it up to date itself.
             let file = match syncs_natively && slot.failover {
                 true => file.and_then(state_file::as_synced_copy),
                 false => file,
@@ -430,6 +448,7 @@ async fn read_slot_settings(session: &Session) -> Result<Option<SlotSettings>, P
     }))
 }
 
+/// Parses a row of the query in `list`.
 fn parse_slot(row: Vec<Option<String>>) -> Option<LogicalSlot> {
     let text = |at: usize| row.get(at)?.clone();
     let lsn = |at: usize| text(at)?.parse::<Lsn>().ok();

@@ -1,7 +1,8 @@
 //! The rules for which procedures (long operations, such as a switchover or restore) may start while another one is in
-//! progress.
+//! progress. Automatic failover is not a procedure, and nothing here can block it.
 //!
-//! Automatic failover is not a procedure, and nothing here can block it.
+//! Agents of different versions must apply a Raft log entry in the same way. Each rule therefore has a *feature level*,
+//! a protocol version, and takes part in applying the log only once all agents understand that version.
 
 use super::{PROCEDURE_LEVEL, ProcedureKind};
 use crate::cluster::outcome::conflict;
@@ -37,8 +38,8 @@ const CONDITIONS: [Condition; 7] = [
     Condition::Pause,
 ];
 
-/// Returns the feature level (the protocol version that all agents understand) from which `condition` blocks
-/// `procedure`; `None` if it never does. Released agents and logs contain only the entries of level 0.
+/// Returns the feature level from which `condition` blocks `procedure`; `None` if it never does. Released agents and
+/// their logs follow only the rules of level 0.
 fn blocks(condition: Condition, procedure: ProcedureKind) -> Option<u64> {
     use ProcedureKind::{
         Job, ManualFailover, PasswordRotation, Reinit, Restart, Restore, Rollout, SiteFollow, SitePromote,
@@ -147,7 +148,7 @@ impl Condition {
 }
 
 impl ClusterState {
-    /// Checks that `procedure` may start now.
+    /// Checks that `procedure` may start now, under the rules of all feature levels.
     ///
     /// # Errors
     /// Returns the first condition that blocks it.
@@ -163,7 +164,8 @@ impl ClusterState {
 
     fn check_conflicts(&self, procedure: ProcedureKind, level: u64) -> Result<(), Rejected> {
         let applies = |condition: &Condition| {
-            blocks(*condition, procedure).is_some_and(|since| since <= level) && condition.holds(self)
+            blocks(*condition, procedure).is_some_and(|rule_level| rule_level <= level)
+                && condition.holds(self)
         };
         CONDITIONS
             .into_iter()

@@ -47,6 +47,8 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
         return Some(Decision::wait("no-leader-of-the-site", reason));
     };
     let is_promoting = following.phase == SitePhase::TakingOver;
+    // The leader streams from the source cluster, until this cluster is being promoted. The other nodes stream from the
+    // leader.
     let source_upstream = choose_source_server(view, &following.site);
     let conf = match (leader == view.me, is_promoting) {
         (true, true) => Some(view.without_upstream()),
@@ -117,6 +119,8 @@ fn recover(view: &NodeView<'_>, wanted: &Conf) -> Decision<NodeAction> {
         .conf
         .as_ref()
         .is_some_and(|conf| conf.upstream != wanted.upstream);
+    // Restart only to switch to another upstream, and only once a test connection to the current one has a result
+    // (`answer`).
     match is_outdated && wanted.upstream.is_some() && diagnosis.answer.is_some() {
         true => Decision::execute("restart-to-stream", NodeAction::Stop).with_reason(reason),
         false => Decision::wait("server-replays", reason),
@@ -134,9 +138,11 @@ fn choose_source_server(view: &NodeView<'_>, site: &SourceSite) -> Upstream {
     let waited = view.without_stream_for();
     let count = site.servers.len().max(1);
     // Move on by one server for each elapsed timeout and each failed job.
-    let next = waited.as_secs() / SOURCE_SERVER_TIMEOUT.as_secs() + u64::from(view.memory.jobs_failed);
-    let next = usize::try_from(next).unwrap_or(0) % count;
-    let index = current.filter(|_| waited < SOURCE_SERVER_TIMEOUT).unwrap_or(next);
+    let next_index = waited.as_secs() / SOURCE_SERVER_TIMEOUT.as_secs() + u64::from(view.memory.jobs_failed);
+    let next_index = usize::try_from(next_index).unwrap_or(0) % count;
+    let index = current
+        .filter(|_| waited < SOURCE_SERVER_TIMEOUT)
+        .unwrap_or(next_index);
     let (host, port) = site.servers.get(index).cloned().unwrap_or_default();
     Upstream {
         host,
@@ -190,11 +196,14 @@ fn failed(view: &NodeView<'_>) -> Decision<NodeAction> {
     }
 }
 
+/// Returns the decision that moves the data directory out of the way, so that a new copy can be made.
 fn set_aside(source_upstream: &Upstream, why: String) -> Decision<NodeAction> {
     let source = source_upstream.clone();
     Decision::execute("set-data-aside", NodeAction::SetDataAside { why, source })
 }
 
+/// Decides for a stopped server: replaces its data after a failed or incomplete rewind, rewinds it if it has diverged,
+/// and otherwise starts it.
 fn start_or_repair(view: &NodeView<'_>, source_upstream: &Upstream, conf: Conf) -> Decision<NodeAction> {
     if let Err(at) = view.may_retry() {
         return failed(view).recheck_at(at, "try again");
@@ -225,6 +234,7 @@ fn stream(
     source_upstream: &Upstream,
     standby: &StandbyView,
 ) -> Decision<NodeAction> {
+    // Settings that are lower than on the primary pause replay until the server restarts.
     if let Some(remedy) = view
         .pg
         .not_streaming
@@ -235,6 +245,7 @@ fn stream(
             .with_reason(remedy.reason());
     }
     let is_leader = leader == view.me;
+    // The leader records the system identifier if the cluster has none yet. The caller sets the command's time.
     if let (true, None, Some(system_id)) = (is_leader, view.state.system_id, view.pg.system_id()) {
         let command = Command::AdoptSystem {
             node: view.me,
@@ -251,7 +262,7 @@ fn stream(
         return Decision::idle("streaming");
     }
     let waited = view.without_stream_for();
-    let name = match is_leader {
+    let upstream_name = match is_leader {
         true => format!("{}:{}", source_upstream.host, source_upstream.port),
         false => view.state.name_of(leader),
     };
@@ -260,12 +271,13 @@ fn stream(
         .not_streaming
         .as_ref()
         .and_then(|found| found.answer.as_ref());
+    // The standby does not stream. If it has diverged from its upstream, rewind it after a delay.
     if let Some(UpstreamAnswer::Diverged { at }) = answer {
         let epoch = view.state.epoch;
         let reason = Reason::blocked(
             "standby-is-on-the-line",
             format!(
-                "this standby's WAL ends at {}, but upstream \"{name}\" forked off that timeline at {at}",
+                "this standby's WAL ends at {}, but upstream \"{upstream_name}\" forked off that timeline at {at}",
                 standby.position
             ),
             format!(
@@ -279,7 +291,8 @@ fn stream(
             false => Decision::wait("not-streaming", reason),
         };
     }
-    match not_streaming::remedy_for_upstream(view, &name, None) {
+    // For any other cause, apply the remedy once the problem has persisted.
+    match not_streaming::remedy_for_upstream(view, &upstream_name, None) {
         Some(Remedy::Restart(reason)) if waited > REMEDY_DELAY => {
             Decision::execute("restart-to-stream", NodeAction::Stop).with_reason(reason)
         }
@@ -292,7 +305,7 @@ fn stream(
             Reason::blocked(
                 "standby-streams",
                 format!(
-                    "not streaming from upstream \"{name}\" for {} s",
+                    "not streaming from upstream \"{upstream_name}\" for {} s",
                     waited.as_secs()
                 ),
                 "The standby connects as soon as the source cluster has a writable primary.",

@@ -8,24 +8,28 @@ use crate::reason::Reason;
 /// Returns this node's decision during such an upgrade; `None` if the ordinary rules apply.
 pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let phase = view.state.stopped_by_upgrade()?;
-    let wait = |detail: &str| {
+    let wait_for_upgrade = |detail: &str| {
         let hint = "Check \"pgctl upgrade status\".";
         Decision::wait(
             "upgrade-under-way",
             Reason::blocked("no-upgrade-in-the-way", detail, hint),
         )
     };
-    // This node is the primary (`holder`) of the current epoch, its numbered term, and has not stopped its server yet.
+    // `holder` is the primary, and `epoch` numbers its term. `lease.fenced` is the latest epoch whose server this node
+    // has stopped, so a lower value means that the primary has yet to stop.
     if view.state.holder == Some(view.me) && view.lease.fenced < view.state.epoch {
         let why = "the cluster is stopped for a major upgrade";
-        return Some(restoring::stop_primary(view, why, wait));
+        return Some(restoring::stop_primary(view, why, wait_for_upgrade));
     }
     if phase == UpgradePhase::Stopping {
-        // The standbys keep running, to receive the remaining WAL.
-        return (view.state.holder == Some(view.me)).then(|| wait("the cluster is stopped for pg_upgrade"));
+        // The primary has stopped, and waits. The standbys get `None`: they keep running under the ordinary rules, to
+        // receive the remaining WAL.
+        return (view.state.holder == Some(view.me))
+            .then(|| wait_for_upgrade("the cluster is stopped for pg_upgrade"));
     }
+    // In all later phases, every server of this cluster must be down.
     Some(match restoring::is_up(&view.pg.server) {
         true => Decision::execute("down-for-the-upgrade", NodeAction::Stop),
-        false => wait("a server of another PostgreSQL version replaces this server"),
+        false => wait_for_upgrade("a server of another PostgreSQL version replaces this server"),
     })
 }

@@ -23,10 +23,18 @@ fn next(previous: &HealthSnapshot, server: Server, now: RequestTime) -> HealthSn
     }
 }
 
+/// Gives `node` a report from the primary, n1, that arrived at `now`.
+fn refresh_primary_report(node: &mut HealthSnapshot, now: RequestTime) {
+    let mut reports = view();
+    reports.reports.get_mut(&N1).expect("a report").0 = now.mono;
+    node.view = Arc::new(reports);
+}
+
 fn unresponsive() -> Server {
     Server::Unresponsive { why: String::new() }
 }
 
+/// Returns a standby that has no WAL receiver, and so does not stream.
 fn disconnected() -> Server {
     Server::Standby(StandbyView {
         receiver: None,
@@ -63,11 +71,13 @@ fn slow_probes_do_not_make_a_read_only_primary_pass() {
 #[test]
 fn standby_without_primary_serves_reads_during_grace_period() {
     let mut node = standby_snapshot();
+    // No other node reports, so there is no known primary.
     node.view = Arc::default();
     for (seconds, expected) in [(1, 200), (30, 200), (31, 503)] {
         let now = later(Duration::from_secs(seconds));
         node = next(&node, disconnected(), now);
         assert_eq!(http_get(READERS, &node, now).0, expected, "{seconds}");
+        // A limit of one byte on the lag is not met, and the standby does not count as synchronous.
         assert_eq!(http_get("/replica?lag=1", &node, now).0, 503);
         assert_eq!(http_get("/sync", &node, now).0, 503);
     }
@@ -78,9 +88,7 @@ fn the_grace_period_ends_if_the_same_primary_keeps_serving() {
     let now = later(Duration::from_secs(4));
     let mut node = next(&standby_snapshot(), disconnected(), now);
     assert_eq!(http_get(READERS, &node, now).0, 200);
-    let mut reports = view();
-    reports.reports.get_mut(&N1).expect("a report").0 = now.mono;
-    node.view = Arc::new(reports);
+    refresh_primary_report(&mut node, now);
     assert_eq!(http_get(READERS, &node, now).0, 503);
 }
 
@@ -96,9 +104,7 @@ fn slow_standby_serves_reads_during_grace_period() {
     for (seconds, expected) in [(1, 200), (30, 200), (31, 503)] {
         let now = later(Duration::from_secs(seconds));
         node = next(&node, unresponsive(), now);
-        let mut reports = view();
-        reports.reports.get_mut(&N1).expect("a report").0 = now.mono;
-        node.view = Arc::new(reports);
+        refresh_primary_report(&mut node, now);
         for path in ["/replica", "/replica?replication_state=streaming"] {
             assert_eq!(http_get(path, &node, now).0, expected, "{path} {seconds}");
         }
@@ -111,6 +117,7 @@ fn slow_standby_serves_reads_during_grace_period() {
 fn replica_check_rejects_stopped_standby_and_slow_primary() {
     let mut node = next(&standby_snapshot(), unresponsive(), NOW);
     let probe = node.probe.as_mut().expect("a probe");
+    // The postmaster itself has not responded for a minute, so the standby is not merely slow.
     Arc::make_mut(&mut probe.pg).probes.postmaster.silent_ms = 60_000;
     assert_status("/replica", &node, 503);
     assert_status("/replica", &next(&primary_snapshot(), unresponsive(), NOW), 503);
