@@ -1,14 +1,14 @@
 //! Executes the actions on the local PostgreSQL server that the pure decision function `decide::node` returns.
 //!
-//! These terms recur:
+//! `dispatch` runs short actions directly. Long ones, such as a copy or a rewind, are started as jobs or background
+//! tasks, so that the node loop keeps running.
 //!
-//! * An *epoch* is a numbered period in which at most one node may be primary.
-//! * A node *pledges* before a failover: it commits never to support the old epoch again, and disconnects its standby.
-//! * The *lineage* of a data directory is the epoch whose primary's timeline history it is known to follow.
-//!   `set_data_state(lineage, broken)` stores it, and whether a rewind or copy is unfinished.
-//! * To *fence* a server is to kill it. The *client gate* is open while a primary accepts writes.
-//! * `applied.conf`, behind the operation lock, is the configuration known to be in effect. An operation clears it
-//!   first.
+//! Operations on the server exclude each other through `operation_lock`. That lock also holds the configuration known
+//! to be in effect. An operation that may change it clears it first, so that after a failure it counts as unknown.
+//!
+//! An action also records what it does to the data directory, with `set_data_state(lineage, broken)`. `lineage` is the
+//! epoch (the numbered period of one primary) whose timeline history the directory is known to follow, and `broken`
+//! says that a rewind or copy is unfinished.
 
 pub(super) mod background;
 pub(super) mod proposals;
@@ -43,12 +43,15 @@ pub(super) async fn perform(
     let stops_server =
         action.stops_standby() || matches!(action, NodeAction::Restart | NodeAction::Shutdown { .. });
     let result = Box::pin(dispatch(node, server, action)).await;
+    // If the server is gone after an action that stops it, remember that the agent stopped it.
     if stops_server && server.instance.postmaster().borrow().is_none() {
         node.lock_state().memory.stopped_by_agent = true;
     }
     result
 }
 
+/// Runs or starts `action`. To fence the server is to kill it, and to open the client gate is to let a new primary
+/// accept writes.
 async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) -> Result<(), PerformError> {
     match action {
         NodeAction::CreateDatabase => {
@@ -159,12 +162,12 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
 async fn create_database(node: Arc<Node>) -> Result<(), PerformError> {
     // This agent's state may be too old to show that the database exists. A successful proposal confirms the choice
     // against the latest state.
-    let chosen = Command::ChooseCreator {
+    let choose_this_node = Command::ChooseCreator {
         node: node.id(),
         at: wall(),
     };
     node.consensus
-        .propose(chosen, PROPOSAL_TIMEOUT)
+        .propose(choose_this_node, PROPOSAL_TIMEOUT)
         .await
         .map_err(PerformError::NotChosen)?;
     let server = server_of(&node)?;
@@ -174,13 +177,15 @@ async fn create_database(node: Arc<Node>) -> Result<(), PerformError> {
     Ok(())
 }
 
+/// Rewinds the data directory to the timeline history of `from`, the upstream server in `epoch`.
 async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), PerformError> {
     let server = server_of(&node)?;
-    let mut applied = server.operation_lock.lock().await;
+    let mut applied_conf = server.operation_lock.lock().await;
     super::wal_backlog::archive_before_rewind(&node, server).await;
-    applied.conf = None;
+    applied_conf.conf = None;
     // If the agent dies during the rewind, its next start must not use the partial result.
     node.set_data_state(None, true).await?;
+    // Only the flag on disk stays set, because this agent knows that the rewind is still running.
     node.lock_state().memory.rewind_incomplete = false;
     match server.instance.rewinder().rewind(&from).await {
         Ok(report) => {
@@ -219,24 +224,26 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
     }
 }
 
+/// Applies `conf` to the running server, and records `lineage` if it is given.
 async fn configure(
     node: &Arc<Node>,
     server: &ManagedServer,
     conf: Conf,
     lineage: Option<Epoch>,
 ) -> Result<(), PerformError> {
-    let mut applied = server.operation_lock.lock().await;
+    let mut applied_conf = server.operation_lock.lock().await;
+    // A pledge, made before a failover, is the node's commitment never to support the old epoch again.
     if conf.upstream.is_some() && node.must_stay_disconnected() {
         // The node pledged after the decision was made. Reconnecting to an upstream would break the pledge.
         return Ok(());
     }
-    applied.conf = None;
+    applied_conf.conf = None;
     server
         .instance
         .reloader()
         .reconfigure(&server_conf(&conf))
         .await?;
-    applied.conf = Some(conf);
+    applied_conf.conf = Some(conf);
     if lineage.is_some() {
         node.set_data_state(lineage, false).await?;
     }
@@ -269,10 +276,10 @@ pub(super) async fn restore_agent_lines(node: Arc<Node>) -> Result<(), TaskError
     let Some(file) = server.instance.config_files().overwritten_file().await else {
         return Ok(());
     };
-    let Ok(mut applied) = server.operation_lock.try_lock() else {
+    let Ok(mut applied_conf) = server.operation_lock.try_lock() else {
         return Ok(());
     };
-    applied.conf = None;
+    applied_conf.conf = None;
     let conf = server_conf(&Conf::without_upstream(&node.consensus.state(), node.id()));
     server.instance.config_files().restore_agent_lines(conf).await?;
     tracing::warn!(

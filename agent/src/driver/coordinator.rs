@@ -1,12 +1,15 @@
-//! The cluster-wide control loop. It runs on every node, but makes decisions only on the Raft leader.
+//! The cluster-wide control loop. It runs on every node, but makes decisions only on the Raft leader. Each iteration
+//! updates the coordinator's memory from the nodes' reports. The leader then calls the pure function `decide`, and
+//! executes the actions that it returns.
 //!
-//! An *epoch* is a numbered period in which at most one node, the *lease holder*, may be primary. A failover ends an
-//! epoch, and involves these terms (see "The lease" in `docs/safety.md`):
-//! * With each lease renewal, a voter *promises* to support no new primary for a fixed time. It is *bound* until that
-//!   time has passed.
-//! * A *fence receipt* confirms that the old primary has stopped, and ends the promise early.
-//! * A voter that is no longer bound *releases* the old epoch on request. It first *pledges*: it records on disk that
-//!   it will never support that epoch again.
+//! Most actions belong to a failover, which ends an epoch, the numbered period in which one node holds the lease and
+//! may be primary (see "The lease" in `docs/safety.md`):
+//!
+//! * With each lease renewal, a voter promises to support no new primary for a fixed time. The coordinator first asks
+//!   how long each voter is still bound by that promise (`AskBound`). A fence receipt, which confirms that the old
+//!   primary has stopped, ends the promise early.
+//! * It then asks the members to release the old epoch (`AskRelease`). Each first records a pledge on disk that it will
+//!   never support that epoch again.
 
 use super::node::Node;
 use super::peers::{PeerError, Peers, call_with_timeout, envelope};
@@ -92,50 +95,51 @@ impl Coordinator {
     pub async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
         let mut state = self.consensus().watch();
         let mut reports = self.node.reports.watch();
-        // `leader` is the last known Raft leader, which is needed when this node takes over from it.
-        let (me, mut was_leader, mut leader) = (self.node.id(), false, None);
+        // The last known Raft leader is needed when this node takes over from it.
+        let (me, mut was_leader, mut last_known_leader) = (self.node.id(), false, None);
         loop {
             let current = state.borrow_and_update().clone();
             reports.borrow_and_update();
             self.update_memory(&current);
-            let leads = self.consensus().leads();
-            if leads {
-                if let Some(previous) = leader.replace(me).filter(|_| !was_leader) {
+            let is_leader = self.consensus().leads();
+            if is_leader {
+                // Record this node as the leader. If it has just taken over, tell the memory from whom.
+                if let Some(previous) = last_known_leader.replace(me).filter(|_| !was_leader) {
                     self.lock_inner()
                         .memory
                         .on_leader_change(previous, &current, me, self.node.clock.now());
                 }
                 self.decide_and_execute(&current).await;
             } else {
-                leader = self
+                last_known_leader = self
                     .consensus()
                     .raft_leader()
                     .filter(|node| *node != me)
-                    .or(leader);
+                    .or(last_known_leader);
                 self.reset_round();
             }
-            was_leader = leads;
+            was_leader = is_leader;
             tokio::select! {
-                () = tokio::time::sleep(if leads { self.sleep_duration(&current) } else { FOLLOWER_INTERVAL }) => {}
-                _ = reports.changed(), if leads => {}
+                () = tokio::time::sleep(if is_leader { self.sleep_duration(&current) } else { FOLLOWER_INTERVAL }) => {}
+                _ = reports.changed(), if is_leader => {}
                 changed = state.changed() => if changed.is_err() { return },
                 _ = stop.wait_for(|stop| *stop) => return,
             }
         }
     }
 
-    /// Returns how long to sleep. The loop wakes no later than the expiration of this node's own promise.
+    /// Returns how long the leader sleeps. The loop wakes no later than the expiration of this node's own promise.
     fn sleep_duration(&self, state: &ClusterState) -> Duration {
         let longest = if self.lock_inner().rule == PRIMARY_HEALTHY_RULE {
             HEALTHY_INTERVAL
         } else {
             LEADER_INTERVAL
         };
-        let bound = self.node.lease.bound_for(state.epoch.next(), None);
-        if bound.is_zero() {
+        let promise_remaining = self.node.lease.bound_for(state.epoch.next(), None);
+        if promise_remaining.is_zero() {
             LEADER_INTERVAL
         } else {
-            bound.clamp(Duration::from_millis(1), longest)
+            promise_remaining.clamp(Duration::from_millis(1), longest)
         }
     }
 
@@ -146,9 +150,9 @@ impl Coordinator {
         let mut inner = self.lock_inner();
         // A new epoch resets the memory, except for the count of failovers in quick succession.
         if inner.epoch != state.epoch || inner.memory.epoch_since.is_none() {
-            let pause = Duration::from_millis(state.settings.failover_pause_ms);
+            let failover_pause = Duration::from_millis(state.settings.failover_pause_ms);
             let lasted = inner.memory.epoch_since.map(|since| now.since(since));
-            let was_short = inner.epoch > Epoch(0) && lasted.is_some_and(|lasted| lasted < pause);
+            let was_short = inner.epoch > Epoch(0) && lasted.is_some_and(|lasted| lasted < failover_pause);
             // A change that an operator requested is no sign of an unstable network.
             let was_failover = state
                 .history
@@ -166,6 +170,7 @@ impl Coordinator {
                 ..CoordinatorMemory::default()
             };
         }
+        // Track since when the switchover has been in its current phase.
         let switchover = state
             .switchover
             .as_ref()
@@ -177,6 +182,7 @@ impl Coordinator {
         let view = self.node.reports.view();
         inner.memory.record_reports(state, &view);
         inner.memory.track_contact(self.node.id(), state, &view, now);
+        // Keep the current lease holder's fence receipt, even if later reports lack it.
         let receipt = view
             .reports
             .values()
@@ -210,7 +216,8 @@ impl Coordinator {
         };
     }
 
-    /// Discards the progress of a failover, because this node is not the Raft leader.
+    /// Discards the progress of a failover (the releases, the attempts to power off the old primary and the voters'
+    /// remaining promises), because this node is not the Raft leader.
     fn reset_round(&self) {
         let mut inner = self.lock_inner();
         inner.memory.round = None;
@@ -285,15 +292,15 @@ impl Coordinator {
             .map(|node| self.query_promise(state, node, next, receipt))
             .collect();
         // A dead voter never answers, so stop as soon as a majority is no longer bound by a promise.
-        let mut free: BTreeSet<NodeId> = own_remaining
+        let mut unbound_voters: BTreeSet<NodeId> = own_remaining
             .is_zero()
             .then(|| self.node.id())
             .into_iter()
             .collect();
-        while !state.voters.is_majority(&free)
+        while !state.voters.is_majority(&unbound_voters)
             && let Some(answer) = queries.next().await
         {
-            free.extend(answer);
+            unbound_voters.extend(answer);
         }
         // Wake the loop to evaluate the replies immediately.
         self.node.reports.notify_watchers();
@@ -318,20 +325,22 @@ impl Coordinator {
         let reply = reply.inspect_err(|error| {
             tracing::debug!(%node, error = error.to_string(), "could not query the remaining time of the voter's promise");
         });
-        let bound = Duration::from_nanos(reply.ok()?.bound_ns);
-        self.record_promise(node, next, bound);
-        bound.is_zero().then_some(node)
+        let remaining = Duration::from_nanos(reply.ok()?.bound_ns);
+        self.record_promise(node, next, remaining);
+        remaining.is_zero().then_some(node)
     }
 
-    fn record_promise(&self, node: NodeId, next: Epoch, bound: Duration) {
+    /// Records how long the promise of `node` still lasts, unless the epoch has changed since the query.
+    fn record_promise(&self, node: NodeId, next: Epoch, remaining: Duration) {
         let now = self.node.clock.now();
         let mut inner = self.lock_inner();
         if inner.epoch.next() == next {
-            inner.memory.bound.insert(node, (now, bound));
+            inner.memory.bound.insert(node, (now, remaining));
         }
     }
 
-    /// Asks every member to release the old epoch. Replies are recorded asynchronously.
+    /// Asks every member to release the old epoch. Replies are recorded asynchronously. A repeated request for the same
+    /// `epoch` continues the round, and keeps the releases received so far.
     fn request_releases(
         self: &Arc<Self>,
         state: &ClusterState,
@@ -373,6 +382,7 @@ impl Coordinator {
         }
     }
 
+    /// Asks one member to release the old epoch: this node directly, and any other through an RPC.
     async fn request_release(
         &self,
         state: &ClusterState,
@@ -434,6 +444,7 @@ impl Coordinator {
     }
 }
 
+/// Encodes the receipt as JSON, or as no bytes if there is none.
 fn encode_receipt(receipt: Option<FenceReceipt>) -> Vec<u8> {
     receipt
         .and_then(|receipt| serde_json::to_vec(&receipt).ok())

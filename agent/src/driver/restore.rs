@@ -25,6 +25,7 @@ use std::time::Duration;
 /// How long the server may take to stop before the restore replaces its data.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Stores or removes the marker file, and then updates the copy in memory.
 async fn set_marker(node: &Node, marker: Option<RestoreMarker>) -> io::Result<()> {
     let (file, written) = (node.marker_file.clone(), marker.clone());
     run_blocking(move || match &written {
@@ -114,6 +115,8 @@ pub(super) async fn restore(
     outcome
 }
 
+/// Stops the server, plans the recovery, replaces the data directory with the backup (unless the recovery `resumes`),
+/// and marks the data as ready to start. The server's applied configuration is forgotten.
 async fn try_restore(
     node: &Arc<Node>,
     id: &RequestId,
@@ -126,20 +129,21 @@ async fn try_restore(
     let system_id = node.consensus.state().system_id.ok_or(PerformError::NoSystemId)?;
     let major = server.instance.version_num() / 10_000;
     server.instance.data_directory().check_movable()?;
-    let mut applied = server.operation_lock.lock().await;
-    applied.conf = None;
+    let mut applied_conf = server.operation_lock.lock().await;
+    applied_conf.conf = None;
     server
         .instance
         .lifecycle()
         .stop(StopMode::Immediate, STOP_TIMEOUT)
         .await?;
     server.instance.lifecycle().wait_exit(STOP_TIMEOUT).await?;
-    let previous = node
+    // The marker of an earlier attempt of the same restore, if any.
+    let earlier_marker = node
         .lock_state()
         .restore_marker()
         .cloned()
         .filter(|marker| marker.data.id == *id);
-    if let (true, Some(marker)) = (resumes, &previous) {
+    if let (true, Some(marker)) = (resumes, &earlier_marker) {
         // Keep the same backup. A plan from a newer one would omit WAL that this server still needs.
         target.backup = Some(marker.data.backup.clone());
     }
@@ -148,7 +152,7 @@ async fn try_restore(
         .await
         .map_err(PerformError::Restore)?;
     // If an earlier attempt has already set the old data directory aside, keep its location and its recorded condition.
-    let aside = match &previous {
+    let aside_dir = match &earlier_marker {
         Some(marker) => marker.aside.clone(),
         None => server
             .instance
@@ -161,6 +165,7 @@ async fn try_restore(
         broken: data_state.broken,
         needs_wal: data_state.rewound,
     };
+    // `order` is the stored name of the recovery plan.
     let mut marker = RestoreMarker {
         data: RestoredData {
             id: id.clone(),
@@ -168,8 +173,8 @@ async fn try_restore(
             ready: false,
             backup: planned.backup.clone(),
         },
-        aside,
-        aside_condition: previous
+        aside: aside_dir,
+        aside_condition: earlier_marker
             .as_ref()
             .map_or(current_condition, |marker| marker.aside_condition),
         order: planned.recovery_plan,
@@ -178,6 +183,7 @@ async fn try_restore(
     // Store the marker before any directory changes, and then restore the backup.
     if !resumes {
         set_marker(node, Some(marker.clone())).await?;
+        // The restored data follows no epoch's primary (`None`), and is not broken (`false`).
         node.set_data_state(None, false).await?;
         set_wal_supply(node, None)?;
         let (instance, dir) = (server.instance.clone(), marker.aside.clone());
@@ -193,12 +199,14 @@ async fn try_restore(
             .restore_with(|dir| async move { restores.restore(system_id, backup, dir).await })
             .await?;
     }
+    // The data is in place, so the server may now start and fetch the WAL of the plan.
     marker.data.ready = true;
     set_wal_supply(node, Some(marker.recovery_request()))?;
     set_marker(node, Some(marker)).await?;
     Ok(())
 }
 
+/// Runs a file operation of the server on a blocking thread.
 async fn blocking(work: impl FnOnce() -> Result<(), PgError> + Send + 'static) -> Result<(), PerformError> {
     Ok(tokio::task::spawn_blocking(work).await??)
 }
@@ -206,8 +214,8 @@ async fn blocking(work: impl FnOnce() -> Result<(), PgError> + Send + 'static) -
 /// Replaces the restored data directory with the old one.
 pub(super) async fn revert_restore(node: Arc<Node>, id: RequestId) -> Result<(), PerformError> {
     let server = server_of(&node)?;
-    let mut applied = server.operation_lock.lock().await;
-    applied.conf = None;
+    let mut applied_conf = server.operation_lock.lock().await;
+    applied_conf.conf = None;
     let Some(marker) = node
         .lock_state()
         .restore_marker()
@@ -223,6 +231,7 @@ pub(super) async fn revert_restore(node: Arc<Node>, id: RequestId) -> Result<(),
         None => instance.data_directory().remove_restored(),
     })
     .await?;
+    // If the old directory was broken or needed WAL when it was set aside, it still does.
     if !marker.aside_condition.is_intact() {
         node.update_data_state(|data_state| DataState {
             broken: marker.aside_condition.broken,

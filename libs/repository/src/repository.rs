@@ -1,11 +1,17 @@
 //! An open repository: reads and writes verified objects, and manages the data keys under which they are encrypted.
 //!
-//! An object's `key` is its path in the store. Its `kind`, `name` and `about` (informational fields) go into its
-//! header. A data key is a random encryption key. It is stored wrapped (encrypted) with the repository key, which the
-//! operator provides.
+//! An object is a header followed by its content, which may be compressed and encrypted. The header records the
+//! object's `kind`, its `name` and informational fields (`about`).
 //!
-//! Invariant: [`Error::Missing`] is returned only if the store still has this repository's marker, the object that
-//! holds its ID.
+//! The word "key" has three meanings:
+//!
+//! * A `key` string is an object's path in the store. An `IncarnationKey` is the path prefix of one cluster name and
+//!   system identifier.
+//! * The repository key is the encryption key that the operator provides.
+//! * A data key is a random encryption key for objects. It is stored wrapped (encrypted) with the repository key.
+//!
+//! Invariant: `Error::Missing` is returned only if the store still has this repository's marker, the object that holds
+//! its ID.
 
 mod marker;
 
@@ -49,6 +55,7 @@ pub(crate) struct RepositoryMarker {
 #[derive(Debug, Clone)]
 pub struct Repository {
     pub(crate) store: Store,
+    /// The compression, and the data key if any, with which this handle writes.
     encoding: Encoding,
     repository_key: Option<Secret>,
     id: Arc<str>,
@@ -57,7 +64,7 @@ pub struct Repository {
     /// The incarnation (cluster name and system identifier) that this writer has claimed, and the number of its owner
     /// record.
     pub(crate) claimed: Option<(IncarnationKey, u64)>,
-    /// See [`Repository::was_rejected`].
+    /// Set once a check has found that this writer may no longer write. See `Repository::was_rejected`.
     pub(crate) rejected: Arc<AtomicBool>,
 }
 
@@ -225,16 +232,16 @@ impl Repository {
             return Ok(self.clone());
         };
         let fail = |why: EncodeError| Error::key(self.name(), why);
-        let data = Secret::random().ok_or_else(|| fail(EncodeError::Random))?;
+        let data_key = Secret::random().ok_or_else(|| fail(EncodeError::Random))?;
         let name = format!(
             "{name}-{}",
             random_name().ok_or_else(|| fail(EncodeError::Random))?
         );
-        let json = keys::wrap(wrapping_key, &data, &name).map_err(fail)?;
+        let json = keys::wrap(wrapping_key, &data_key, &name).map_err(fail)?;
         self.create(incarnation.key(&name), Kind::Key, &name, BTreeMap::new(), json)
             .await?;
         let mut writer = self.clone();
-        writer.encoding.key = Some((name, data));
+        writer.encoding.key = Some((name, data_key));
         Ok(writer)
     }
 
@@ -250,18 +257,19 @@ impl Repository {
             Some(marker) if marker.id == *self.id => {}
             _ => return Err(self.wrong_repository_error()),
         }
+        // `true` says that this writer encrypts with the configured key.
         tokio::try_join!(self.check_owner(), self.check_current_key(incarnation, true))?;
-        let (Some(wrapping_key), Some((name, data))) = (&self.repository_key, &self.encoding.key) else {
+        let (Some(wrapping_key), Some((name, data_key))) = (&self.repository_key, &self.encoding.key) else {
             return Ok(false);
         };
-        let key = incarnation.key(name);
-        match self.header(&key).await {
+        let key_path = incarnation.key(name);
+        match self.header(&key_path).await {
             Ok(_) => return Ok(false),
             Err(Error::Missing { .. } | Error::Damaged { .. }) => {}
             Err(error) => return Err(error),
         }
-        let json = keys::wrap(wrapping_key, data, name).map_err(|why| Error::key(self.name(), why))?;
-        self.replace_object(&key, Kind::Key, name, BTreeMap::new(), json)
+        let json = keys::wrap(wrapping_key, data_key, name).map_err(|why| Error::key(self.name(), why))?;
+        self.replace_object(&key_path, Kind::Key, name, BTreeMap::new(), json)
             .await?;
         Ok(true)
     }
@@ -334,11 +342,11 @@ impl Repository {
             }
             Kind::Segment | Kind::Partial | Kind::Part | Kind::Manifest => encoding,
         };
-        let sealing = tokio::task::spawn_blocking(move || {
+        let encoding_task = tokio::task::spawn_blocking(move || {
             envelope::seal(kind, &owned_name, about, content.as_ref(), known_hash, &encoding)
         });
-        let sealed = sealing.await.map_err(|error| Error::refused(name, error))?;
-        sealed.map(Bytes::from).map_err(|why| Error::refused(name, why))
+        let encoded = encoding_task.await.map_err(|error| Error::refused(name, error))?;
+        encoded.map(Bytes::from).map_err(|why| Error::refused(name, why))
     }
 
     /// Reads an object's header, and checks the object's length against it. Returns [`Error::Missing`] only if the
@@ -347,11 +355,12 @@ impl Repository {
         let Some((head, object_bytes)) = self.store.read_head(key, HEADER_MAX as u64).await? else {
             return Err(self.missing_error(key).await);
         };
-        let (header, start) = envelope::header(&head).map_err(|why| self.damaged(key, why))?;
-        if object_bytes != start as u64 + header.stored {
+        // `header.stored` is the size of the payload that follows the header.
+        let (header, payload_start) = envelope::header(&head).map_err(|why| self.damaged(key, why))?;
+        if object_bytes != payload_start as u64 + header.stored {
             let why = format!(
                 "object size is {object_bytes} bytes, expected {}",
-                start as u64 + header.stored
+                payload_start as u64 + header.stored
             );
             return Err(self.damaged(key, why));
         }
@@ -368,9 +377,9 @@ impl Repository {
             None => None,
             Some(cipher) => Some(self.data_key(key, &cipher.key).await?),
         };
-        let opening = tokio::task::spawn_blocking(move || envelope::open(&object, data_key.as_ref()));
-        let opened = opening.await.map_err(|error| self.damaged(key, error))?;
-        opened.map_err(|why| self.damaged(key, why))
+        let decoding_task = tokio::task::spawn_blocking(move || envelope::open(&object, data_key.as_ref()));
+        let decoded = decoding_task.await.map_err(|error| self.damaged(key, error))?;
+        decoded.map_err(|why| self.damaged(key, why))
     }
 
     /// Like [`Repository::create`], for an object key that contains a unique ID and that only this writer uses. An
@@ -497,7 +506,7 @@ impl Repository {
         let (_, json) = envelope::open(&object, None).map_err(|why| self.damaged(&key, why))?;
         let wrapped: WrappedKey =
             serde_json::from_slice(&json).map_err(|error| self.damaged(&key, error.to_string()))?;
-        let data = wrapping_key.unwrap_key(&wrapped.wrapped, name).ok_or_else(|| {
+        let secret = wrapping_key.unwrap_key(&wrapped.wrapped, name).ok_or_else(|| {
             fail(KeyError::WrongKey {
                 key: key.clone(),
                 by: wrapped.by.clone(),
@@ -507,8 +516,8 @@ impl Repository {
         self.data_keys
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .insert(name.to_owned(), data.clone());
-        Ok(data)
+            .insert(name.to_owned(), secret.clone());
+        Ok(secret)
     }
 
     /// Returns the error for an object that was not found. A store whose mount or bucket is gone reports every object

@@ -1,10 +1,8 @@
-//! Fetches WAL for this node's server from other nodes or from the repositories.
+//! Answers the `restore_command` of this node's server with WAL from other nodes or from the repositories.
 //!
-//! Fetched files and the prefetched following segments are cached in memory briefly. A miss is remembered for only a
-//! second.
-//!
-//! The cluster reserves a timeline (in `view.grants`) when it chooses a primary. That timeline starts only if the
-//! promotion happens. An `incarnation` is this cluster's part of a repository.
+//! A server cannot stream or be promoted while it runs that command. Files are therefore fetched in the background into
+//! a short-lived cache. A standby's request is answered from the cache, or fails so that the standby tries streaming
+//! and asks again. Only a standby that is catching up, and a rewind, wait for a fetch.
 //!
 //! Invariant: WAL past a fork, the point where the cluster left a timeline, is never served.
 
@@ -189,6 +187,7 @@ impl Fetcher {
     ) -> Option<TimelineHistory> {
         let history = self.available_history(view.timeline)?;
         let ancestors = history.switches.iter().map(|switch| switch.timeline);
+        // Counting visits every ancestor, so that all missing files start to be fetched at once.
         let missing = ancestors
             .filter(|ancestor| *ancestor > timeline && self.available_history(*ancestor).is_none())
             .count();
@@ -198,8 +197,8 @@ impl Fetcher {
     /// Returns a history from `pg_wal` or the cache. Otherwise starts fetching it.
     fn available_history(self: &Arc<Self>, timeline: TimelineId) -> Option<TimelineHistory> {
         let name = WalName::History(timeline);
-        let here = local_wal::history(&self.config.data_dir, timeline).map(|(history, _)| history);
-        here.or_else(|| match self.cached(name) {
+        let local = local_wal::history(&self.config.data_dir, timeline).map(|(history, _)| history);
+        local.or_else(|| match self.cached(name) {
             Some(Ok(Some(content))) => TimelineHistory::parse(timeline, &String::from_utf8_lossy(&content)),
             _ => {
                 self.start_fetch(name);
@@ -208,6 +207,8 @@ impl Fetcher {
         })
     }
 
+    /// Serves a segment from the cache. If it is not cached, the `FetchPolicy` decides whether to send the standby back
+    /// to streaming or to wait briefly for a fetch.
     async fn segment_for_standby(self: &Arc<Self>, segment: Segment, view: &ArchiveView) -> Outcome {
         let name = WalName::Segment(segment);
         let (action, repeated) = {
@@ -265,36 +266,36 @@ impl Fetcher {
 
     /// Waits for a fetch until it ends, `timeout` passes, or this node stops following a primary.
     async fn wait(&self, pending: PendingFetch, timeout: Duration) -> Outcome {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             if let Ok(outcome) = tokio::time::timeout(FOLLOW_CHECK_INTERVAL, pending.clone()).await {
                 return outcome;
             }
             self.follower_view()?;
-            if begun.elapsed() >= timeout {
+            if started.elapsed() >= timeout {
                 return Err(Arc::new(FetchError::Timeout(timeout)));
             }
         }
     }
 
     /// Records that `segment` was served, evicts older files, and prefetches the following segments.
-    fn on_served(self: &Arc<Self>, segment: Segment, bytes: u64) {
-        let number = segment.number(bytes);
-        let ahead = (MAX_PREFETCH_BYTES / bytes).clamp(1, MAX_PREFETCH_SEGMENTS);
-        let next: Vec<WalName> = (number + 1..=number + ahead)
-            .map(|number| WalName::Segment(Segment::numbered(segment.timeline, number, bytes)))
+    fn on_served(self: &Arc<Self>, segment: Segment, segment_bytes: u64) {
+        let number = segment.number(segment_bytes);
+        let prefetch_count = (MAX_PREFETCH_BYTES / segment_bytes).clamp(1, MAX_PREFETCH_SEGMENTS);
+        let to_prefetch: Vec<WalName> = (number + 1..=number + prefetch_count)
+            .map(|number| WalName::Segment(Segment::numbered(segment.timeline, number, segment_bytes)))
             .collect();
         {
             let mut cache = self.lock_cache();
             cache.policy.on_served(segment, Instant::now());
             // Keep the served segment, because the server requests it again if recovery ends in it.
             let wanted: Vec<String> = std::iter::once(WalName::Segment(segment))
-                .chain(next.iter().copied())
+                .chain(to_prefetch.iter().copied())
                 .map(|name| name.to_string())
                 .collect();
             cache.files.retain(|name, _| wanted.contains(name));
         }
-        for name in next {
+        for name in to_prefetch {
             self.start_fetch(name);
         }
     }
@@ -371,6 +372,7 @@ impl Fetcher {
     /// has it.
     async fn fetch(self: Arc<Self>, name: WalName) -> Result<Option<Arc<Vec<u8>>>, FetchError> {
         let (system_id, _) = self.source.identity().ok_or(FetchError::NoIdentity)?;
+        // The incarnation is this cluster's part of a repository.
         let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
         let view = (self.view)();
         if let WalName::Segment(segment) = name {
@@ -388,6 +390,7 @@ impl Fetcher {
             return Ok(Some(Arc::new(content)));
         }
         let (usable, last_error) = self.repository_set.usable(&incarnation).await;
+        // The `plain` handle lacks this agent's data key, which is needed only for writing WAL.
         let repositories: Vec<Repository> = usable.into_iter().map(|opened| opened.plain).collect();
         let (found, last_error) = self
             .fetch_from_repositories(&repositories, &incarnation, name, system_id, last_error)
@@ -403,6 +406,7 @@ impl Fetcher {
     }
 
     /// Fetches a file from the first repository that has it intact. If one is slow, the next is tried concurrently.
+    /// Returns the content, or else the last error other than a missing file, which starts out as `last_error`.
     async fn fetch_from_repositories(
         &self,
         repositories: &[Repository],
@@ -421,6 +425,7 @@ impl Fetcher {
                     None => return (None, last_error),
                 }
             }
+            // The answer is `None` if `HEDGE_DELAY` passes first. The next repository is then asked as well.
             let answer = tokio::select! {
                 answer = requests.next() => answer,
                 () = tokio::time::sleep(HEDGE_DELAY), if untried.len() > 0 => None,
@@ -488,6 +493,8 @@ impl Fetcher {
         let Some((system_id, _)) = self.source.identity() else {
             return histories;
         };
+        // The cluster reserves a timeline in `grants` when it chooses a primary. That timeline starts only if the
+        // promotion happens, so its history may not exist.
         let later = view
             .grants
             .iter()
@@ -542,6 +549,7 @@ impl FetchCache {
         }
     }
 
+    /// Records a request for `segment`, and returns how many requests for the same segment came directly before it.
     fn count_repeats(&mut self, segment: Segment) -> u32 {
         let times = match self.repeated {
             Some((last, times)) if last == segment => times.saturating_add(1),

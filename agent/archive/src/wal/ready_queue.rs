@@ -43,8 +43,8 @@ pub(crate) struct Backlog {
 }
 
 impl Backlog {
-    /// Returns up to `limit` files that follow `name`, and the number of waiting segments. Only the newest files can be
-    /// missing from the cache.
+    /// Returns up to `limit` files that follow `name`, the file that the server is archiving, and the number of waiting
+    /// segments. Files that became ready since the directory was last listed may be missing.
     pub fn after(&mut self, data_dir: &Path, name: WalName, limit: usize) -> (Vec<WalName>, usize) {
         let is_segment = |name: &WalName| matches!(name, WalName::Segment(_));
         // The first entry is the previous request. If this request is for the second, drop the first instead of listing
@@ -61,6 +61,7 @@ impl Backlog {
             self.waiting = ready_files(data_dir).into_iter().map(|it| it.name).collect();
             self.segments = self.waiting.iter().filter(|it| is_segment(it)).count();
             // The number of reuses grows with the list, which bounds the listing cost per file.
+            // Listing again after 1/64 of the list costs about 64 directory entries per file, however long the list is.
             self.reuses_left = self.waiting.len() / 64;
         }
         let position = self.waiting.iter().position(|it| *it == name);
@@ -69,6 +70,7 @@ impl Backlog {
     }
 }
 
+/// Orders history files first, because `false` sorts before `true`, and then by name.
 fn sort_key(name: WalName) -> (bool, String) {
     (!matches!(name, WalName::History(_)), name.to_string())
 }
@@ -103,6 +105,7 @@ mod tests {
             assert_eq!(found, (vec![name(number + 1)], 200 - number));
             std::fs::remove_file(marker(number)).expect("remove the status file");
         }
+        // The list is reused only while it has at least 64 entries, which is for about two thirds of the requests.
         assert!(reused > 60, "{reused}");
     }
 

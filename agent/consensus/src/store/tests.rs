@@ -1,4 +1,7 @@
 //! Tests the Raft store with real files and with an in-memory directory that simulates crashes and I/O errors.
+//!
+//! A store does its I/O on a worker thread, which `store.jobs()` sends requests to. `store.content()` is its vote,
+//! entries and commit index. `RECOVERY` is the hint that errors about unusable state must contain.
 
 use super::frame::HEADER_LEN;
 use super::*;
@@ -40,6 +43,7 @@ fn vote(term: u64) -> Vote {
     }
 }
 
+/// Opens the store in `path`, creating its log if necessary, and starts its worker.
 fn open_at(path: &Path) -> Result<(LogStore, Option<Snapshot>), OpenError> {
     let (store, worker, snapshot) = LogStore::open(Box::new(StateDir::open(path)?), true)?;
     worker.spawn().expect("a thread");
@@ -118,7 +122,7 @@ async fn purge_shrinks_log_and_survives_restart() {
     append(&mut store, (0..500).map(|index| note(1, index)).collect())
         .await
         .expect("append");
-    let long = std::fs::metadata(dir.path().join(LOG_FILE)).expect("log").len();
+    let len_before_purge = std::fs::metadata(dir.path().join(LOG_FILE)).expect("log").len();
     store
         .jobs()
         .store_snapshot(snapshot_upto(log_id(1, 489)))
@@ -128,7 +132,7 @@ async fn purge_shrinks_log_and_survives_restart() {
     append(&mut store, vec![note(1, 500)]).await.expect("append");
     let before = store.content();
     assert_eq!(before.entries.len(), 11);
-    assert!(std::fs::metadata(dir.path().join(LOG_FILE)).expect("log").len() < long / 10);
+    assert!(std::fs::metadata(dir.path().join(LOG_FILE)).expect("log").len() < len_before_purge / 10);
     store.jobs().close().await;
 
     let (store, snapshot) = open_at(dir.path()).expect("opens again");
@@ -284,26 +288,31 @@ impl AppendFile for MemoryDirectory {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         // A failing write leaves half of its bytes in the file.
         let next = self.calls() + 1;
-        let half = self
+        let will_fail = self
             .0
             .lock()
             .expect("no panic")
             .fail_at
             .is_some_and(|(at, _)| at == next);
-        let written = if half { &bytes[..bytes.len() / 2] } else { bytes };
-        let log = |files: &mut MemoryFiles| {
+        let written = if will_fail {
+            &bytes[..bytes.len() / 2]
+        } else {
+            bytes
+        };
+        let write_to_log = |files: &mut MemoryFiles| {
             files
                 .files
                 .get_mut(LOG_FILE)
                 .expect("a log")
                 .extend_from_slice(written)
         };
-        if half {
-            log(&mut self.0.lock().expect("no panic"));
+        // `change` does not run its closure for the failing call, so the partial write is made here.
+        if will_fail {
+            write_to_log(&mut self.0.lock().expect("no panic"));
         }
         self.change(|files| {
-            if !half {
-                log(files)
+            if !will_fail {
+                write_to_log(files)
             }
         })
     }
@@ -365,6 +374,7 @@ async fn the_commit_index_is_durable_before_an_entry_is_applied() {
 async fn records_that_a_killed_agent_did_not_fsync_are_durable_once_read() {
     let (log, content) = history().await.pop().expect("steps");
     let memory = MemoryDirectory::with_log(&log);
+    // Only the header was synced before the kill. Opening the store must sync the rest.
     memory.0.lock().expect("no panic").durable = HEADER_LEN;
     memory.open().expect("opens");
     assert_eq!(memory.after_a_crash().open().expect("opens").content(), content);
@@ -374,6 +384,7 @@ async fn records_that_a_killed_agent_did_not_fsync_are_durable_once_read() {
 async fn log_truncated_anywhere_keeps_durable_prefix() {
     let steps = history().await;
     let (complete, _) = steps.last().expect("steps");
+    // A log that is cut after its header recovers the last step that it contains completely.
     for len in HEADER_LEN..=complete.len() {
         let (durable, content) = steps
             .iter()
@@ -390,6 +401,7 @@ async fn log_truncated_anywhere_keeps_durable_prefix() {
             "cut at {len}: the torn record must be gone"
         );
     }
+    // A log that is cut within its header is damaged.
     for len in 0..HEADER_LEN {
         assert!(
             matches!(
@@ -446,7 +458,9 @@ async fn run_until_failure(memory: &MemoryDirectory) -> (LogContent, bool) {
     let mut store = memory.open().expect("opens");
     let mut acknowledged = store.content();
     for step in 0..40_u64 {
-        let done = match step % 4 {
+        // Each cycle of four steps saves a vote and appends entries. From the third cycle on, its last step takes a
+        // snapshot and purges instead, up to an index that grows by one per cycle.
+        let succeeded = match step % 4 {
             0 => save_vote(&mut store, vote(step + 1)).await.is_ok(),
             3 if step > 8 => {
                 let last = log_id(1, step / 4 - 2);
@@ -455,7 +469,7 @@ async fn run_until_failure(memory: &MemoryDirectory) -> (LogContent, bool) {
             }
             _ => append_next(&mut store).await.is_ok(),
         };
-        if !done {
+        if !succeeded {
             assert!(store.health().failure().is_some());
             assert!(
                 save_vote(&mut store, vote(99)).await.is_err(),
@@ -490,6 +504,7 @@ async fn any_failed_call_stops_store_without_losing_acknowledged_data() {
             ] {
                 let (store, ..) = LogStore::open(Box::new(after), true)
                     .unwrap_or_else(|error| panic!("call {fail_at}: {error}"));
+                // The vote and the log must not go back, and every acknowledged entry must be present or purged.
                 let found = store.content();
                 assert!(
                     found.vote >= acknowledged.vote,

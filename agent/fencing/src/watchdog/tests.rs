@@ -14,6 +14,9 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+/// The reset must come at least this long before the promise expires.
+const RESET_MARGIN_MS: u64 = 100;
+
 /// The state of the fake device.
 #[derive(Debug, Default)]
 struct FakeKernel {
@@ -193,7 +196,7 @@ fn resets_between_lease_expiry_and_promise_expiry() {
         "sent at {sent}, reset at {reset}"
     );
     assert!(
-        reset + 100 <= sent + timing.promise_ms,
+        reset + RESET_MARGIN_MS <= sent + timing.promise_ms,
         "sent at {sent}, reset at {reset}"
     );
     assert_eq!(fixture.fake.with(|kernel| kernel.closed_with_magic), 0);
@@ -208,7 +211,7 @@ fn stalled_agent_is_reset_before_promise_expiry() {
         .with(|kernel| kernel.reset_at)
         .expect("the watchdog resets the machine");
     assert!(
-        reset + 100 <= sent + fixture.lease.timing.promise_ms,
+        reset + RESET_MARGIN_MS <= sent + fixture.lease.timing.promise_ms,
         "sent at {sent}, reset at {reset}"
     );
 }
@@ -250,6 +253,7 @@ fn earlier_epoch_receipt_does_not_disarm() {
 #[test]
 fn longer_promise_applies_only_after_renewal() {
     let (mut fixture, sent) = Fixture::renewed_for_a_while();
+    // Without a renewal, the voters are still bound only by the default promise.
     fixture.lease.timing = Timing {
         promise_ms: 60_000,
         ..fixture.lease.timing
@@ -260,9 +264,10 @@ fn longer_promise_applies_only_after_renewal() {
         .with(|kernel| kernel.reset_at)
         .expect("the watchdog resets the machine");
     assert!(
-        reset + 100 <= sent + 2_300,
+        reset + RESET_MARGIN_MS <= sent + 2_300,
         "sent at {sent}, reset at {reset}: the voters are bound for 2,300 ms"
     );
+    // Once a renewal has used the longer promise, the reset is postponed.
     let (mut fixture, _) = Fixture::renewed_for_a_while();
     fixture.lease.timing.promise_ms = 60_000;
     let sent = fixture.renew_for(2_000);
@@ -331,7 +336,9 @@ fn clean_agent_stop_disarms_device() {
         renewed: Some(at(100)),
         ..Fixture::new(&fake).lease
     };
-    let watchdog = Watchdog::start(Box::new(fake.clone()), 1, false, move || view).expect("a thread");
+    let (timeout_s, required) = (1, false);
+    let watchdog =
+        Watchdog::start(Box::new(fake.clone()), timeout_s, required, move || view).expect("a thread");
     test_support::wait_until("the watchdog is armed", || {
         watchdog.report().state == WatchdogState::Armed
     });

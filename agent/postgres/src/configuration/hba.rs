@@ -42,19 +42,19 @@ pub fn refused_databases(all: bool) -> &'static str {
 pub fn hba_entries(
     credentials: &Credentials,
     superuser: &str,
-    rollout: Option<&str>,
+    rollout_role: Option<&str>,
     preview: Option<&str>,
-    operator: &[String],
+    operator_lines: &[String],
 ) -> String {
     let preview = preview.map_or_else(String::new, |role| {
         format!("host all {} all scram-sha-256 {PREVIEW_MARK}\n", quote_name(role))
     });
-    let agent = format_role(superuser);
+    let agent_role = format_role(superuser);
     let replication = quote_name(&credentials.replication_user);
     let rewind = quote_name(&credentials.rewind_user);
     // `pgctl audit` cannot see comments. It distinguishes the default entry from an operator's entry by the gap that
     // this comment line leaves in the line numbers.
-    let gap = if operator.is_empty() {
+    let gap = if operator_lines.is_empty() {
         "# postgres.hba is empty, so the last entry of this block accepts passwords from any address.\n"
     } else {
         ""
@@ -62,8 +62,8 @@ pub fn hba_entries(
     // Not `hostssl`: replication must survive `ssl = off`, and the other cluster of an upgrade may not use TLS.
     // `pgctl audit` recognizes the four SCRAM entries by their position around the entry for the upgrade role.
     let mut block = format!(
-        "local all {agent} peer map=pgctl\n\
-         local replication {agent} peer map=pgctl\n\
+        "local all {agent_role} peer map=pgctl\n\
+         local replication {agent_role} peer map=pgctl\n\
          host replication {replication} all scram-sha-256\n\
          host all {rewind} all scram-sha-256\n\
          host all {UPGRADE_ROLE} all scram-sha-256\n\
@@ -72,13 +72,13 @@ pub fn hba_entries(
          local @{REFUSED_FILE} all reject\n\
          host @{REFUSED_FILE} all all reject\n"
     );
-    if let Some(role) = rollout.filter(|role| *role != superuser) {
+    if let Some(role) = rollout_role.filter(|role| *role != superuser) {
         block.push_str(&format!("local all {} peer map=pgctl\n", quote_name(role)));
     }
-    if operator.is_empty() {
+    if operator_lines.is_empty() {
         block.push_str("host all all all scram-sha-256\n");
     }
-    for line in operator {
+    for line in operator_lines {
         block.push_str(line);
         block.push('\n');
     }
@@ -86,17 +86,18 @@ pub fn hba_entries(
 }
 
 /// Returns the agent's block for `pg_ident.conf`. It maps root and the OS users of the server and the agent to the
-/// superuser and the rollout role. The operator's entries follow.
+/// superuser and the rollout role, which executes schema changes. The operator's entries follow.
 pub fn ident_entries(
     server_user: &str,
     superuser: &str,
-    rollout: Option<&str>,
-    operator: &[String],
+    rollout_role: Option<&str>,
+    operator_lines: &[String],
 ) -> String {
     // This first binding holds the OS user that the agent runs as. The entries are built below.
     let agent_lines = nix::unistd::User::from_uid(nix::unistd::Uid::effective())
         .ok()
         .flatten();
+    // Each distinct OS user gets one entry for each role.
     let mut users = vec!["root".to_owned(), server_user.to_owned()];
     users.extend(agent_lines.map(|user| user.name));
     users.sort();
@@ -104,12 +105,12 @@ pub fn ident_entries(
     let mut agent_lines = users.iter().fold(String::new(), |mut lines, user| {
         // Writing to a string cannot fail.
         let _ = writeln!(lines, "pgctl {} {}", quote_name(user), format_role(superuser));
-        if let Some(role) = rollout.filter(|role| *role != superuser) {
+        if let Some(role) = rollout_role.filter(|role| *role != superuser) {
             let _ = writeln!(lines, "pgctl {} {}", quote_name(user), quote_name(role));
         }
         lines
     });
-    for line in operator {
+    for line in operator_lines {
         agent_lines.push_str(line);
         agent_lines.push('\n');
     }
@@ -154,10 +155,12 @@ pub fn without_block(content: &[u8]) -> Vec<u8> {
 /// Whether the agent's block comes before every other entry.
 pub fn begins_with_block(content: &[u8]) -> bool {
     let mut lines = content.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
-    let mut first = lines
+    // The opening marker must be among the leading comments and blank lines. `take_while` is lazy, so `any` stops at
+    // the marker, and the line after it must not be a comment.
+    let mut leading_comments = lines
         .by_ref()
         .take_while(|line| line.is_empty() || line.starts_with(b"#"));
-    first.any(|line| line == BLOCK_BEGIN.as_bytes())
+    leading_comments.any(|line| line == BLOCK_BEGIN.as_bytes())
         && lines.next().is_some_and(|line| !line.starts_with(b"#"))
 }
 

@@ -1,8 +1,13 @@
-//! Renames, copies and restores external tablespaces together with their data directory. To *set aside* a directory is
-//! to rename it with a suffix instead of deleting it.
+//! Renames, copies and restores external tablespaces together with their data directory.
 //!
-//! A tablespace's location may be a mount point, so it is never renamed. Only the *version directory* inside it is,
-//! such as `PG_15_202209061`. An unfinished copy is staged next to that directory, and replaces it when complete.
+//! A tablespace's location may be a mount point, so it is never renamed. Only the version directory inside it is, such
+//! as `PG_15_202209061`. There are two procedures:
+//!
+//! * Setting aside keeps old data instead of deleting it. The data directory and its version directories are renamed
+//!   with the same suffix, which can be reverted.
+//! * A new copy stages each tablespace in a subdirectory of its location, `pgctl-new-...`, to which the unfinished data
+//!   directory (`staging_dir`) links. When the copy is complete, each version directory is moved up into the location,
+//!   and the link is updated.
 //!
 //! Invariant: only directories that a data directory of this instance links to are renamed or removed.
 
@@ -119,13 +124,13 @@ fn remove_restored(restored: &Path, aside: Option<(&Path, &str)>, major: u32) ->
             .iter()
             .any(|old| old.location == tablespace.location);
         // In a location that both use, the unsuffixed directory is still the old data until that has been renamed.
-        let was_moved = match aside {
+        let holds_restored_data = match aside {
             Some((_, suffix)) if is_shared_with_old => {
                 set_aside_version_dir(&tablespace.location, major, suffix)?.is_some()
             }
             _ => true,
         };
-        if was_moved && let Some(dir) = version_dir(&tablespace.location, major)? {
+        if holds_restored_data && let Some(dir) = version_dir(&tablespace.location, major)? {
             remove_tree(&dir)?;
         }
     }
@@ -135,15 +140,18 @@ fn remove_restored(restored: &Path, aside: Option<(&Path, &str)>, major: u32) ->
 /// Reverts [`set_aside`], replacing any directories that a restore has created.
 fn move_back(aside: &Path, suffix: &str, major: u32) -> Result<(), PgError> {
     for tablespace in list_tablespaces(aside)? {
-        let Some(old) = set_aside_version_dir(&tablespace.location, major, suffix)? else {
+        let Some(set_aside_dir) = set_aside_version_dir(&tablespace.location, major, suffix)? else {
             continue;
         };
         if let Some(restored) = version_dir(&tablespace.location, major)? {
             remove_tree(&restored)?;
         }
-        let name = old.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        let name = set_aside_dir
+            .file_name()
+            .and_then(|name| name.to_str())
+            .unwrap_or_default();
         let original_name = name.strip_suffix(suffix).unwrap_or(name);
-        rename(&old, &old.with_file_name(original_name))?;
+        rename(&set_aside_dir, &set_aside_dir.with_file_name(original_name))?;
     }
     Ok(())
 }
@@ -151,6 +159,7 @@ fn move_back(aside: &Path, suffix: &str, major: u32) -> Result<(), PgError> {
 /// Removes the tablespaces of an unfinished copy, at whatever point it was interrupted.
 fn remove_unfinished(staging_dir: &Path, staging_name: &str, major: u32) -> Result<(), PgError> {
     for tablespace in list_tablespaces(staging_dir)? {
+        // The link points to the staging subdirectory, or to the location itself if it was already updated.
         let is_staged = tablespace
             .location
             .file_name()
@@ -159,15 +168,15 @@ fn remove_unfinished(staging_dir: &Path, staging_name: &str, major: u32) -> Resu
             Some(parent) if is_staged => parent.to_owned(),
             _ => tablespace.location.clone(),
         };
-        let copy = location_dir.join(staging_name);
+        let staged_dir = location_dir.join(staging_name);
         // The version directory was installed, but its data directory was not.
-        if copy.join(INSTALLING_MARKER).exists()
-            && version_dir(&copy, major)?.is_none()
+        if staged_dir.join(INSTALLING_MARKER).exists()
+            && version_dir(&staged_dir, major)?.is_none()
             && let Some(dir) = version_dir(&location_dir, major)?
         {
             remove_tree(&dir)?;
         }
-        remove_tree(&copy)?;
+        remove_tree(&staged_dir)?;
     }
     Ok(())
 }
@@ -189,6 +198,7 @@ fn install_staged(staging_dir: &Path, staging_name: &str, major: u32) -> Result<
             durable_file::replace(&tablespace.location.join(INSTALLING_MARKER), "", 0o600)?;
             rename(&dir, &to)?;
         }
+        // Replace the link atomically with one to the location itself.
         let new_link = with_suffix(&tablespace.link, ".pgctl-new");
         os_account::symlink(location_dir, &new_link).map_err(PgError::file("create", &new_link))?;
         rename(&new_link, &tablespace.link)?;
@@ -237,18 +247,19 @@ impl Tablespaces<'_> {
                     .to_owned(),
             });
         }
-        let provide = || match location_dir.exists() {
+        let ensure_location_exists = || match location_dir.exists() {
             true => Ok(()),
             false => os_account::managed::provide_dir(location_dir),
         };
         // A mapped location comes from this node's configuration. An unmapped one comes from the source, and is not
         // trusted.
         let provided = if self.config.tablespace_map.contains_key(&location) {
-            provide()
+            ensure_location_exists()
         } else {
-            os_account::managed::at_untrusted_location(location_dir, provide)
+            os_account::managed::at_untrusted_location(location_dir, ensure_location_exists)
         };
         provided.map_err(PgError::file("create", location_dir))?;
+        // Check a path inside the location, so that the location itself counts as an ancestor.
         if let Some(why) = crate::data_directory::data_dir::inaccessible_ancestor(
             &location_dir.join(LINKS_DIR),
             self.account,
@@ -258,14 +269,16 @@ impl Tablespaces<'_> {
                 why,
             });
         }
-        let copy = location_dir.join(self.staging_name());
-        if resume && copy.is_dir() && !copy.is_symlink() {
-            return Ok(copy);
+        let staged_dir = location_dir.join(self.staging_name());
+        if resume && staged_dir.is_dir() && !staged_dir.is_symlink() {
+            return Ok(staged_dir);
         }
-        remove_tree(&copy)?;
-        os_account::managed::at_untrusted_location(&copy, || os_account::managed::create_dir(&copy, 0o700))
-            .map_err(PgError::file("create", &copy))?;
-        Ok(copy)
+        remove_tree(&staged_dir)?;
+        os_account::managed::at_untrusted_location(&staged_dir, || {
+            os_account::managed::create_dir(&staged_dir, 0o700)
+        })
+        .map_err(PgError::file("create", &staged_dir))?;
+        Ok(staged_dir)
     }
 
     /// Links the unfinished copy `staging_dir` to its own copies of the source's `tablespaces`, given as OID and
@@ -275,21 +288,27 @@ impl Tablespaces<'_> {
         staging_dir: &Path,
         tablespaces: &[(u32, String)],
     ) -> Result<(), PgError> {
-        let mut copies = Vec::new();
+        // Stage each tablespace, keeping the files of an earlier attempt.
+        let mut new_links = Vec::new();
         for (oid, location) in tablespaces {
             let link = staging_dir.join(LINKS_DIR).join(oid.to_string());
-            copies.push((link, self.stage_tablespace(Path::new(location), true)?));
+            new_links.push((link, self.stage_tablespace(Path::new(location), true)?));
         }
         for tablespace in list_tablespaces(staging_dir)? {
-            let is_own = tablespace.location.ends_with(self.staging_name());
-            if is_own && !copies.iter().any(|(_, copy)| *copy == tablespace.location) {
+            // Remove every old link, and each staging directory whose tablespace is no longer wanted.
+            let is_staged_here = tablespace.location.ends_with(self.staging_name());
+            if is_staged_here
+                && !new_links
+                    .iter()
+                    .any(|(_, staged_dir)| *staged_dir == tablespace.location)
+            {
                 remove_tree(&tablespace.location)?;
             }
             durable_file::remove(&tablespace.link)?;
         }
-        for (link, copy) in copies {
+        for (link, staged_dir) in new_links {
             remove_tree(&link)?;
-            os_account::symlink(&copy, &link).map_err(PgError::file("create", &link))?;
+            os_account::symlink(&staged_dir, &link).map_err(PgError::file("create", &link))?;
         }
         Ok(())
     }
@@ -366,6 +385,7 @@ mod tests {
     const VERSION_DIR: &str = "PG_15_202209061";
     const STAGING_NAME: &str = "pgctl-new-0000000a";
 
+    /// A temporary directory for data directories and tablespace locations. The tests use major version 15.
     struct Fixture(tempfile::TempDir);
 
     impl Fixture {

@@ -1,8 +1,9 @@
-//! Produces an *observation*: a snapshot of the local PostgreSQL server and its data directory, taken with one status
-//! query and a few file reads. The agent polls this, and bases its decisions on the result.
+//! Produces an observation: a snapshot of the local PostgreSQL server and its data directory. The agent polls this, and
+//! bases its decisions on the result.
 //!
-//! An ordinary observation takes at most about a second, whatever the state of the server and its disk. A *standby
-//! limit* is a parameter, such as `max_connections`, that must not be lower on a standby than on its primary.
+//! The status query and the reads of the data directory run concurrently, each with its own timeout. An ordinary
+//! observation therefore takes at most about a second, whatever the state of the server and its disk. Facts that are
+//! needed from one observation to the next are kept in the `ObservationCache`, which is the `Observer`'s `memory`.
 
 mod server_state;
 
@@ -55,7 +56,8 @@ pub(crate) struct ObservationCache {
     ineffective_settings: Mutex<Vec<String>>,
     /// The parameters whose lowered value takes effect only when the primary is restarted in place.
     lowered: Mutex<Vec<String>>,
-    /// The standby limits in the control file when the configuration was last written.
+    /// The standby limits in the control file when the configuration was last written. They are the parameters, such as
+    /// `max_connections`, that must not be lower on a standby than on its primary.
     limits: Mutex<Option<StandbyLimits>>,
     /// The error with which the server has rejected the agent's sessions since it started.
     pub(crate) denied: Mutex<Option<String>>,
@@ -139,7 +141,10 @@ impl Observer<'_> {
         self.observe_within(PLEDGE_QUERY_TIMEOUT).await
     }
 
+    /// Observes the disk and the server, and combines the results. `timeout` limits the server's response.
     async fn observe_within(self, timeout: Duration) -> PgObservation {
+        // Unless a job is working on the data directory, look for a server that an earlier agent or an operator
+        // started.
         if self.instance.data_directory().job().is_none() && self.instance.process().pid().is_none() {
             self.instance.lifecycle().adopt().await;
         }
@@ -166,6 +171,8 @@ impl Observer<'_> {
             ),
             _ => None,
         };
+        // Determine the server's state: from a running job, else from the status query, else (if no server is running)
+        // from the data directory.
         let server = match (self.instance.data_directory().job(), server) {
             (Some(job), _) => Server::Busy { job: job.to_owned() },
             (None, Some(Ok(status))) => self.interpret(status).await,
@@ -197,6 +204,7 @@ impl Observer<'_> {
                 .clone(),
             _ => Vec::new(),
         };
+        // A primary's lowered parameters also wait for a restart.
         let mut pending_restart = self.pending_restart();
         pending_restart.extend(
             lowered
@@ -315,24 +323,32 @@ impl Observer<'_> {
         }
     }
 
+    /// Runs the status query, and updates the cache from its result.
     async fn query_status_once(self, deadline: Duration) -> Result<StatusRow, PgError> {
         let begun = Instant::now();
         let action = "query the server status";
-        let with_pending = self.memory.pending.is_due();
+        // The settings that wait for a restart are queried only when their cached list is due for a refresh.
+        let query_pending_restart = self.memory.pending.is_due();
         let (postmaster, row) = self
             .instance
             .control_queries()
-            .with_control(action, deadline, move |open| {
+            .with_control(action, deadline, move |control_session| {
                 async move {
-                    let status = match &mut open.status {
+                    // The statement is prepared once per session.
+                    let status = match &mut control_session.status {
                         Some(status) => status,
-                        none => none.insert(open.session.prepare(action, STATUS_SQL, NO_TIMEOUT).await?),
+                        unprepared => unprepared.insert(
+                            control_session
+                                .session
+                                .prepare(action, STATUS_SQL, NO_TIMEOUT)
+                                .await?,
+                        ),
                     };
-                    let row = open
+                    let row = control_session
                         .session
-                        .query_one(action, status, &[&with_pending], NO_TIMEOUT)
+                        .query_one(action, status, &[&query_pending_restart], NO_TIMEOUT)
                         .await?;
-                    Ok((open.postmaster, row))
+                    Ok((control_session.postmaster, row))
                 }
                 .boxed()
             })
@@ -342,14 +358,16 @@ impl Observer<'_> {
         self.memory.connected.store(postmaster, Ordering::SeqCst);
         self.instance.user_settings().record_successful_start();
         if !status.standby {
+            // A session in the template database would make `CREATE DATABASE` fail.
             self.instance.control().vacate_template();
         }
         // A restored server is caught up at its target, although it has later WAL on disk.
         let at_target = status.paused == Some(true) && status.has_target == Some(true);
+        // Any other standby has replayed the WAL on its disk once it has begun to receive WAL or waits for more.
         if status.standby && (status.receive.is_some() || status.waits_for_wal() || at_target) {
             self.memory.caught_up.store(postmaster, Ordering::SeqCst);
         }
-        if with_pending {
+        if query_pending_restart {
             let mut pending = status.pending_restart.clone().unwrap_or_default();
             pending.extend(self.pending_binary_version(status.version));
             self.memory.pending.store(begun, pending);
@@ -386,6 +404,7 @@ impl Observer<'_> {
         let never_answered = !self.has_served(pid);
         match error {
             PgError::Connect { answered, .. } if never_answered && !is_too_many_connections(error) => {
+                // If the server answered, it rejected the login. Keep that error for `login_error`.
                 let denied = answered.then(|| {
                     format!(
                         "{error}; the agent connects as superuser \"{}\"; set postgres.superuser if the \
@@ -496,7 +515,7 @@ impl Observer<'_> {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let permit = Arc::clone(&self.memory.disk);
-        let waiting = async move {
+        let access = async move {
             let permit = permit.lock_owned().await;
             let task = tokio::task::spawn_blocking(move || {
                 let _permit = permit;
@@ -504,9 +523,10 @@ impl Observer<'_> {
             });
             task.await.ok()
         };
-        tokio::time::timeout(DISK_TIMEOUT, waiting).await.ok().flatten()
+        tokio::time::timeout(DISK_TIMEOUT, access).await.ok().flatten()
     }
 
+    /// Returns the settings that wait for a restart, or none if the running server has not answered yet.
     fn pending_restart(self) -> Vec<String> {
         match self.instance.process().pid() {
             Some(pid) if self.has_served(pid) => self.memory.pending.names(),

@@ -42,6 +42,7 @@ impl UpgradeExecutor<'_> {
     /// Switches clients to the new cluster. Until the entry that records the switch is committed, any failure reverts
     /// the attempt.
     pub(super) async fn cut_over(&self) -> Result<(), UpgradeError> {
+        // Step 1: compare and prepare, while clients are still served. A failure only discards the operator's request.
         let readiness = self.wait_until_ready().await;
         let (old, new) = (self.old_primary()?, self.new_primary().await?);
         let databases = self.databases(&old).await?;
@@ -59,25 +60,27 @@ impl UpgradeExecutor<'_> {
             }
             // Decide whether the old ports will be forwarded to the new cluster. If so, the subscriptions must reach
             // the old server through a port that bypasses the forwarding.
-            let (forwards, obstacles) = self.decide_on_forwarding().await?;
-            let publisher = if forwards {
+            let (forwards_ports, obstacles) = self.decide_on_forwarding().await?;
+            let publisher = if forwards_ports {
                 old.through_bypass(self.upgrade)
             } else {
                 old.clone()
             };
             route_subscriptions(&publisher, &new, &databases).await?;
+            // The new cluster must have the old one's latest settings and other operator state.
             self.confirm_inheritance(&new.agent).await?;
             let (blocking, remark) = self.classify_obstacles(obstacles);
+            // Reconcile the clusters. Any difference that was not accepted stops the cutover.
             let mut snapshot = gate.pass(blocking).await?;
             snapshot.remarks.extend(remark);
-            let channel = connect(self.upgrades, &new.agent).await?;
+            let new_agent_channel = connect(self.upgrades, &new.agent).await?;
             Ok::<_, UpgradeError>((
                 snapshot,
                 cutover_database::prepare(&old, &new, &databases).await?,
-                channel,
+                new_agent_channel,
             ))
         };
-        let (snapshot, prepared, channel) = match prepared.await {
+        let (snapshot, prepared, new_agent_channel) = match prepared.await {
             Ok(prepared) => prepared,
             Err(why) => {
                 self.set_status(&format!("could not start the cutover: {why}"), true, None)
@@ -91,8 +94,10 @@ impl UpgradeExecutor<'_> {
         else {
             return Ok(());
         };
-        let turn = self.wait_for_phase(UpgradePhase::CuttingOver).await?;
-        let work = async {
+        // With the poolers paused, wait until the old server has no clients, replicate the rest, and record the
+        // outcome.
+        let attempt = self.wait_for_phase(UpgradePhase::CuttingOver).await?;
+        let finish_switch = async {
             while self.server.clients().admits_clients() != Some(false) {
                 tokio::time::sleep(POLL).await;
             }
@@ -103,12 +108,13 @@ impl UpgradeExecutor<'_> {
         };
         self.record_outcome(
             paused_at,
-            turn,
-            work,
+            attempt,
+            finish_switch,
             UpgradePhase::Switched,
             UpgradePhase::Following,
         )
         .await?;
+        // If the switch was recorded, let the new cluster accept clients. Otherwise clean up the attempt.
         let state = self.upgrades.consensus.state();
         if let Some(upgrade) = state
             .upgrade
@@ -116,7 +122,7 @@ impl UpgradeExecutor<'_> {
             .filter(|it| it.phase == UpgradePhase::Switched)
         {
             agent_ports::failpoint::reach("cutover-recorded");
-            set_new_cluster_admission(&channel, &new, upgrade.new_cluster_admission()).await?;
+            set_new_cluster_admission(&new_agent_channel, &new, upgrade.new_cluster_admission()).await?;
             self.release_poolers(upgrade);
             self.report_pause(paused_at, &prepared.remarks(snapshot.remarks))
                 .await;
@@ -130,7 +136,7 @@ impl UpgradeExecutor<'_> {
     pub(super) async fn roll_back(&self) -> Result<(), UpgradeError> {
         let (old, new) = (self.old_primary()?, self.new_primary().await?);
         let databases = self.databases(&old).await?;
-        let channel = connect(self.upgrades, &new.agent).await?;
+        let new_agent_channel = connect(self.upgrades, &new.agent).await?;
         let gate = UpgradeGate {
             executor: self,
             from: &new,
@@ -139,6 +145,7 @@ impl UpgradeExecutor<'_> {
             direction: Direction::Rollback,
         };
         let prepared = async {
+            // Take over what operators changed on the new cluster, and reconcile the clusters while clients are served.
             self.adopt_changes(&new).await?;
             let snapshot = gate.pass(Vec::new()).await?;
             Ok::<_, UpgradeError>((snapshot, cutover_database::prepare(&new, &old, &databases).await?))
@@ -157,7 +164,8 @@ impl UpgradeExecutor<'_> {
         else {
             return Ok(());
         };
-        let turn = self.wait_for_phase(UpgradePhase::RollingBack).await?;
+        // With the poolers paused, make the new cluster reject clients, replicate the rest, and record the outcome.
+        let attempt = self.wait_for_phase(UpgradePhase::RollingBack).await?;
         let admission = self
             .upgrades
             .consensus
@@ -165,20 +173,22 @@ impl UpgradeExecutor<'_> {
             .upgrade
             .as_ref()
             .map(Upgrade::new_cluster_admission);
-        let work = async {
+        let finish_switch = async {
             let admission = admission.ok_or(UpgradeError::Ended)?;
-            set_new_cluster_admission(&channel, &new, admission).await?;
+            set_new_cluster_admission(&new_agent_channel, &new, admission).await?;
             cutover_database::finish_replication(&prepared.pairs, gate.pass_again(&snapshot, &prepared.pairs))
                 .await
         };
         self.record_outcome(
             paused_at,
-            turn,
-            work,
+            attempt,
+            finish_switch,
             UpgradePhase::Following,
             UpgradePhase::Switched,
         )
         .await?;
+        // If the rollback was recorded, wait until the old server accepts clients, and replicate to the new cluster
+        // again. Otherwise clean up the attempt.
         if self.current_phase() == Some(UpgradePhase::Following) {
             while self.server.clients().admits_clients() != Some(true)
                 && paused_at.elapsed() < CUTOVER_TIMEOUT
@@ -236,8 +246,8 @@ impl UpgradeExecutor<'_> {
     ) -> Result<Option<Instant>, UpgradeError> {
         let poolers = (self.upgrades.poolers)();
         let paused = OptionFuture::from(poolers.as_ref().map(|poolers| poolers.pause(backends)));
-        let hold = match paused.await.transpose() {
-            Ok(hold) => hold,
+        let pooler_hold = match paused.await.transpose() {
+            Ok(pooler_hold) => pooler_hold,
             Err(why) => {
                 let why = format!("clients were not switched: could not pause a connection pooler: {why}");
                 self.set_status(&why, true, None).await;
@@ -246,7 +256,7 @@ impl UpgradeExecutor<'_> {
         };
         let paused_at = Instant::now();
         self.advance_to(phase).await?;
-        if hold.is_some() {
+        if pooler_hold.is_some() {
             // Keep the hold until the local state shows the new phase. Otherwise the task that resumes the poolers
             // would still see a cluster that accepts clients.
             let mut states = self.upgrades.consensus.watch();
@@ -266,11 +276,11 @@ impl UpgradeExecutor<'_> {
     }
 
     /// Runs `work` within the remaining pause, and records which cluster serves clients: `success_phase` on success,
-    /// `failure_phase` otherwise. `turn` is the result of `wait_for_phase`, and identifies this attempt.
+    /// `failure_phase` otherwise. `attempt` is the result of `wait_for_phase`.
     async fn record_outcome(
         &self,
         paused_at: Instant,
-        turn: u64,
+        attempt: u64,
         work: impl Future<Output = Result<(), UpgradeError>>,
         success_phase: UpgradePhase,
         failure_phase: UpgradePhase,
@@ -281,7 +291,7 @@ impl UpgradeExecutor<'_> {
             Err(_) => Err(UpgradeError::PauseTooLong(CUTOVER_TIMEOUT)),
         };
         let why = match outcome {
-            Ok(()) => match self.advance_from_turn(turn, success_phase).await {
+            Ok(()) => match self.advance_from_turn(attempt, success_phase).await {
                 Ok(()) => {
                     tracing::info!(after = %HumanDuration(paused_at.elapsed()), side = success_phase.name(), "recorded which cluster serves clients");
                     return self.wait_for_phase(success_phase).await.map(drop);
@@ -293,7 +303,7 @@ impl UpgradeExecutor<'_> {
             Err(why) => why,
         };
         tracing::warn!(why = why.to_string(), "clients were not switched");
-        if let Err(error) = self.advance_from_turn(turn, failure_phase).await {
+        if let Err(error) = self.advance_from_turn(attempt, failure_phase).await {
             // The next step sees in the state which entry, if any, was committed.
             tracing::warn!(%error, "could not immediately revert the attempt to switch clients");
         }
@@ -302,6 +312,7 @@ impl UpgradeExecutor<'_> {
         Ok(())
     }
 
+    /// Logs the completed switch, and records in the upgrade's status how long clients were paused.
     async fn report_pause(&self, paused_at: Instant, remarks: &str) {
         let pause = u64::try_from(paused_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         tracing::info!(pause_ms = pause, "switched clients to the other cluster");
@@ -317,8 +328,8 @@ impl UpgradeExecutor<'_> {
             .map(|upgrade| upgrade.phase)
     }
 
-    /// Waits until this node has applied `phase`, and returns its turn: the number of the latest change of whether
-    /// clients are accepted.
+    /// Waits until this node has applied `phase`. Returns the number of the latest change of whether clients are
+    /// accepted, which identifies this attempt to switch them.
     async fn wait_for_phase(&self, phase: UpgradePhase) -> Result<u64, UpgradeError> {
         let mut states = self.upgrades.consensus.watch();
         let has_phase = |state: &Arc<ClusterState>| {
@@ -360,6 +371,7 @@ impl UpgradeExecutor<'_> {
     }
 }
 
+/// Returns the process IDs of the backends whose clients are connected through TCP.
 async fn backend_ids(session: &Session) -> Result<BTreeSet<i32>, UpgradeError> {
     let sql = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend' AND client_port > 0";
     let rows = session.rows("list the backends", sql, CUTOVER_TIMEOUT).await?;

@@ -10,11 +10,14 @@ use futures::future::try_join_all;
 /// small.
 const BATCH_SIZE: usize = 500;
 
+/// Lists the OID and quoted name of each sequence to copy. It excludes temporary sequences, those in system and pgctl
+/// schemas, and those that belong to an extension, unless the extension marks them as configuration data.
 const LIST_SQL: &str = "SELECT c.oid, format('%I.%I', n.nspname, c.relname) \
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE c.relkind = 'S' AND c.relpersistence <> 't' AND n.nspname !~ '^pg_' AND n.nspname NOT IN ('pgctl', 'pgctl_upgrade') \
     AND (NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e') \
     OR c.oid IN (SELECT unnest(extconfig) FROM pg_extension))";
+/// Describes the read in an error message.
 const READ_ACTION: &str = "read the value of a sequence";
 
 struct Sequence {
@@ -25,12 +28,14 @@ struct Sequence {
     copied: Option<Value>,
 }
 
+/// The state of a sequence, as `setval` takes it. If `is_called` is false, `nextval` returns `last` itself.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Value {
     last: i64,
     is_called: bool,
 }
 
+/// The sequences of one database, each with the value that `prepare` copied.
 #[derive(Default)]
 pub(in crate::upgrade) struct Sequences(Vec<Sequence>);
 
@@ -38,22 +43,23 @@ impl Sequences {
     /// Copies every value, so that only those that change afterward are written while clients wait.
     pub async fn prepare(from: &Session, to: &Session) -> Result<Sequences, UpgradeError> {
         let listed = query_pairs(from, LIST_SQL).await?.into_iter();
-        let mut all: Vec<_> = listed
+        let mut sequences: Vec<_> = listed
             .map(|(oid, name)| Sequence {
                 oid,
                 name,
                 copied: None,
             })
             .collect();
-        for batch in all.chunks_mut(BATCH_SIZE) {
+        for batch in sequences.chunks_mut(BATCH_SIZE) {
             let values = copy(batch, from, to).await?;
             for (sequence, value) in batch.iter_mut().zip(values) {
                 sequence.copied = Some(value);
             }
         }
-        Ok(Sequences(all))
+        Ok(Sequences(sequences))
     }
 
+    /// Copies the values that have changed since `prepare`.
     pub async fn copy_changes(&self, from: &Session, to: &Session) -> Result<(), UpgradeError> {
         let batches = self.0.chunks(BATCH_SIZE).map(|batch| copy(batch, from, to));
         try_join_all(batches).await.map(drop)
@@ -86,6 +92,7 @@ async fn copy(batch: &[Sequence], from: &Session, to: &Session) -> Result<Vec<Va
     Ok(values)
 }
 
+/// Returns the current value of each sequence, in the order of `batch`.
 async fn read(batch: &[Sequence], from: &Session) -> Result<Vec<Value>, UpgradeError> {
     let oids: Vec<&str> = batch.iter().map(|sequence| sequence.oid.as_str()).collect();
     let sql = format!(
@@ -101,26 +108,28 @@ async fn read(batch: &[Sequence], from: &Session) -> Result<Vec<Value>, UpgradeE
         return Err(UpgradeError::UnexpectedRows(READ_ACTION));
     }
     // `pg_sequence_last_value` returns NULL after `RESTART` or `setval(..., false)`, although the sequence has a value.
-    let unused = batch.iter().zip(&last_values).filter(|(_, last)| last.is_none());
-    let statements: Vec<String> = unused
+    let uncalled = batch.iter().zip(&last_values).filter(|(_, last)| last.is_none());
+    let statements: Vec<String> = uncalled
         .map(|(sequence, _)| format!("SELECT last_value, is_called FROM {}", sequence.name))
         .collect();
-    let mut unused = match statements.is_empty() {
+    // Read those sequences directly, which yields one row for each NULL, in the same order.
+    let mut uncalled = match statements.is_empty() {
         true => Vec::new().into_iter(),
         false => query_without_timeout(from, &statements.join(";"))
             .await?
             .into_iter(),
     };
-    let value = |last: Option<String>| {
+    // A non-NULL result implies that `is_called` is true. For a NULL, take the next of the rows read directly.
+    let parse_value = |last: Option<String>| {
         let [last, is_called] = match last {
             Some(last) => [Some(last), Some("t".to_owned())],
-            None => <[_; 2]>::try_from(unused.next()?).ok()?,
+            None => <[_; 2]>::try_from(uncalled.next()?).ok()?,
         };
         Some(Value {
             last: last?.parse().ok()?,
             is_called: is_called? == "t",
         })
     };
-    let values: Option<Vec<Value>> = last_values.into_iter().map(value).collect();
+    let values: Option<Vec<Value>> = last_values.into_iter().map(parse_value).collect();
     values.ok_or(UpgradeError::UnexpectedRows(READ_ACTION))
 }

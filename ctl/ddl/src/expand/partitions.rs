@@ -1,8 +1,11 @@
 //! Plans a column type change on a partitioned table, for `pgctl ddl expand`. Objects that partitions inherit are
 //! migrated with the parent, and objects that are local to a partition block the change.
 //!
-//! The column is replaced by a shadow column of the new type. An index's `twin` is its replacement on that column, and
-//! `above` is the parent index.
+//! The column is replaced by a shadow column of the new type, and each index on it by a twin, the same index on the
+//! shadow column. An index of a partitioned table is a tree with one `IndexPart` per partition, whose `above` field
+//! names its parent index. The twin needs the same tree.
+//!
+//! `Facts` and `TableFacts` describe the current catalog. A `Table` is the plan for one table.
 
 use super::facts::{Facts, IndexFacts, TableFacts};
 use super::rename_columns::rename_columns;
@@ -28,6 +31,7 @@ impl TableValidator<'_> {
             .map(|(column, shadow)| (column.name.clone(), shadow.name.clone()))
             .collect();
         let partition_facts: Vec<&TableFacts> = facts.partitions_of(&root.schema, &root.name).collect();
+        // No changing column may be a partition key, at any level.
         for relation in std::iter::once(root).chain(partition_facts.iter().copied()) {
             for column in relation
                 .partition_key
@@ -42,6 +46,7 @@ impl TableValidator<'_> {
         }
         self.check_partitioned_table(table);
         for partition in &partition_facts {
+            // The `relkind` must be that of an ordinary or a partitioned table.
             if !matches!(partition.kind.as_str(), "r" | "p") {
                 self.reject(format!(
                     "partition {} is not a local table; detach it first",
@@ -81,8 +86,8 @@ impl TableValidator<'_> {
             let twin = format!("{}.{}", quote(&root.schema), quote(&index.twin));
             let mut twin_of = BTreeMap::from([((root.schema.clone(), index.name.clone()), twin)]);
             for partition in &partition_facts {
-                for part in &partition.indexes {
-                    let Some(parent_index) = part
+                for partition_index in &partition.indexes {
+                    let Some(parent_index) = partition_index
                         .above
                         .as_ref()
                         .and_then(|parent_index| twin_of.get(parent_index))
@@ -90,17 +95,22 @@ impl TableValidator<'_> {
                     else {
                         continue;
                     };
-                    let twin_name = replacement_name(&part.name, &mut used_names);
+                    let twin_name = replacement_name(&partition_index.name, &mut used_names);
                     let twin = format!("{}.{}", quote(&partition.schema), quote(&twin_name));
-                    twin_of.insert((partition.schema.clone(), part.name.clone()), twin.clone());
+                    twin_of.insert(
+                        (partition.schema.clone(), partition_index.name.clone()),
+                        twin.clone(),
+                    );
                     index.parts.push(IndexPart {
                         table: partition.sql(),
                         leaf: !partition.partitioned(),
-                        name: part.name.clone(),
+                        name: partition_index.name.clone(),
                         twin,
                         twin_name,
                         above: parent_index,
-                        definition: rename_columns(&part.definition, |name| shadow_names.get(name).cloned()),
+                        definition: rename_columns(&partition_index.definition, |name| {
+                            shadow_names.get(name).cloned()
+                        }),
                     });
                 }
             }
@@ -114,6 +124,7 @@ impl TableValidator<'_> {
 
     /// Rejects objects that can be migrated on a regular table but not on a partitioned one.
     fn check_partitioned_table(&mut self, table: &Table) {
+        // An index with a `key` backs a primary key or a unique constraint.
         let keys: Vec<String> = table
             .indexes
             .iter()
@@ -125,13 +136,14 @@ impl TableValidator<'_> {
                  create a new table with the new type and move the rows"
             ));
         }
-        let foreign: Vec<String> = table
+        // A constraint with a `parent`, the table that it references, is a foreign key.
+        let foreign_keys: Vec<String> = table
             .constraints
             .iter()
             .filter(|constraint| constraint.parent.is_some())
             .map(|constraint| constraint.name.clone())
             .collect();
-        for name in foreign {
+        for name in foreign_keys {
             self.reject(format!(
                 "foreign key {name} cannot be added to a partitioned table without blocking writes before PostgreSQL 18; drop \
                  it, and add it again after the version is contracted"
@@ -190,6 +202,7 @@ pub fn local_dependents(
         {
             report(dependent.describe());
         }
+        // A default or a NOT NULL constraint is local if it differs from the partitioned table's.
         let root_column = root.column(&column.name);
         if root_column.is_some_and(|root_column| root_column.default != column.default) {
             report("the default".to_owned());
@@ -216,26 +229,29 @@ pub fn with_current_partitions(table: &Table, facts: &Facts) -> Table {
             (table.schema.clone(), index.twin.clone()),
         )];
         for partition in &partitions {
-            let attached_to = |parent: &(String, String)| {
+            // Finds this partition's index that is attached to the index `parent`.
+            let child_index_of = |parent: &(String, String)| {
                 let part = partition
                     .indexes
                     .iter()
                     .find(|part| part.above.as_ref() == Some(parent));
                 part.map(|part| (partition.schema.clone(), part.name.clone()))
             };
-            let pair = parent_pairs
-                .iter()
-                .find_map(|(old, new)| Some((attached_to(old)?, attached_to(new)?)));
-            let Some((old, new)) = pair else { continue };
+            let pair = parent_pairs.iter().find_map(|(original, replacement)| {
+                Some((child_index_of(original)?, child_index_of(replacement)?))
+            });
+            let Some((original, replacement)) = pair else {
+                continue;
+            };
             index.parts.push(IndexPart {
                 table: partition.sql(),
                 leaf: !partition.partitioned(),
-                name: old.1.clone(),
-                twin: format!("{}.{}", quote(&new.0), quote(&new.1)),
-                twin_name: new.1.clone(),
+                name: original.1.clone(),
+                twin: format!("{}.{}", quote(&replacement.0), quote(&replacement.1)),
+                twin_name: replacement.1.clone(),
                 ..IndexPart::default()
             });
-            parent_pairs.push((old, new));
+            parent_pairs.push((original, replacement));
         }
     }
     table

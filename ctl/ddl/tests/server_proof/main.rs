@@ -35,6 +35,8 @@ fn on_each_version<F: Future<Output = ()>>(test: impl Fn(Server) -> F) {
     }
 }
 
+/// Returns the linter's analysis of the statement `sql`, for a PostgreSQL `version` and the schema that `setup`
+/// creates.
 fn analyzed(version: u16, setup: &str, sql: &str) -> AnalyzedStatement {
     let options = Options {
         pg: version,
@@ -62,18 +64,20 @@ fn examples(version: u16) -> Vec<(&'static str, &'static str, &'static str)> {
         .collect()
 }
 
-/// Lists the differences between the linter's analysis and the behavior observed on the server. If `truncates` is true,
+/// Lists the differences between the linter's analysis and the behavior observed on the server. If `is_truncate` is set,
 /// the statement is a TRUNCATE, and only its locks are compared.
-fn differences(analyzed: &AnalyzedStatement, trace: &server::Trace, truncates: bool) -> Vec<String> {
+fn differences(analyzed: &AnalyzedStatement, trace: &server::Trace, is_truncate: bool) -> Vec<String> {
     let mut mismatches = Vec::new();
     let verdict = &analyzed.verdict;
+    // Every predicted lock must have been observed, in the same mode.
     for (name, mode) in &verdict.locks {
         let (name, mode) = (name.to_string(), mode.to_string());
-        let real = trace.locks.get(&name);
-        if real != Some(&mode) {
-            mismatches.push(format!("{name}: predicted {mode}, observed {real:?}"));
+        let observed = trace.locks.get(&name);
+        if observed != Some(&mode) {
+            mismatches.push(format!("{name}: predicted {mode}, observed {observed:?}"));
         }
     }
+    // Every observed lock that matters must have been predicted.
     for (name, mode) in &trace.locks {
         let predicted = verdict
             .locks
@@ -86,19 +90,21 @@ fn differences(analyzed: &AnalyzedStatement, trace: &server::Trace, truncates: b
         }
     }
     let rewrites: BTreeSet<String> = verdict.rewrites.iter().map(ToString::to_string).collect();
-    if rewrites != trace.rewritten && !truncates {
+    if rewrites != trace.rewritten && !is_truncate {
         mismatches.push(format!(
             "rewrites: predicted {rewrites:?}, observed {:?}",
             trace.rewritten
         ));
     }
+    // The linter must predict a scan exactly if a table was scanned while writes were blocked, or is rewritten.
+    let predicts_scan = !verdict.scans.is_empty();
     let blocking_scan = trace.scanned.iter().any(|name| {
         trace
             .locks
             .get(name)
             .is_some_and(|mode| strength(mode) >= strength("ShareLock"))
     }) || !rewrites.is_empty();
-    if blocking_scan == verdict.scans.is_empty() && !truncates {
+    if blocking_scan != predicts_scan && !is_truncate {
         mismatches.push(format!(
             "scans: predicted {:?}, observed {:?} under {:?}",
             verdict.scans, trace.scanned, trace.locks
@@ -162,6 +168,7 @@ fn the_safer_sql_runs() {
         for (name, setup, sql) in examples(server.version) {
             let analyzed = analyzed(server.version, setup, sql);
             for finding in analyzed.verdict.findings {
+                // Skip findings without a suggestion, and rule H76, which only advises setting `lock_timeout`.
                 if finding.safe_sql.is_empty() || finding.rule == "H76" {
                     continue;
                 }

@@ -1,5 +1,9 @@
-//! `pgctl dump restore`: writes a logical dump from a repository to a file, or loads it into a database. A dump with an
-//! empty `database` holds the global objects, such as roles, as plain SQL.
+//! `pgctl dump restore`: writes a logical dump from a repository to a file, or loads it into a database.
+//!
+//! A dump is normally streamed into `pg_restore`. For parallel jobs, the directory format or a partial restore, it is
+//! first written to a temporary directory.
+//!
+//! A dump whose `database` is empty holds the global objects, such as roles, as plain SQL for `psql`.
 
 use crate::failure::Failure;
 use crate::new_file::NewFile;
@@ -215,6 +219,7 @@ async fn load_unpacked(
             .postgres()?
             .default_role(&program(args, "psql"), dbname),
     };
+    // For a partial restore, select entries from the archive's table of contents.
     let mut command = pg_restore(dbname, args);
     let mut report = Report::default();
     if !args.table.is_empty() || !args.schema.is_empty() {
@@ -249,6 +254,7 @@ fn requested<'a>(toc: &'a Toc, args: &Args) -> Result<Vec<&'a Entry>, Failure> {
             format!("{kind} \"{name}\" is not in the dump"),
         )
     };
+    // Collect the entries of the selected schemas.
     let mut candidates = Vec::new();
     for schema in &args.schema {
         let name = schema.as_bytes();
@@ -262,6 +268,7 @@ fn requested<'a>(toc: &'a Toc, args: &Args) -> Result<Vec<&'a Entry>, Failure> {
     if args.table.is_empty() {
         return Ok(candidates);
     }
+    // Look for the tables in those schemas, or in the whole dump if no schema was selected.
     if args.schema.is_empty() {
         candidates.extend(&toc.entries);
     }
@@ -288,6 +295,7 @@ fn redirect_stdout_for_json(format: Format, command: &mut Command) {
     }
 }
 
+/// Returns the path of the PostgreSQL program `name`: in `--bin-dir`, or else to be searched in `PATH`.
 fn program(args: &Args, name: &str) -> PathBuf {
     match &args.bin_dir {
         Some(dir) => dir.join(name),
@@ -357,6 +365,7 @@ async fn load(
         .stdin
         .take()
         .ok_or_else(|| Failure::local("could not open a pipe to the restore program"))?;
+    // Report the program's failure first, because it also makes the writes to its pipe fail.
     let streamed = read_dump(repository, dump, |chunk| input.write_all(chunk)).await;
     drop(input);
     check_exit_status(&command, dump, child.wait())?;

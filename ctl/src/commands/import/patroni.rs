@@ -1,5 +1,8 @@
 //! Converts Patroni's configuration into `node.toml` files and cluster settings that the agent accepts.
 //!
+//! `import` first identifies the nodes, then converts the cluster-wide settings, and then builds one file for each
+//! node, section by section. Cluster-wide PostgreSQL settings go into a shell script, `settings.sh`.
+//!
 //! The `take` functions remove each setting from the parsed document as it is converted. Whatever remains at the end is
 //! reported as not imported.
 
@@ -57,21 +60,23 @@ impl Imported {
     /// Removes the parameters from a `postgresql` section. Returns those that the agent would use, and the socket
     /// directories.
     fn parameters(&mut self, document: &mut Value) -> (Vec<(String, String)>, Option<String>) {
-        let mut all = take_table(document, "postgresql.parameters");
-        all.extend(take_table(document, "postgresql.recovery_conf"));
-        let sockets = all
+        let mut parameters = take_table(document, "postgresql.parameters");
+        parameters.extend(take_table(document, "postgresql.recovery_conf"));
+        let sockets = parameters
             .extract_if(.., |(name, _)| name == SOCKETS)
             .next()
             .map(|(_, value)| value);
-        all.retain(|(name, value)| {
+        // Drop and report each parameter that the agent would override. `overrides_setting` returns the reason.
+        parameters.retain(|(name, value)| {
             let why = overrides_setting(name, value);
             why.map(|why| self.add_not_imported(format!("postgresql.parameters.{name}: {why}")))
                 .is_none()
         });
-        (all, sockets)
+        (parameters, sockets)
     }
 }
 
+/// One node, with the settings of its Patroni file (`document`) that have not been converted yet.
 struct Node {
     name: String,
     /// The address at which other nodes reach this node's machine.
@@ -84,6 +89,7 @@ struct Node {
 }
 
 impl Node {
+    /// Returns the address at which the other agents reach this node's agent.
     fn peer(&self) -> String {
         format!("{}:{}", self.host, PEER_PORT + self.index_on_host)
     }
@@ -101,6 +107,7 @@ struct Shared {
     sockets: Option<String>,
 }
 
+/// Splits `host:port` into the host and the port, if it has one.
 fn split_address(address: &str) -> (&str, Option<&str>) {
     match address.rsplit_once(':') {
         Some((host, port)) if port.parse::<u16>().is_ok() => (host, Some(port)),
@@ -108,13 +115,14 @@ fn split_address(address: &str) -> (&str, Option<&str>) {
     }
 }
 
-fn with_port(address: &str, default: &str) -> String {
+/// Returns `address` as `host:port`, with `default_port` if it has no port.
+fn with_port(address: &str, default_port: &str) -> String {
     let (host, port) = split_address(address);
-    format!("{host}:{}", port.unwrap_or(default))
+    format!("{host}:{}", port.unwrap_or(default_port))
 }
 
 /// Replaces the characters that pgctl does not allow in a name with `-`, and truncates the result.
-fn valid_name(given: &str, extra_chars: &[char], length: usize) -> String {
+fn valid_name(given: &str, extra_chars: &[char], max_length: usize) -> String {
     let keep = |c: char| {
         if c.is_ascii_alphanumeric() || extra_chars.contains(&c) {
             c
@@ -122,9 +130,10 @@ fn valid_name(given: &str, extra_chars: &[char], length: usize) -> String {
             '-'
         }
     };
-    given.chars().map(keep).take(length).collect()
+    given.chars().map(keep).take(max_length).collect()
 }
 
+/// Converts a Patroni member name to a valid node name, which is lowercase and has at most 40 characters.
 fn node_name(given: &str) -> String {
     valid_name(&given.to_ascii_lowercase(), &['_'], 40)
 }
@@ -137,8 +146,8 @@ fn node(
     imported: &mut Imported,
 ) -> Result<Node, ImportError> {
     let file_name = file.display();
-    let old_key = take_text(&mut document, "postgresql.name");
-    let given = take_text(&mut document, "name").or(old_key);
+    let legacy_name = take_text(&mut document, "postgresql.name");
+    let given = take_text(&mut document, "name").or(legacy_name);
     let stem = file.file_stem().unwrap_or_default().to_string_lossy();
     let name = node_name(given.as_deref().unwrap_or(&stem));
     match given {
@@ -154,26 +163,27 @@ fn node(
             file: file.to_owned(),
         });
     }
-    let paths = [
+    // The node's host is the first of these addresses that names a single host, not a wildcard or a list.
+    let address_keys = [
         "/postgresql/connect_address",
         "/restapi/connect_address",
         "/postgresql/listen",
         "/restapi/listen",
     ];
-    let addresses = paths
+    let candidates = address_keys
         .iter()
         .filter_map(|path| document.pointer(path).and_then(text_of));
-    let mut hosts = addresses.map(|address| split_address(&address).0.to_owned());
+    let mut hosts = candidates.map(|address| split_address(&address).0.to_owned());
     let host = hosts
         .find(|host| !["", "*", "0.0.0.0", "::", "[::]"].contains(&host.as_str()) && !host.contains(','));
     let host = host.ok_or_else(|| ImportError::NoAddress(file.to_owned()))?;
-    let directory = std::path::absolute(file).map_err(|source| ImportError::Path {
+    let absolute_file = std::path::absolute(file).map_err(|source| ImportError::Path {
         file: file.to_owned(),
         source,
     })?;
     Ok(Node {
         index_on_host: earlier.iter().filter(|other| other.host == host).count(),
-        directory: directory.parent().unwrap_or(&directory).to_owned(),
+        directory: absolute_file.parent().unwrap_or(&absolute_file).to_owned(),
         name,
         host,
         document,
@@ -187,29 +197,31 @@ pub fn import(documents: Vec<(PathBuf, Value)>, dynamic: Option<Value>) -> Resul
     for (file, document) in documents {
         nodes.push(node(&file, document, &nodes, &mut imported)?);
     }
+    // All files must have the same scope, which becomes the cluster name, of at most 60 characters.
     let mut scopes: Vec<String> = Vec::new();
     for node in &mut nodes {
-        let old_key = take_text(&mut node.document, "postgresql.scope");
-        scopes.extend(take_text(&mut node.document, "scope").or(old_key));
+        let legacy_scope = take_text(&mut node.document, "postgresql.scope");
+        scopes.extend(take_text(&mut node.document, "scope").or(legacy_scope));
     }
     scopes.dedup();
-    let [given] = scopes.as_slice() else {
+    let [given_scope] = scopes.as_slice() else {
         return Err(ImportError::NotOneScope(scopes));
     };
-    let scope = valid_name(given, &['_', '.'], 60);
-    if scope != *given {
-        imported.add_changed(format!("scope: \"{given}\" becomes \"{scope}\""));
+    let scope = valid_name(given_scope, &['_', '.'], 60);
+    if scope != *given_scope {
+        imported.add_changed(format!("scope: \"{given_scope}\" becomes \"{scope}\""));
     }
     // Patroni reads `bootstrap.dcs` only when it creates the cluster, so the dynamic configuration takes precedence.
-    let initial: Vec<Value> = nodes
+    let bootstrap_settings: Vec<Value> = nodes
         .iter_mut()
         .filter_map(|node| take(&mut node.document, "bootstrap.dcs"))
         .collect();
     let mut settings = dynamic
-        .or(initial.into_iter().next())
+        .or(bootstrap_settings.into_iter().next())
         .unwrap_or_else(|| json!({}));
     let (parameters, sockets) = imported.parameters(&mut settings);
-    let member = |node: &Node| {
+    // Build each node's file and the settings script.
+    let member_line = |node: &Node| {
         format!(
             "  {{ name = {}, peer = {} }},\n",
             quoted(&node.name),
@@ -218,7 +230,7 @@ pub fn import(documents: Vec<(PathBuf, Value)>, dynamic: Option<Value>) -> Resul
     };
     let shared = Shared {
         scope,
-        members: nodes.iter().map(member).collect(),
+        members: nodes.iter().map(member_line).collect(),
         bootstrap: bootstrap(&mut settings, &mut imported),
         sockets,
     };
@@ -230,12 +242,14 @@ pub fn import(documents: Vec<(PathBuf, Value)>, dynamic: Option<Value>) -> Resul
     imported
         .files
         .extend(script.map(|text| ("settings.sh".to_owned(), text)));
-    let mut rest = Vec::new();
+    // Report the settings that no conversion has taken, and warn about a cluster of only one or two nodes.
+    let mut unconverted = Vec::new();
     nodes
         .iter()
-        .for_each(|node| list_remaining(&node.document, "", &mut rest));
-    list_remaining(&json!({ "bootstrap": { "dcs": settings } }), "", &mut rest);
-    rest.into_iter()
+        .for_each(|node| list_remaining(&node.document, "", &mut unconverted));
+    list_remaining(&json!({ "bootstrap": { "dcs": settings } }), "", &mut unconverted);
+    unconverted
+        .into_iter()
         .for_each(|message| imported.add_not_imported(message));
     imported.left_out.extend(match nodes.len() {
         1 => Some(
@@ -267,6 +281,7 @@ fn bootstrap(settings: &mut Value, imported: &mut Imported) -> String {
         let Some(given) = take_text(settings, patroni_key) else {
             continue;
         };
+        // Import a number only if it is positive and the agent accepts it for that setting.
         let number = Unit::Bytes.parse(&given).ok().filter(|number| *number > 0);
         match number.filter(|number| {
             agent_core::cluster::Settings::default()
@@ -285,33 +300,37 @@ fn bootstrap(settings: &mut Value, imported: &mut Imported) -> String {
 /// Returns the shell script that applies the cluster-wide PostgreSQL settings, or only validates them with `--check`.
 /// Returns `None` if there are no settings.
 fn script(parameters: &[(String, String)], settings: &mut Value) -> Option<String> {
-    let shell = pg_quote::shell_word;
-    let mut words: Vec<String> = parameters
+    // Build the arguments of `pgctl config set`.
+    let shell_quote = pg_quote::shell_word;
+    let mut set_arguments: Vec<String> = parameters
         .iter()
-        .map(|(name, value)| shell(&format!("postgres.{name}={value}")))
+        .map(|(name, value)| shell_quote(&format!("postgres.{name}={value}")))
         .collect();
     let (hba, ident) = (
         take_lines(settings, "postgresql.pg_hba"),
         take_lines(settings, "postgresql.pg_ident"),
     );
     for (name, lines) in [("hba", &hba), ("ident", &ident)] {
-        words.extend((!lines.is_empty()).then(|| shell(&format!("postgres.{name}={}", lines.join("\n")))));
+        set_arguments.extend(
+            (!lines.is_empty()).then(|| shell_quote(&format!("postgres.{name}={}", lines.join("\n")))),
+        );
     }
-    let table: Vec<String> = parameters
+    // For `--check`, the same settings are passed to the agent as TOML values in environment variables.
+    let parameter_entries: Vec<String> = parameters
         .iter()
         .map(|(name, value)| format!("{} = {}", quoted(name), quoted(value)))
         .collect();
-    let list: Vec<String> = hba.iter().map(|line| quoted(line)).collect();
-    (!words.is_empty()).then(|| {
+    let hba_entries: Vec<String> = hba.iter().map(|line| quoted(line)).collect();
+    (!set_arguments.is_empty()).then(|| {
         format!(
             "#!/bin/sh\n# Cluster-wide settings from Patroni. Run this script once the agents manage the cluster.\n\
              # With --check [FILE], it only validates the node's file and these settings, while Patroni is still running.\n\
              if [ \"${{1:-}}\" = --check ]; then\n  \
              set -- pgctl-agent --check-config --config \"${{2:-/etc/pgctl/node.toml}}\"\n  \
              \"$@\" && exec env {} {} \"$@\" >/dev/null\n  exit\nfi\nexec pgctl config set \\\n  {}\n",
-            shell(&format!("PGCTL_POSTGRES__PARAMETERS={{ {} }}", table.join(", "))),
-            shell(&format!("PGCTL_POSTGRES__HBA=[{}]", list.join(", "))),
-            words.join(" \\\n  ")
+            shell_quote(&format!("PGCTL_POSTGRES__PARAMETERS={{ {} }}", parameter_entries.join(", "))),
+            shell_quote(&format!("PGCTL_POSTGRES__HBA=[{}]", hba_entries.join(", "))),
+            set_arguments.join(" \\\n  ")
         )
     })
 }
@@ -354,6 +373,7 @@ fn node_file(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Resul
          secret_file = \"/etc/pgctl/cluster.key\"\n\n[http]\npatroni_compatible = true"
             .to_owned(),
     ]);
+    // Patroni's REST API settings complete the `[http]` section.
     lines.extend(addresses(node, "restapi", "8008", imported));
     if let [Some(certificate), Some(key)] =
         ["certfile", "keyfile"].map(|key| node.document["restapi"].get(key).cloned())
@@ -365,6 +385,7 @@ fn node_file(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Resul
     }
     lines.push("\n[postgres]".to_owned());
     lines.extend(postgres(node, shared, imported)?);
+    // An enabled watchdog becomes the `[fencing]` section. Its other settings are discarded without a report.
     let mode = take_text(&mut node.document, "watchdog.mode");
     if let Some(mode) = mode.filter(|mode| ["automatic", "required"].contains(&mode.as_str())) {
         lines.push(format!("\n[fencing]\nwatchdog = {}", quoted(&mode)));
@@ -390,8 +411,9 @@ fn node_file(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Resul
 
 /// Converts Patroni's tags to lines of the `[node]` section. Boolean tags that are false are omitted.
 fn tags(document: &mut Value, imported: &mut Imported) -> Vec<String> {
-    let (mut lines, mut tags) = (Vec::new(), Vec::new());
+    let (mut lines, mut table_entries) = (Vec::new(), Vec::new());
     for (name, value) in take_table(document, "tags") {
+        // An arm that continues drops the tag or handles it itself. The other arms yield its value in the `tags` table.
         let value = match name.as_str() {
             "nofailover" | "nosync" | "noloadbalance" | "clonefrom" | "nostream" if !is_true(&value) => {
                 continue;
@@ -413,9 +435,9 @@ fn tags(document: &mut Value, imported: &mut Imported) -> Vec<String> {
             _ if value == "on" => "true".to_owned(),
             _ => value,
         };
-        tags.push(format!("{} = {}", quoted(&name), quoted(&value)));
+        table_entries.push(format!("{} = {}", quoted(&name), quoted(&value)));
     }
-    lines.extend((!tags.is_empty()).then(|| format!("tags = {{ {} }}", tags.join(", "))));
+    lines.extend((!table_entries.is_empty()).then(|| format!("tags = {{ {} }}", table_entries.join(", "))));
     lines
 }
 
@@ -449,6 +471,7 @@ fn addresses(node: &mut Node, section: &str, default_port: &str, imported: &mut 
 /// Returns the lines of the `[postgres]` section.
 fn postgres(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Result<Vec<String>, ImportError> {
     let mut lines = addresses(node, "postgresql", "5432", imported).to_vec();
+    // Make the directories absolute.
     let [data_dir, bin_dir, config_dir] = ["data_dir", "bin_dir", "config_dir"].map(|key| {
         let given =
             take_text(&mut node.document, &format!("postgresql.{key}")).filter(|path| !path.is_empty())?;
@@ -468,18 +491,20 @@ fn postgres(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Result
     lines.extend(bin_dir.map(|path| format!("bin_dir = {}", quoted(&path))));
     let (parameters, sockets) = imported.parameters(&mut node.document);
     let sockets = sockets.or_else(|| shared.sockets.clone());
-    let socket = sockets
+    // The agent uses a single socket directory: the first absolute path in the list.
+    let socket_dir = sockets
         .iter()
         .flat_map(|list| list.split(','))
         .map(str::trim)
         .find(|path| path.starts_with('/'));
-    let socket = socket.unwrap_or("/run/postgresql");
-    if sockets.as_deref().is_some_and(|given| given != socket) {
+    let socket_dir = socket_dir.unwrap_or("/run/postgresql");
+    if sockets.as_deref().is_some_and(|given| given != socket_dir) {
         imported.add_changed(format!(
-            "{SOCKETS}: only \"{socket}\" is used after the next restart"
+            "{SOCKETS}: only \"{socket_dir}\" is used after the next restart"
         ));
     }
-    lines.push(format!("socket_dir = {}", quoted(socket)));
+    lines.push(format!("socket_dir = {}", quoted(socket_dir)));
+    // A running server can be adopted only if its configuration is in the data directory.
     lines.push(match config_dir.filter(|directory| *directory != data_dir) {
         Some(directory) => {
             imported.add_changed(format!("postgresql.config_dir: the agent copies the files in \"{directory}\", which needs a restart"));
@@ -493,6 +518,7 @@ fn postgres(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Result
             .filter(|name| name != "postgres")
             .map(|name| format!("superuser = {}", quoted(&name))),
     );
+    // An empty list would make the agent accept passwords from any address, so it gets a placeholder comment.
     let mut hba = take_lines(&mut node.document, "postgresql.pg_hba");
     hba.extend(hba.is_empty().then(|| crate::local_node::NO_HBA_ENTRY.to_owned()));
     let entries: String = hba.iter().map(|line| format!("  {},\n", quoted(line))).collect();

@@ -2,9 +2,15 @@
 //! standby leader, streams from the source, and the others stream from it. The cluster is read-only until an operator
 //! promotes it.
 //!
-//! A standby cluster has no primary, so it has no lease holder and makes no *grant* (the log entry that names a primary
-//! and starts an epoch). The first grant after its promotion is treated like a bootstrap with existing data. Earlier
-//! grants prove nothing about the timelines received from the source.
+//! An ordinary cluster becomes a standby cluster, and an ordinary one again, in these steps:
+//!
+//! * An operator's `Follow` sets `ClusterState::following`, in the phase `Stopping`. The primary shuts down.
+//! * Once a majority has released the primary's lease, `Stopped` begins the phase `Following`.
+//! * An operator's `TakeOver` begins the phase `TakingOver`.
+//! * The next grant (the log entry that names a primary and starts an epoch) clears `following`.
+//!
+//! That grant is treated like a bootstrap with existing data, because earlier grants prove nothing about the timelines
+//! received from the source.
 
 use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind, PROCEDURE_LEVEL, ProcedureKind, Rejected, UPGRADE_LEVEL};
@@ -129,6 +135,7 @@ impl ClusterState {
                 "some agents do not support standby clusters; upgrade the agents listed by \"pgctl status\"",
             ));
         }
+        // If a source is already set, only replace it. This also cancels a promotion in progress.
         if let Some(following) = &mut self.following {
             following.site = site.clone();
             if following.phase == SitePhase::TakingOver {
@@ -138,6 +145,7 @@ impl ClusterState {
             return Ok(Applied::Done);
         }
         self.check_no_conflict(ProcedureKind::SiteFollow)?;
+        // A cluster without a lease holder has not chosen its first primary yet.
         if self.holder.is_none() {
             return Err(conflict(
                 "no-primary-yet",
@@ -158,6 +166,7 @@ impl ClusterState {
         Ok(Applied::Done)
     }
 
+    /// Moves from `Stopping` to `Following`, if the voters in `released` are a majority and `epoch` is the current one.
     fn site_stopped(&mut self, epoch: Epoch, released: &BTreeSet<NodeId>, at: WallTime) -> Outcome {
         let is_stop_proven = self.voters.is_majority(released) && epoch == self.epoch;
         let following = self.following.as_mut().ok_or_else(not_standby_cluster_error)?;
@@ -177,6 +186,7 @@ impl ClusterState {
         );
         // The former primary becomes the standby leader, because it has all WAL written here.
         self.creator = self.holder.take();
+        // Mark the grants so far as outdated, and clear the state and the operations that require a primary.
         self.granted_before = epoch;
         self.promotion = None;
         self.granted_at = None;
@@ -199,8 +209,8 @@ impl ClusterState {
         if !self.is_standby_cluster() {
             return Err(not_standby_cluster_error());
         }
-        let has_data = |member: &super::Member| member.kind == MemberKind::Data;
-        if !self.members.get(&node).is_some_and(has_data) {
+        let is_data_node = |member: &super::Member| member.kind == MemberKind::Data;
+        if !self.members.get(&node).is_some_and(is_data_node) {
             return Err(conflict(
                 "not-a-data-node",
                 "only a data node can stream from the source cluster",
@@ -220,6 +230,7 @@ impl ClusterState {
 
     fn start_site_promotion(&mut self, at: WallTime) -> Outcome {
         self.check_no_conflict(ProcedureKind::SitePromote)?;
+        // The system identifier is known once a node has a copy of the database.
         let has_data = self.system_id.is_some();
         let following = self.following.as_mut().ok_or_else(not_standby_cluster_error)?;
         match following.phase {

@@ -88,10 +88,10 @@ fn is_archive_parameter(key: &str) -> bool {
 }
 
 impl ClusterState {
-    /// Returns the state that another cluster on the same nodes inherits. `serves` is whether that cluster serves the
+    /// Returns the state that another cluster on the same nodes inherits. `serves_clients` is whether that cluster serves the
     /// clients.
     #[must_use]
-    pub fn inheritance(&self, serves: bool) -> Inheritance {
+    pub fn inheritance(&self, serves_clients: bool) -> Inheritance {
         // No `..` here: a new field must be assigned to one of these groups.
         let ClusterState {
             // Inherited.
@@ -150,33 +150,37 @@ impl ClusterState {
             past_settings: _,
             aborted_upgrades: _,
         } = self;
-        let name = |node: &NodeId| members.get(node).map(|member| member.name.clone());
+        let name_of = |node: &NodeId| members.get(node).map(|member| member.name.clone());
         let mut settings = settings.to_map();
         // A cluster without clients must not power off the machines of the one that has them.
-        settings.retain(|key, _| !is_archive_parameter(key) && (serves || key != "stonith"));
-        let until = |node| maintenance_until.get(node).copied();
-        let scheduled = |planned: &PlannedSwitchover| ScheduledSwitchover {
+        // The setting `stonith` enables that, so it is inherited only by a cluster that serves clients.
+        settings.retain(|key, _| !is_archive_parameter(key) && (serves_clients || key != "stonith"));
+        let maintenance_end = |node| maintenance_until.get(node).copied();
+        let with_node_name = |planned: &PlannedSwitchover| ScheduledSwitchover {
             request: planned.request.clone(),
-            to: planned.to.as_ref().and_then(name),
+            to: planned.to.as_ref().and_then(name_of),
             due: planned.due,
         };
         Inheritance {
             settings,
             tags: tags
                 .iter()
-                .filter_map(|(node, tags)| Some((name(node)?, tags.clone())))
+                .filter_map(|(node, tags)| Some((name_of(node)?, tags.clone())))
                 .collect(),
             maintenance: maintenance
                 .iter()
-                .filter_map(|node| Some((name(node)?, until(node))))
+                .filter_map(|node| Some((name_of(node)?, maintenance_end(node))))
                 .collect(),
             fenced: fenced
                 .iter()
-                .filter_map(|(node, fence)| Some((name(node)?, fence.clone())))
+                .filter_map(|(node, fence)| Some((name_of(node)?, fence.clone())))
                 .collect(),
             // A pause would keep the new cluster from bootstrapping.
-            pause: pause.clone().filter(|_| serves),
-            switchover: planned_switchover.as_ref().filter(|_| serves).map(scheduled),
+            pause: pause.clone().filter(|_| serves_clients),
+            switchover: planned_switchover
+                .as_ref()
+                .filter(|_| serves_clients)
+                .map(with_node_name),
             credentials: credentials.clone(),
         }
     }
@@ -190,11 +194,15 @@ impl ClusterState {
             .as_ref()
             .filter(|_| self.level >= UPGRADE_OPTIONS_LEVEL)?;
         // After `pg_upgrade`, the new servers must have started before a pause can apply to them.
-        let has_started = upgrade.transfer.is_none() || upgrade.pause_ms.is_some();
+        // `transfer` is set only for `pg_upgrade`. `pause_ms`, the clients' downtime, is set once the cutover is done.
+        let new_servers_started = upgrade.transfer.is_none() || upgrade.pause_ms.is_some();
         Some(Predecessor {
+            // An upgrade without recorded options was started by an earlier version of pgctl.
             was_configured_manually: upgrade.options.is_empty(),
+            // Both counters only grow, so their sum increases with every event and every update of the upgrade.
             sequence: self.next_event + upgrade.updates,
-            inheritance: self.inheritance(upgrade.new_cluster_admission().refused.is_none() && has_started),
+            inheritance: self
+                .inheritance(upgrade.new_cluster_admission().refused.is_none() && new_servers_started),
             forwards_ports: upgrade.forwards_ports,
             health: upgrade.current_health().cloned(),
         })
@@ -210,6 +218,8 @@ impl ClusterState {
         if from.sequence < previous.sequence || *from == previous {
             return Ok(Applied::Unchanged);
         }
+        // The first state sent to a manually configured cluster is only the baseline for later differences. Of it, just
+        // the credentials are merged.
         if self.predecessor.is_none() && from.was_configured_manually {
             self.credentials.merge(&from.inheritance.credentials);
         } else {
@@ -286,6 +296,8 @@ impl ClusterState {
         self.tags.retain(|_, tags| !tags.is_empty());
         for (name, until) in changes(&before.maintenance, &after.maintenance) {
             let Some(node) = self.id_of(name) else { continue };
+            // The outer `Option` says whether the node is in maintenance, and the inner one holds the optional end
+            // time.
             self.set_maintenance(node, until.is_some(), until.copied().flatten(), at)?;
         }
         for (name, fence) in changes(&before.fenced, &after.fenced) {
@@ -302,6 +314,7 @@ impl ClusterState {
 impl CredentialRegistry {
     /// Keeps the later event for each name, so that no revocation is lost in either direction.
     fn merge(&mut self, other: &CredentialRegistry) {
+        // Merge the times of the revocations, and of the invitations with which nodes joined.
         for (local, theirs) in [
             (&mut self.revoked, &other.revoked),
             (&mut self.joined, &other.joined),

@@ -1,9 +1,12 @@
 //! The simulator's model of Raft as the agent experiences it: a single order of entries, a possibly stale leader, lost
 //! proposals and replies, and nodes that apply late.
 //!
-//! A `ticket` matches a proposal with its reply. An epoch is one term of a PostgreSQL primary, and is unrelated to
-//! Raft's term. A `Mutant` is a deliberate bug that the simulator must detect. `rng.chance(n)` is true `n` times in
-//! 1,000.
+//! There is one global log, stored as the cluster state after each entry. A proposal travels to the leader and is
+//! committed after a random delay, and the reply carries the proposal's `ticket`. Each node then applies the entry
+//! after its own delay. A periodic tick catches up nodes that missed entries, and elects a new leader if the old one
+//! has lost its majority.
+//!
+//! A node is given by its index (`usize`). `rng.chance(n)` is true `n` times in 1,000.
 
 use crate::clock::{MS, Time};
 use crate::event::{Event, Msg};
@@ -30,7 +33,8 @@ pub struct Raft {
     pub term: u64,
     /// When the leader lost contact with a majority.
     lost_since: Option<Time>,
-    /// How long the leader must be without a majority before another is elected.
+    /// How long the leader must be without a majority before another is elected. Zero means that it has not been drawn
+    /// yet.
     election_timeout: Time,
     /// Deposed leaders, each with the time at which it will notice.
     pub stale: Vec<(usize, Time)>,
@@ -83,6 +87,7 @@ pub enum RaftEvent {
 }
 
 impl World {
+    /// Returns whether `leader` is running and reaches a majority of every set of voters.
     pub fn reaches_majority(&self, leader: usize) -> bool {
         let is_running = |node: usize| self.nodes[node].agent.is_some() && !self.nodes[node].frozen;
         is_running(leader)
@@ -151,6 +156,7 @@ impl World {
             }
             _ => {}
         }
+        // There is no working leader, so elect one after a random timeout.
         let since = *self.raft.lost_since.get_or_insert(now);
         if self.raft.election_timeout == 0 {
             self.raft.election_timeout = self.rng.between(150, 600) * MS;
@@ -212,11 +218,12 @@ impl World {
         }
     }
 
-    /// Accepts a proposal on node `at`, if that node is the leader.
+    /// Accepts a proposal of node `from` if `receiver` is the leader, and schedules its commit.
     pub fn accept_proposal(&mut self, receiver: usize, from: usize, ticket: u64, command: Box<Command>) {
         if self.raft.leader != Some(receiver) || !self.reaches_majority(receiver) {
             return;
         }
+        // Most commits take 0.5 to 8 ms, and 3% take 20 to 600 ms.
         let slow = self.rng.chance(30);
         let delay = if slow {
             self.rng.between(20, 600) * MS
@@ -235,6 +242,7 @@ impl World {
         );
     }
 
+    /// Commits a proposal that was accepted in `term`. The proposer gets a reply only if the term is still the same.
     fn raft_commit(&mut self, term: u64, from: usize, ticket: u64, command: &Command) {
         let Some(leader) = self.raft.leader else { return };
         if !self.reaches_majority(leader) {
@@ -257,12 +265,14 @@ impl World {
     pub fn append(&mut self, command: &Command) -> Result<Applied, Rejected> {
         let before = self.raft.newest().clone();
         let mut state = (*before).clone();
+        // A mutant, a deliberate bug that the simulator must detect, may alter the command or its effect.
         let command = self.mutated(command, &mut state);
         let outcome = state.apply(&command);
         if self.mutant.is_some() {
             Mutant::after_apply(self.mutant, &before, &command, &mut state, outcome.is_ok());
         }
         self.trace(|| format!("entry {}: {command:?} -> {outcome:?}", self.raft.states.len()));
+        // Check the result. For 2% of the entries, also check that applying the command again changes nothing.
         if self.rng.chance(20) {
             self.check_idempotent(&command, &state);
         }
@@ -272,6 +282,7 @@ impl World {
         if requires_new_version(&command) {
             self.raft.new_entries.push(self.raft.states.len());
         }
+        // A new epoch, which is unrelated to Raft's term, means that a PostgreSQL primary was chosen.
         if state.epoch != before.epoch {
             self.schedule_holder_crash(&command);
         }
@@ -285,13 +296,13 @@ impl World {
     }
 
     fn append_membership(&mut self, sets: &[BTreeSet<NodeId>]) {
-        let version = self.raft.states.len() as u64;
+        let entry_index = self.raft.states.len() as u64;
         let mut state = (**self.raft.newest()).clone();
-        state.apply_voters(version, sets);
+        state.apply_voters(entry_index, sets);
         if self.mutant == Some(Mutant::OldVotersDroppedEarly) {
-            state.voters.drop_old_sets(version);
+            state.voters.drop_old_sets(entry_index);
         }
-        self.trace(|| format!("entry {version}: voters {sets:?}"));
+        self.trace(|| format!("entry {entry_index}: voters {sets:?}"));
         self.raft.membership = sets.to_vec();
         self.push(state);
     }

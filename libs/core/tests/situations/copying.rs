@@ -1,8 +1,10 @@
 //! Tests the choice of a copy source for a node without data: a backup, else a standby, else the primary.
 //!
-//! `failed_copy_sources` holds the kinds of source that have failed. `view.backup` is `None` until the repository has
-//! been searched, and `Some(None)` if it has no backup. In the fixtures, `at(timeline, lsn)` is a WAL position. The
-//! primary (the `holder`) is in epoch 1, its first term, and its timeline forked at LSN 100.
+//! In every test n2 is the node without data, n1 is the primary, and n3 is a standby. n1 is in epoch 1 (the first
+//! period with one primary), on timeline 2, which forked from timeline 1 at LSN 100. `at(timeline, lsn)` is a WAL
+//! position.
+//!
+//! `view.backup` is `None` until the repository has been searched, and `Some(None)` if it has no backup.
 
 use crate::fixtures::{N1, N2, N3, NOW, at, node_view, observed, primary, report, serving, standby};
 use agent_core::cluster::{ClusterState, SyncMode};
@@ -13,6 +15,7 @@ use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
 
+/// Returns a suitable backup of 40 MiB, taken on the primary's timeline.
 fn backup() -> RestorableBackup {
     RestorableBackup {
         id: "b1".to_owned(),
@@ -41,6 +44,7 @@ fn following(epoch: u64) -> NodeReport {
 /// Returns the view of n2, which has no data. n1 is the primary and has written up to `end`, and n3 streams from it.
 fn empty(state: &ClusterState, end: u64) -> NodeView<'_> {
     let mut view = node_view(N2, state, observed(Server::NoData, ControlState::ShutDown, 1));
+    // The lease holder is the primary. The arguments are its position, its fork LSN, its epoch and its standbys.
     view.holder = Some(report(N1, primary(at(2, end), 100, 1, &[(N3, end)])).into());
     view.peers = vec![
         report(N1, primary(at(2, end), 100, 1, &[(N3, end)])).into(),
@@ -99,6 +103,7 @@ fn copies_standby_without_suitable_backup() {
         "backup b1",
         "the backup ends before the timeline fork"
     );
+    // The primary is about 300 MiB of WAL ahead of the backup, so the backup's size decides.
     let far = empty(&state, 300 * MIB);
     assert_eq!(source(&far), "n3", "the WAL to replay is larger than a copy");
     let mut far = empty(&state, 300 * MIB);
@@ -111,6 +116,7 @@ fn copies_standby_without_suitable_backup() {
         "backup b1",
         "a copy is larger than the WAL to replay"
     );
+    // A backup is not tried again after a restore has failed.
     let mut failed = empty(&state, 300);
     failed.memory.failed_copy_sources.insert(CopySource::Repository);
     assert_eq!(source(&failed), "n3");
@@ -148,6 +154,7 @@ fn copies_primary_without_suitable_standby() {
         "n1",
         "n3 is not streaming"
     );
+    // A standby that keeps crashing is not copied.
     let mut unhealthy = following(1);
     unhealthy.pg.as_mut().expect("has a server").probes.crashes = 5;
     assert_eq!(source_with_peers(vec![unhealthy]), "n1");
@@ -161,12 +168,14 @@ fn copies_primary_without_suitable_standby() {
 fn failed_copy_backs_off() {
     let state = serving(SyncMode::Quorum);
     let mut view = empty(&state, 300);
+    // After one failure, the node waits under the rule `copy-failed`, and tries again within two seconds.
     view.memory.job_failed_at = Some(NOW);
     view.memory.jobs_failed = 1;
     assert_eq!(source(&view), "copy-failed");
     view.now = NOW.plus(Duration::from_secs(2));
     assert_ne!(source(&view), "copy-failed");
     // Each attempt loads the source, and the cause may need an operator.
+    // The delay doubles with each failure.
     view.memory.jobs_failed = 4;
     assert_eq!(source(&view), "copy-failed");
     view.now = NOW.plus(Duration::from_secs(16));

@@ -1,13 +1,12 @@
 //! Tests what the promotion gate (the checks before a failover) accepts as evidence that no acknowledged commit is
-//! lost: data directory IDs, reserved timelines and earlier grants.
+//! lost: data directory IDs, reserved timelines and earlier grants. See `docs/safety.md`, section 3.
 //!
-//! A *grant* is the command that names a new primary (the *holder*), starts its term (an *epoch*) and reserves its
-//! timeline. Before a grant, each node *pledges*: it stops following the old primary, and reports its WAL position in a
-//! `Release`. A data ID identifies the contents of a data directory, and changes when they are replaced. See
-//! `docs/safety.md`, section 3.
+//! In a failover, each node pledges to stop following the old primary, and replies with a `Release`: its WAL position
+//! and its data ID, which changes when its data directory is replaced. The gate checks these replies. If they suffice,
+//! a grant names the new primary (the holder), starts a new epoch and reserves a timeline.
 //!
-//! In the fixtures, `at` and `pledged_at` take a timeline and an LSN, and `rule(epoch, primary, k, members)` makes
-//! commits wait for `k` of `members`. `[""; 0]` means that no check blocks the grant.
+//! `at` and `pledged_at` take a timeline and an LSN. `Release::at(None)` is the reply of a node without a known
+//! position. `rule(epoch, primary, k, members)` makes commits wait for `k` of `members`.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, coordinator_view, down, healthy_holder, node_view, nodes, pledged_at, report, round,
@@ -28,6 +27,11 @@ const LEVEL: Command = Command::RaiseLevel {
     at: WallTime(0),
     auto_standbys: false,
 };
+
+/// The result of `blocked_checks` for a grant that is allowed.
+const NOTHING_BLOCKS: [&str; 0] = [];
+/// The ID of a data directory that has replaced a node's original one.
+const REPLACED_DATA: Option<DataId> = Some(DataId(99));
 
 /// Returns the ID of the node's original data directory.
 fn original_data_id(node: NodeId) -> Option<DataId> {
@@ -71,6 +75,7 @@ fn grant(state: &ClusterState, to: NodeId, released: &[(NodeId, Release)]) -> Ep
     }
 }
 
+/// Returns the IDs of the gate's checks that block `change`.
 fn blocked_checks(state: &ClusterState, change: &EpochChange) -> Vec<String> {
     let checks = promotion_gate::check(state, change);
     checks
@@ -97,9 +102,9 @@ fn replaced_data_does_not_count_for_old_commits() {
     let pledged = |data| [(N2, with_data(data, pledged_at(2, 300))), (N3, Release::at(None))];
     assert_eq!(
         blocked_checks(&state, &grant(&state, N2, &pledged(original_data_id(N2)))),
-        [""; 0]
+        NOTHING_BLOCKS
     );
-    for other in [Some(DataId(99)), None] {
+    for other in [REPLACED_DATA, None] {
         assert_eq!(
             blocked_checks(&state, &grant(&state, N2, &pledged(other))),
             ["acknowledged-commits-are-kept"]
@@ -153,7 +158,10 @@ fn grant_position_proves_earlier_commits() {
         (N2, with_data(original_data_id(N2), pledged_at(2, 300))),
         (N3, Release::at(None)),
     ];
-    assert_eq!(blocked_checks(&state, &grant(&state, N2, &only_n2)), [""; 0]);
+    assert_eq!(
+        blocked_checks(&state, &grant(&state, N2, &only_n2)),
+        NOTHING_BLOCKS
+    );
     // Any node that has reached the grant's position has those commits. A node behind it may not.
     let n2_left_out = (
         N2,
@@ -173,7 +181,7 @@ fn grant_position_proves_earlier_commits() {
     };
     assert_eq!(
         blocked_checks(&state, &grant(&state, N3, &with_n3_at(300))),
-        [""; 0]
+        NOTHING_BLOCKS
     );
     assert_eq!(
         blocked_checks(&state, &grant(&state, N3, &with_n3_at(299))),
@@ -190,6 +198,7 @@ fn replaced_data_does_not_prove_holder_was_unpromoted() {
     ];
     let change = grant(&state, N2, &both);
     commit(&mut state, change);
+    // n2 still reports the old timeline. That proves that it was never promoted only if it has its original data.
     let with_n2_data = |data| {
         [
             (N2, with_data(data, pledged_at(2, 200))),
@@ -198,10 +207,10 @@ fn replaced_data_does_not_prove_holder_was_unpromoted() {
     };
     assert_eq!(
         blocked_checks(&state, &grant(&state, N1, &with_n2_data(original_data_id(N2)))),
-        [""; 0]
+        NOTHING_BLOCKS
     );
     assert_eq!(
-        blocked_checks(&state, &grant(&state, N1, &with_n2_data(Some(DataId(99))))),
+        blocked_checks(&state, &grant(&state, N1, &with_n2_data(REPLACED_DATA))),
         ["acknowledged-commits-are-kept"]
     );
 }
@@ -216,6 +225,7 @@ fn rejects_grant_decided_on_outdated_state() {
     let change = grant(&state, N2, &both);
     let checks = promotion_gate::check(&state, &change);
     let decided = change.clone().with_gate_decision(&state, &checks);
+    // The synchronous rule changes between the decision and its commit, so the grant must be decided again.
     let begin = Command::SyncBegin {
         rule: with_data_ids(rule(1, N1, 1, &[N3])),
         after: state.sync[0].clone(),
@@ -236,6 +246,7 @@ fn rejects_grant_decided_on_outdated_state() {
 #[test]
 fn notes_do_not_invalidate_pending_grant() {
     let mut state = cluster_with_data_ids(SyncMode::Quorum);
+    // A grant is valid only for the revision in which it was decided. A note keeps it, and a change of voters does not.
     let before = state.revision;
     let note = Command::Note {
         kind: "a-test".to_owned(),
@@ -284,7 +295,7 @@ fn holder_with_replaced_data_is_not_promoted() {
         decided(original_data_id(N2), None),
         ("prepare-promotion".to_owned(), false)
     );
-    assert_eq!(decided(Some(DataId(99)), None), fences_replaced_data);
+    assert_eq!(decided(REPLACED_DATA, None), fences_replaced_data);
     assert_eq!(
         decided(original_data_id(N2), Some("pg_promote")),
         fences_replaced_data
@@ -304,6 +315,7 @@ fn later_grant_does_not_legitimize_manual_timeline() {
     commit(&mut state, change);
     assert_eq!(state.timeline, TimelineId(6));
     let mut control = down().control.expect("the server has a control file");
+    // Only timelines 2 and 6 were granted. A primary on a timeline between them wrote without a grant.
     for (timeline, diverged) in [(2, false), (3, true), (5, true), (6, false)] {
         control.state = ControlState::InProduction;
         control.timeline = TimelineId(timeline);
@@ -359,7 +371,7 @@ fn replaced_data_does_not_reveal_end_of_wal() {
         view.memory.primary_wal.known_end()
     };
     assert_eq!(end_after_report(original_data_id(N1)), Some(at(2, 300)));
-    assert_eq!(end_after_report(Some(DataId(99))), None);
+    assert_eq!(end_after_report(REPLACED_DATA), None);
     assert_eq!(end_after_report(None), None);
 }
 
@@ -409,7 +421,7 @@ fn an_accepted_loss_is_not_extended_by_the_next_failover() {
     );
     assert_eq!(
         blocked_checks(&state, &grant(&state, N3, &with_n3_at(300))),
-        [""; 0]
+        NOTHING_BLOCKS
     );
 }
 
@@ -433,6 +445,7 @@ fn unused_lossy_grant_proves_nothing() {
     ];
     let back = grant(&state, N1, &back);
     commit(&mut state, back);
+    // n1 fails again. The loss accepted for the unused grant does not allow promoting n3, which is behind.
     let without_n1 = [
         (N2, Release::at(None)),
         (N3, with_data(original_data_id(N3), pledged_at(2, 100))),
@@ -471,7 +484,7 @@ fn node_behind_its_grant_proves_nothing() {
     let short = grant(&state, N3, &[pledge(N2, 200), pledge(N3, 250)]);
     assert_eq!(blocked_checks(&state, &short), ["acknowledged-commits-are-kept"]);
     let old_primary = grant(&state, N1, &[pledge(N1, 300), pledge(N2, 200)]);
-    assert_eq!(blocked_checks(&state, &old_primary), [""; 0]);
+    assert_eq!(blocked_checks(&state, &old_primary), NOTHING_BLOCKS);
     // The first grant of a standby cluster has no earlier rules.
     state.sync.retain(|rule| rule.primary == N2);
     assert_eq!(blocked_checks(&state, &short), ["acknowledged-commits-are-kept"]);

@@ -16,6 +16,9 @@ use agent_core::pg::ControlState;
 use agent_core::time::WallTime;
 use agent_core::view::{PgObservation, Server};
 
+/// One second more than the ten minutes within which a scheduled restart may run, in milliseconds.
+const PAST_RESTART_WINDOW_MS: u64 = 601_000;
+
 /// Returns the coordinator's view `seconds` after the procedure started, in which both standbys report the observation
 /// `pg`.
 fn view_with<'a>(state: &'a ClusterState, seconds: u64, pg: &PgObservation) -> CoordinatorView<'a> {
@@ -49,6 +52,7 @@ fn settle(state: &mut ClusterState, seconds: u64, pg: &PgObservation) -> usize {
     panic!("the coordinator keeps proposing");
 }
 
+/// Returns the error recorded for the first procedure.
 fn error(state: &ClusterState) -> Option<&StepError> {
     state.procedures.records[0].error.as_ref()
 }
@@ -87,19 +91,22 @@ fn waiting_procedures_report_node_errors() {
         "password-rotation",
     ] {
         let mut state = started(kind);
-        let view = |state| {
+        let proposal_after_failure = |state| {
             let mut view = view_with(state, 5, &failing("no space left"));
             // For both kinds of switchover, the target n2 is silent instead.
-            if kind.starts_with('s') {
+            if matches!(kind, "switchover" | "scheduled") {
                 view.reports.reports.remove(&N2);
             }
             proposal(&view)
         };
+        // A restart must first choose the node to restart, so that there is a node whose error counts.
         if let Some(begin @ Command::Restart { .. }) = proposal(&healthy(&state)) {
             state.apply(&begin).unwrap();
         }
         let before = state.clone();
-        state.apply(&view(&before).expect(kind)).unwrap();
+        state
+            .apply(&proposal_after_failure(&before).expect(kind))
+            .unwrap();
         assert_eq!(
             error(&state).map(|error| error.class),
             Some(ErrorClass::Retry),
@@ -115,6 +122,7 @@ fn a_long_attempt_or_a_long_message_changes_nothing() {
     pg.server = Server::Busy {
         job: "copy".to_owned(),
     };
+    // The oversized error is recorded once. It is not proposed again while the copy keeps running.
     assert_eq!(settle(&mut state, 5, &pg), 1);
     assert_eq!(settle(&mut state, 100, &pg), 0);
     assert_eq!(first_state(&state), Running);
@@ -135,7 +143,7 @@ fn a_conflict_does_not_make_a_scheduled_restart_run_late() {
     state.upgrade.as_mut().unwrap().phase = agent_core::cluster::UpgradePhase::CuttingOver;
     assert_eq!(proposal(&healthy(&state)), None);
     let late = CoordinatorView {
-        wall: WallTime(AT.0 + 601_000),
+        wall: WallTime(AT.0 + PAST_RESTART_WINDOW_MS),
         ..healthy(&state)
     };
     let end = proposal(&late).unwrap();
@@ -156,6 +164,7 @@ fn a_stopped_primary_yields_to_a_manual_failover_during_a_pause() {
         since: AT,
         until: None,
     });
+    // The paused primary is fenced only while the manual failover is requested.
     let actions = |state: &ClusterState| node::decide(&node_view(N1, state, down())).actions;
     assert!(matches!(actions(&state)[..], [NodeAction::Fence { .. }]));
     state.manual_failover = None;
@@ -165,6 +174,7 @@ fn a_stopped_primary_yields_to_a_manual_failover_during_a_pause() {
 #[test]
 fn reinit_does_not_wait_for_unresponsive_server() {
     let state = started("reinit");
+    // The primary n1 is healthy and streams to n3. The server of n2, the node to reinitialize, does not respond.
     let holder = healthy_holder(N1, 1, primary(at(2, 300), 100, 1, &[(N3, 300)]));
     for server in [
         Server::Starting,
@@ -216,6 +226,7 @@ fn manual_failover_expires_if_primary_keeps_serving() {
 fn a_scheduled_restart_does_not_switch_over_long_after_its_window() {
     let mut state = started("restart");
     let restart = state.restart.as_mut().unwrap();
+    // Only the primary remains to be restarted, so the next step within the window is a switchover.
     (restart.due, restart.left) = (Some(AT), [N1].into());
     let begin = proposal(&healthy(&state)).unwrap();
     state.apply(&begin).unwrap();
@@ -223,8 +234,9 @@ fn a_scheduled_restart_does_not_switch_over_long_after_its_window() {
         proposal(&healthy(&state)),
         Some(Command::StartSwitchover { .. })
     ));
+    // After the window, the coordinator ends the restart instead.
     let late = CoordinatorView {
-        wall: WallTime(AT.0 + 601_000),
+        wall: WallTime(AT.0 + PAST_RESTART_WINDOW_MS),
         ..healthy(&state)
     };
     let end = proposal(&late).unwrap();

@@ -1,9 +1,15 @@
 //! Encrypts objects with AES-256-GCM in chunks, using a separate key for each object.
 //!
-//! The operator provides the repository key. A random data key is wrapped (encrypted) with it and stored in the
-//! repository. An object's key is derived from its data key and a random salt in its header, so counter-based nonces
-//! are never reused. Each chunk's tag covers the header, the chunk's position and whether it is the last, so chunks
-//! cannot be reordered or omitted.
+//! There are three levels of keys:
+//!
+//! * The operator provides the repository key.
+//! * A random data key is wrapped (encrypted) with the repository key and stored in the repository.
+//! * An object's key is derived from its data key and a random salt in its header, so counter-based nonces are never
+//!   reused.
+//!
+//! To seal is to encrypt, and to open is to authenticate and decrypt. A sealed payload is a sequence of encrypted
+//! chunks, each followed by its authentication tag. The tag covers the header, the chunk's position and whether it is
+//! the last, so chunks cannot be reordered or omitted.
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -94,15 +100,15 @@ pub(crate) fn sealed_length(bytes: usize) -> usize {
 /// Encrypts `plain`, with `header` as associated data.
 pub(crate) fn seal(key: &Secret, salt: &str, header: &[u8], plain: &[u8]) -> Option<Vec<u8>> {
     let key = key.object_key(&from_hex(salt)?)?;
-    let chunks = plain.len().div_ceil(CHUNK_BYTES).max(1);
+    let total_chunks = plain.len().div_ceil(CHUNK_BYTES).max(1);
     let mut sealed = Vec::with_capacity(sealed_length(plain.len()));
-    for index in 0..chunks {
-        let start = index * CHUNK_BYTES;
-        let from = sealed.len();
-        sealed.extend_from_slice(&plain[start..plain.len().min(start + CHUNK_BYTES)]);
-        let nonce = nonce(index, index + 1 == chunks);
+    for index in 0..total_chunks {
+        let plain_start = index * CHUNK_BYTES;
+        let sealed_start = sealed.len();
+        sealed.extend_from_slice(&plain[plain_start..plain.len().min(plain_start + CHUNK_BYTES)]);
+        let nonce = nonce(index, index + 1 == total_chunks);
         let tag = key
-            .seal_in_place_separate_tag(nonce, Aad::from(header), &mut sealed[from..])
+            .seal_in_place_separate_tag(nonce, Aad::from(header), &mut sealed[sealed_start..])
             .ok()?;
         sealed.extend_from_slice(tag.as_ref());
     }
@@ -112,39 +118,45 @@ pub(crate) fn seal(key: &Secret, salt: &str, header: &[u8], plain: &[u8]) -> Opt
 /// Decrypts a payload. Returns `None` if authentication fails.
 pub(crate) fn open(key: &Secret, salt: &str, header: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
     let (_, plain) = open_range(key, salt, header, 0, sealed, sealed.len() as u64)?;
+    // Even empty plaintext is sealed as one chunk, so an empty payload is invalid.
     (!sealed.is_empty()).then_some(plain)
 }
 
-/// Returns the byte range of the chunks that contain the plaintext range `plain`, in a payload of `stored` bytes.
-pub(crate) fn sealed_range(plain: Range<u64>, stored: u64) -> Range<u64> {
-    let (chunk, sealed) = (CHUNK_BYTES as u64, (CHUNK_BYTES + TAG_BYTES) as u64);
-    plain.start / chunk * sealed..(plain.end.div_ceil(chunk) * sealed).min(stored)
+/// Returns the byte range of the sealed chunks that contain the plaintext range `plain`. `payload_len` is the length of
+/// the whole sealed payload.
+pub(crate) fn sealed_range(plain: Range<u64>, payload_len: u64) -> Range<u64> {
+    let (plain_chunk_len, sealed_chunk_len) = (CHUNK_BYTES as u64, (CHUNK_BYTES + TAG_BYTES) as u64);
+    plain.start / plain_chunk_len * sealed_chunk_len
+        ..(plain.end.div_ceil(plain_chunk_len) * sealed_chunk_len).min(payload_len)
 }
 
-/// Decrypts the chunks at offset `start` of a payload of `stored` bytes. Returns their plaintext offset and content.
+/// Decrypts `sealed`, which holds whole chunks from offset `sealed_offset` of a sealed payload of `payload_len` bytes.
+/// Returns their plaintext offset and content.
 pub(crate) fn open_range(
     key: &Secret,
     salt: &str,
     header: &[u8],
-    start: u64,
+    sealed_offset: u64,
     sealed: &[u8],
-    stored: u64,
+    payload_len: u64,
 ) -> Option<(u64, Vec<u8>)> {
     let key = key.object_key(&from_hex(salt)?)?;
-    let first = usize::try_from(start).ok()? / (CHUNK_BYTES + TAG_BYTES);
-    let count = usize::try_from(stored).ok()?.div_ceil(CHUNK_BYTES + TAG_BYTES);
+    let first_chunk = usize::try_from(sealed_offset).ok()? / (CHUNK_BYTES + TAG_BYTES);
+    let total_chunks = usize::try_from(payload_len)
+        .ok()?
+        .div_ceil(CHUNK_BYTES + TAG_BYTES);
     let mut plain = Vec::with_capacity(sealed.len());
-    for (index, chunk) in (first..).zip(sealed.chunks(CHUNK_BYTES + TAG_BYTES)) {
-        let from = plain.len();
+    for (index, chunk) in (first_chunk..).zip(sealed.chunks(CHUNK_BYTES + TAG_BYTES)) {
+        let chunk_start = plain.len();
         plain.extend_from_slice(chunk);
-        let nonce = nonce(index, index + 1 == count);
+        let nonce = nonce(index, index + 1 == total_chunks);
         let length = key
-            .open_in_place(nonce, Aad::from(header), &mut plain[from..])
+            .open_in_place(nonce, Aad::from(header), &mut plain[chunk_start..])
             .ok()?
             .len();
-        plain.truncate(from + length);
+        plain.truncate(chunk_start + length);
     }
-    Some(((first * CHUNK_BYTES) as u64, plain))
+    Some(((first_chunk * CHUNK_BYTES) as u64, plain))
 }
 
 /// Builds a chunk's nonce from its index, with the lowest bit marking the last chunk.
@@ -154,6 +166,7 @@ fn nonce(index: usize, last: bool) -> Nonce {
     Nonce::assume_unique_for_key(bytes)
 }
 
+/// Creates an AES-256-GCM key. `ring` calls it less safe because the caller must supply unique nonces.
 fn aead(key: &[u8; KEY_BYTES]) -> Option<LessSafeKey> {
     UnboundKey::new(&AES_256_GCM, key).ok().map(LessSafeKey::new)
 }

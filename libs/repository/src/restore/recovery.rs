@@ -1,6 +1,9 @@
 //! Serves archived WAL to a restored server according to its recovery plan, which is stored in its data directory. The
 //! server's `restore_command` uses this module.
 //!
+//! `RecoveryPlan::fetch` reads a file from the repository, and decides what it means if the file is missing.
+//! `RecoveryPlan::validate_segment` then checks a segment for damaged records and forbidden tablespace locations.
+//!
 //! Invariant: a file is reported as missing only if the plan allows it. PostgreSQL takes a missing file for the end of
 //! the archive, and would be promoted without the rest of its WAL.
 //!
@@ -105,10 +108,11 @@ impl RecoveryPlan {
         // Timelines can predate the archive. The server needs no ancestor's history file.
         let timelines = timelines.filter(|timeline| inventory.histories.contains_key(timeline));
         let switches = inventory.histories.values().flat_map(|history| &history.switches);
-        let next = plan.reach_at.1 + 1;
-        let copy = Some(plan.timeline)
+        // If recovery reaches the target timeline, the first missing segment may exist as a copy in a later timeline.
+        let first_missing = plan.reach_at.1 + 1;
+        let fork_copy = Some(plan.timeline)
             .filter(|timeline| plan.reach_at.0 == *timeline)
-            .and_then(|timeline| inventory.fork_segment_copy(timeline, next));
+            .and_then(|timeline| inventory.fork_segment_copy(timeline, first_missing));
         RecoveryPlan {
             repository_id: repository.id().to_owned(),
             cluster: incarnation.cluster().to_owned(),
@@ -118,8 +122,8 @@ impl RecoveryPlan {
             spans: plan.spans.clone(),
             reach: plan.reach_at,
             hole_beyond: !plan.holes.is_empty(),
-            copy: copy.map(|(timeline, end)| ForkSegment {
-                number: next,
+            copy: fork_copy.map(|(timeline, end)| ForkSegment {
+                number: first_missing,
                 timeline,
                 end,
             }),
@@ -163,16 +167,19 @@ impl RecoveryPlan {
         incarnation: &IncarnationKey,
         name: WalName,
     ) -> Result<Option<FetchedWal>, Error> {
-        let bytes = self.segment_bytes.max(1);
+        let segment_bytes = self.segment_bytes.max(1);
         let (WalName::Segment(segment), Some(copy)) = (name, self.copy) else {
             return Ok(None);
         };
-        if (segment.timeline, segment.number(bytes)) != (self.reach.0, copy.number) {
+        // Only the segment after `reach`, on the same timeline, has such a copy.
+        if (segment.timeline, segment.number(segment_bytes)) != (self.reach.0, copy.number) {
             return Ok(None);
         }
-        let other = Segment::numbered(copy.timeline, copy.number, bytes);
-        let mut fetched = repository.get_wal(incarnation, WalName::Segment(other)).await?;
-        let valid_bytes = usize::try_from(copy.end.0 % bytes).unwrap_or(usize::MAX);
+        let later_segment = Segment::numbered(copy.timeline, copy.number, segment_bytes);
+        let mut fetched = repository
+            .get_wal(incarnation, WalName::Segment(later_segment))
+            .await?;
+        let valid_bytes = usize::try_from(copy.end.0 % segment_bytes).unwrap_or(usize::MAX);
         fetched
             .content
             .iter_mut()
@@ -221,6 +228,7 @@ impl RecoveryPlan {
     ) -> Result<(), Error> {
         self.reject_damage(segment, content, records, data_dir)?;
         let mut created = found.created;
+        // A record that creates a tablespace may continue in the next segment, which is then needed to read it.
         if let Some(beginning) = found.cut_off {
             let next = Segment::numbered(
                 segment.timeline,
@@ -258,8 +266,9 @@ impl RecoveryPlan {
         records: Result<Option<OpenRecord>, WalDamage>,
         data_dir: &Path,
     ) -> Result<(), Error> {
-        let bytes = self.segment_bytes.max(1);
-        let number = segment.number(bytes);
+        let segment_bytes = self.segment_bytes.max(1);
+        let number = segment.number(segment_bytes);
+        // A fork segment is exempt too, because its end was zeroed on purpose.
         if !self.to_the_end || self.copy.is_some_and(|copy| copy.number == number) {
             return Ok(());
         }
@@ -267,13 +276,14 @@ impl RecoveryPlan {
         let path = data_dir.join(OPEN_RECORD_FILE);
         let stored = os_account::read(&path).ok();
         let stored = stored.and_then(|json| serde_json::from_slice::<(TimelineId, OpenRecord)>(&json).ok());
-        let precedes = |timeline| {
+        // The stored record applies only if the plan reads the previous segment from the record's timeline.
+        let has_previous_segment = |timeline| {
             self.spans
                 .iter()
                 .any(|span| span.contains(timeline, number.saturating_sub(1)))
         };
         let open_record = stored
-            .filter(|(timeline, _)| precedes(*timeline))
+            .filter(|(timeline, _)| has_previous_segment(*timeline))
             .map(|(_, open)| open);
         // Damage is harmless where the server does not read: before the backup's start, or after the timeline's end.
         let is_unread = |at: Lsn| {
@@ -283,10 +293,12 @@ impl RecoveryPlan {
             let is_last = number >= self.reach.1;
             self.start.is_some_and(|start| at < start) || (is_last && self.ends.iter().any(is_past))
         };
-        match check_continuation(segment.start(bytes), content, open_record, records) {
+        match check_continuation(segment.start(segment_bytes), content, open_record, records) {
             Ok(None) => Ok(()),
             Err(damage) if is_unread(damage.at) => Ok(()),
+            // {XX => x
             Ok(Some(open)) => {
+                // Store the unfinished record for the check of the next segment.
                 let json = serde_json::json!((segment.timeline, open)).to_string();
                 os_account::write(&path, json).map_err(Error::file("write", &path))
             }
@@ -304,18 +316,22 @@ impl RecoveryPlan {
     /// made.
     #[must_use]
     pub fn next_segments(&self, segment: Segment, limit: usize) -> Vec<Segment> {
-        let (timeline, reach) = self.reach;
+        let (reach_timeline, reach) = self.reach;
         let number = segment.number(self.segment_bytes.max(1));
         let contains_segment = |span: &SegmentRange| span.contains(segment.timeline, number);
-        let Some(at) = self.spans.iter().position(contains_segment) else {
+        let Some(current_span) = self.spans.iter().position(contains_segment) else {
             return Vec::new();
         };
-        let reached = self.spans.iter().position(|span| span.contains(timeline, reach));
-        let reachable = self.spans.iter().take(reached.map_or(0, |last| last + 1));
-        reachable
-            .skip(at)
+        // List the segments from the span of `segment` up to `reach`, without `segment` and those before it.
+        let last_span = self
+            .spans
+            .iter()
+            .position(|span| span.contains(reach_timeline, reach));
+        let reachable_spans = self.spans.iter().take(last_span.map_or(0, |last| last + 1));
+        reachable_spans
+            .skip(current_span)
             .flat_map(|span| {
-                let last = if span.timeline == timeline {
+                let last = if span.timeline == reach_timeline {
                     reach
                 } else {
                     span.last
@@ -328,6 +344,7 @@ impl RecoveryPlan {
             .collect()
     }
 
+    /// Returns what it means if the repository does not have the file `name`.
     fn absence(&self, name: WalName) -> Absence {
         match name {
             WalName::Segment(segment) => self.absence_of_segment(segment),
@@ -352,10 +369,10 @@ impl RecoveryPlan {
         {
             return Absence::OutsideHistory;
         }
-        let (timeline, reach) = self.reach;
+        let (reach_timeline, reach) = self.reach;
         if number <= reach {
             Absence::Unexpected
-        } else if segment.timeline < timeline || self.hole_beyond {
+        } else if segment.timeline < reach_timeline || self.hole_beyond {
             // More WAL follows, so ending here would lose it.
             Absence::Unexpected
         } else {
@@ -421,6 +438,7 @@ mod tests {
             .put_wal(&file.expect("the segment should be valid"), &source)
             .await;
         put.expect("archive the segment");
+        // Recovery follows timeline 1, archived up to segment 9. Timeline 3 forked from it 500 bytes into segment 10.
         let (valid_bytes, end) = (500, Lsn(10 * MIB + 500));
         let recovery = RecoveryPlan {
             repository_id: repository.id().to_owned(),
@@ -461,6 +479,8 @@ mod tests {
 
     #[test]
     fn damage_after_a_fork_is_tolerated_only_in_the_last_segment() {
+        // Build segment 5 and damage it. Timeline 1 was left at the start of segment 4, so the damage is after the
+        // fork.
         let mut content = crate::wal::wal_check::tests::wal(5 * MIB, 77, &[104]).0[..1 << 20].to_vec();
         content[5_000] ^= 1;
         let (segment, data_dir) = (

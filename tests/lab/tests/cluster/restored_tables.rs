@@ -1,5 +1,9 @@
 //! Tests that `pgctl restore --table` and `pgctl dump restore --table` restore a table with all the objects that belong
 //! to it.
+//!
+//! `restored_tables.sql` creates the tables. `events` is partitioned and has the IDs 1 to 1000, of which the partition
+//! `events_new` holds those from 500. Every event refers to customer 1. `notes` has two rows, and a child table with
+//! one.
 
 use crate::archive::{RestoreHost, create_repository_dir, wait_until_archived};
 use crate::fixture::start_in_sync;
@@ -7,7 +11,11 @@ use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql};
 use serde_json::Value;
 
-const DROP: &str = "DROP TABLE events, notes CASCADE";
+const DROP_TABLES: &str = "DROP TABLE events, notes CASCADE";
+const EVENTS_ROWS: u64 = 1000;
+const EVENTS_NEW_ROWS: u64 = 501;
+/// The rows of `notes` and its child table.
+const NOTES_ROWS: u64 = 3;
 
 /// Returns the number of rows that a restore reports, over all tables.
 fn total(report: &Value) -> u64 {
@@ -24,8 +32,9 @@ async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()>
     for database in ["shop", "empty"] {
         sql::query(address, &format!("CREATE DATABASE {database}")).await?;
     }
-    let shop = async |text: &str| sql::query_in(address, "shop", text).await;
-    shop(include_str!("restored_tables.sql")).await?;
+    let query_shop = async |text: &str| sql::query_in(address, "shop", text).await;
+    query_shop(include_str!("restored_tables.sql")).await?;
+    // Create the two sources to restore from: a backup and a dump.
     cluster.pgctl_ok(&["backup", "create"]).await?;
     wait_until_archived(&cluster, &primary).await?;
     let dumps = cluster
@@ -35,7 +44,7 @@ async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()>
     let dump = dumps[0]["id"].as_str().context("no dump")?;
 
     let restore_host = RestoreHost::new(&lab, &cluster, "rescue").await?;
-    let home = restore_host
+    let scratch_dir = restore_host
         .into
         .parent()
         .context("no directory")?
@@ -54,15 +63,16 @@ async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()>
     };
     let target = connection("shop");
     let common = ["--config", &config, "--bin-dir", &bin_dir, "-o", "json"];
-    let from_backup = ["restore", "--scratch", &home, "--database", "shop"];
+    let from_backup = ["restore", "--scratch", &scratch_dir, "--database", "shop"];
     let from_dump = ["dump", "restore", dump];
+    // Runs the restore command `source` with `options`, and returns its JSON report.
     let restore = |source: &[&str], options: &[&str]| -> Result<Value> {
         Ok(serde_json::from_str(
             &restore_host.pgctl(&[source, &common, options].concat())?,
         )?)
     };
     // All definitions and rows. Recovery advances sequences, so their values are checked separately.
-    let content = || -> Result<String> {
+    let dump_shop = || -> Result<String> {
         let script = restore_host.run(&restore_host.bin_dir.join("pg_dump"), &["--dbname", &target])?;
         let lines = script
             .lines()
@@ -71,9 +81,9 @@ async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()>
     };
     // The view `recent` and the foreign key of `refunds` depend on the restored tables without belonging to them. A
     // restore must list them as `missing` instead of creating them.
-    shop("DROP VIEW recent; DROP TABLE refunds").await?;
-    let original = content()?;
-    let both = [
+    query_shop("DROP VIEW recent; DROP TABLE refunds").await?;
+    let original = dump_shop()?;
+    let both_tables = [
         "--table",
         "events",
         "--table",
@@ -83,9 +93,10 @@ async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()>
     ];
 
     for source in [&from_backup[..], &from_dump] {
-        shop(DROP).await?;
-        let report = restore(source, &both)?;
-        ensure!(total(&report) == 1003, "{report}");
+        // Dropped tables come back with the same definitions, rows and sequences.
+        query_shop(DROP_TABLES).await?;
+        let report = restore(source, &both_tables)?;
+        ensure!(total(&report) == EVENTS_ROWS + NOTES_ROWS, "{report}");
         let missing = report["missing"].to_string();
         ensure!(
             missing.contains("public.recent") && missing.contains("refunds_event_fkey"),
@@ -93,40 +104,43 @@ async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()>
         );
         ensure!(report["missing"].as_array().map(Vec::len) == Some(2), "{report}");
         ensure!(
-            content()? == original,
+            dump_shop()? == original,
             "{source:?}: {}\ninstead of\n{original}",
-            content()?
+            dump_shop()?
         );
-        let next = shop("SELECT nextval('events_id_seq') > 1000 AND nextval('notes_id_seq') > 2").await?;
+        let next =
+            query_shop("SELECT nextval('events_id_seq') > 1000 AND nextval('notes_id_seq') > 2").await?;
         ensure!(
             next == [[Some("t".to_owned())]],
             "{source:?} did not restore the sequences"
         );
 
         // One partition is replaced and attached to the existing table.
-        shop("DELETE FROM events WHERE id > 900").await?;
+        query_shop("DELETE FROM events WHERE id > 900").await?;
         let report = restore(source, &["--table", "events_new", "--clean", "--dbname", &target])?;
         ensure!(
-            total(&report) == 501 && content()? == original,
+            total(&report) == EVENTS_NEW_ROWS && dump_shop()? == original,
             "{source:?}: {report}"
         );
 
         // A failure after the rows are loaded leaves the existing tables alone.
-        shop("DELETE FROM events; UPDATE customers SET id = 2").await?;
-        let changed = content()?;
-        let clean = [&both[..], &["--clean"]].concat();
+        query_shop("DELETE FROM events; UPDATE customers SET id = 2").await?;
+        let changed = dump_shop()?;
+        let clean = [&both_tables[..], &["--clean"]].concat();
         ensure!(
             restore(source, &clean).is_err(),
             "the restore must fail on the violated foreign key"
         );
         ensure!(
-            content()? == changed,
+            dump_shop()? == changed,
             "{source:?} changed the database and failed"
         );
-        shop("UPDATE customers SET id = 1").await?;
+        // With the customer back, the same restore succeeds.
+        query_shop("UPDATE customers SET id = 1").await?;
         restore(source, &clean)?;
-        ensure!(content()? == original, "{source:?} with --clean");
+        ensure!(dump_shop()? == original, "{source:?} with --clean");
 
+        // One unknown table makes the whole restore fail.
         let unknown = restore(
             source,
             &[
@@ -141,7 +155,7 @@ async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()>
         &from_backup,
         &["--table", "cache", "--clean", "--dbname", &target],
     );
-    ensure!(unlogged.is_err() && content()? == original, "{unlogged:?}");
+    ensure!(unlogged.is_err() && dump_shop()? == original, "{unlogged:?}");
 
     // Another database lacks the schema, the type, the function, the sequence and the referenced table.
     let report = restore(
@@ -152,15 +166,16 @@ async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()>
         report["missing"].to_string().contains("events_customer_fkey"),
         "{report}"
     );
+    // The 1000 rows are there, and both sequences continue after them.
     let added = "INSERT INTO events DEFAULT VALUES RETURNING concat_ws(' ', id, ticket, (SELECT count(*) FROM events))";
     let added = sql::query_in(address, "empty", added).await?;
     ensure!(added == [[Some("1001 1001 1000".to_owned())]], "{added:?}");
 
     // Extraction into a dump file reports the objects that the file needs but lacks.
-    let file = format!("{home}/events.dump");
+    let file = format!("{scratch_dir}/events.dump");
     let report = restore(&from_backup, &["--table", "events", "--dump", &file])?;
     ensure!(
-        total(&report) == 1000 && report["missing"].to_string().contains("public.state"),
+        total(&report) == EVENTS_ROWS && report["missing"].to_string().contains("public.state"),
         "{report}"
     );
     Ok(())

@@ -3,12 +3,13 @@
 //! type.
 //!
 //! `fixture.contraction(Keep::New, seconds)` plans the steps that make the change permanent. `seconds` is how long the
-//! old version must have been unused, or `None` to skip the safety checks.
+//! old version must have been unused, or `None` to skip that check.
 
 use super::super::on_each_version;
 use super::{Fixture, error_message, query_value};
 use ddl::expand::{Keep, Overrides, steps};
 
+/// The table `t`. Its trigger `touch` copies `a` to `touched`. One case adds a trigger with `twice`, which doubles `a`.
 const SETUP: &str = "
 CREATE TABLE t (id int PRIMARY KEY, a int, b text DEFAULT 'b', touched text);
 CREATE FUNCTION twice() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN NEW.a := NEW.a * 2; RETURN NEW; END $$;
@@ -163,6 +164,7 @@ fn each_version_reads_writes_of_the_other() {
             fixture.query_value("SELECT a FROM app_v2.t WHERE id = 1").await,
             "83"
         );
+        // The write through the new version was recorded.
         let versions = fixture.versions().await;
         assert!(versions[0].new_written_unix.is_some(), "{versions:?}");
         let refused = fixture
@@ -180,6 +182,7 @@ fn each_version_reads_writes_of_the_other() {
 fn renames_need_no_trigger_and_versions_can_be_chained() {
     on_each_version(async |server| {
         let fixture = Fixture::new(&server, SETUP).await;
+        // While a rename is open, both names work, and `touch` remains the only trigger.
         let change = "ALTER TABLE t RENAME COLUMN a TO amount; ALTER TABLE t RENAME TO things;";
         fixture
             .run(&fixture.plan(change).await)
@@ -199,6 +202,7 @@ fn renames_need_no_trigger_and_versions_can_be_chained() {
             "1",
             "a rename must not add a trigger"
         );
+        // The contraction is blocked until the trigger that uses the old name is dropped.
         let trigger_errors = fixture
             .contraction(Keep::New, Some(1))
             .await
@@ -212,6 +216,7 @@ fn renames_need_no_trigger_and_versions_can_be_chained() {
             .batch_execute("DROP TRIGGER touch ON t")
             .await
             .expect("the trigger should be dropped");
+        // A second version must wait until the first is contracted.
         let second_version_errors = fixture
             .validate("app_v3", change, Overrides::default())
             .await
@@ -319,6 +324,7 @@ fn identity_column_continues_its_sequence() {
             );
             last = id;
         }
+        // After the contraction, the sequence still continues, and the column is a `bigint` identity column.
         let contraction = fixture
             .contraction(Keep::New, None)
             .await

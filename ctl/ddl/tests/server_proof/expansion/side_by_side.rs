@@ -13,6 +13,7 @@ use test_support::wait_until_async;
 use tokio::sync::{Mutex, mpsc};
 use tokio_postgres::Client;
 
+/// The old schema, with 1,500 orders. Order `n` has an amount of `n` cents, except that order 1 starts at zero.
 pub const SETUP: &str = "
 CREATE TABLE customers (id int PRIMARY KEY);
 INSERT INTO customers SELECT generate_series(1, 10);
@@ -26,6 +27,7 @@ UPDATE orders SET amount = 0 WHERE id = 1;
 GRANT SELECT, INSERT, UPDATE ON orders TO program; GRANT USAGE ON SEQUENCE orders_id_seq TO program;
 ";
 
+/// The change to the new schema. Each `pgctl:down` comment says how to convert a new value back to the old version.
 pub const CHANGE: &str = "
 -- pgctl:down amount = round(amount * 100)
 ALTER TABLE orders ALTER COLUMN amount TYPE numeric(12,2) USING amount / 100.0, ALTER COLUMN amount SET DEFAULT 0;
@@ -41,6 +43,7 @@ struct Pool {
 }
 
 impl Pool {
+    /// Runs `sql` in a transaction, and returns the first column of the last row, or an empty string if there is none.
     async fn transaction(&self, sql: &str) -> String {
         let client = self
             .free
@@ -61,6 +64,9 @@ impl Pool {
         value.unwrap_or_default()
     }
 }
+
+/// How many seconds the old version must have been unused before it may be removed.
+const REQUIRED_IDLE_SECONDS: u64 = 2;
 
 /// An application that uses either the old or the new version.
 struct Application {
@@ -108,6 +114,7 @@ impl Application {
         let mut round = 0;
         while !self.stop.load(Ordering::Relaxed) {
             round += 1;
+            // Insert a row with an arbitrary amount that varies by round.
             let cents = 1 + round * 37 % 9_999;
             let insert = format!(
                 "INSERT INTO orders (customer, amount, {note}) VALUES ({}, {}, 'r{round}') RETURNING id",
@@ -120,29 +127,32 @@ impl Application {
                 .parse()
                 .expect("the ID should be a number");
             own_rows.insert(id, (cents, format!("r{round}")));
-            let (chosen, row) = own_rows
+            // Add 7 cents to one of this application's rows, and append to its note.
+            let (chosen, (expected_cents, expected_note)) = own_rows
                 .iter_mut()
                 .nth(
                     usize::try_from(round * 7).expect("the round number should fit in usize")
                         % usize::try_from(round).expect("the round number should fit in usize"),
                 )
                 .expect("the chosen row should exist");
-            row.0 += 7;
-            row.1.push('x');
+            *expected_cents += 7;
+            expected_note.push('x');
             let update = format!(
                 "UPDATE orders SET amount = amount + {}, {note} = {note} || 'x' WHERE id = {chosen} RETURNING amount",
                 self.format_amount(7)
             );
             assert_eq!(
                 self.transaction(&update).await,
-                self.format_amount(row.0),
+                self.format_amount(*expected_cents),
                 "row {chosen}"
             );
-            row.0 += 100;
+
+            // Add another 100 cents to the same row through an upsert.
+            *expected_cents += 100;
             let upsert = format!(
                 "INSERT INTO orders (id, customer, amount) VALUES ({chosen}, 1, {}) ON CONFLICT (id) DO UPDATE SET amount = \
                  excluded.amount",
-                self.format_amount(row.0)
+                self.format_amount(*expected_cents)
             );
             self.transaction(&upsert).await;
             let increment_shared_row = format!(
@@ -174,6 +184,7 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
             free: Mutex::new(free),
             release: release_sender,
         });
+        // Starts the new or the old application, and returns its task, its stop flag and its transaction counter.
         let start_application = |new: bool| {
             let (stop, transactions) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
             let application = Application {
@@ -210,6 +221,7 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
                 && old_transactions.load(Ordering::Relaxed) > before + 200
         })
         .await;
+        // Until the contraction, the `pgctl_new_` columns hold the new version's values, which must match the old ones.
         let mismatch_count_sql = "SELECT count(*) FROM orders WHERE amount IS DISTINCT FROM round(pgctl_new_amount * 100) \
                       OR id <> pgctl_new_id OR customer <> pgctl_new_customer";
         assert_eq!(
@@ -220,7 +232,7 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
 
         // Use of the old version is detected, first from its writes and then from a read-only session.
         let premature_contraction = fixture
-            .contraction(Keep::New, Some(2))
+            .contraction(Keep::New, Some(REQUIRED_IDLE_SECONDS))
             .await
             .expect("the steps should be planned");
         let refused = fixture
@@ -257,7 +269,7 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
         // Once the old version is unused, the contraction succeeds while the new application keeps writing.
 
         let contraction = fixture
-            .contraction(Keep::New, Some(2))
+            .contraction(Keep::New, Some(REQUIRED_IDLE_SECONDS))
             .await
             .expect("the steps should be planned");
         for step in &contraction {
@@ -286,6 +298,7 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
             .await;
             assert_eq!(row, format!("{cents} {note}"), "row {id}");
         }
+        // Each round added 100 cents, which is 1 in the new unit, to row 1.
         let shared_amount = fixture
             .query_value("SELECT round(amount)::text FROM public.orders WHERE id = 1")
             .await;
@@ -301,6 +314,8 @@ fn concurrent_old_and_new_applications_lose_no_writes() {
             "rows that were never updated must have their converted values"
         );
         assert_final_schema(&fixture).await;
+
+        // A second contraction drops the new version's views, which leaves only the tables.
         fixture
             .run(
                 &fixture
