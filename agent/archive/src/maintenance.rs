@@ -45,6 +45,7 @@ pub(super) async fn expire_all(archive: Arc<Archive>) -> Result<String, Maintena
             messages.push(format!("{}: no retention policy", repository.name()));
             continue;
         };
+        // The last argument is the preview flag, so `false` applies the policy.
         let report = match expire(
             repository,
             &incarnation,
@@ -63,7 +64,7 @@ pub(super) async fn expire_all(archive: Arc<Archive>) -> Result<String, Maintena
         };
         messages.push(format!("{}: {}", repository.name(), summarize(&report)));
         // Apply the same policy to the incarnations that preceded this one.
-        let earlier = async {
+        let expire_predecessors = async {
             for old in predecessors(repository, &incarnation).await? {
                 let report = expire(repository, &old, policy, now_ms(), &[], false).await?;
                 messages.push(format!(
@@ -75,7 +76,7 @@ pub(super) async fn expire_all(archive: Arc<Archive>) -> Result<String, Maintena
             }
             Ok(())
         };
-        last_error = earlier.await.err().or(last_error);
+        last_error = expire_predecessors.await.err().or(last_error);
     }
     combine_messages(messages, last_error)
 }
@@ -110,6 +111,7 @@ pub(super) async fn verify_sample(
     percent: u32,
 ) -> Result<VerifyOutcome, MaintenanceError> {
     let (incarnation, repositories, mut last_error) = usable_repositories(&archive).await?;
+    // The number of the current day selects the sample. At 100 percent, all objects are verified.
     let sample = (percent < 100).then(|| Sample {
         fraction: f64::from(percent) / 100.0,
         round: u64::try_from(now_ms() / DAY_MS).unwrap_or(0),

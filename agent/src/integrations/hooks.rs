@@ -114,6 +114,7 @@ impl HookFiles {
     }
 }
 
+/// An event that waits for its hooks. `moment` is its kind.
 struct QueuedEvent {
     moment: HookEvent,
     epoch: Epoch,
@@ -158,6 +159,8 @@ impl Hooks {
             let hooks = || self.hooks.iter().filter(matches_event);
             (hooks().count() > 0, hooks().any(|hook| hook.wait))
         };
+        // Promotions and demotions are queued even without hooks for them, because they update the `promoted` file.
+        // Either one also makes a demotion that an earlier agent missed obsolete.
         if matches!(moment, HookEvent::Promotion | HookEvent::Demotion) {
             self.was_promoted.store(false, Ordering::SeqCst);
         } else if !has_hooks {
@@ -188,6 +191,7 @@ async fn run_all(
     report: impl Fn(Option<String>),
 ) {
     while let Some(event) = events.recv().await {
+        // `lock` keeps the other agent of a major upgrade from running hooks until this event is done.
         let (task_files, moment) = (files.clone(), event.moment);
         let lock = tokio::task::spawn_blocking(move || task_files.begin(moment)).await;
         if let Ok(Err(error)) = &lock {

@@ -1,9 +1,15 @@
 //! Tests which results the WAL archive may cache between requests, and which files it serves.
 //!
-//! The requests are those of `pgctl-wal`: `push` archives a file, while `get` and `follow` fetch one, the latter for a
-//! standby that follows the primary. An `ArchiveView` is the cluster state as the archive sees it. In it, `is_holder`
-//! means that this node is the primary, and `grants` lists the timelines that were reserved for new primaries.
-//! `content(n, 0)` is the valid content of segment `n`.
+//! Each test starts the archive of one node without PostgreSQL, and sends it the requests of `pgctl-wal`. `push`
+//! archives a file, while `get` and `follow` fetch one, the latter for a standby that follows the primary. Segments
+//! have 1 MiB. `name(n)` is the file name of segment `n`, and `content(n, fill)` is valid content for it that differs
+//! with `fill`. `node.write` puts a segment into `pg_wal`, ready to be archived.
+//!
+//! An `ArchiveView` is the cluster state as the archive sees it:
+//!
+//! * `is_holder` means that this node is the primary.
+//! * `follows` means that the node may follow a primary, and thus fetch WAL.
+//! * `grants` lists the timelines that were reserved for new primaries, each with the earliest LSN at which it begins.
 
 use crate::server::{MIB, SYSTEM, TestNode, WalOnlySource, content, fast_tempdir, name};
 use agent_archive::ArchiveView;
@@ -15,6 +21,7 @@ use std::sync::atomic::Ordering;
 use tempfile::TempDir;
 use test_support::wait_until;
 
+/// Creates a node in a temporary directory, which the caller must keep alive.
 pub fn node() -> (TempDir, TestNode) {
     let dir = fast_tempdir();
     let node = TestNode {
@@ -59,6 +66,7 @@ pub fn put(node: &TestNode, number: u64) {
     });
 }
 
+/// Returns whether the second of the node's two repositories has the segment.
 pub fn is_archived(node: &TestNode, number: u64) -> bool {
     block_on(async {
         let repository = Repository::open(&node.repositories()[1]).await.expect("opens");
@@ -69,6 +77,8 @@ pub fn is_archived(node: &TestNode, number: u64) -> bool {
     })
 }
 
+/// The archive stores ready segments before the server pushes them. It may reuse that result only for an unchanged
+/// file.
 #[test]
 fn archive_ahead_result_is_invalid_after_file_changes() {
     let (_dir, node) = node();
@@ -174,6 +184,7 @@ fn serves_placeholders_for_unused_timelines() {
         "the server would mistake timeline 6 for the latest"
     );
 
+    // Archive the history file of timeline 13 (0xD), and remove the local copy.
     let newest = node.wal().join("0000000D.history");
     let text = "1\t0/500000\tbefore\n5\t0/600000\tbefore\n";
     std::fs::write(&newest, text).expect("written");
@@ -237,31 +248,31 @@ fn wal_beyond_fork_is_neither_archived_nor_served() {
 
 /// A repository whose store accepts connections and never responds.
 fn unresponsive_store() -> (TcpListener, RepositoryConfig) {
-    let hung = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
-    let mut far = RepositoryConfig::directory("far", "/");
-    far.path = None;
-    far.s3 = Some(S3 {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
+    let mut store_config = RepositoryConfig::directory("far", "/");
+    store_config.path = None;
+    store_config.s3 = Some(S3 {
         bucket: "b".to_owned(),
         prefix: String::new(),
         region: Some("us-east-1".to_owned()),
-        endpoint: Some(format!("http://{}", hung.local_addr().expect("a port"))),
+        endpoint: Some(format!("http://{}", listener.local_addr().expect("a port"))),
         access_key_id: Some("test".to_owned()),
         secret_access_key: Some("test".into()),
     });
-    (hung, far)
+    (listener, store_config)
 }
 
 /// A standby cannot be promoted while its `restore_command` runs.
 #[test]
 fn a_standby_does_not_wait_for_an_unresponsive_store() {
     let (_dir, node) = node();
-    let (_hung, far) = unresponsive_store();
+    let (_listener, store_config) = unresponsive_store();
     let view = || ArchiveView {
         follows: true,
         timeline: TimelineId(2),
         ..primary_view()
     };
-    let _archive = node.start(vec![far], Arc::default(), view);
+    let _archive = node.start(vec![store_config], Arc::default(), view);
     node.wait_for_socket();
     for file in [name(5).to_string(), "00000002.history".to_owned()] {
         wait_until("a fetch is in progress", || {
@@ -278,10 +289,10 @@ fn a_standby_does_not_wait_for_an_unresponsive_store() {
 #[test]
 fn shutdown_does_not_wait_for_unresponsive_store() {
     let (_dir, node) = node();
-    let (_hung, far) = unresponsive_store();
+    let (_listener, store_config) = unresponsive_store();
     let source = Arc::new(WalOnlySource::default());
     source.shutting_down.store(true, Ordering::Relaxed);
-    let _archive = node.start(vec![far], source, primary_view);
+    let _archive = node.start(vec![store_config], source, primary_view);
     node.wait_for_socket();
     node.write(1, &content(1, 0));
     let reply = node.push(1);

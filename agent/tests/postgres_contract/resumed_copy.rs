@@ -2,7 +2,8 @@
 //! a later attempt reuses the data that is still equal.
 //!
 //! Each test runs against real servers of every installed PostgreSQL version. `fixture.primary("n1", 2)` starts a
-//! primary named n1 on timeline 2. `conf(None)` is a configuration without an upstream server.
+//! primary named n1 on timeline 2. `conf(None)` is a configuration without an upstream server. The closure passed to
+//! `base_backup` is a progress callback, which these tests ignore.
 
 use crate::fixture::{Fixture, Node, TIMEOUT, conf, on_each_version};
 use agent_core::pg::TimelineId;
@@ -22,7 +23,8 @@ async fn run(node: &Node, statements: &[&str]) {
     }
 }
 
-/// A primary with one table in a tablespace at the returned location.
+/// Starts a primary with the tables `kept`, `busy` and `dropped`. Returns it and the location of the tablespace `fast`,
+/// which holds `busy`.
 async fn source(fixture: &Fixture) -> (Node, PathBuf) {
     let node = fixture.primary("n1", 2).await;
     let location = node.config.data_dir.with_file_name("fast");
@@ -40,6 +42,7 @@ async fn source(fixture: &Fixture) -> (Node, PathBuf) {
     (node, location)
 }
 
+/// Returns a node without data that maps each of the source's tablespace `locations` to its own directory `fast`.
 fn node_with_tablespace_map(fixture: &Fixture, name: &str, locations: &[&Path]) -> Node {
     let mut config = fixture.config(name);
     let target = config.data_dir.with_file_name("fast");
@@ -51,8 +54,8 @@ fn node_with_tablespace_map(fixture: &Fixture, name: &str, locations: &[&Path]) 
     Node::open(config)
 }
 
-/// Starts a base backup and cancels it as soon as the file `relation` has arrived. Returns that file's path in the
-/// unfinished copy.
+/// Starts a base backup from `from` to `node`, and cancels it once more than 2 MiB of the file `relation` have arrived.
+/// Returns that file's path in the unfinished copy.
 async fn interrupt_copy(node: &Node, from: &Node, relation: &str) -> PathBuf {
     // Add a few megabytes that are copied last, or at least prolong the copy.
     run(from, &["CREATE DATABASE last"]).await;
@@ -149,6 +152,7 @@ fn a_resumed_copy_keeps_equal_data_and_replaces_the_rest() {
         .await;
 
         resume_under_load(&node, &primary, &primary).await;
+        // An unchanged inode shows that the partial file was repaired in place.
         let copied = std::fs::metadata(node.config.data_dir.join(&kept)).unwrap();
         assert_eq!(
             copied.ino(),
@@ -163,57 +167,61 @@ fn a_resumed_copy_keeps_equal_data_and_replaces_the_rest() {
 #[test]
 fn a_copy_resumes_from_a_standby_after_a_failover() {
     on_each_version(|fixture| async move {
-        let (first, location) = source(&fixture).await;
+        // n1 is the first primary. n2 and n3 get complete copies, and are started later as standbys.
+        let (old_primary, location) = source(&fixture).await;
         let mut standbys = Vec::new();
         for name in ["n2", "n3"] {
             let node = node_with_tablespace_map(&fixture, name, &[&location]);
             node.pg
                 .data_copy()
-                .base_backup(&first.upstream("copy"), |_, _| {})
+                .base_backup(&old_primary.upstream("copy"), |_, _| {})
                 .await
                 .unwrap();
             standbys.push(node);
         }
-        let (second, third) = (&standbys[0], &standbys[1]);
+        // n4 begins to copy from n1 and will resume from n3, so it maps the tablespace locations of both.
+        let (new_primary, standby) = (&standbys[0], &standbys[1]);
         let node = node_with_tablespace_map(
             &fixture,
             "n4",
-            &[&location, &third.config.data_dir.with_file_name("fast")],
+            &[&location, &standby.config.data_dir.with_file_name("fast")],
         );
-        let file = interrupt_copy(&node, &first, &path_of(&first, "kept").await).await;
+        let file = interrupt_copy(&node, &old_primary, &path_of(&old_primary, "kept").await).await;
         let partial = std::fs::File::open(&file).unwrap();
+        // Fail over: n2 catches up with n1 and is promoted, and n3 follows it.
 
-        second
+        new_primary
             .pg
             .lifecycle()
-            .start(&conf(Some(first.upstream("n2"))))
+            .start(&conf(Some(old_primary.upstream("n2"))))
             .await
             .unwrap();
-        let end = first.pg.checkpoints().current_wal_flush().await.unwrap();
-        second.until_standby(|view| view.replay >= end).await;
-        second
+        let end = old_primary.pg.checkpoints().current_wal_flush().await.unwrap();
+        new_primary.until_standby(|view| view.replay >= end).await;
+        new_primary
             .pg
             .standby()
             .disconnect_upstream(&conf(None))
             .await
             .unwrap();
-        second
+        new_primary
             .pg
             .promotion()
             .promote(TimelineId(5), TIMEOUT)
             .await
             .unwrap();
-        third
+        standby
             .pg
             .lifecycle()
-            .start(&conf(Some(second.upstream("n3"))))
+            .start(&conf(Some(new_primary.upstream("n3"))))
             .await
             .unwrap();
-        third.until_streaming().await;
+        standby.until_streaming().await;
 
-        resume_under_load(&node, third, second).await;
+        // Resume from the standby n3. If the copy had started over, the partial file would have been unlinked.
+        resume_under_load(&node, standby, new_primary).await;
         assert_eq!(partial.metadata().unwrap().nlink(), 1, "the copy started over");
-        assert_follows(&node, second).await;
+        assert_follows(&node, new_primary).await;
     });
 }
 
@@ -224,6 +232,7 @@ fn a_resumed_copy_reports_a_damaged_page_once() {
         let kept = path_of(&primary, "kept").await;
         let node = node_with_tablespace_map(&fixture, "n2", &[&location]);
         interrupt_copy(&node, &primary, &kept).await;
+        // Damage the middle of block 200 on the primary. Blocks have 8192 bytes.
         let original = std::fs::OpenOptions::new()
             .write(true)
             .open(primary.config.data_dir.join(&kept));
@@ -241,6 +250,7 @@ fn a_resumed_copy_reports_a_damaged_page_once() {
             .unwrap_err()
             .to_string();
         assert!(error.contains(&format!("\"{kept}\", block 200")), "{error}");
+        // The damage has been reported, so the next attempt succeeds.
         node.pg
             .data_copy()
             .base_backup(&upstream, |_, _| {})
@@ -272,6 +282,7 @@ fn new_copy_reuses_data_from_old_directory() {
         )
         .await;
 
+        // Capture the log of the second copy, which reports how many bytes it fetched.
         let log = tempfile::NamedTempFile::new().unwrap();
         let subscriber = tracing_subscriber::fmt()
             .with_ansi(false)

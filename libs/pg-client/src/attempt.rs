@@ -1,5 +1,8 @@
-//! Opens a connection to a `Target` (a parsed connection string). Tries its hosts, their addresses and the encryption
-//! methods in libpq's order.
+//! Opens a connection to a `Target` (a parsed connection string), trying the alternatives in libpq's order.
+//!
+//! `connect` tries each host, `try_host` each of its addresses, and `negotiate` the encryption methods that `sslmode`
+//! allows. `try_address` then checks the session against `target_session_attrs`. `self.get` reads a connection option,
+//! and `self.positive` reads a numeric one that counts only if it is greater than zero.
 
 use crate::connection::explain_eof;
 use crate::conninfo::{Host, HostLocation};
@@ -48,20 +51,21 @@ impl Target {
     /// # Errors
     /// If no host is suitable, or one rejects the login: a wrong password is not tried on the remaining hosts.
     pub async fn connect(&self) -> Result<Connection, ConnectError> {
+        // Each round tries all hosts. `prefer-standby` needs two: first for a standby, and then for any server.
         let rounds = match self.get("target_session_attrs").unwrap_or("any") {
             "prefer-standby" => vec!["standby", "any"],
-            required => vec![required],
+            required_attrs => vec![required_attrs],
         };
         let hosts = self.balanced(self.hosts.clone());
-        let (mut last_error, mut log) = (no_address(), Vec::new());
-        'rounds: for required in rounds {
-            log.clear();
+        let (mut last_error, mut host_errors) = (no_address(), Vec::new());
+        'rounds: for required_attrs in rounds {
+            host_errors.clear();
             for host in &hosts {
-                last_error = match self.try_host(host, Goal::Session(required)).await {
+                last_error = match self.try_host(host, Goal::Session(required_attrs)).await {
                     Ok(connection) => return Ok(connection),
                     Err(error) => error,
                 };
-                log.push(match &host.location {
+                host_errors.push(match &host.location {
                     HostLocation::Address(address) => format!("{address}:{}: {last_error}", host.port),
                     HostLocation::Socket(_) if host.name.starts_with('@') => {
                         format!("{}: {last_error}", host.name)
@@ -70,6 +74,7 @@ impl Target {
                         format!("{}: {last_error}", socket_path(directory, host.port).display())
                     }
                 });
+                // Continue only if this host is starting or stopping, is unreachable, or has the wrong role.
                 if !last_error.is_not_ready()
                     && !matches!(last_error, Error::Unreachable(_) | Error::WrongRole(_))
                 {
@@ -79,7 +84,7 @@ impl Target {
         }
         Err(ConnectError {
             last: last_error,
-            log,
+            log: host_errors,
         })
     }
 
@@ -90,6 +95,7 @@ impl Target {
         for host in &self.hosts {
             result = match self.try_host(host, Goal::Ping).await {
                 Err(error) if error.is_not_ready() => Ping::Rejecting,
+                // Any other error from the server, such as an unknown user, still shows that it accepts connections.
                 Ok(_) | Err(Error::Server(_)) => return Ping::Accepting,
                 Err(_) => Ping::NoResponse,
             };
@@ -106,6 +112,7 @@ impl Target {
         all
     }
 
+    /// Reads the option `name` as a number of seconds. Returns `None` unless it is positive.
     fn seconds(&self, name: &str) -> Option<Duration> {
         self.positive(name)
             .map(|seconds| Duration::from_secs(seconds.into()))
@@ -165,6 +172,7 @@ impl Target {
     async fn negotiate(&self, host: &Host, address: SocketAddr, goal: Goal<'_>) -> Result<Connection, Error> {
         let mode = self.sslmode();
         let mut stream = self.open_tcp(address).await?;
+        // The first attempt uses TLS if the mode prefers or requires it and the server agrees.
         let encrypted = !matches!(mode, "disable" | "allow") && self.request_tls(&mut stream).await?;
         if !encrypted && !matches!(mode, "disable" | "allow" | "prefer") {
             return Err(Error::Tls(
@@ -176,6 +184,7 @@ impl Target {
             Err(error @ (Error::Tls(_) | Error::Server(_))) if may_retry && !error.is_not_ready() => error,
             result => return result,
         };
+        // The second attempt uses a new socket, with TLS if the first was unencrypted, and vice versa.
         if let Error::Tls(why) = &first_error {
             (self.warn)(&format!(
                 "could not use TLS with host \"{}\", trying without encryption: {why}",
@@ -213,6 +222,7 @@ impl Target {
         }
     }
 
+    /// Performs the TLS handshake if `encrypted` is set, and then logs in as far as `goal` requires.
     async fn start_tcp(
         &self,
         stream: TcpStream,
@@ -237,6 +247,8 @@ impl Target {
         self.start(Connection::new(stream), handshake, host, goal).await
     }
 
+    /// Sends the startup packet, and authenticates unless `goal` is a ping. `handshake` describes the TLS session, and
+    /// is the default value on an unencrypted connection.
     async fn start(
         &self,
         mut connection: Connection,
@@ -325,7 +337,7 @@ async fn role_mismatch(connection: &mut Connection, required: &str) -> Result<Op
     let standby = connection.reported("in_hot_standby");
     let read_only = connection.reported("default_transaction_read_only");
     // Whether the server is a standby or, for `read-write` and `read-only`, whether the session is read-only.
-    let restricted = match (required, standby, read_only) {
+    let is_standby_or_read_only = match (required, standby, read_only) {
         ("any", ..) => return Ok(None),
         ("primary" | "standby", Some(standby), _) => standby,
         ("primary" | "standby", None, _) => {
@@ -334,7 +346,7 @@ async fn role_mismatch(connection: &mut Connection, required: &str) -> Result<Op
         (_, Some(standby), Some(read_only)) => standby || read_only,
         _ => connection.value("SHOW transaction_read_only").await? == "on",
     };
-    Ok(match (required, restricted) {
+    Ok(match (required, is_standby_or_read_only) {
         ("read-write", true) => Some("session is read-only"),
         ("read-only", false) => Some("session is not read-only"),
         ("primary", true) => Some("server is in hot standby mode"),

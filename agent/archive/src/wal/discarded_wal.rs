@@ -75,6 +75,7 @@ impl DiscardList {
         self.read(&mut self.lock_names())
     }
 
+    /// Returns the `cached` list, after loading it from the file if necessary.
     fn read(&self, cached: &mut Option<Vec<String>>) -> Result<Vec<String>, FileError> {
         match cached {
             Some(names) => Ok(names.clone()),
@@ -100,6 +101,7 @@ impl DiscardList {
         self.names.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Applies `change` to the list. The cache is updated only after the file has been replaced durably.
     fn change(&self, change: impl FnOnce(&mut Vec<String>)) -> std::io::Result<()> {
         let mut cached = self.lock_names();
         let mut changed = self.read(&mut cached).map_err(std::io::Error::other)?;
@@ -131,6 +133,7 @@ fn load(path: &Path) -> Result<Vec<String>, FileError> {
     Ok(names.unwrap_or_default())
 }
 
+/// Gives the file at `path` the new `name`, and syncs its directory.
 fn set_aside(path: &Path, name: &str) -> std::io::Result<()> {
     std::fs::rename(path, path.with_file_name(name))?;
     std::fs::File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
@@ -138,18 +141,19 @@ fn set_aside(path: &Path, name: &str) -> std::io::Result<()> {
 
 /// Reports and records discarded WAL, until the archive is dropped.
 pub(crate) async fn run(archive: Weak<Archive>, consensus: Arc<dyn Consensus>) {
-    let mut reported = 0;
+    let mut reported_count = 0;
     let mut reported_at: Option<Instant> = None;
     loop {
         let Some(archive) = archive.upgrade() else { return };
-        let discarded = archive.pusher.counters().discarded;
+        let discarded_count = archive.pusher.counters().discarded;
         match archive.pusher.discard_list().names() {
             Ok(names) => {
-                if discarded > reported
+                // Report new discards as a cluster event, at most once per `EVENT_INTERVAL`.
+                if discarded_count > reported_count
                     && reported_at.is_none_or(|at| at.elapsed() >= EVENT_INTERVAL)
-                    && report_discards(&archive, &consensus, discarded - reported, &names).await
+                    && report_discards(&archive, &consensus, discarded_count - reported_count, &names).await
                 {
-                    (reported, reported_at) = (discarded, Some(Instant::now()));
+                    (reported_count, reported_at) = (discarded_count, Some(Instant::now()));
                 }
                 if !names.is_empty()
                     && let Err(error) = record_in_repositories(&archive, &consensus, names).await
@@ -171,6 +175,7 @@ pub(crate) async fn run(archive: Weak<Archive>, consensus: Arc<dyn Consensus>) {
         {
             tracing::error!(%error, "list of discarded WAL segments is damaged");
         }
+        // Do not keep the archive alive while sleeping.
         drop(archive);
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -235,13 +240,13 @@ async fn record_in_repositories(
     names: Vec<String>,
 ) -> Result<(), ReportError> {
     let (incarnation, repositories) = archive.all_repositories().await?;
-    let mut missing = 0;
+    let mut max_missing = 0;
     for repository in &repositories {
         let segments = still_missing(repository, &incarnation, &names).await?;
         if segments.is_empty() {
             continue;
         }
-        missing = segments.len().max(missing);
+        max_missing = segments.len().max(max_missing);
         let record = DiscardedWal {
             node: archive.config.node.clone(),
             segments,
@@ -250,9 +255,9 @@ async fn record_in_repositories(
         };
         record_discarded_wal(repository, &incarnation, &record).await?;
     }
-    if missing > 0 {
+    if max_missing > 0 {
         let why = format!(
-            "{missing} segments are missing from the WAL archive: discarded by {}",
+            "{max_missing} segments are missing from the WAL archive: discarded by {}",
             archive.config.node
         );
         if !request_full_backup(consensus, why).await {

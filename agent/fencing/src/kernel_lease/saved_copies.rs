@@ -1,12 +1,12 @@
-//! Removes copies of pgctl's tables that were loaded from a saved firewall configuration.
+//! Removes copies of pgctl's nftables tables that were loaded from a saved firewall configuration.
 //!
-//! `nft list ruleset` includes pgctl's tables. Loaded later, such a copy blocks or redirects ports according to a past
-//! state, possibly under a name that no agent maintains anymore. To recognize copies, each table has a rule whose user
-//! data ends with an entry that `nft` does not print. Loading a listing adds that rule without the entry, whether it
-//! creates the table or is merged into the original.
+//! An administrator who saves the output of `nft list ruleset` also saves pgctl's tables. Loaded later, such a copy
+//! blocks or redirects ports according to a past state, possibly under a name that no agent maintains anymore.
 //!
-//! Only that evidence causes a removal, so the tables of other agents and of released versions are safe. An agent
-//! recreates a table that it needs, as it does after `nft flush ruleset`.
+//! To recognize copies, each table has a marker rule whose user data ends with `UNLISTED_ENTRY`, which `nft` does not
+//! print. Loading saved output therefore adds the marker rule without that entry, whether it creates the table or is
+//! merged into the original. Only a table with such a rule is removed, so the tables of other agents and of released
+//! versions are safe. An agent recreates a table that it needs, as it does after `nft flush ruleset`.
 
 use super::expression::Expressions;
 use super::message::{self, FAMILY_HEADER, Messages, attribute};
@@ -16,13 +16,13 @@ use nix::errno::Errno;
 use std::time::Duration;
 
 const TABLE_PREFIX: &str = "pgctl_";
-/// No rule jumps to this chain.
+/// The chain that holds the marker rule. No rule jumps to it, so it affects no packets.
 const CHAIN: &str = "saved_copy_check";
-/// Type, length and value. `nft` ignores entries of unknown types.
+/// A user data entry with the type 0xf0, the length 5 and the value `pgctl`. `nft` ignores entries of unknown types.
 const UNLISTED_ENTRY: &[u8] = b"\xf0\x05pgctl";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Deletes all rules of `table`, and adds the one that marks it as an original.
+/// Appends netlink messages to `m` that delete all rules of `table` and add the marker rule of an original.
 pub(super) fn reset_rules(m: &mut Messages, table: &str) {
     m.change(nf::message::DELRULE, 0, |m| m.text(nf::NFTA_RULE_TABLE, table));
     m.change(nf::message::NEWCHAIN, libc::NLM_F_CREATE, |m| {
@@ -50,6 +50,7 @@ pub fn remove_saved_copies() -> std::io::Result<()> {
         return Ok(());
     };
     let mut messages = Messages::new();
+    // Start no thread if nftables is not permitted or not supported here.
     if let Err(error @ (Errno::EPERM | Errno::EINVAL | Errno::EOPNOTSUPP)) =
         tables(&mut netlink, &mut messages)
     {
@@ -59,6 +60,7 @@ pub fn remove_saved_copies() -> std::io::Result<()> {
     let mut last_error = None;
     let mut check_once = move || {
         let error = remove_copies(&mut netlink, &mut messages).err();
+        // Log a recurring error only once.
         if let Some(error) = error.filter(|_| error != last_error) {
             tracing::warn!(%error, "could not remove saved copies of pgctl's nftables tables");
         }
@@ -114,6 +116,7 @@ fn tables(netlink: &mut Netlink, messages: &mut Messages) -> Result<Vec<(String,
     Ok(found)
 }
 
+/// Returns whether `table` has a marker rule that lacks `UNLISTED_ENTRY`.
 fn is_copy(netlink: &mut Netlink, messages: &mut Messages, table: &str) -> Result<bool, Errno> {
     let mut is_copy = false;
     messages.dump(nf::message::GETRULE, |m| {

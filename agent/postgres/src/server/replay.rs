@@ -1,8 +1,11 @@
-//! Before a promotion, verifies that a standby has replayed all the WAL that it reported when it was chosen as the new
-//! primary. See "Replay before promotion" in `docs/safety.md`.
+//! Helps a standby finish WAL replay before its promotion.
 //!
-//! PostgreSQL treats the first unreadable record as the end of WAL, and promotes there without an error. This check
-//! runs first, so that no truncated timeline is ever created, archived or followed.
+//! PostgreSQL treats the first unreadable record as the end of WAL, and promotes there without an error. So `replay_to`
+//! first verifies that the standby has replayed all the WAL that it reported when it was chosen as the new primary.
+//! Thus no truncated timeline is ever created, archived or followed. See "Replay before promotion" in `docs/safety.md`.
+//!
+//! The received WAL may end in the middle of a record. Such a partial record can never be replayed, and does not count
+//! as missing WAL. Queries on the standby can also hold up replay, and `unblock_replay` terminates them.
 
 use crate::processes::write_progress::WriteProgress;
 use crate::sql::status_query::StatusRow;
@@ -12,6 +15,7 @@ use nix::sys::signal::Signal;
 use std::sync::PoisonError;
 use std::time::Duration;
 
+/// Names the operation in error messages.
 const ACTION: &str = "replay the received WAL";
 const POLL: Duration = Duration::from_millis(2);
 const SQL_TIMEOUT: Duration = crate::sql::observe::PLEDGE_QUERY_TIMEOUT;
@@ -19,8 +23,18 @@ const SQL_TIMEOUT: Duration = crate::sql::observe::PLEDGE_QUERY_TIMEOUT;
 /// waiting for WAL that is on disk, that WAL is unreadable. Counting polls keeps a frozen machine from reaching the
 /// limit.
 const UNREADABLE_AFTER_POLLS: u32 = 1_000;
-/// Terminates the sessions that the startup process waits for. Returns their process IDs.
-/// `pg_locks` shows every open transaction, even with `track_activities` off, and logins that wait for a catalog lock.
+/// Terminates the sessions that the startup process waits for, and returns their process IDs.
+///
+/// The first SELECT spares the agent's own sessions, and picks client sessions by what the startup process waits for:
+///
+/// * For a lock, it picks the sessions with a lock on the same relation.
+/// * For a snapshot conflict, it picks the sessions that hold a snapshot.
+/// * For a buffer pin or a tablespace conflict, it picks the sessions with an open transaction. `pg_locks` shows these
+///   even with `track_activities` off.
+///
+/// The second SELECT picks logins that wait for a catalog lock while replay is blocked. They are not yet connected to a
+/// database, but `pg_locks` shows them. The `CASE` expressions ensure that `pg_terminate_backend` is evaluated only
+/// after the conditions.
 const TERMINATE_READERS: &str = "SELECT reader.pid \
     FROM pg_stat_get_activity(NULL) reader, pg_stat_get_activity(NULL) startup \
     WHERE startup.backend_type = 'startup' AND CASE \
@@ -36,7 +50,7 @@ const TERMINATE_READERS: &str = "SELECT reader.pid \
       AND EXISTS (SELECT FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup' \
         AND (wait_event_type = 'Lock' OR wait_event LIKE 'RecoveryConflict%')) \
       THEN pg_terminate_backend(pid) END";
-/// Replay that pauses for less than this is not blocked.
+/// Replay counts as blocked only if its position does not change for this long.
 const READER_GRACE: Duration = Duration::from_millis(25);
 
 impl Standby<'_> {
@@ -51,16 +65,19 @@ impl Standby<'_> {
         loop {
             match self.instance.observer().query_status(SQL_TIMEOUT).await {
                 Ok(status) if status.replay >= Some(end.lsn) => return Ok(()),
+                // Replay has advanced since the last poll.
                 Ok(status) if status.replay > replayed => {
                     (replayed, polls_without_wal) = (status.replay, 0);
                     progress.advance();
                 }
                 // Only an incomplete record remains, so every complete one has been replayed.
-                Ok(StatusRow { replay: Some(at), .. })
-                    if self
-                        .instance
-                        .run_blocking(move |instance| Ok(instance.standby().is_partial_record(at, end)))
-                        .await? =>
+                Ok(StatusRow {
+                    replay: Some(replay_lsn),
+                    ..
+                }) if self
+                    .instance
+                    .run_blocking(move |instance| Ok(instance.standby().is_partial_record(replay_lsn, end)))
+                    .await? =>
                 {
                     return Ok(());
                 }
@@ -77,15 +94,22 @@ impl Standby<'_> {
                             .await?;
                     }
                 }
-                Ok(status @ StatusRow { replay: Some(at), .. }) if status.waits_for_wal() => {
+                // The startup process waits for more WAL although it has not reached `end`.
+                Ok(
+                    status @ StatusRow {
+                        replay: Some(replay_lsn),
+                        ..
+                    },
+                ) if status.waits_for_wal() => {
                     polls_without_wal += 1;
                     if polls_without_wal >= UNREADABLE_AFTER_POLLS {
                         return Err(PgError::DamagedWal {
-                            replayed: at,
+                            replayed: replay_lsn,
                             expected: end.lsn,
                         });
                     }
                 }
+                // A failed query is retried unless the server has exited.
                 Err(error) if self.instance.process().pid().is_none() => return Err(error),
                 Ok(_) | Err(_) => {}
             }
@@ -143,24 +167,25 @@ impl Standby<'_> {
             .unwrap_or(position)
     }
 
-    /// Terminates the sessions that block replay now, and returns their process IDs. With `resume`, also ends a replay
-    /// pause.
+    /// Terminates the sessions that block replay now, and returns their process IDs. With `resume_if_paused`, also ends
+    /// a replay pause.
     ///
     /// # Errors
     /// Fails if the server does not respond.
-    pub async fn unblock_replay(self, resume: bool) -> Result<Vec<String>, PgError> {
+    pub async fn unblock_replay(self, resume_if_paused: bool) -> Result<Vec<String>, PgError> {
         let status = self.instance.observer().query_status(SQL_TIMEOUT).await?;
         if !status.standby || status.waits_for_wal() {
             return Ok(Vec::new());
         }
         // At a recovery target, resuming would end recovery.
-        if resume && status.paused == Some(true) && status.has_target == Some(false) {
+        if resume_if_paused && status.paused == Some(true) && status.has_target == Some(false) {
             self.instance
                 .control_queries()
                 .control_rows(ACTION, "SELECT pg_wal_replay_resume()", SQL_TIMEOUT)
                 .await?;
         }
         tokio::time::sleep(READER_GRACE).await;
+        // Replay is advancing, so no session blocks it.
         if self.instance.observer().query_status(SQL_TIMEOUT).await?.replay != status.replay {
             return Ok(Vec::new());
         }
@@ -169,13 +194,13 @@ impl Standby<'_> {
             .control_queries()
             .control_values(ACTION, TERMINATE_READERS, SQL_TIMEOUT)
             .await?;
-        let waiting = "SELECT pid FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup' AND wait_event LIKE 'RecoveryConflict%'";
+        let waiting_startup_pid_sql = "SELECT pid FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup' AND wait_event LIKE 'RecoveryConflict%'";
         // The startup process sleeps for up to a second between its checks, unless a signal wakes it.
         self.instance.process().signal_children(
             &self
                 .instance
                 .control_queries()
-                .control_values(ACTION, waiting, SQL_TIMEOUT)
+                .control_values(ACTION, waiting_startup_pid_sql, SQL_TIMEOUT)
                 .await?,
             Signal::SIGUSR1,
         );

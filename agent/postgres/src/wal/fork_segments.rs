@@ -13,29 +13,30 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// The offset of `xlp_pageaddr` in a page header.
+/// The offset in a WAL page header of `xlp_pageaddr`, the LSN at which the page begins.
 const PAGE_ADDRESS: u64 = 8;
 
 /// Removes each new timeline's first segment if it ends before the switch point. The server must be stopped.
 pub(crate) fn remove_incomplete(data_dir: &Path, control: &ControlData) -> Result<(), PgError> {
-    let (directory, size) = (pg_wal_dir(data_dir), control.segment_size);
+    let (directory, segment_size) = (pg_wal_dir(data_dir), control.segment_size);
     let entries = std::fs::read_dir(&directory).map_err(PgError::file("read", &directory))?;
+    // Sort by start LSN and then by timeline, so that the files of different timelines for one segment are adjacent.
     let segments: BTreeSet<(Lsn, TimelineId)> = entries
         .flatten()
-        .filter_map(|entry| parse_segment_name(entry.file_name().to_str()?, size))
+        .filter_map(|entry| parse_segment_name(entry.file_name().to_str()?, segment_size))
         .map(|(timeline, start)| (start, timeline))
         .collect();
     // Whether a timeline's segment file contains the page at this address, or `None` if the file cannot be read. A
     // recycled file still has the pages of an earlier segment.
-    let has_page = |timeline: TimelineId, page: u64| {
-        let file = os_account::open(directory.join(segment_name(timeline, Lsn(page), size))).ok()?;
+    let has_page = |timeline: TimelineId, page_lsn: u64| {
+        let file =
+            os_account::open(directory.join(segment_name(timeline, Lsn(page_lsn), segment_size))).ok()?;
         let mut address = [0; 8];
-        file.read_exact_at(&mut address, page % size + PAGE_ADDRESS)
+        file.read_exact_at(&mut address, page_lsn % segment_size + PAGE_ADDRESS)
             .ok()?;
-        Some(u64::from_ne_bytes(address) == page)
+        Some(u64::from_ne_bytes(address) == page_lsn)
     };
-    // Neighbors with the same start are the files of two timelines for one segment. The later one hides WAL if it lacks
-    // the last page before the switch, and the earlier one has that page.
+    // Only a file with the same start as its predecessor can hide an earlier timeline's file.
     for (&(previous_start, _), &(start, timeline)) in segments.iter().zip(segments.iter().skip(1)) {
         let Some(history) = (previous_start == start)
             .then(|| history(data_dir, timeline).ok())
@@ -43,11 +44,14 @@ pub(crate) fn remove_incomplete(data_dir: &Path, control: &ControlData) -> Resul
         else {
             continue;
         };
+        // At each switch, `switch.timeline` ended at the LSN `switch.end`.
         let mut switches_in_segment = history
             .switches
             .iter()
-            .filter(|switch| start < switch.end && switch.end.0 < start.0 + size);
+            .filter(|switch| start < switch.end && switch.end.0 < start.0 + segment_size);
+        // The file hides WAL if it lacks the last page before a switch, and the old timeline's file has that page.
         let hides_wal = switches_in_segment.any(|switch| {
+            // Round the last byte before the switch down to the start of its page.
             let last_page = (switch.end.0 - 1) / control.page_size * control.page_size;
             (
                 has_page(timeline, last_page),
@@ -55,7 +59,7 @@ pub(crate) fn remove_incomplete(data_dir: &Path, control: &ControlData) -> Resul
             ) == (Some(false), Some(true))
         });
         if hides_wal {
-            let file = segment_name(timeline, start, size);
+            let file = segment_name(timeline, start, segment_size);
             tracing::info!(
                 file,
                 "removing an incomplete WAL segment; the previous timeline has its content"

@@ -1,11 +1,13 @@
-//! This node's part in a failover or switchover: it releases the old epoch, the numbered period of the old primary.
+//! This node's part in a failover or switchover. The coordinator, which runs on the Raft leader, asks each node to
+//! *release* the old epoch (the numbered period of the old primary). The node then takes these steps:
 //!
-//! A node that has renewed the primary's lease is *bound* by a *promise* to support no other primary for a fixed time.
-//! A *receipt*, which confirms that the primary has stopped, ends that time early. Once it is free, the node *pledges*:
-//! it records on disk that it will never support the old epoch again. It then disconnects its standby and reports its
-//! end of WAL, from which the coordinator on the Raft leader chooses the new primary.
+//! * It refuses while it is *bound*: by renewing the primary's lease, it has promised to support no other primary for a
+//!   fixed time. A *fence receipt*, which confirms that the primary has stopped, ends that time early.
+//! * It *pledges*: it records on disk that it will never support the old epoch again.
+//! * It disconnects its standby and reports its end of WAL in a `Release`. `Release::default()` has no position.
 //!
-//! Invariant: a position is reported only after the pledge is on disk.
+//! The coordinator chooses the new primary from these positions. Invariant: a position is reported only after the
+//! pledge is on disk.
 
 use crate::driver::node::{ManagedServer, Node, server_conf};
 use crate::driver::peers::PeerError;
@@ -44,16 +46,17 @@ pub enum ReleaseError {
     Peer(#[from] PeerError),
 }
 
-/// Pledges to `epoch` and disconnects the standby from its upstream, unless this node is still bound by a promise.
+/// Pledges to the new `epoch` and disconnects the standby from its upstream, unless this node is still bound by a
+/// promise. With `wait_for`, the standby first gets a short time to receive the WAL up to that LSN.
 pub async fn release(
     node: &Arc<Node>,
     epoch: Epoch,
     receipt: Option<FenceReceipt>,
     wait_for: Option<Lsn>,
 ) -> Result<ReleaseOutcome, ReleaseError> {
-    let bound = node.lease.bound_for(epoch, receipt.as_ref());
-    if !bound.is_zero() {
-        return Ok(ReleaseOutcome::Bound(bound));
+    let bound_for = node.lease.bound_for(epoch, receipt.as_ref());
+    if !bound_for.is_zero() {
+        return Ok(ReleaseOutcome::Bound(bound_for));
     }
     if let (Some(lsn), Some(server)) = (wait_for, &node.server) {
         wait_for_wal(server, lsn).await;
@@ -61,7 +64,7 @@ pub async fn release(
     let lease = node.lease.clone();
     let answer = tokio::task::spawn_blocking(move || lease.release(epoch, receipt.as_ref())).await??;
     match answer {
-        ReleaseAnswer::Bound(bound) => Ok(ReleaseOutcome::Bound(bound)),
+        ReleaseAnswer::Bound(bound_for) => Ok(ReleaseOutcome::Bound(bound_for)),
         ReleaseAnswer::Pledged => Ok(ReleaseOutcome::Pledged(shared_position(node, epoch).await)),
     }
 }
@@ -84,6 +87,7 @@ async fn pledged_position(node: &Arc<Node>, epoch: Epoch) -> Release {
     let Some(server) = &node.server else {
         return Release::default();
     };
+    // The result of disconnecting is a `Release` that lacks only the newest timeline.
     let disconnect_standby = disconnect_standby(node, server, epoch).await;
     Release {
         newest_timeline: server.instance.observer().newest_timeline().await,
@@ -108,20 +112,21 @@ async fn wait_for_wal(server: &ManagedServer, lsn: Lsn) {
 /// The result has no position if the server is not running or cannot be disconnected. The node then does not count in
 /// the checks that precede a promotion.
 async fn disconnect_standby(node: &Arc<Node>, server: &ManagedServer, epoch: Epoch) -> Release {
+    // Restored data may report a position only while its restore is being committed.
     if !may_report_position(node) {
         return Release::default();
     }
-    let restored = node.lock_state().memory.restored.is_some();
+    let is_restored = node.lock_state().memory.restored.is_some();
     // An old primary that shut down cleanly reports the end of WAL from its receipt.
-    let stopped = node
+    let clean_shutdown_receipt = node
         .lock_state()
         .primary
         .receipt()
         .filter(|receipt| receipt.epoch.next() == epoch && receipt.clean_end.is_some())
         // After a restore, the record of the clean shutdown (the fence receipt) describes the data directory that was
         // set aside.
-        .filter(|receipt| !restored && receipt.data.is_some());
-    if let Some(receipt) = stopped
+        .filter(|receipt| !is_restored && receipt.data.is_some());
+    if let Some(receipt) = clean_shutdown_receipt
         && server.instance.observer().data_id().await == receipt.data
     {
         return Release {
@@ -134,6 +139,7 @@ async fn disconnect_standby(node: &Arc<Node>, server: &ManagedServer, epoch: Epo
         return Release::default();
     };
     let observation = server.instance.observer().observe_with_long_timeout().await;
+    // Data that has diverged from the cluster's history reports no position.
     let release_at = |position: Option<Position>| Release {
         data: observation.data,
         ..Release::at(position.filter(|_| observation.diverged.is_none()))
@@ -150,6 +156,7 @@ async fn disconnect_standby(node: &Arc<Node>, server: &ManagedServer, epoch: Epo
         return release_at(observation.position());
     }
     let conf = Conf::without_upstream(&node.consensus.state(), node.id());
+    // Mark the server's configuration as unknown until the change has succeeded.
     applied.conf = None;
     match server
         .instance

@@ -2,8 +2,11 @@
 //! subscription.
 //!
 //! At first the old cluster publishes. After the cutover, which switches clients to the new cluster, *reverse
-//! replication* runs from the new cluster to the old one, so that a rollback stays possible. The view
-//! `pgctl_upgrade.other_side` exists in the old cluster, and holds the new cluster's system identifier.
+//! replication* runs from the new cluster to the old one, so that a rollback stays possible. In either direction,
+//! `from` is the publisher and `to` is the subscriber.
+//!
+//! The view `pgctl_upgrade.other_side` exists in the old cluster, and holds the new cluster's system identifier. The
+//! `action` strings name the current step in error messages.
 
 pub(super) mod compare;
 pub(super) mod continuity;
@@ -131,11 +134,13 @@ impl ReplicationLink<'_> {
         let copies_rows = start == SubscriptionStart::CopyRows;
         let action = "subscribe to the other cluster";
         let to = self.to.open(&self.database.name).await?;
+        // An existing subscription needs at most to be enabled.
         match subscription_column(&to, "subenabled").await?.as_deref() {
             Some("t") => return Ok(()),
             Some(_) => return self.enable(&to, start).await,
             None => {}
         }
+        // Before the initial copy, remove what earlier attempts have left in both clusters.
         if copies_rows {
             let from = self.from.open(&self.database.name).await?;
             // After an interrupted rollback, reverse replication would send the `TRUNCATE` below to the cluster that
@@ -144,9 +149,9 @@ impl ReplicationLink<'_> {
             drop_slot(&to, self.database).await?;
             // An earlier attempt may have created the slot but not the subscription.
             drop_slot(&from, self.database).await?;
-            // An earlier copy may have left rows.
-            let has_rows = "SELECT 1 FROM pg_class WHERE oid >= 16384 AND relkind = 'r' AND pg_relation_size(oid) > 0 LIMIT 1";
-            if query_text(&to, action, has_rows).await?.is_some()
+            // An earlier copy may have left rows. User tables have OIDs from 16384 on.
+            let has_rows_sql = "SELECT 1 FROM pg_class WHERE oid >= 16384 AND relkind = 'r' AND pg_relation_size(oid) > 0 LIMIT 1";
+            if query_text(&to, action, has_rows_sql).await?.is_some()
                 && let Some(tables) = query_text(&to, action, TABLES).await?
             {
                 self.to
@@ -156,6 +161,7 @@ impl ReplicationLink<'_> {
                     )
                     .await?;
             }
+            // Old rows may violate `NOT VALID` check constraints, so these are dropped until the copy is complete.
             super::cutover::not_valid_constraints::remove(&to).await?;
         }
         // Record that the subscriber is complete so far (its "baseline"), so that changes that it misses in a later
@@ -168,15 +174,16 @@ impl ReplicationLink<'_> {
             // The baseline (see `continuity`) was recorded before clients were switched.
             SubscriptionStart::AtCutover => {}
         }
+        // The second argument is the subscription's `synchronous_commit`.
         let commit_settings = continuity::commit_options(&to, if copies_rows { "off" } else { "on" }).await?;
         // Without `failover = true`, the subscription would clear the slot's failover flag.
         let is_failover_slot = start == SubscriptionStart::AtCutover
             && supports_failover_slots(&to).await?
             && supports_failover_slots(&self.from.open(&self.database.name).await?).await?;
         // From version 16 on, workers act as each table's owner, and refuse a table whose policies apply to that role.
-        let forces_policies = "SELECT 1 FROM pg_class WHERE relforcerowsecurity AND relrowsecurity \
+        let forces_policies_sql = "SELECT 1 FROM pg_class WHERE relforcerowsecurity AND relrowsecurity \
                                AND current_setting('server_version_num')::int >= 160000 LIMIT 1";
-        let owner_option = query_text(&to, action, forces_policies)
+        let owner_option = query_text(&to, action, forces_policies_sql)
             .await?
             .map_or("", |_| ", run_as_owner = true");
         let sql = format!(
@@ -187,6 +194,7 @@ impl ReplicationLink<'_> {
             if is_failover_slot { ", failover = true" } else { "" },
         );
         self.to.run_long(&to, &sql).await?;
+        // A subscription that copies no rows was created disabled, so that `enable` can set its start position first.
         match copies_rows {
             true => Ok(()),
             false => self.enable(&to, start).await,
@@ -234,6 +242,7 @@ impl ReplicationLink<'_> {
         if !self.has_slot().await? {
             return Ok(Some(Gap::SlotLost(name.clone())));
         }
+        // `None` means that the subscriber may have missed changes in a failover.
         let verified = continuity::verify(self.to, &self.to.open(name).await?).await?;
         Ok(verified
             .is_none()
@@ -263,11 +272,13 @@ impl ReplicationLink<'_> {
         let rows = to
             .rows("check the progress of the initial copy", &sql, SQL_TIMEOUT)
             .await?;
-        let number = |column: usize| {
+        let number_in_column = |column: usize| {
             let text = rows.first()?.get(column)?.as_deref()?;
             text.parse::<u64>().ok()
         };
-        let (Some(tables), Some(ready), Some(errors)) = (number(0), number(1), number(2)) else {
+        let (Some(tables), Some(ready), Some(errors)) =
+            (number_in_column(0), number_in_column(1), number_in_column(2))
+        else {
             return Err(UpgradeError::UnexpectedRows(
                 "read the progress of the initial copy from the new cluster",
             ));
@@ -302,6 +313,7 @@ pub(super) async fn pause(to: &Session) -> Result<(), UpgradeError> {
         "SELECT count(pg_terminate_backend(pid, 5000)) FROM pg_stat_subscription WHERE subname = '{UPGRADE_OBJECT_NAME}' AND relid IS NOT NULL"
     );
     query_text(to, action, &terminate_sql).await?;
+    // The state `d` means that the table's data is being copied.
     let partial_tables_sql = "SELECT srrelid::regclass FROM pg_subscription_rel WHERE srsubstate = 'd' AND pg_relation_size(srrelid) > 0";
     for table in query_without_timeout(to, partial_tables_sql)
         .await?
@@ -324,6 +336,7 @@ pub(super) async fn supports_failover_slots(session: &Session) -> Result<bool, U
     Ok(answer.as_deref() == Some("t"))
 }
 
+/// Drops the subscription, if there is one. It is first detached from its slot, so that the publisher's slot is kept.
 pub(super) async fn unsubscribe(to: &Session) -> Result<(), UpgradeError> {
     let action = "drop the subscription";
     if subscription_column(to, "subname").await?.is_none() {
@@ -342,15 +355,17 @@ pub(super) async fn unsubscribe(to: &Session) -> Result<(), UpgradeError> {
 /// Drops a database's upgrade slot and any slots left by its initial copy, terminating their WAL senders.
 pub(super) async fn drop_slot(session: &Session, database: &Database) -> Result<(), UpgradeError> {
     let action = "drop the upgrade's replication slot";
-    let other_side = format!("SELECT to_regclass('{UPGRADE_SCHEMA}.other_side')");
-    let sync_slots = match query_text(session, action, &other_side).await? {
+    // The slots of table synchronization workers have names that end with the subscriber's system identifier. The view
+    // `other_side` provides it, if it exists here.
+    let find_other_side_sql = format!("SELECT to_regclass('{UPGRADE_SCHEMA}.other_side')");
+    let or_table_sync_slots = match query_text(session, action, &find_other_side_sql).await? {
         Some(_) => format!(
             "OR database = current_database() \
              AND slot_name ~ ('^pg_[0-9]+_sync_[0-9]+_' || (SELECT system_id FROM {UPGRADE_SCHEMA}.other_side) || '$')"
         ),
         None => String::new(),
     };
-    let condition = format!("slot_name = '{}' {sync_slots}", slot_name(database));
+    let condition = format!("slot_name = '{}' {or_table_sync_slots}", slot_name(database));
     let terminate_sql = format!(
         "SELECT count(pg_terminate_backend(active_pid)) FROM pg_replication_slots WHERE active_pid IS NOT NULL AND ({condition})"
     );
@@ -382,6 +397,7 @@ pub(super) async fn start_reverse_slot_here(
     database: &Database,
 ) -> Result<(), UpgradeError> {
     let action = "make the replicated changes durable";
+    // Emitting an empty transactional message forces a commit without changing any table.
     execute_sql(session, action, "SET synchronous_commit = on").await?;
     execute_sql(
         session,

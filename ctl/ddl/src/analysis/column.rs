@@ -29,19 +29,21 @@ impl Analyzer<'_> {
         unknown.map_or(Volatility::NonVolatile, Volatility::Unknown)
     }
 
-    /// Checks the new column's default, generation clause, type and constraints, in that order.
+    /// Reports the findings for `ADD COLUMN`, and returns its `Effect`: the lock that it takes, and whether it scans or
+    /// rewrites the table.
     pub(super) fn add_column(&mut self, table: &Name, column: &Column) -> Effect {
         let mut effect = Effect::brief(AccessExclusive);
         let name = &column.name;
         let ty = &column.ty;
         // Whether existing rows get a value other than NULL.
-        let mut has_value = column.default.as_ref().is_some_and(|default| !default.is_null());
+        let mut fills_existing_rows = column.default.as_ref().is_some_and(|default| !default.is_null());
         // The rule IDs and messages of the dangerous findings. They are reported at the end, because they share one
         // suggestion.
         let mut dangers: Vec<(&'static str, String)> = Vec::new();
         let mut default_forces_rewrite = false;
+        // The default: a volatile one is evaluated for each row.
         if let Some(default) = &column.default {
-            let rewrite = match self.volatility(default) {
+            let rewrite_message = match self.volatility(default) {
                 Volatility::NonVolatile => None,
                 Volatility::Volatile => Some(format!(
                     "{} is evaluated for each row, so the table and all its indexes are rewritten while reads and writes are \
@@ -53,22 +55,23 @@ impl Analyzer<'_> {
                      rewritten while reads and writes are blocked."
                 )),
             };
-            if let Some(message) = rewrite {
+            if let Some(message) = rewrite_message {
                 dangers.push(("H03", message));
                 default_forces_rewrite = true;
                 effect = Effect::rewriting();
             }
         }
+        // Generated values: sequences and stored expressions rewrite the table, but virtual columns do not.
         match &column.generated {
             _ if ty.is_serial() || column.generated == Some(Generated::Identity) => {
-                has_value = true;
+                fills_existing_rows = true;
                 let message = "Every row gets a value from a sequence, so the table is rewritten while reads and writes are \
                     blocked. Adding a plain column and then setting a default avoids the rewrite.".to_string();
                 dangers.push(("H04", message));
                 effect = Effect::rewriting();
             }
             Some(Generated::Stored(_)) => {
-                has_value = true;
+                fills_existing_rows = true;
                 let message = format!(
                     "The value of {name} is computed and stored for every row, so the table is rewritten while reads and \
                      writes are blocked."
@@ -76,9 +79,11 @@ impl Analyzer<'_> {
                 dangers.push(("H05", message));
                 effect = Effect::rewriting();
             }
-            Some(Generated::Virtual(_)) => has_value = true,
+            Some(Generated::Virtual(_)) => fills_existing_rows = true,
             _ => {}
         }
+        // The type: a domain with constraints rewrites the table. Unless the catalog is complete, an unknown type may
+        // be such a domain.
         if let Some(domain) = self.catalog.domain_of(ty) {
             if domain.constrained {
                 let message = format!(
@@ -97,13 +102,14 @@ impl Analyzer<'_> {
         if ty.base == "json" {
             let message = "Type json has no equality operator, so SELECT DISTINCT, GROUP BY and UNION on this column fail. Use jsonb."
                 .to_owned();
-            let safe = format!("ALTER TABLE {table} ADD COLUMN {} jsonb;", quote(name));
-            self.add_relation_finding(table, "H12", Severity::Warning, message, safe);
+            let safe_sql = format!("ALTER TABLE {table} ADD COLUMN {} jsonb;", quote(name));
+            self.add_relation_finding(table, "H12", Severity::Warning, message, safe_sql);
         }
+        // The constraints: most of them scan the table.
         for constraint in &column.constraints {
             match &constraint.kind {
                 ConstraintKind::NotNull { .. }
-                    if !has_value || matches!(column.generated, Some(Generated::Virtual(_))) =>
+                    if !fills_existing_rows || matches!(column.generated, Some(Generated::Virtual(_))) =>
                 {
                     let message = format!(
                         "Column {name} has no default, so the NOT NULL check, which blocks reads and writes, fails if the \
@@ -128,7 +134,7 @@ impl Analyzer<'_> {
                 ConstraintKind::ForeignKey { parent, .. } => {
                     let parent = self.catalog.resolve(parent);
                     self.lock(&parent, ShareRowExclusive);
-                    if has_value {
+                    if fills_existing_rows {
                         let message = format!(
                             "Every row immediately references {parent}, and validation blocks reads and writes on {table} and \
                              writes on {parent}."
@@ -148,10 +154,11 @@ impl Analyzer<'_> {
                 _ => {}
             }
         }
+        // Report the dangers, with SQL that adds the column in safe steps.
         if !dangers.is_empty() {
-            let safe = self.column_in_steps(table, column, default_forces_rewrite);
+            let safe_sql = self.column_in_steps(table, column, default_forces_rewrite);
             for (rule, message) in dangers {
-                self.danger(table, rule, message, safe.clone());
+                self.danger(table, rule, message, safe_sql.clone());
             }
         }
         if let Some(publication) = self.catalog.publication_of(table).map(str::to_owned) {
@@ -166,25 +173,27 @@ impl Analyzer<'_> {
 
     /// Reports the table scan of `SET NOT NULL`, unless an existing constraint lets PostgreSQL skip it.
     pub(super) fn set_not_null(&mut self, table: &Name, column: &str) -> Effect {
-        let entry = self.catalog.table(table);
-        let not_valid = entry.is_some_and(|entry| {
-            entry.constraints.iter().any(|constraint| {
+        let known_table = self.catalog.table(table);
+        let has_unvalidated_not_null = known_table.is_some_and(|known_table| {
+            known_table.constraints.iter().any(|constraint| {
                 constraint.not_valid
                     && matches!(&constraint.kind, ConstraintKind::NotNull { column: named } if named == column)
             })
         });
-        if entry.is_some_and(|entry| proves_not_null(entry, column)) {
+        if known_table.is_some_and(|known_table| proves_not_null(known_table, column)) {
             return Effect::brief(AccessExclusive);
         }
         let mut effect = Effect::scanning(AccessExclusive);
-        if not_valid && self.context.version >= 18 {
+        // From PostgreSQL 18 on, a NOT NULL constraint can be NOT VALID. If one exists, suggest validating it.
+        // Otherwise, suggest adding a NOT VALID constraint and validating that first.
+        if has_unvalidated_not_null && self.context.version >= 18 {
             let message = format!(
                 "The statement validates the existing NOT NULL constraint on {column} while reads and writes are blocked. \
                  VALIDATE CONSTRAINT does not block them."
             );
-            let name = entry
-                .and_then(|entry| {
-                    entry
+            let name = known_table
+                .and_then(|known_table| {
+                    known_table
                         .constraints
                         .iter()
                         .find(|other| matches!(&other.kind, ConstraintKind::NotNull { column: named } if named == column))
@@ -200,9 +209,14 @@ impl Analyzer<'_> {
         } else {
             let message =
                 format!("{table} is scanned for NULL values in {column} while reads and writes are blocked.");
-            let recipe = self.not_null(table, column);
-            self.danger(table, "H17", message, self.statements(table, &recipe).join("\n"));
-            effect.replacement = Replacement::SafeSql(recipe);
+            let safe_steps = self.not_null(table, column);
+            self.danger(
+                table,
+                "H17",
+                message,
+                self.statements(table, &safe_steps).join("\n"),
+            );
+            effect.replacement = Replacement::SafeSql(safe_steps);
         }
         effect
     }

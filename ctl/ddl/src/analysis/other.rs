@@ -1,9 +1,13 @@
 //! Analyzes all statements other than ALTER TABLE, CREATE TABLE, CREATE INDEX and DROP for the DDL linter. Each method
-//! records the statement's locks, scans and rewrites, and reports findings, often with safer SQL (`safe`). Strings such
-//! as `H68` are lint rule IDs (see `docs/ddl-rules.md`).
+//! records the statement's locks, scans and rewrites, and reports findings.
 //!
-//! `catalog.complete` means that the whole schema is known. Otherwise, a relation that the catalog lacks may still
-//! exist.
+//! A finding has a lint rule ID such as `H68` (see `docs/ddl-rules.md`), a severity, a message, and safer SQL to
+//! suggest, which is `String::new()` if there is none. `danger` adds a finding of the highest severity.
+//! `danger_with_fix` also offers the safer SQL as an automatic fix, unless its last argument gives a reason against
+//! that.
+//!
+//! `tree(table, only)` lists a table and, unless `only` is set as in SQL's `ONLY`, its descendants. `catalog.complete`
+//! means that the whole schema is known. Otherwise, a relation that the catalog lacks may still exist.
 
 mod types;
 
@@ -21,7 +25,8 @@ use crate::model::{
 use crate::parse::insert_concurrently as concurrently_done;
 
 impl Analyzer<'_> {
-    /// Dispatches on `kind`, which is the kind of `statement` itself or of one part of its `WITH` query.
+    /// Analyzes a statement according to `kind`, which is the kind of `statement` itself or of one part of its `WITH`
+    /// query. The `what` field of an ALTER statement holds its action.
     pub(super) fn other(&mut self, statement: &Statement, kind: &StatementKind) {
         match kind {
             StatementKind::AlterIndex { index, what } => self.alter_index(index, what),
@@ -68,7 +73,8 @@ impl Analyzer<'_> {
             }
             StatementKind::AlterSequence { sequence, what } => {
                 let sequence = self.catalog.resolve(sequence);
-                let (mode, finding) = match what {
+                // An empty text means that the action has no consequence worth reporting.
+                let (mode, consequence) = match what {
                     SequenceAction::Rename(_) => (
                         AccessExclusive,
                         "renamed: clients that use the old name fail immediately",
@@ -85,8 +91,8 @@ impl Analyzer<'_> {
                     let table = self.catalog.resolve(table);
                     self.lock(&table, AccessShare);
                 }
-                if !finding.is_empty() {
-                    let message = format!("{sequence} is {finding}.");
+                if !consequence.is_empty() {
+                    let message = format!("{sequence} is {consequence}.");
                     self.add_relation_finding(&sequence, "H72", Severity::Warning, message, String::new());
                 }
             }
@@ -195,6 +201,7 @@ impl Analyzer<'_> {
                     self.add_finding("H74", Severity::Advice, message, String::new());
                 }
                 self.lock_for_reading(reads);
+                // The query has a locking clause, such as `FOR UPDATE`.
                 if *locking {
                     for table in reads {
                         let table = self.catalog.resolve(table);
@@ -234,9 +241,9 @@ impl Analyzer<'_> {
 
     /// Reports that the rename breaks clients, unless the schema is known to be empty or to contain only new relations.
     fn rename_schema(&mut self, from: &str, to: &str) {
-        let mut members = self.catalog.in_schema(from).peekable();
-        let unused = if members.peek().is_some() {
-            members.all(|name| self.catalog.is_new(name))
+        let mut relations = self.catalog.in_schema(from).peekable();
+        let unused = if relations.peek().is_some() {
+            relations.all(|name| self.catalog.is_new(name))
         } else {
             self.catalog.complete
         };
@@ -277,8 +284,8 @@ impl Analyzer<'_> {
                 self.lock(&index, AccessExclusive);
                 let message =
                     format!("Copying {index} blocks use of the index and query planning on its table.");
-                let safe = format!("REINDEX (CONCURRENTLY, TABLESPACE new_space) INDEX {index};");
-                self.danger(&index, "H51", message, safe);
+                let safe_sql = format!("REINDEX (CONCURRENTLY, TABLESPACE new_space) INDEX {index};");
+                self.danger(&index, "H51", message, safe_sql);
                 self.rewrite(&index);
             }
             IndexAction::Other => self.lock(&index, AccessExclusive),
@@ -293,6 +300,7 @@ impl Analyzer<'_> {
         statement: &Statement,
     ) {
         let name = name.map(|name| self.catalog.resolve(name));
+        // Find the affected table and indexes. They are not listed for a whole schema or database.
         let (table, indexes): (Option<Name>, Vec<Name>) = match (target, &name) {
             (ReindexTarget::Index, Some(index)) => (
                 self.catalog.indexes.get(index).map(|entry| entry.table.clone()),
@@ -339,7 +347,9 @@ impl Analyzer<'_> {
             .into_iter()
             .flat_map(|entry| &entry.constraints)
             .any(|constraint| matches!(constraint.kind, ConstraintKind::Exclude { .. }));
-        let blocker = if target == ReindexTarget::Database || subject.name.starts_with("pg_") {
+        // Determine why CONCURRENTLY cannot be added automatically, if at all. `fix_version` is the oldest major
+        // version that must accept the fix.
+        let fix_blocker = if target == ReindexTarget::Database || subject.name.starts_with("pg_") {
             Some("CONCURRENTLY skips system catalogs")
         } else if has_exclusion_constraint {
             Some("CONCURRENTLY skips the index of an EXCLUDE constraint")
@@ -353,11 +363,12 @@ impl Analyzer<'_> {
             None
         };
         // The safer form is the same statement with CONCURRENTLY inserted after the keyword.
-        let safe = match concurrently_done(&statement.sql, keyword) {
-            Some(sql) if blocker.is_none() => format!("{sql};"),
+        let safe_sql = match concurrently_done(&statement.sql, keyword) {
+            Some(sql) if fix_blocker.is_none() => format!("{sql};"),
             _ => String::new(),
         };
-        self.danger_with_fix(&subject, "H49", message, safe, blocker);
+        self.danger_with_fix(&subject, "H49", message, safe_sql, fix_blocker);
+        // No table is known, so record the scan under the name of the reindexed object.
         if table.is_none() && !self.catalog.is_new(&subject) {
             self.analysis.scans.insert(subject);
         }
@@ -374,10 +385,10 @@ impl Analyzer<'_> {
             self.lock(&table, AccessExclusive);
             self.rewrite(&table);
             let message = format!("{command} rewrites {table} while reads and writes are blocked.");
-            let safe = format!(
+            let safe_sql = format!(
                 "-- outside of the database, with the extension pg_repack: pg_repack --table={table}\nVACUUM (ANALYZE) {table};"
             );
-            self.danger(&table, "H50", message, safe);
+            self.danger(&table, "H50", message, safe_sql);
         }
         if tables.is_empty() && !concurrently {
             let message = format!(
@@ -393,9 +404,9 @@ impl Analyzer<'_> {
             let mut emptied = self.tree(&table, false);
             if cascade {
                 // Follow the foreign keys transitively. `emptied` also serves as the work queue.
-                let mut at = 0;
-                while let Some(parent) = emptied.get(at).cloned() {
-                    at += 1;
+                let mut next_index = 0;
+                while let Some(parent) = emptied.get(next_index).cloned() {
+                    next_index += 1;
                     let children: Vec<Name> = self
                         .catalog
                         .referencing(&parent)
@@ -423,6 +434,7 @@ impl Analyzer<'_> {
         }
     }
 
+    /// Analyzes `REFRESH MATERIALIZED VIEW`.
     fn refresh(&mut self, view: &Name, concurrently: bool, with_data: bool, statement: &Statement) {
         let view = self.catalog.resolve(view);
         let reads = self
@@ -449,23 +461,25 @@ impl Analyzer<'_> {
             return;
         }
         // CONCURRENTLY requires a unique index on plain columns, without a predicate.
-        let unique = self
+        let has_unique_index = self
             .catalog
             .indexes_of(&view)
             .any(|(_, index)| index.unique && index.predicate.is_none() && index.expressions.is_empty());
         let message = format!(
             "Reads of {view} are blocked until the refresh completes. CONCURRENTLY keeps the old rows readable, but requires a \
              unique index on plain columns{}.",
-            if unique { ", which exists" } else { "" }
+            if has_unique_index { ", which exists" } else { "" }
         );
-        let safe =
+        let safe_sql =
             concurrently_done(&statement.sql, "view").map_or_else(String::new, |sql| format!("{sql};"));
-        if unique {
-            self.danger_with_fix(&view, "H67", message, safe, None);
+        // Add CONCURRENTLY automatically if the unique index exists. Suggest nothing if the index is known to be
+        // missing, and only suggest CONCURRENTLY if it may exist.
+        if has_unique_index {
+            self.danger_with_fix(&view, "H67", message, safe_sql, None);
         } else if self.catalog.complete {
             self.danger(&view, "H67", message, String::new());
         } else {
-            self.danger(&view, "H67", message, safe);
+            self.danger(&view, "H67", message, safe_sql);
         }
     }
 
@@ -486,7 +500,7 @@ impl Analyzer<'_> {
                 "Every row of {table} is changed in one transaction, which locks the rows until it ends, sends a burst of WAL \
                  to the standbys and holds back vacuum."
             );
-            let safe = match statement.kind {
+            let safe_sql = match statement.kind {
                 StatementKind::Delete { .. } => batched_delete_sql(&table),
                 _ => match batches::split_update(&statement.sql, &table, self.catalog) {
                     Ok(_) => "-- `pgctl ddl apply` runs this statement in batches by the primary key, each committed"
@@ -498,7 +512,7 @@ impl Analyzer<'_> {
                     }
                 },
             };
-            self.danger(&table, "H73", message, safe);
+            self.danger(&table, "H73", message, safe_sql);
         }
     }
 
@@ -511,6 +525,7 @@ impl Analyzer<'_> {
             for relation in self.tree(&table, false) {
                 self.lock(&relation, mode);
             }
+            // Lock modes are ordered by strength. From SHARE on, they block writes.
             if mode >= Share {
                 let severity = if mode >= Exclusive {
                     Severity::Danger

@@ -78,6 +78,7 @@ fn merge_uescape<'a>(sql: &'a str, tokens: &mut Vec<SqlToken<'a>>) {
         && name.kind == SqlTokenKind::Quoted
         && keyword.is("uescape")
         && literal.kind == SqlTokenKind::String
+        // The escape character is the one before the literal's closing quote.
         && let Some(escape) = literal.text.chars().nth_back(1)
     {
         name.folded = identifier::fold_with_escape(name.text, escape);
@@ -101,25 +102,29 @@ fn reparse_keywords_as_names(sql: &str) -> Option<squawk_syntax::Parse<SourceFil
         let Some(error) = errors.first() else {
             return Some(parse);
         };
-        let at = usize::from(error.range().start()).min(patched.len());
-        // Try the word at the error and the word before it, replacing each with a run of `x`.
-        let before = patched.get(..at)?.trim_end().len();
-        let improved = [word_at(&patched, at), word_at(&patched, before.checked_sub(1)?)]
-            .into_iter()
-            .flatten()
-            .filter(|(from, to)| {
-                let word = patched[*from..*to].to_ascii_lowercase();
-                !is_reserved(&word) && word.bytes().any(|byte| byte != b'x')
-            })
-            .map(|(from, to)| format!("{}{}{}", &patched[..from], "x".repeat(to - from), &patched[to..]))
-            // Accept the substitution that removes the error or moves it forward.
-            .find(|sql| {
-                let parse = SourceFile::parse(sql);
-                parse
-                    .errors()
-                    .first()
-                    .is_none_or(|next| next.range().start() > error.range().start())
-            })?;
+        let error_offset = usize::from(error.range().start()).min(patched.len());
+        // Try the word at the error and the word before it, replacing each with a run of `x`. Skip reserved words, which
+        // the server does not accept as names either, and words that were already replaced.
+        let previous_word_end = patched.get(..error_offset)?.trim_end().len();
+        let improved = [
+            word_at(&patched, error_offset),
+            word_at(&patched, previous_word_end.checked_sub(1)?),
+        ]
+        .into_iter()
+        .flatten()
+        .filter(|(from, to)| {
+            let word = patched[*from..*to].to_ascii_lowercase();
+            !is_reserved(&word) && word.bytes().any(|byte| byte != b'x')
+        })
+        .map(|(from, to)| format!("{}{}{}", &patched[..from], "x".repeat(to - from), &patched[to..]))
+        // Accept the substitution that removes the error or moves it forward.
+        .find(|sql| {
+            let parse = SourceFile::parse(sql);
+            parse
+                .errors()
+                .first()
+                .is_none_or(|next| next.range().start() > error.range().start())
+        })?;
         patched = improved;
     }
     None
@@ -140,8 +145,9 @@ fn word_at(sql: &str, at: usize) -> Option<(usize, usize)> {
         .iter()
         .position(|byte| !is_word(byte))
         .map_or(bytes.len(), |end| at + end);
-    let quoted = from > 0 && matches!(bytes[from - 1], b'"' | b'\'' | b'$') || bytes[from].is_ascii_digit();
-    (!quoted && sql.is_char_boundary(from) && sql.is_char_boundary(to)).then_some((from, to))
+    let is_quoted_or_number =
+        from > 0 && matches!(bytes[from - 1], b'"' | b'\'' | b'$') || bytes[from].is_ascii_digit();
+    (!is_quoted_or_number && sql.is_char_boundary(from) && sql.is_char_boundary(to)).then_some((from, to))
 }
 
 /// Builds the error for byte offset `at`. It adds a hint if the statement contains a psql variable or a character that
@@ -177,11 +183,11 @@ fn estimate_token_count(sql: &str) -> usize {
     let mut count = 0;
     let mut in_word = false;
     for byte in sql.bytes() {
-        let word = byte.is_ascii_alphanumeric() || byte == b'_' || byte >= 0x80;
-        if (word && !in_word) || (!word && !byte.is_ascii_whitespace()) {
+        let is_word_byte = byte.is_ascii_alphanumeric() || byte == b'_' || byte >= 0x80;
+        if (is_word_byte && !in_word) || (!is_word_byte && !byte.is_ascii_whitespace()) {
             count += 1;
         }
-        in_word = word;
+        in_word = is_word_byte;
     }
     count
 }

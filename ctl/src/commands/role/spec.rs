@@ -1,5 +1,8 @@
-//! Parses the role file of `pgctl role apply` into rules. Each rule is a condition and the statement that establishes
-//! it.
+//! Parses the role file of `pgctl role apply` into rules. Each rule is a query that checks a condition, and the
+//! statement that establishes it.
+//!
+//! Each database gets three group roles: `DATABASE_read`, `DATABASE_write` and `DATABASE_migrate`. Privileges are
+//! granted to these groups, and a login becomes a member of the group that matches its access level.
 
 use crate::failure::Failure;
 use agent_core::redact;
@@ -99,6 +102,7 @@ impl RoleSpec {
         verifier: impl Fn(&PathBuf) -> Result<String, Failure>,
     ) -> Result<Vec<Rule>, Failure> {
         let mut rules = Vec::new();
+        // Create each database's groups, make each include the previous one, and let them connect.
         for database in self.databases.keys() {
             let [read, write, migrate] = groups(database);
             for group in [&read, &write, &migrate] {
@@ -144,7 +148,7 @@ impl RoleSpec {
 
     /// Appends the rules for one login: its existence, attributes, limits and group memberships.
     fn login(&self, login: &str, definition: &Login, rules: &mut Vec<Rule>) {
-        let attribute_is = |column: &str, value: &str| {
+        let attribute_check_sql = |column: &str, value: &str| {
             format!(
                 "SELECT {column} = {value} FROM pg_roles WHERE rolname = {}",
                 literal(login)
@@ -152,13 +156,14 @@ impl RoleSpec {
         };
         rules.push(rule(exists(login), format!("CREATE ROLE {} LOGIN", name(login))));
         rules.push(rule(
-            attribute_is("rolcanlogin", "true"),
+            attribute_check_sql("rolcanlogin", "true"),
             format!("ALTER ROLE {} LOGIN", name(login)),
         ));
-        // Logins in the role file never need administrative attributes.
+        // Logins in the role file never need administrative attributes. The replacements put the ORed columns in
+        // parentheses: `SELECT (a OR b) = false`.
         let no_privileges = "NOSUPERUSER NOCREATEROLE NOCREATEDB NOBYPASSRLS";
         rules.push(rule(
-            attribute_is(
+            attribute_check_sql(
                 "rolsuper OR rolcreaterole OR rolcreatedb OR rolbypassrls",
                 "false",
             )
@@ -169,14 +174,14 @@ impl RoleSpec {
         if let Some(until) = &definition.until {
             let time = format!("{}::timestamptz", literal(until));
             rules.push(rule(
-                attribute_is("coalesce(rolvaliduntil, 'infinity')", &time),
+                attribute_check_sql("coalesce(rolvaliduntil, 'infinity')", &time),
                 format!("ALTER ROLE {} VALID UNTIL {}", name(login), literal(until)),
             ));
         }
         if let Some(connections) = definition.connections {
             let connections = connections.to_string();
             rules.push(rule(
-                attribute_is("rolconnlimit", &connections),
+                attribute_check_sql("rolconnlimit", &connections),
                 format!("ALTER ROLE {} CONNECTION LIMIT {connections}", name(login)),
             ));
         }
@@ -196,6 +201,7 @@ impl RoleSpec {
                 AccessLevel::Backup => rules.push(membership_rule(login, "pg_read_all_data")),
             }
         }
+        // Remove the repeated rules for a predefined role.
         rules.dedup();
     }
 }
@@ -204,6 +210,7 @@ impl Database {
     /// Returns the rules that apply within the database.
     pub fn rules(&self, database: &str) -> Vec<Rule> {
         let [read, write, migrate] = groups(database);
+        // Keep other users from creating objects in the schema `public`. Grantee 0 stands for PUBLIC.
         let mut rules = vec![rule(
             "SELECT NOT EXISTS (SELECT FROM pg_namespace, aclexplode(coalesce(nspacl, acldefault('n', nspowner))) AS given \
              WHERE nspname = 'public' AND given.grantee = 0 AND given.privilege_type = 'CREATE')"
@@ -211,22 +218,28 @@ impl Database {
             "REVOKE CREATE ON SCHEMA public FROM PUBLIC".to_owned(),
         )];
         for schema in &self.schemas {
-            let (schema_name, schema_text) = (name(schema), literal(schema));
+            let (schema_identifier, schema_literal) = (name(schema), literal(schema));
             rules.push(rule(
-                format!("SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = {schema_text})"),
-                format!("CREATE SCHEMA {schema_name} AUTHORIZATION {}", name(&migrate)),
+                format!("SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = {schema_literal})"),
+                format!(
+                    "CREATE SCHEMA {schema_identifier} AUTHORIZATION {}",
+                    name(&migrate)
+                ),
             ));
             for (role, privilege) in [(&read, "USAGE"), (&migrate, "CREATE")] {
                 rules.push(rule(
                     format!(
-                        "SELECT has_schema_privilege({}, {schema_text}, '{privilege}')",
+                        "SELECT has_schema_privilege({}, {schema_literal}, '{privilege}')",
                         literal(role)
                     ),
-                    format!("GRANT {privilege} ON SCHEMA {schema_name} TO {}", name(role)),
+                    format!(
+                        "GRANT {privilege} ON SCHEMA {schema_identifier} TO {}",
+                        name(role)
+                    ),
                 ));
             }
             // Grant privileges on existing and future objects. The letters are values of `pg_class.relkind`.
-            for (role, kinds, privileges, object_type) in [
+            for (role, relkinds, privileges, object_type) in [
                 (&read, "'r', 'p', 'v', 'm', 'f'", &["SELECT"][..], "TABLES"),
                 (&write, "'r', 'p'", &["INSERT", "UPDATE", "DELETE"][..], "TABLES"),
                 (&read, "'S'", &["SELECT"][..], "SEQUENCES"),
@@ -236,18 +249,18 @@ impl Database {
                     "SEQUENCES" => "has_sequence_privilege",
                     _ => "has_table_privilege",
                 };
-                let missing = privileges
+                let lacks_privilege = privileges
                     .iter()
                     .map(|privilege| format!("NOT {function}({}, c.oid, '{privilege}')", literal(role)));
-                let missing: Vec<String> = missing.collect();
+                let lacks_privilege: Vec<String> = lacks_privilege.collect();
                 let privileges = privileges.join(", ");
                 rules.push(rule(
                     format!(
                         "SELECT NOT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-                         WHERE n.nspname = {schema_text} AND CASE WHEN c.relkind IN ({kinds}) THEN {} ELSE false END)",
-                        missing.join(" OR ")
+                         WHERE n.nspname = {schema_literal} AND CASE WHEN c.relkind IN ({relkinds}) THEN {} ELSE false END)",
+                        lacks_privilege.join(" OR ")
                     ),
-                    format!("GRANT {privileges} ON ALL {object_type} IN SCHEMA {schema_name} TO {}", name(role)),
+                    format!("GRANT {privileges} ON ALL {object_type} IN SCHEMA {schema_identifier} TO {}", name(role)),
                 ));
                 rules.push(default_privileges_rule(
                     &migrate,
@@ -274,6 +287,7 @@ fn exists(role: &str) -> String {
     )
 }
 
+/// Makes `role` a member of `group`.
 fn membership_rule(role: &str, group: &str) -> Rule {
     rule(
         format!(
@@ -316,12 +330,13 @@ fn default_privileges_rule(
         "SEQUENCES" => "S",
         _ => "r",
     };
-    let first = privileges.split(',').next().unwrap_or(privileges);
+    // The privileges are granted together, so the check tests only the first one.
+    let first_privilege = privileges.split(',').next().unwrap_or(privileges);
     rule(
         format!(
             "SELECT EXISTS (SELECT FROM pg_default_acl d JOIN pg_namespace n ON n.oid = d.defaclnamespace, aclexplode(d.defaclacl) AS given \
              WHERE d.defaclrole = {}::regrole AND n.nspname = {} AND d.defaclobjtype = '{kind}' \
-             AND given.grantee = {}::regrole AND given.privilege_type = '{first}')",
+             AND given.grantee = {}::regrole AND given.privilege_type = '{first_privilege}')",
             literal(&name(creator)),
             literal(schema),
             literal(&name(role))

@@ -1,18 +1,19 @@
 //! The promotion gate: the checks that must pass before a node becomes the primary. No other code makes this decision.
 //!
-//! The coordinator, which runs on the Raft leader, evaluates the promotion gate before it proposes a grant, and `pgctl
-//! explain` prints the result. The result depends only on the replicated state and the grant itself.
+//! A change of primary works as follows (see `docs/safety.md`, sections 2 to 4). Each *epoch* has one node that may be
+//! primary, the lease holder (`state.holder`). To end an epoch, nodes *pledge*: they durably refuse to support it any
+//! longer, stop receiving WAL, and report their positions. A voter pledges only once the old primary can no longer be
+//! using its lease, so these replies are called *releases*. The coordinator, which runs on the Raft leader, collects
+//! them in a *grant* (`EpochChange`), which names the next primary (`change.to`).
 //!
-//! Terms (see `docs/safety.md`, sections 2 to 4):
+//! The coordinator evaluates the promotion gate before it proposes the grant, and `pgctl explain` prints the result.
+//! The result depends only on the replicated state and the grant itself. The central check is that no acknowledged
+//! commit is lost. It uses the recorded synchronous *rules*, each of which made commits wait for `k` standbys out of a
+//! set.
 //!
-//! * A *grant* (`EpochChange`) starts a new *epoch*, in which only one node, the *lease holder*, may be primary.
-//! * A node *pledges* by durably refusing to support earlier epochs. It then stops receiving WAL and reports its
-//!   position.
-//! * A voter *releases* the lease by pledging once the old primary can no longer be using it.
-//! * A synchronous *rule* makes commits wait for `k` standbys out of a set.
-//!
-//! At [feature level](super::FEATURE_LEVEL) 0, every node evaluates the promotion gate again when applying the grant.
-//! Its results at that level must therefore equal those of the version that supports only level 0.
+//! `state.level` is the cluster's [feature level](super::FEATURE_LEVEL). At level 0, every node evaluates the promotion
+//! gate again when applying the grant. Its results at that level must therefore equal those of the version that
+//! supports only level 0.
 
 mod messages;
 mod restore;
@@ -82,6 +83,7 @@ fn no_upgrade_in_progress(state: &ClusterState, change: &EpochChange) -> Option<
 fn not_a_standby_cluster(state: &ClusterState, change: &EpochChange) -> Option<Reason> {
     const ID: &str = "no-other-site-is-followed";
     let following = state.following.as_ref()?;
+    // In a standby cluster, `creator` is the standby leader. Only that node may be promoted.
     let takes_over = following.phase == SitePhase::TakingOver && state.creator == Some(change.to);
     Some(match takes_over {
         true => Reason::passed(ID, "an operator requested promotion of this standby cluster"),
@@ -98,8 +100,8 @@ pub fn all_passed(reasons: &[Reason]) -> bool {
     reasons.iter().all(|reason| reason.open)
 }
 
-/// Returns whether the current lease holder also gets the next epoch. No other node can have written in between, so
-/// neither fencing nor a comparison of positions is needed.
+/// Returns whether the current lease holder also gets the next epoch, as it does for the causes `PledgeRepair` and
+/// `Renewal`. No other node can have written in between, so neither fencing nor a comparison of positions is needed.
 fn keeps_same_holder(state: &ClusterState, change: &EpochChange) -> bool {
     state.holder == Some(change.to) && matches!(change.cause, Cause::PledgeRepair | Cause::Renewal)
 }
@@ -117,7 +119,8 @@ fn node_names(state: &ClusterState, nodes: impl IntoIterator<Item = NodeId>) -> 
     }
 }
 
-/// Returns the pledged nodes that reported a WAL position. `docs/safety.md` calls this set `R`.
+/// Returns the pledged nodes that reported a usable WAL position, each with the ID of its data directory.
+/// `docs/safety.md` calls this set `R`.
 #[must_use]
 pub fn pledged(change: &EpochChange) -> Pledged {
     change
@@ -154,6 +157,8 @@ fn timelines_were_granted(state: &ClusterState, change: &EpochChange) -> Reason 
     }
 }
 
+/// Checks that the grant is not stale: it ends the current epoch, and its synchronous rule is for the next epoch and
+/// the new primary.
 fn epoch_is_newest(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "epoch-is-newest";
     if change.from == state.epoch
@@ -202,7 +207,7 @@ fn target_can_hold(state: &ClusterState, change: &EpochChange) -> Reason {
         Cause::Switchover | Cause::ManualFailover | Cause::Restore
     );
     // At bootstrap no other node has data, so a tag that blocked this node would leave the cluster without a primary.
-    let bootstraps = state.level > 0 && is_first_grant(state) && state.following.is_none();
+    let is_bootstrap = state.level > 0 && is_first_grant(state) && state.following.is_none();
     match state.members.get(&change.to) {
         None => Reason::blocked(
             ID,
@@ -232,7 +237,7 @@ fn target_can_hold(state: &ClusterState, change: &EpochChange) -> Reason {
             )
         }
         Some(_) => match state.no_failover_reason(change.to) {
-            Some(why) if !is_manual && !bootstraps && !keeps_same_holder(state, change) => Reason::blocked(
+            Some(why) if !is_manual && !is_bootstrap && !keeps_same_holder(state, change) => Reason::blocked(
                 ID,
                 format!("node \"{name}\" {why}"),
                 "Run \"pgctl failover --to NODE\", or change the tag with \"pgctl member tag NODE\".",
@@ -259,6 +264,7 @@ fn old_holder_is_fenced(state: &ClusterState, change: &EpochChange) -> Reason {
     }
     let released: BTreeSet<NodeId> = change.released.keys().copied().collect();
     if state.voters.is_majority(&released) {
+        // A receipt is the old primary's own confirmation that its server has stopped.
         let how = match change.receipt {
             Some(receipt) if receipt.clean_end.is_some() => "the old primary was shut down cleanly",
             Some(_) => "the old primary's server processes were stopped",
@@ -352,11 +358,12 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
     }
     let pledged_nodes = pledged(change);
     let rules = rules_with_possible_commits(state, change);
-    let best = most_advanced(change).map(|(position, _)| position);
-    // A promoted standby cluster has no rules for the commits that it received.
+    let best_position = most_advanced(change).map(|(position, _)| position);
+    // A promoted standby cluster has no rules for the commits that it received. Instead, some node must have reached
+    // the position at which the current primary was chosen (`granted_at`).
     if let Some(granted_position) = state
         .granted_at
-        .filter(|at| state.level > 0 && rules.is_empty() && best < Some(*at))
+        .filter(|at| state.level > 0 && rules.is_empty() && best_position < Some(*at))
     {
         return Reason::blocked(
             ID,
@@ -366,7 +373,7 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
         );
     }
     // Leave out the nodes that have lost WAL since they were granted an epoch, because their positions prove nothing.
-    let intact_for = |quorum: &Quorum| {
+    let intact_nodes_for = |quorum: &Quorum| {
         let mut intact = pledged_nodes.clone();
         intact.retain(|node, _| {
             let position = change.released.get(node).and_then(Release::effective_position);
@@ -374,13 +381,15 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
         });
         intact
     };
-    // A quorum is covered if a later grant proves that its commits are present, or if the pledged nodes overlap it.
+    // A quorum describes the nodes that may have acknowledged a commit in one epoch. It is covered if a later grant
+    // proves that its commits are present, or if the pledged nodes must include a node that has each commit.
     let is_covered = |quorum: &Quorum| {
         let proved = match state.level {
             0 => covered_by_later_holder(rules, quorum, &pledged_nodes),
-            _ => best.is_some_and(|best| state.has_all_commits_of(quorum.epoch, best)),
+            _ => best_position
+                .is_some_and(|best_position| state.has_all_commits_of(quorum.epoch, best_position)),
         };
-        proved || quorum.covered_by(&intact_for(quorum))
+        proved || quorum.covered_by(&intact_nodes_for(quorum))
     };
     match Quorum::possible(rules)
         .into_iter()
@@ -393,7 +402,7 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
                 node_names(state, pledged_nodes.into_keys())
             ),
         ),
-        Some(quorum) => uncovered(state, &quorum, &intact_for(&quorum), ID),
+        Some(quorum) => uncovered(state, &quorum, &intact_nodes_for(&quorum), ID),
     }
 }
 
@@ -424,9 +433,10 @@ fn accepted_loss(state: &ClusterState, change: &EpochChange) -> Option<String> {
 /// Otherwise, a node that cannot keep a lease would be the only one eligible for the next grant.
 #[must_use]
 pub fn rules_with_possible_commits<'a>(state: &'a ClusterState, change: &EpochChange) -> &'a [SyncRule] {
+    // `state.promotion` is set once a write of the current epoch has been acknowledged.
     let never_promoted = state.promotion.is_none()
         && holder_position(state, change).is_some_and(|position| position.timeline < state.timeline);
-    let older = || {
+    let older_rule_count = || {
         state
             .sync
             .iter()
@@ -434,7 +444,7 @@ pub fn rules_with_possible_commits<'a>(state: &'a ClusterState, change: &EpochCh
             .count()
     };
     match never_promoted {
-        true => &state.sync[..older()],
+        true => &state.sync[..older_rule_count()],
         false => &state.sync,
     }
 }

@@ -16,6 +16,7 @@ pub const AUTO: u32 = 0;
 /// two nodes, the one standby must have every commit.
 #[must_use]
 pub fn auto_standby_count(data_nodes: usize) -> u32 {
+    // The largest minority. If that many standbys have a commit besides the primary, one copy survives its loss.
     let tolerated_losses = data_nodes.saturating_sub(1) / 2;
     u32::try_from(tolerated_losses).unwrap_or(u32::MAX).clamp(1, 16)
 }
@@ -72,6 +73,7 @@ impl ClusterState {
     pub fn lacks_remote_copy(&self) -> bool {
         let is_required =
             self.settings.sync_site == SyncSite::Other && self.settings.sync_mode != SyncMode::Async;
+        // The standbys at the primary's own site are enough to confirm a commit.
         self.sync_rule().filter(|_| is_required).is_some_and(|rule| {
             let local = rule
                 .members
@@ -93,10 +95,11 @@ impl ClusterState {
         let mut proposed = self.clone();
         proposed.settings = settings.clone();
         let standbys = self.data_members().map(|(node, _)| node).filter(|node| {
-            let is_direct = settings.sync_mode == SyncMode::Strict
+            // Cascading standbys are left out, except in strict mode.
+            let streams_from_primary = settings.sync_mode == SyncMode::Strict
                 || self.streams_from(*node).is_none_or(|it| it == primary);
             let is_excluded = self.maintenance.contains(node) || self.fenced.contains_key(node);
-            *node != primary && is_direct && !is_excluded && self.may_be_synchronous(*node)
+            *node != primary && streams_from_primary && !is_excluded && self.may_be_synchronous(*node)
         });
         let mut members = standbys.collect();
         proposed.prefer_standbys(primary, &mut members);
@@ -121,17 +124,19 @@ impl ClusterState {
                 Size(settings.max_lag_bytes)
             );
         }
-        let changed = settings.sync_mode != self.settings.sync_mode
+        // For proposed settings, predict the synchronous set. Otherwise, use the current one.
+        let sync_settings_differ = settings.sync_mode != self.settings.sync_mode
             || settings.sync_standbys != self.settings.sync_standbys
             || settings.sync_site != self.settings.sync_site;
-        let (members, k) = match changed {
+        let (members, k) = match sync_settings_differ {
             true => self.expected_set(rule.primary, settings),
             false => (rule.members.clone(), rule.k),
         };
         // Failover needs a majority of all agents, witnesses included.
         let agents = self.members.len();
         let voters_to_spare = agents.saturating_sub(1) / 2;
-        // Commits may have been confirmed by exactly those standbys that cannot be promoted.
+        // Count the promotable standbys that are certain to have a commit. In the worst case, all the standbys that
+        // cannot be promoted are among the `k` that confirmed it.
         let ineligible = members.iter().filter(|node| !self.is_auto_promotable(**node));
         let eligible_copies = (k as usize).saturating_sub(ineligible.count());
         let mut tolerated_losses = eligible_copies.min(voters_to_spare);
@@ -141,6 +146,7 @@ impl ClusterState {
                  guaranteed to have every commit."
             );
         }
+        // In strict mode, enough standbys must also remain to confirm the new primary's commits.
         if settings.sync_mode == SyncMode::Strict && tolerated_losses > 0 {
             let confirming = self
                 .data_members()

@@ -1,12 +1,15 @@
-//! Simulates lost data directories, replacement by older copies, and the backups from which nodes are restored.
+//! Simulates lost data directories, their replacement by older copies, and the backups from which nodes are restored.
 //!
-//! Each data directory has a data ID, which changes with every copy, restore or rewind. A synchronous rule (which
-//! standbys, and how many, must confirm a commit) lists these IDs, so a replaced disk does not count for earlier
-//! commits.
+//! The cluster must survive the loss of a disk without an operator whenever the other disks provably have every
+//! acknowledged commit. `can_recover_without` decides that from the synchronous rules, which state which standbys, and
+//! how many, must confirm a commit. The rules list data IDs, and a data directory gets a new ID with every copy,
+//! restore or rewind. So a replaced disk does not count for earlier commits. At feature level 0 (`state.level`), which
+//! is the previous version's, the rules identify only nodes.
 //!
-//! A grant is the log entry that names a new primary, the lease holder, and starts its term, an epoch. Before a grant,
-//! each node pledges: it reports its WAL position and commits to the new epoch. See `docs/safety.md`, section 3. A
-//! mutant is a deliberate bug that the simulator must detect. `rng.chance(n)` is true `n` times in 1,000.
+//! `state.history` lists the grants. A grant names a new primary (`holder`), starts its term (`epoch`) and records its
+//! WAL position. See `docs/safety.md`, section 3.
+//!
+//! `rng.chance(n)` is true `n` times in 1,000. `coverage.count` records that a run has reached a situation.
 
 use crate::clock::MS;
 use crate::event::Event;
@@ -24,18 +27,19 @@ impl World {
     pub fn save_copy(&mut self) {
         let node = self.rng.index(self.nodes.len());
         let server = &self.nodes[node].server;
-        let runs = matches!(server.run, RunState::Primary | RunState::Standby)
+        let runs_normally = matches!(server.run, RunState::Primary | RunState::Standby)
             && server.manually_promoted_at.is_none();
-        let Some(data) = server.data.filter(|data| runs && !data.diverged) else {
+        let Some(data) = server.data.filter(|data| runs_normally && !data.diverged) else {
             return;
         };
+        // Do not copy WAL from a server that acted as a primary without a grant.
         if self.wal.has_ungranted_wal(data.position) {
             return;
         }
         self.copies.push(data);
     }
 
-    /// Returns the latest backup, if this run has a repository.
+    /// Returns the latest backup, if this run has a repository. Its ID is its index in `copies`.
     pub fn newest_backup(&self) -> Option<RestorableBackup> {
         let newest = self.copies.last().filter(|_| self.plan.repository)?;
         let position = self.wal.position(newest.position);
@@ -81,7 +85,8 @@ impl World {
             .filter(|node| !without.contains(node) && self.kept_off != Some(*node))
             .filter_map(|node| Some((node, self.usable_data(node)?)))
             .collect();
-        // A node with less WAL than at a later grant has lost some of what it acknowledged.
+        // Maps the remaining nodes that still count for `epoch` to their data IDs. A node does not count if it has
+        // less WAL now than when a later grant made it the primary, because it has lost some of what it acknowledged.
         let intact_replicas = |epoch: Epoch| -> Pledged {
             let intact = remaining.iter().filter(|(node, data)| {
                 let mut grants = state
@@ -93,23 +98,26 @@ impl World {
             });
             intact.map(|(node, data)| (id(*node), Some(data.id))).collect()
         };
-        let furthest = remaining
+        let furthest_remaining_position = remaining
             .iter()
             .map(|(_, data)| self.wal.position(data.position))
             .max();
         // A node that has reached a grant's position has all earlier commits. The exception is a grant that accepted
         // data loss and was followed by a grant at a higher position.
         let is_proved_by_position = |epoch: Epoch| {
-            let later = || state.history.iter().filter(|record| record.epoch > epoch);
+            let later_grants = || state.history.iter().filter(|record| record.epoch > epoch);
             let still_valid = |granted: &&EpochRecord| {
                 granted.may_have_lost_bytes.is_none()
-                    || later().all(|next| next.epoch <= granted.epoch || next.position <= granted.position)
+                    || later_grants()
+                        .all(|next| next.epoch <= granted.epoch || next.position <= granted.position)
             };
-            let floor = later()
+            let lowest_granted_position = later_grants()
                 .filter(still_valid)
                 .filter_map(|record| record.position)
                 .min();
-            state.level > 0 && floor.is_some() && floor <= furthest
+            state.level > 0
+                && lowest_granted_position.is_some()
+                && lowest_granted_position <= furthest_remaining_position
         };
         // Each rule that may have acknowledged commits needs either enough intact members, or proof by WAL position.
         !remaining.is_empty()
@@ -131,15 +139,17 @@ impl World {
         {
             return false;
         }
-        // Drawing a random number would change the runs that are known to catch the mutants.
-        let chosen = self.mutant.is_none() && self.now.is_multiple_of(7) && self.may_lose_data();
+        // Use the clock to pick about one call in seven. Drawing a random number would change the runs that are known
+        // to catch the mutants (deliberate bugs that the simulator must detect).
+        let inject_damage = self.mutant.is_none() && self.now.is_multiple_of(7) && self.may_lose_data();
         let Some(mut data) = self
             .usable_data(node)
-            .filter(|_| chosen && self.can_recover_without(&[node]))
+            .filter(|_| inject_damage && self.can_recover_without(&[node]))
         else {
             return false;
         };
-        let readable = data.position.lsn.midpoint(self.wal.start(data.position.branch)) + 1;
+        // The WAL stays readable up to about the middle of the node's current timeline.
+        let readable_lsn = data.position.lsn.midpoint(self.wal.start(data.position.branch)) + 1;
         // A grant that accepted a loss keeps no synchronous rule. If the only copy of its WAL is then damaged, the cluster
         // rightly waits for an operator.
         let accepted_loss = self
@@ -148,24 +158,25 @@ impl World {
             .history
             .iter()
             .any(|grant| grant.may_have_lost_bytes.is_some());
-        let has_copy = (0..self.nodes.len())
+        let other_node_has_wal = (0..self.nodes.len())
             .filter(|other| *other != node)
             .filter_map(|other| self.usable_data(other))
             .any(|other| self.wal.contains(other.position, data.position));
-        if readable >= data.position.lsn || (accepted_loss && !has_copy) {
+        if readable_lsn >= data.position.lsn || (accepted_loss && !other_node_has_wal) {
             return false;
         }
         self.coverage
             .count("a standby could not replay the WAL that it had pledged");
-        self.trace(|| format!("--- n{} can replay only up to {readable}", node + 1));
+        self.trace(|| format!("--- n{} can replay only up to {readable_lsn}", node + 1));
         self.kill_server(node);
-        data.position.lsn = readable;
+        data.position.lsn = readable_lsn;
         self.nodes[node].server.data = Some(data);
         true
     }
 
     /// Empties a node's disk, or replaces its data with an older copy.
     pub fn lose_disk(&mut self, node: usize) {
+        // One time in ten, the disk may be lost even if the cluster then needs an operator.
         let allows_data_loss = self.rng.chance(100);
         let other_has_data =
             (0..self.nodes.len()).any(|other| other != node && self.usable_data(other).is_some());
@@ -225,8 +236,8 @@ impl World {
         DataId(self.directories)
     }
 
-    /// Crashes a new lease holder before or just after its promotion. With `others`, all other data nodes also lose
-    /// their disks.
+    /// Crashes a new primary before or just after its promotion. With `others_lose_disks`, all other data nodes also
+    /// lose their disks, provided that the cluster can recover without them.
     pub fn crash_new_holder(&mut self, node: usize, others_lose_disks: bool) {
         let promoted = self.nodes[node].server.run == RunState::Primary;
         self.coverage.count(match promoted {
@@ -238,15 +249,15 @@ impl World {
         if !others_lose_disks || !self.may_lose_data() {
             return;
         }
-        let rest: Vec<usize> = (0..self.nodes.len())
+        let other_data_nodes: Vec<usize> = (0..self.nodes.len())
             .filter(|other| *other != node && self.nodes[*other].kind == MemberKind::Data)
             .collect();
-        if !self.can_recover_without(&rest) {
+        if !self.can_recover_without(&other_data_nodes) {
             return;
         }
         self.coverage
             .count("a new lease holder died, and all others lost their disks");
-        for other in rest {
+        for other in other_data_nodes {
             self.empty_disk(other);
             self.reset_guard(other);
             let delay = self.rng.mostly_short(30, 4_000) * MS;
@@ -266,6 +277,7 @@ impl World {
         let agent_core::cluster::Command::ChangeEpoch(change) = command else {
             return;
         };
+        // `others` is whether the other nodes also lose their disks. `healed` means that the fault phase is over.
         let Some(others) = self.pending_holder_crash.filter(|_| !self.healed) else {
             return;
         };

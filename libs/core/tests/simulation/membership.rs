@@ -1,9 +1,15 @@
-//! Tests every short sequence of member additions and removals in clusters of one to five nodes, with and without a
-//! node failure.
+//! Tests every short sequence of member additions and removals in simulated clusters of one to five nodes, with and
+//! without a node failure.
 //!
-//! Clients commit throughout, under all safety checks. A removal must succeed if and only if the running nodes keep a
-//! majority. The cluster must acknowledge commits after every step, and be healthy at the end. `PGCTL_SIM_MEMBER_STEPS`
-//! sets the length of the sequences (default: 3), and `PGCTL_SIM_CASE` replays one by its name.
+//! A `Case` describes one sequence, and a `Run` executes it. Clients commit throughout, under all safety checks. A
+//! removal must succeed if and only if the running nodes keep a majority. The cluster must acknowledge commits after
+//! every step, and be healthy at the end. A failed check is recorded as a violation, which ends the run.
+//!
+//! `id` and `index` convert between a machine's index and its `NodeId`. `raft.newest()` is the latest cluster state,
+//! whose `holder` is the primary. `raft.membership` holds one set of voters, or two while the voters change.
+//!
+//! `PGCTL_SIM_MEMBER_STEPS` sets the length of the sequences (default: 3), and `PGCTL_SIM_CASE` replays one by its
+//! name.
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
@@ -67,6 +73,7 @@ struct Run {
 impl Case {
     fn run(&self) -> Run {
         let name = format!("{self:?}");
+        // Provide one spare machine per change, and give the spares the kinds of the members that will be added.
         let mut plan = Plan::healthy(self.nodes + self.changes.len(), self.mode);
         plan.tasks = false;
         let additions = self.changes.iter().filter_map(|change| match change {
@@ -77,6 +84,7 @@ impl Case {
         for (kind, added) in plan.kinds[self.nodes..].iter_mut().zip(additions) {
             *kind = added;
         }
+        // Hash the name, so that each case has its own reproducible seed.
         let seed = name
             .bytes()
             .fold(0, |sum: u64, byte| sum.wrapping_mul(31) ^ u64::from(byte));
@@ -116,6 +124,7 @@ impl Run {
     /// Bootstraps a cluster of the first `nodes` machines, and waits until it is healthy. The others are added later.
     fn boot(&mut self, nodes: usize) {
         let world = &mut self.world;
+        // Skip the simulator's phase of random faults and its deadline for convergence.
         world.healed = true;
         world.convergence_deadline = Time::MAX;
         world.raft = Raft::new((0..nodes).map(id).collect());
@@ -150,9 +159,9 @@ impl Run {
         self.world.checks.violation.is_none()
     }
 
-    /// Runs until `done` holds, and meanwhile makes each responding member a voter, as the Raft leader does. A timeout
+    /// Runs until `done` holds, and meanwhile makes each running member a voter, as the Raft leader does. A timeout
     /// is a violation.
-    fn expect(&mut self, what: &str, done: impl Fn(&Run) -> bool) {
+    fn run_until(&mut self, what: &str, done: impl Fn(&Run) -> bool) {
         let deadline = self.world.now + TIMEOUT;
         while self.advance() {
             let mut voters = self.world.raft.membership[0].clone();
@@ -171,19 +180,20 @@ impl Run {
         }
     }
 
+    /// Waits until the current voters alone support the primary, and it has acknowledged several more commits.
     fn expect_commits(&mut self) {
-        self.expect("settled voters", |run| {
+        self.run_until("settled voters", |run| {
             !run.world.raft.newest().voters.has_old_sets()
         });
         // Wait until earlier leases have expired, so that the commits below depend on the new voters.
         let lease_over = self.world.now + self.world.plan.settings.timing.promise_ms * MS;
-        self.expect("the end of the lease", |run| run.world.now > lease_over);
+        self.run_until("the end of the lease", |run| run.world.now > lease_over);
         let before = self.world.checks.acknowledged;
-        self.expect("commits", |run| run.world.checks.acknowledged > before + 3);
+        self.run_until("commits", |run| run.world.checks.acknowledged > before + 3);
     }
 
     fn expect_healthy(&mut self) {
-        self.expect("a healthy cluster", |run| {
+        self.run_until("a healthy cluster", |run| {
             run.world.convergence_blocker().is_empty()
         });
         self.expect_commits();
@@ -212,6 +222,7 @@ impl Run {
         self.expect_commits();
     }
 
+    /// Adds the next spare machine as a member, unless the cluster already has `MAX_NODES` members.
     fn add(&mut self) {
         let state = self.world.raft.newest().clone();
         let node = NodeId(state.next_node);
@@ -252,19 +263,22 @@ impl Run {
         self.world.append(&command).expect("the node is a member");
     }
 
-    /// Removes `node` as an operator would. With `crashes`, the primary's agent crashes after the vote is revoked.
-    fn remove(&mut self, node: NodeId, crashes: bool, deletes_early: bool) {
+    /// Removes `node` as an operator would. With `crash_primary`, the primary's agent crashes after the vote is
+    /// revoked. `deletes_early` is described in `Case`.
+    fn remove(&mut self, node: NodeId, crash_primary: bool, deletes_early: bool) {
+        // A running member first enters maintenance, so that commits stop waiting for it.
         if self.world.kept_off != Some(index(node)) {
             self.set_maintenance(node, true);
-            self.expect("a synchronous set without the node", |run| {
+            self.run_until("a synchronous set without the node", |run| {
                 let rules = &run.world.raft.newest().sync;
                 rules.iter().all(|rule| !rule.members.contains(&node))
             });
         }
         let remaining = self.world.raft.newest().members.len() - 1;
         let running = self.responding().iter().filter(|it| **it != node).count();
-        let is_removed = self.lead_removal(node, crashes, deletes_early);
-        if !crashes && is_removed != (running * 2 > remaining) {
+        let is_removed = self.lead_removal(node, crash_primary, deletes_early);
+        // The removal must succeed exactly if a majority of the remaining members is running.
+        if !crash_primary && is_removed != (running * 2 > remaining) {
             let text = format!("removed: {is_removed}, with {running} of {remaining} other nodes running");
             self.world.violation(&text);
         }
@@ -280,7 +294,7 @@ impl Run {
 
     /// Performs the Raft leader's part of a removal, as in `agent/consensus/src/removal.rs`. Returns whether the member
     /// was deleted.
-    fn lead_removal(&mut self, node: NodeId, mut crashes: bool, deletes_early: bool) -> bool {
+    fn lead_removal(&mut self, node: NodeId, mut crash_primary: bool, deletes_early: bool) -> bool {
         let command = Command::RemoveMember {
             request: self.world.next_request_id(),
             node,
@@ -291,17 +305,21 @@ impl Run {
             let state = self.world.raft.newest().clone();
             let leader = self.world.raft.leader;
             let leader = leader.filter(|leader| self.world.reaches_majority(*leader));
+            // Wait for a leader with a majority, and for the end of any change of voters.
             if leader.is_none() || self.world.raft.membership.len() > 1 {
                 continue;
             }
-            let step = (*state).clone().apply(&command);
-            match step.and_then(|_| state.next_removal_step(node, &self.responding())) {
+            // Apply the command to a copy of the state, to check that it would be accepted.
+            let dry_run = (*state).clone().apply(&command);
+            match dry_run.and_then(|_| state.next_removal_step(node, &self.responding())) {
                 Err(_) => return false,
+                // The leader does not revoke its own vote, so hold an election first.
                 Ok(RemovalStep::RevokeVote) if leader == Some(index(node)) => self.world.elect(),
                 Ok(RemovalStep::RevokeVote) => {
                     let voters = &self.world.raft.membership[0] - &BTreeSet::from([node]);
                     self.world.change_voters(voters);
-                    if let Some(holder) = state.holder.filter(|_| std::mem::take(&mut crashes)) {
+                    // `take` clears the flag, so the agent crashes only once.
+                    if let Some(holder) = state.holder.filter(|_| std::mem::take(&mut crash_primary)) {
                         let downtime = *self.world.rng.pick(&[150 * MS, 3_000 * MS]);
                         self.world.crash_agent(index(holder), downtime);
                     }
@@ -324,12 +342,12 @@ fn sequences(nodes: usize, length: usize, changes: &[Change]) -> Vec<Vec<Change>
     }
     let mut all = Vec::new();
     for &change in changes {
-        let after = match change {
+        let nodes_after = match change {
             Change::AddData | Change::AddWitness => nodes + 1,
             _ => nodes - 1,
         };
-        if (1..=MAX_NODES).contains(&after) {
-            let rests = sequences(after, length - 1, changes);
+        if (1..=MAX_NODES).contains(&nodes_after) {
+            let rests = sequences(nodes_after, length - 1, changes);
             all.extend(rests.iter().map(|rest| [&[change], &rest[..]].concat()));
         }
     }
@@ -338,7 +356,7 @@ fn sequences(nodes: usize, length: usize, changes: &[Change]) -> Vec<Vec<Change>
 
 /// Runs every sequence of `length` changes, for each cluster size, applicable outage and replication mode.
 fn check_all(length: usize, changes: &[Change]) {
-    let only = std::env::var("PGCTL_SIM_CASE").ok();
+    let selected_case = std::env::var("PGCTL_SIM_CASE").ok();
     let (mut runs, mut removed, mut refused) = (0, 0, 0);
     let mut failures = Vec::new();
     for nodes in 1..=MAX_NODES {
@@ -352,14 +370,14 @@ fn check_all(length: usize, changes: &[Change]) {
             });
             for outage in outages.chain([Outage::None]) {
                 // `RemoveFailed` needs a member that has already been powered off, and `PrimaryDuring` needs a removal.
-                let first_failed = changes.iter().position(|it| *it == Change::RemoveFailed);
+                let first_remove_failed_step = changes.iter().position(|it| *it == Change::RemoveFailed);
                 let applies = match outage {
-                    Outage::None => first_failed.is_none(),
+                    Outage::None => first_remove_failed_step.is_none(),
                     Outage::StandbyBefore(step) | Outage::PrimaryBefore(step) => {
-                        first_failed.is_none_or(|at| at >= step)
+                        first_remove_failed_step.is_none_or(|at| at >= step)
                     }
                     Outage::PrimaryDuring(step) => {
-                        first_failed.is_none()
+                        first_remove_failed_step.is_none()
                             && !matches!(changes[step], Change::AddData | Change::AddWitness)
                     }
                 };
@@ -374,7 +392,10 @@ fn check_all(length: usize, changes: &[Change]) {
                         outage,
                         deletes_early: false,
                     };
-                    if only.as_ref().is_some_and(|only| *only != format!("{case:?}")) {
+                    if selected_case
+                        .as_ref()
+                        .is_some_and(|selected_case| *selected_case != format!("{case:?}"))
+                    {
                         continue;
                     }
                     let run = case.run();
@@ -393,7 +414,7 @@ fn check_all(length: usize, changes: &[Change]) {
         "{}",
         failures[..failures.len().min(10)].join("\n")
     );
-    assert!(only.is_some() || (removed > 0 && refused > 0));
+    assert!(selected_case.is_some() || (removed > 0 && refused > 0));
 }
 
 #[test]

@@ -1,10 +1,12 @@
-//! Tests the choice among failover candidates. A candidate's backlog of WAL to archive or replay matters only if
-//! choosing another loses no commit.
+//! Tests which standby is promoted in a failover. The primary n1 has failed, and n2 and n3 are the candidates. A
+//! candidate's backlog of WAL to archive or replay matters only if choosing the other loses no commit.
 //!
-//! Before a failover, each node *pledges*: it stops following the old primary and reports its WAL position. A *round*
-//! collects these replies, which are called releases. A *grant* then names the new primary. In the fixtures, `at` and
-//! `pledged_at` take a timeline and an LSN, and `rule(epoch, primary, k, members)` makes commits wait for `k` of
-//! `members`.
+//! Before a failover, each standby *pledges*: it stops following the old primary and reports its WAL position. The
+//! coordinator collects these replies in `view.memory.round`, and then proposes the new primary with `ChangeEpoch`.
+//!
+//! In the fixtures, `at` and `pledged_at` take a timeline and an LSN, and `rule(epoch, primary, k, members)` makes
+//! commits wait for `k` of `members`. With `k` = 2, both standbys have every acknowledged commit, so even the one that
+//! is behind is safe to promote. With `k` = 1, only the most advanced one is.
 
 use crate::fixtures::{N1, N2, N3, at, coordinator_view, pledged_at, report, round, rule, serving, standby};
 use agent_core::cluster::{Command, Release, SyncMode};
@@ -48,7 +50,8 @@ const SLOW: Standby = Standby {
 };
 
 fn report_of(node: NodeId, facts: Standby) -> NodeReport {
-    let mut pg = standby(at(2, facts.received), false);
+    let streaming = false;
+    let mut pg = standby(at(2, facts.received), streaming);
     if let Server::Standby(server) = &mut pg.server {
         server.replay = Lsn(facts.received - facts.unreplayed);
     }
@@ -123,6 +126,7 @@ fn a_filling_disk_outweighs_a_replay_backlog() {
 fn a_standby_that_has_just_started_is_not_assumed_to_have_the_slots() {
     let mut state = serving(SyncMode::Quorum);
     state.sync = vec![rule(1, N1, 2, &[N2, N3])];
+    // Builds the report of a standby that has the slots `names`, but has not yet compared them with the primary's.
     let with_slots = |node, names: &[&str]| {
         let mut report = report_of(node, HEALTHY);
         let pg = report.pg.as_mut().unwrap();
@@ -132,11 +136,12 @@ fn a_standby_that_has_just_started_is_not_assumed_to_have_the_slots() {
         report
     };
     // Only n3 has the logical slot `cdc`. Returns the node chosen after `waited_ms`, given the nodes that have pledged.
-    let granted = |pledged: &[NodeId], waited_ms: u64| {
+    let chosen_node = |pledged: &[NodeId], waited_ms: u64| {
         let reports = vec![with_slots(N2, &["pgctl_n3_3"]), with_slots(N3, &["cdc"])];
         let mut view = coordinator_view(N2, &state, reports);
         let pledges: Vec<_> = pledged.iter().map(|node| (*node, pledged_at(2, END))).collect();
         let mut round = round(2, &pledges);
+        // The old primary has replied too, without a WAL position.
         round.released.insert(N1, Release::at(None));
         round.started = MonoTime(view.now.0 - waited_ms);
         view.memory.round = Some(round);
@@ -145,8 +150,8 @@ fn a_standby_that_has_just_started_is_not_assumed_to_have_the_slots() {
             _ => None,
         }
     };
-    assert_eq!(granted(&[N2, N3], 1_000), Some(N3));
+    assert_eq!(chosen_node(&[N2, N3], 1_000), Some(N3));
     // The failover waits for n3 at first, and eventually proceeds without it.
-    assert_eq!(granted(&[N2], 1_000), None);
-    assert_eq!(granted(&[N2], 5_000), Some(N2));
+    assert_eq!(chosen_node(&[N2], 1_000), None);
+    assert_eq!(chosen_node(&[N2], 5_000), Some(N2));
 }

@@ -23,26 +23,27 @@ struct Archive {
 }
 
 impl Archive {
-    /// Adds a timeline that forks from timeline 1 at the start of segment `first`, with one segment for each element of
+    /// Adds a timeline that forks from timeline 1 at the start of `first_segment`, with one segment for each element of
     /// `seconds`. Each segment has a commit at that second, whose transaction ID is the segment number, and the restore
     /// points `at SECOND` and `in SEGMENT`.
-    fn with(mut self, timeline: u32, first: u32, seconds: &[i64]) -> Archive {
+    fn with(mut self, timeline: u32, first_segment: u32, seconds: &[i64]) -> Archive {
         self.inventory.segment_bytes = BYTES;
         let timeline = TimelineId(timeline);
-        for (number, second) in (first..).zip(seconds) {
+        for (number, second) in (first_segment..).zip(seconds) {
             let segment = Segment::numbered(timeline, number.into(), BYTES);
             let records = [
                 commit(number, second * 1_000),
                 restore_point(&format!("at {second}")),
                 restore_point(&format!("in {number}")),
             ];
+            // The records follow 192 bytes of filler, and the segment is archived 500 ms after its commit.
             self.wal.insert(segment, wal(192, &records).0);
             self.inventory.insert(segment, second * 1_000 + 500, BYTES);
         }
         if timeline.0 > 1 {
             let fork = TimelineSwitch {
                 timeline: TimelineId(1),
-                end: Lsn(u64::from(first) * BYTES),
+                end: Lsn(u64::from(first_segment) * BYTES),
             };
             self.inventory
                 .histories
@@ -65,6 +66,7 @@ impl Archive {
             backup,
             timeline: timeline.map(TimelineId),
         };
+        // The arguments are the ID, the timeline, the start and stop LSNs, and the end time.
         let backups = [entry("b", 1, BYTES, BYTES + 64, 0)];
         plan_reading(&read, &backups, &self.inventory, &request, &|_| ()).await
     }
@@ -80,6 +82,7 @@ fn restored_twice() -> Archive {
     archive.with(2, 3, &[100, 110]).with(3, 4, &[200, 210, 220])
 }
 
+/// Returns the warning that a plan follows the abandoned `timeline`.
 fn abandoned(timeline: u32) -> Option<TimelineNote> {
     Some(TimelineNote::Abandoned {
         timeline: TimelineId(timeline),
@@ -89,7 +92,7 @@ fn abandoned(timeline: u32) -> Option<TimelineNote> {
 #[tokio::test]
 async fn a_time_selects_the_timeline_that_the_cluster_was_on() {
     // Each case has the target time in microseconds, and the expected timeline and warning.
-    for (us, timeline, note) in [
+    for (target_us, timeline, note) in [
         (15_000_000, 1, None),
         (39_999_999, 3, None),
         (40_000_000, 1, abandoned(1)),
@@ -98,13 +101,13 @@ async fn a_time_selects_the_timeline_that_the_cluster_was_on() {
     ] {
         for backup in [None, Some("b")] {
             let plan = restored_twice()
-                .plan(RecoveryTarget::Time(us), backup, None)
+                .plan(RecoveryTarget::Time(target_us), backup, None)
                 .await
                 .unwrap();
             assert_eq!(
                 (plan.timeline.0, &plan.timeline_note),
                 (timeline, &note),
-                "{us} {backup:?}"
+                "{target_us} {backup:?}"
             );
         }
     }
@@ -112,14 +115,16 @@ async fn a_time_selects_the_timeline_that_the_cluster_was_on() {
 
 #[tokio::test]
 async fn a_time_after_the_end_of_abandoned_wal_is_rejected() {
-    for (ms, expected) in [(60_000, 1), (150_000, 2)] {
+    // Each case has the target time, and the abandoned timeline that ended before it.
+    for (target_ms, expected) in [(60_000, 1), (150_000, 2)] {
         let plan = restored_twice()
-            .plan(RecoveryTarget::time_ms(ms), None, None)
+            .plan(RecoveryTarget::time_ms(target_ms), None, None)
             .await;
         let Err(PlanError::Ambiguous(Ambiguous::AfterEnd { timeline, last, .. })) = plan else {
             panic!("{plan:?}");
         };
         assert_eq!(timeline.0, expected);
+        // The error suggests the LSN `last` as a target, which must work.
         let suggested = restored_twice()
             .plan(RecoveryTarget::Lsn(last), None, Some(expected))
             .await;
@@ -127,6 +132,7 @@ async fn a_time_after_the_end_of_abandoned_wal_is_rejected() {
     }
 }
 
+/// At second 45 the cluster was on timeline 1, but the operator chooses timeline 3.
 #[tokio::test]
 async fn a_chosen_timeline_is_followed_with_a_warning() {
     let plan = restored_twice()
@@ -157,7 +163,7 @@ async fn a_time_during_a_failover_warns_of_unarchived_commits() {
 async fn a_target_that_can_occur_on_several_timelines_is_rejected() {
     let name = |name: &str| RecoveryTarget::Name(name.to_owned());
     // Each of these targets also occurs on the listed abandoned timelines, so the operator must choose one.
-    for (target, expected) in [
+    for (target, abandoned_timelines) in [
         (RecoveryTarget::Lsn(Lsn(3 * BYTES + 100)), vec![2]),
         (RecoveryTarget::Lsn(Lsn(4 * BYTES + 100)), vec![1, 2]),
         (RecoveryTarget::Xid(4), vec![1, 2]),
@@ -166,14 +172,16 @@ async fn a_target_that_can_occur_on_several_timelines_is_rejected() {
     ] {
         for backup in [None, Some("b")] {
             let error = Ambiguous::Target {
-                abandoned: expected.iter().copied().map(TimelineId).collect(),
+                abandoned: abandoned_timelines.iter().copied().map(TimelineId).collect(),
                 current: TimelineId(3),
             };
             let plan = restored_twice().plan(target.clone(), backup, None).await;
             assert_eq!(plan, Err(error.into()), "{target:?} {backup:?}");
         }
-        let chosen = restored_twice().plan(target, None, Some(expected[0])).await;
-        assert_eq!(chosen.unwrap().timeline.0, expected[0]);
+        let chosen = restored_twice()
+            .plan(target, None, Some(abandoned_timelines[0]))
+            .await;
+        assert_eq!(chosen.unwrap().timeline.0, abandoned_timelines[0]);
     }
     // These targets occur in only one history.
     for (target, timeline, note) in [

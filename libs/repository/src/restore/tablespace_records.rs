@@ -30,12 +30,13 @@ pub(crate) struct TablespaceScan {
 pub(crate) fn scan_segment(segment: &[u8]) -> TablespaceScan {
     let mut found = TablespaceScan::default();
     let mut reader = RecordReader::new(segment);
-    let rest = reader.leading_continuation();
-    // The type of a continued record is visible only if the previous segment holds just its first one or two words. Try
-    // both cases.
-    for words in [1, 2] {
-        let mut padded = vec![0; words * ALIGNMENT];
-        padded.extend_from_slice(&rest);
+    let continuation = reader.leading_continuation();
+    // The segment may begin with the rest of a record. If the previous segment holds only its first one or two aligned
+    // words, the record's type is in this segment, and the previous scan could not recognize it. Try both cases, with
+    // zeros in place of the missing words.
+    for words_in_previous_segment in [1, 2] {
+        let mut padded = vec![0; words_in_previous_segment * ALIGNMENT];
+        padded.extend_from_slice(&continuation);
         found.created.extend(parse_creation(&padded));
     }
     while let Some(record) = reader.next_record() {
@@ -64,6 +65,8 @@ fn parse_creation(record: &[u8]) -> Option<CreatedTablespace> {
         return None;
     }
     // The record's data is the tablespace's OID, followed by its NUL-terminated path.
+    // `length` is the data length that the record declares. A real creation has exactly that much data, and an absolute
+    // path.
     let (data, length) = main_data(record)?;
     let (oid, path) = data.get(..length)?.split_first_chunk::<4>()?;
     let path = std::str::from_utf8(path.strip_suffix(&[0])?).ok()?;
@@ -102,15 +105,15 @@ mod tests {
             for gap in (0..SEGMENT + PAGE).step_by(48) {
                 let (first, second) = wal(gap, &[creation(path), filler(48).remove(0)]);
                 let (found, next) = (scan_segment(&first), scan_segment(&second));
-                let finished = found
+                let split_record = found
                     .cut_off
                     .as_ref()
                     .and_then(|begun| parse_split_record(begun, &second));
-                split_count += usize::from(finished.is_some());
+                split_count += usize::from(split_record.is_some());
                 let all: Vec<CreatedTablespace> = found
                     .created
                     .into_iter()
-                    .chain(finished)
+                    .chain(split_record)
                     .chain(next.created)
                     .collect();
                 assert_eq!(all, [tablespace_at(path)], "after {gap} bytes of other records");
@@ -125,12 +128,12 @@ mod tests {
     #[test]
     fn finds_record_split_across_segments() {
         let creation = creation("/srv/fast");
-        for visible in (8..creation.len()).step_by(ALIGNMENT) {
+        for bytes_in_first in (8..creation.len()).step_by(ALIGNMENT) {
             // Build the second segment's page header: `xlp_info` at byte 2, `xlp_rem_len` at 16, `xlp_xlog_blcksz` at
             // 36.
             let mut second = vec![0; SEGMENT];
             second[2..4].copy_from_slice(&(FIRST_IS_CONTRECORD | LONG_HEADER).to_le_bytes());
-            let rest = &creation[visible..];
+            let rest = &creation[bytes_in_first..];
             second[16..20].copy_from_slice(
                 &u32::try_from(rest.len())
                     .expect("the length should fit into a u32")
@@ -142,8 +145,10 @@ mod tests {
                     .to_le_bytes(),
             );
             second[LONG_HEADER_BYTES..LONG_HEADER_BYTES + rest.len()].copy_from_slice(rest);
-            let found = match visible > RMID_OFFSET {
-                true => parse_split_record(&creation[..visible], &second)
+            // If the first segment includes the record's type, its scan reports the record as cut off. Otherwise, the
+            // scan of the second segment must find it.
+            let found = match bytes_in_first > RMID_OFFSET {
+                true => parse_split_record(&creation[..bytes_in_first], &second)
                     .into_iter()
                     .collect(),
                 false => scan_segment(&second).created,
@@ -151,7 +156,7 @@ mod tests {
             assert_eq!(
                 found,
                 [tablespace_at("/srv/fast")],
-                "{visible} bytes in the first segment"
+                "{bytes_in_first} bytes in the first segment"
             );
         }
     }

@@ -1,5 +1,8 @@
-//! Records which incarnation (the backups and WAL of one cluster name and system identifier) replaced another in a
-//! major upgrade, so that one retention policy covers both.
+//! Records which incarnation replaced another in a major upgrade, so that one retention policy covers both.
+//!
+//! An incarnation is the backups and WAL of one cluster name and system identifier. A major upgrade starts a new one,
+//! and stores a `Successor` record in the old one. Separately, each incarnation records its owner, the cluster that may
+//! write to it. A restore can give an incarnation a new owner.
 
 use crate::backup::backup_metadata::{BackupMetadata, chain, readable_backups};
 use crate::error::Error;
@@ -54,12 +57,14 @@ async fn successor(
         Err(error) if error.is_missing() => return Ok(None),
         record => record?,
     };
+    // The record is valid if the owner has not changed since it was written.
     let Some((_, later_owner)) = owner(repository, incarnation)
         .await?
         .filter(|(_, it)| it.at_ms > record.at_ms)
     else {
         return Ok(Some(record));
     };
+    // The owner has changed, so the record is valid only if the same cluster also owns the successor.
     let successor_owner = owner(
         repository,
         &IncarnationKey::from_parts(&record.cluster, &record.incarnation),
@@ -90,7 +95,8 @@ pub(crate) async fn successors(
     }
 }
 
-/// Returns the incarnations that `incarnation` has replaced. An upgrade keeps the cluster's name, or appends `-VERSION` to it.
+/// Returns the incarnations that `incarnation` has replaced. An upgrade keeps the cluster's name or appends `-VERSION`
+/// to it, so only those names are searched.
 ///
 /// # Errors
 /// Fails if the store is unavailable or a record is damaged.
@@ -98,12 +104,13 @@ pub async fn predecessors(
     repository: &Repository,
     incarnation: &IncarnationKey,
 ) -> Result<Vec<IncarnationKey>, Error> {
-    let without_version = |name: &&str| -> Option<usize> {
+    let len_without_version = |name: &&str| -> Option<usize> {
         let (rest, version) = name.rsplit_once('-')?;
         (!rest.is_empty() && version.parse::<u32>().is_ok()).then_some(rest.len())
     };
+    // Strip one version suffix at a time: `db-17-18`, `db-17`, `db`.
     let names = std::iter::successors(Some(incarnation.cluster()), |name| {
-        Some(&name[..without_version(name)?])
+        Some(&name[..len_without_version(name)?])
     });
     let mut found = Vec::new();
     for name in names.collect::<Vec<_>>() {
@@ -116,8 +123,8 @@ pub async fn predecessors(
     Ok(found)
 }
 
-/// Returns the complete, intact backups of the successors of `incarnation`. Returns none if `incarnation` was restored and is in use
-/// again.
+/// Returns the complete, intact backups of the successors of `incarnation`, whose archived WAL is listed in `wal`.
+/// Returns none if `incarnation` was restored and is in use again.
 pub(crate) async fn successor_backups(
     repository: &Repository,
     incarnation: &IncarnationKey,
@@ -127,21 +134,23 @@ pub(crate) async fn successor_backups(
     let Some(record) = successor(repository, incarnation).await? else {
         return Ok(found);
     };
+    // WAL that was archived well after the upgrade shows that the incarnation is in use again.
     let ended_ms = record.at_ms.saturating_add(LAST_WRITES_MS);
     if wal.written_ms.values().any(|written| *written > ended_ms) {
         return Ok(found);
     }
     for successor in successors(repository, incarnation).await? {
-        let (entries, _) = readable_backups(repository, &successor).await?;
-        for entry in entries
+        // A backup counts if it has no damaged pages, and all the backups and WAL that it depends on exist.
+        let (backups, _) = readable_backups(repository, &successor).await?;
+        for backup in backups
             .iter()
-            .filter(|entry| !entry.damaged_pages && chain(&entries, &entry.id).is_some())
+            .filter(|backup| !backup.damaged_pages && chain(&backups, &backup.id).is_some())
         {
-            if entry
-                .missing_wal(&inventory_for(repository, &successor, entry).await?)
+            if backup
+                .missing_wal(&inventory_for(repository, &successor, backup).await?)
                 .is_empty()
             {
-                found.push(entry.clone());
+                found.push(backup.clone());
             }
         }
     }
@@ -205,6 +214,7 @@ mod tests {
                     .len(),
             )
         };
+        // Cluster v18 replaces cluster v15. The numbers are timestamps.
         assign(&old, "v15", 1).await;
         assign(&new, "v18", 2).await;
         supersede(&repository, &old, &new, 3)
@@ -212,6 +222,7 @@ mod tests {
             .expect("record the successor");
         assert_eq!(view_of("v18").await, (None, 1));
         assert_eq!(view_of("staging").await, (Some("v15".to_owned()), 1));
+        // A third cluster takes over the old incarnation, which breaks the link until it also owns the new one.
         assign(&old, "restored", 4).await;
         assert_eq!(view_of("v18").await, (Some("restored".to_owned()), 0));
         assign(&new, "restored", 5).await;

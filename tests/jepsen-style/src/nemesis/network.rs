@@ -36,11 +36,11 @@ pub fn inject(cluster: &Cluster, fault: Fault, node: &str, pick: u64) -> Result<
             return Ok(format!("{node} and {other}"));
         }
         Fault::Halves => {
-            // The target node is in the minority.
-            let minority = (names.len() - 1) / 2;
+            // Cut off the largest possible minority: the target node, and consecutive other nodes from a random start.
+            let minority_size = (names.len() - 1) / 2;
             let rotated = others.iter().cycle().skip((pick % others.len() as u64) as usize);
             let mut minority_nodes: Vec<&str> = vec![node];
-            minority_nodes.extend(rotated.take(minority.saturating_sub(1)));
+            minority_nodes.extend(rotated.take(minority_size.saturating_sub(1)));
             for a in &minority_nodes {
                 for b in names.iter().filter(|name| !minority_nodes.contains(name)) {
                     cluster.cut(a, b)?;
@@ -48,6 +48,7 @@ pub fn inject(cluster: &Cluster, fault: Fault, node: &str, pick: u64) -> Result<
             }
             return Ok(format!("{} | the others", minority_nodes.join(", ")));
         }
+        // Arrange the nodes in a ring, and let each one reach only its two neighbors.
         Fault::Ring => {
             for (i, a) in names.iter().enumerate() {
                 for (j, b) in names.iter().enumerate().skip(i + 1) {
@@ -60,6 +61,7 @@ pub fn inject(cluster: &Cluster, fault: Fault, node: &str, pick: u64) -> Result<
             return Ok("all nodes".to_owned());
         }
         Fault::Loss => {
+            // Drop 10 to 40 percent of the packets in each direction.
             let percent = 10 + (pick % 31) as u8;
             let network = cluster.lab().network()?;
             network.drop_randomly(endpoint()?, NetworkEndpoint::Any, percent)?;
@@ -76,6 +78,7 @@ pub fn inject(cluster: &Cluster, fault: Fault, node: &str, pick: u64) -> Result<
             .network()?
             .shape(&endpoint()?, Shape::Datagrams { bytes: 150 })?,
         Fault::Delay => {
+            // Delay packets by 20 to 219 ms.
             let ms = 20 + (pick % 200) as u32;
             cluster
                 .lab()

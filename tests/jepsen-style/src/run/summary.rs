@@ -25,6 +25,7 @@ pub struct Summary {
     pub nodes: String,
     pub mode: String,
     pub profile: String,
+    /// The selected faults and fault families.
     pub nemeses: Vec<String>,
     pub workloads: Vec<String>,
     /// The faults and features that were unavailable, with the reason.
@@ -92,19 +93,21 @@ pub fn build(
     findings: Vec<Finding>,
     took: Duration,
 ) -> Summary {
-    let since = |at: Nanos| at.saturating_sub(record.run.0) as f64 / 1e9;
+    let (run_start, run_end) = record.run;
+    let seconds_into_run = |at: Nanos| at.saturating_sub(run_start) as f64 / 1e9;
     let acked: Vec<Nanos> = record.history.acks.iter().map(|ack| ack.acked).collect();
-    let (gap_from, gap) = longest_gap(&acked, record.run, record.run.0, record.run.1);
+    let (gap_start, gap_ns) = longest_gap(&acked, record.run, run_start, run_end);
     let faults = record.injected.iter().map(|fault| {
         let next = record.injected.iter().find(|other| other.step > fault.step);
-        let until = next.map_or(record.run.1, |next| next.at);
+        let until = next.map_or(run_end, |next| next.at);
+        let (_, fault_gap_ns) = longest_gap(&acked, record.run, fault.at, until);
         FaultSummary {
             step: fault.step,
             fault: fault.fault,
             target: fault.target.clone(),
-            at_s: since(fault.at),
-            undone_s: since(fault.undone),
-            gap_ms: longest_gap(&acked, record.run, fault.at, until).1 / 1_000_000,
+            at_s: seconds_into_run(fault.at),
+            undone_s: seconds_into_run(fault.undone),
+            gap_ms: fault_gap_ns / 1_000_000,
             note: fault.note.clone(),
         }
     });
@@ -119,6 +122,7 @@ pub fn build(
         let cause = epoch["cause"].as_str().unwrap_or("?").to_owned();
         *epochs.entry(cause).or_default() += 1;
     }
+    // Sums one named count, such as `lost`, over the findings of all checkers.
     let figure_total = |figure: &str| {
         findings
             .iter()
@@ -141,8 +145,8 @@ pub fn build(
         .map(|period| PrimaryPeriodSummary {
             timeline: period.timeline,
             server: period.server,
-            first_s: since(period.first),
-            last_s: since(period.last),
+            first_s: seconds_into_run(period.first),
+            last_s: seconds_into_run(period.last),
             acks: period.acks,
         });
     Summary {
@@ -171,8 +175,8 @@ pub fn build(
         lost: figure_total("lost"),
         violations,
         reigns: reigns.collect(),
-        longest_gap_ms: gap / 1_000_000,
-        longest_gap_at_s: since(gap_from),
+        longest_gap_ms: gap_ns / 1_000_000,
+        longest_gap_at_s: seconds_into_run(gap_start),
         epochs,
         agents_ended_by_themselves: record.unexpected_exits.len() as u64,
         took_s: took.as_secs(),

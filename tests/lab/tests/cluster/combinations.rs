@@ -1,4 +1,7 @@
 //! Tests poolers, password rotation, pauses and standby clusters in combination with a change of primary.
+//!
+//! Each cluster begins with n1 as its primary. `start_with_goods` starts it and creates the table `goods` with the IDs
+//! 1 to 1000. `wait_for_explanation` waits until `pgctl explain` reports the given checks for a node.
 
 use crate::cli_helpers::{member, wait_for_explanation};
 use crate::fixture::{RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
@@ -38,7 +41,7 @@ async fn until_paused(console: &Client, expected: &[&str]) -> Result<()> {
     .await
 }
 
-/// Stops the WAL senders to the standbys whose names match `pattern`.
+/// Freezes the WAL senders to the standbys whose names match the regular expression `pattern`.
 async fn stall_standbys(primary: &Node, pattern: &str) -> Result<()> {
     let query = format!(
         "SELECT string_agg(pid::text, ',') FROM pg_stat_replication WHERE application_name ~ '{pattern}'"
@@ -54,13 +57,14 @@ async fn stall_standbys(primary: &Node, pattern: &str) -> Result<()> {
 async fn switchover_pauses_only_own_pools_and_always_resumes_them() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "pools").timing("default").build()?;
-    // The agents control two PgBouncers: one on `port`, and one on `closed`, where nothing listens.
-    let (port, closed) = (lab::free_port()?, lab::free_port()?);
-    let consoles = [port, closed].map(|port| format!("host=127.0.0.1 port={port} user=pgctl"));
+    // The agents control two PgBouncers: one on `port`, and one on `closed_port`, where nothing listens.
+    let (port, closed_port) = (lab::free_port()?, lab::free_port()?);
+    let consoles = [port, closed_port].map(|port| format!("host=127.0.0.1 port={port} user=pgctl"));
     for name in cluster.names() {
         cluster.node_mut(&name).config.poolers = format!("pgbouncer = {consoles:?}").parse()?;
     }
     start_with_goods(&mut cluster).await?;
+    // Clients connect through PgBouncer to HAProxy, which routes them to the primary.
     let backends = cluster.data_nodes().map(|node| {
         Ok(Backend {
             name: node.name().to_owned(),
@@ -69,8 +73,8 @@ async fn switchover_pauses_only_own_pools_and_always_resumes_them() -> Result<()
         })
     });
     let proxy = Haproxy::start(&lab, &backends.collect::<Result<Vec<_>>>()?).await?;
-    let other = PlainServer::new(&lab, "other").await?;
-    let entry = |name: &str, to: SocketAddr| {
+    let unrelated_server = PlainServer::new(&lab, "other").await?;
+    let database_entry = |name: &str, to: SocketAddr| {
         format!(
             "{name} = host={} port={} dbname=postgres user=postgres\n",
             to.ip(),
@@ -79,7 +83,8 @@ async fn switchover_pauses_only_own_pools_and_always_resumes_them() -> Result<()
     };
     // PgBouncer gets two more databases: `foreign` leads to an unrelated server, and `held` is one that the operator
     // pauses. The agents must neither pause the first nor resume the second.
-    let databases = entry("foreign", other.address) + &entry("held", proxy.read_write);
+    let databases =
+        database_entry("foreign", unrelated_server.address) + &database_entry("held", proxy.read_write);
     let generated = cluster.pgctl_ok(&["generate", "pgbouncer"]).await?;
     let generated = generated.replace("[databases]\n", &format!("[databases]\n{databases}"));
     let pooler = Pgbouncer::start(&lab, lab.host("pooler")?, port, proxy.read_write, &generated).await?;
@@ -100,7 +105,10 @@ async fn switchover_pauses_only_own_pools_and_always_resumes_them() -> Result<()
         || async {
             // `ailments` is the released name for a member's health problems.
             let n1 = member(&cluster, "n1").await?.context("a member")?;
-            ensure!(n1["ailments"].to_string().contains(&closed.to_string()), "{n1}");
+            ensure!(
+                n1["ailments"].to_string().contains(&closed_port.to_string()),
+                "{n1}"
+            );
             let metrics = lab::http::get(cluster.node("n1").http_address(), "/metrics", lab::DEADLINE)
                 .await?
                 .body;
@@ -113,6 +121,7 @@ async fn switchover_pauses_only_own_pools_and_always_resumes_them() -> Result<()
     // An open transaction keeps the pause from completing.
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     client.batch_execute("BEGIN").await?;
+    // Cancel the switchover while it waits. It must fail, and resume the pool that it paused.
     let switchover = ["switchover", "--to", "n3", "--yes"];
     let cancel = async {
         until_paused(&console, &["held", "postgres"]).await?;
@@ -161,8 +170,8 @@ async fn strict_mode_survives_pause_and_failover_during_password_rotation() -> R
     let (_, primary) = start_with_goods(&mut cluster).await?;
     cluster.pgctl_ok(&["config", "set", "sync_mode=strict"]).await?;
     cluster.pgctl_ok(&["pause", "--reason", "maintenance"]).await?;
-    // Create a logical slot during the pause. `pgctl explain` must report both, and this session on a standby must stay
-    // open.
+    // Create a logical slot while automation is paused. `pgctl explain` must report the pause and the slot, and the
+    // session `reader` on a standby must stay open.
     let reader = connect(cluster.node("n2").pg_address()?, "postgres", "postgres").await?;
     sql::query(
         primary,
@@ -218,6 +227,7 @@ async fn standby_cluster_without_rewind_follows_failover_and_reinitializes() -> 
         "CREATE ROLE site REPLICATION LOGIN PASSWORD 'secret'",
     )
     .await?;
+    // The standby cluster lists both servers of the source cluster, so that it can follow a failover.
     let new_primary = source.node("n2").pg_address()?;
     standby_cluster.node_mut("n1").config.cluster.follows = format!(
         "host={},{} port={},{} user=site password=secret",
@@ -240,6 +250,7 @@ async fn standby_cluster_without_rewind_follows_failover_and_reinitializes() -> 
     sql::query(new_primary, "DELETE FROM goods WHERE id > 10").await?;
     wait_for_value(follower, COUNT, "10").await?;
 
+    // The standby cluster must also keep replicating after a manual reinitialization.
     standby_cluster.pgctl_ok(&["reinit", "n1", "--yes"]).await?;
     sql::query(new_primary, INSERT).await?;
     wait_for_value(follower, COUNT, "11").await

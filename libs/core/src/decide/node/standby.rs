@@ -1,17 +1,19 @@
-//! Decisions on a node that is not the lease holder (the node chosen as primary for the current *epoch*, a numbered
-//! period). It follows the lease holder, or is repaired until it can.
+//! Decides the next action on a node that should be a standby. `holder` is the lease holder, the node chosen as primary
+//! for the current *epoch* (a numbered period with one primary).
 //!
-//! The options, cheapest first, are: keep following; start and follow; `pg_rewind`; reinitialize, with the old data
-//! directory set aside (`copy_source` chooses the source).
+//! The options, cheapest first, are: keep following the primary; start and follow it; run `pg_rewind`; reinitialize,
+//! with the old data directory set aside (`copy_source` chooses the source).
 //!
-//! Divergence is determined from the timeline history and the LSN while the server runs without an upstream, because
-//! only then is its end of WAL known. If a standby has not diverged but does not stream, the cause is diagnosed before
-//! any action (`not_streaming`). `lineage` is the epoch in whose timeline history the data is known to be.
+//! A server may follow the primary only if its WAL has not diverged. To find out, it is started without an upstream,
+//! because only then is its end of WAL known, and that position is compared with the primary's timeline history.
+//! `view.memory` stores the result with the epoch for which it holds: `lineage` if the data is compatible, and
+//! `diverged` if not. If a compatible standby does not stream, `not_streaming` diagnoses the cause before any action.
 //!
 //! During a failover the node is `pledged`: it has durably abandoned the old primary and reported its WAL position. It
 //! must then stay disconnected, with its data unchanged, until the next primary is chosen.
 //!
-//! In the released IDs of decisions and checks, `line` means timeline history and `came-off` means succeeded.
+//! Each decision and check has an ID, which is frozen. In these IDs, `complete` means fetching the WAL that recovery
+//! lacks, `line` means timeline history, and `came-off` means succeeded.
 
 mod startup;
 
@@ -37,6 +39,7 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
         return reinitialize(view, holder, super::REINIT_REQUESTED);
     }
     match &view.pg.server {
+        // A writable server here belongs to an earlier epoch at best, so it is fenced (killed) for the previous one.
         Server::Primary(_) => Decision::execute(
             "writable-without-the-epoch",
             NodeAction::Fence {
@@ -53,7 +56,9 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
         Server::Standby(standby) => {
             restarts::restart_if_due(view).unwrap_or_else(|| follow(view, holder, standby))
         }
+        // `needs_wal` means that rewound or restored data needs WAL from an upstream to become consistent.
         Server::Starting if view.memory.needs_wal && !pledged => complete_or_stop(view, holder),
+        // If recovery has stalled and another upstream has the WAL, stop the server to restart it with that one.
         Server::Starting => match conf_for_stalled_recovery(view, holder) {
             Some(conf)
                 if !pledged
@@ -120,8 +125,8 @@ fn wait_for_the_next_epoch(view: &NodeView<'_>) -> Decision<NodeAction> {
 /// Decides for a stopped server: starts it, or first rewinds or reinitializes its data directory if necessary.
 fn start_or_repair(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
-    if let Err(at) = view.may_retry() {
-        let decision = Decision::idle("job-failed").recheck_at(at, "try again");
+    if let Err(retry_at) = view.may_retry() {
+        let decision = Decision::idle("job-failed").recheck_at(retry_at, "try again");
         return match &view.pg.last_error {
             Some(last_error) => decision.with_reason(Reason::blocked(
                 "last-attempt-came-off",
@@ -151,6 +156,7 @@ fn start_or_repair(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decisi
         );
         return reinitialize(view, holder, &why);
     }
+    // Rewound or restored data must first get the WAL that makes it consistent.
     if view.memory.needs_wal {
         return match missing_wal_source(view, holder) {
             _ if pledged => wait_for_the_next_epoch(view),
@@ -165,6 +171,7 @@ fn start_or_repair(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decisi
             MissingWalSource::Undetermined => wait_for_history(view, holder),
         };
     }
+    // `pg.diverged` marks data that was written to while this node was not the chosen primary.
     if view.pg.diverged.is_some() && !pledged && !can_be_rewound(view) {
         let why = "the server was made writable outside pgctl, on a timeline ID that the cluster also uses";
         return reinitialize(view, holder, why);
@@ -176,6 +183,7 @@ fn start_or_repair(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decisi
     if let Some(conf) = conf_for_stalled_recovery(view, holder).filter(|_| !pledged) {
         return Decision::execute("start-to-complete", NodeAction::Start { conf });
     }
+    // Follow the primary if the data is known to be compatible. Otherwise, start without an upstream to find out.
     match view.standby_conf(holder) {
         Some(conf) if !pledged && view.memory.lineage == Some(epoch) => {
             Decision::execute("start-and-follow", NodeAction::Start { conf })
@@ -294,6 +302,7 @@ fn timeline_relation(view: &NodeView<'_>, position: Position) -> TimelineRelatio
     if followed || position.timeline == view.state.timeline {
         return TimelineRelation::Compatible;
     }
+    // The lease holder has all WAL up to its position at the time when it was chosen (`granted_at`).
     if view
         .state
         .granted_at
@@ -316,6 +325,7 @@ fn relation_by_history(view: &NodeView<'_>, position: Position) -> TimelineRelat
             }
             _ => None,
         });
+    // `end_of` is the LSN at which the history leaves our timeline, or `None` if that timeline is not part of it.
     match history.map(|history| history.end_of(position.timeline)) {
         None => TimelineRelation::Unknown,
         Some(Some(end)) if position.lsn <= end => TimelineRelation::Compatible,
@@ -393,7 +403,7 @@ fn stream(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decisio
     {
         return slots::restart_to_load_slots(view).unwrap_or_else(|| Decision::idle("streaming"));
     }
-    let waited = view.without_stream_for();
+    let time_without_stream = view.without_stream_for();
     let name = view.state.name_of(holder);
     // The history was compared when the server began to follow, but it may have received WAL of another timeline since.
     if let (TimelineRelation::Diverged, Some(source)) =
@@ -411,7 +421,7 @@ fn stream(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decisio
                 REMEDY_DELAY.as_secs()
             ),
         );
-        if waited > REMEDY_DELAY {
+        if time_without_stream > REMEDY_DELAY {
             let epoch = view.state.epoch;
             return Decision::execute("stop-to-rewind", NodeAction::StopDiverged { epoch, source })
                 .with_reason(reason);
@@ -422,11 +432,11 @@ fn stream(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decisio
         "standby-streams",
         format!(
             "not streaming from upstream \"{name}\" for {} s",
-            waited.as_secs()
+            time_without_stream.as_secs()
         ),
         "Wait for the standby to connect. The agent is diagnosing the cause.",
     );
-    apply_remedy(view, holder, waited, "not-streaming")
+    apply_remedy(view, holder, time_without_stream, "not-streaming")
         .unwrap_or_else(|| Decision::wait("not-streaming", reason))
 }
 
@@ -435,11 +445,11 @@ fn stream(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decisio
 fn apply_remedy(
     view: &NodeView<'_>,
     holder: NodeId,
-    waited: Duration,
-    rule: &str,
+    time_without_stream: Duration,
+    wait_decision_id: &str,
 ) -> Option<Decision<NodeAction>> {
     let remedy = not_streaming::remedy(view, holder)?;
-    let has_persisted = waited > REMEDY_DELAY;
+    let has_persisted = time_without_stream > REMEDY_DELAY;
     Some(match remedy {
         Remedy::Restart(reason) if has_persisted => {
             Decision::execute("restart-to-stream", NodeAction::Stop).with_reason(reason)
@@ -447,7 +457,7 @@ fn apply_remedy(
         Remedy::Reinitialize(reason) if has_persisted => {
             reinitialize(view, holder, &reason.found).with_reason(reason)
         }
-        remedy => Decision::wait(rule, remedy.reason()),
+        remedy => Decision::wait(wait_decision_id, remedy.reason()),
     })
 }
 

@@ -1,7 +1,11 @@
-//! Models the source cluster, which this cluster follows while writes are moved to another site.
+//! Simulates moving writes to another site and back. In between, the simulated cluster is a standby cluster, and
+//! follows the *source cluster* at that site.
 //!
 //! The source cluster is a single server without agents. It has streamed all of this cluster's WAL, is promoted once
 //! this cluster has stopped, and stops writing before this cluster is promoted again.
+//!
+//! A `WalPoint` is a position in the simulator's WAL history. `wal.contains(end, local)` is whether the history up to
+//! `end` includes `local`.
 
 use crate::clock::{MS, Time};
 use crate::postgres::{Data, RunState, SYSTEM};
@@ -39,11 +43,13 @@ impl World {
         }
     }
 
+    /// Creates the source cluster from the most advanced node's data, on a new timeline above all known ones, with a
+    /// little WAL of its own.
     fn promote_source_cluster(&mut self, state: &ClusterState) {
-        let all = || (0..self.nodes.len()).filter_map(|node| self.usable_data(node));
-        let furthest = all().max_by_key(|data| self.wal.position(data.position));
+        let usable_directories = || (0..self.nodes.len()).filter_map(|node| self.usable_data(node));
+        let furthest = usable_directories().max_by_key(|data| self.wal.position(data.position));
         let furthest = furthest.expect("a node has data");
-        let timeline = all()
+        let timeline = usable_directories()
             .map(|data| data.newest_timeline)
             .fold(state.timeline.0, u32::max)
             + 1;
@@ -64,6 +70,7 @@ impl World {
         });
     }
 
+    /// Appends some WAL at the source cluster, if it still accepts writes.
     pub fn write_at_source_cluster(&mut self) {
         if let Some(source) = self
             .effects
@@ -82,29 +89,31 @@ impl World {
     /// Lets the standby on `node` receive all WAL of the source cluster, unless it has diverged from it.
     pub fn stream_from_source_cluster(&mut self, node: usize) {
         let server = &self.nodes[node].server;
-        let connects = server.streams_from_source || self.has_replayed_all(node);
-        let end = self.source_cluster_data().map(|data| data.position);
-        let end = end.filter(|end| {
-            connects
+        // A standby starts streaming only once it has replayed all of its local WAL.
+        let can_connect = server.streams_from_source || self.has_replayed_all(node);
+        let source_end = self.source_cluster_data().map(|data| data.position);
+        let source_end = source_end.filter(|source_end| {
+            can_connect
                 && server
                     .position()
-                    .is_some_and(|local| self.wal.contains(*end, local))
+                    .is_some_and(|local| self.wal.contains(*source_end, local))
         });
-        self.nodes[node].server.streams_from_source = end.is_some();
-        if let Some(end) = end {
-            self.receive_wal(node, end);
+        self.nodes[node].server.streams_from_source = source_end.is_some();
+        if let Some(source_end) = source_end {
+            self.receive_wal(node, source_end);
             self.send_wal(node);
         }
     }
 
     /// Returns the diagnosis that the agent gets if its standby has WAL that the source cluster lacks.
     pub fn divergence_from_source(&self, node: usize) -> Option<StreamingDiagnosis> {
-        let (end, local) = (
+        let (source_end, local) = (
             self.source_cluster_data()?.position,
             self.nodes[node].server.position()?,
         );
-        let at = Lsn(local.lsn - self.wal.missing(end, local));
-        (!self.wal.contains(end, local)).then(|| StreamingDiagnosis {
+        // The histories fork where the local WAL that the source lacks begins.
+        let at = Lsn(local.lsn - self.wal.missing(source_end, local));
+        (!self.wal.contains(source_end, local)).then(|| StreamingDiagnosis {
             answer: Some(UpstreamAnswer::Diverged { at }),
             ..StreamingDiagnosis::default()
         })
@@ -123,10 +132,11 @@ impl World {
                 may_fail_over: false,
             },
         };
-        let other = [RemoteServer {
+        let source_servers = [RemoteServer {
             address: "source:5432".to_owned(),
             state,
         }];
+        // Compare the source with the most advanced standby that is running and may be promoted.
         let ineligible = self.ineligible_nodes();
         let standbys = (0..self.nodes.len())
             .filter(|node| !ineligible.contains(node) && self.nodes[*node].agent.is_some())
@@ -134,6 +144,6 @@ impl World {
         let best = standbys
             .filter_map(|node| Some(self.wal.position(self.usable_data(node)?.position)))
             .max();
-        best.is_some_and(|ours| may_promote(SYSTEM, ours, &other).is_ok())
+        best.is_some_and(|ours| may_promote(SYSTEM, ours, &source_servers).is_ok())
     }
 }
