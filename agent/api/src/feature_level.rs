@@ -27,15 +27,18 @@ pub(super) fn feature_level(
     consensus: &dyn Consensus,
     age: impl Fn(NodeId) -> Option<Duration>,
 ) -> FeatureLevel {
+    // The level that a node's agent supports, or `None` without a recent report.
     let reported_level = |node: NodeId| {
         let (_, report) = view.reports.get(&node)?;
         age(node)
             .is_some_and(|age| age <= REPORT_MAX_AGE)
             .then_some(report.level)
     };
+    // The highest level that this agent, the cluster or any member supports. The members below it prevent the increase.
     let newest = state.members.keys().filter_map(|node| reported_level(*node));
     let newest = newest.fold(FEATURE_LEVEL.max(state.level), u64::max);
     // Reports of other nodes are relayed by the Raft leader, and a level 0 agent drops fields that it does not know.
+    // Under such a leader, a node whose report is relayed seems to be at level 0, whatever it really supports.
     let (me, leader) = (consensus.node_id(), consensus.raft_leader());
     let outdated_leader = leader.filter(|leader| *leader != me && reported_level(*leader) == Some(0));
     let blocker = |node: NodeId| match (reported_level(node), outdated_leader) {

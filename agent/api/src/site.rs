@@ -1,10 +1,9 @@
-//! Reports the status of a standby cluster, and runs the checks that guard moving writes between two sites (clusters).
+//! Handles the requests that move writes between two sites (clusters), and reports the status of a standby cluster.
 //!
-//! A standby cluster is a read-only cluster that replicates from another one. `pgctl site follow` turns a cluster into
-//! a standby cluster, and `pgctl site promote` makes it writable. The request `DirectSiteRequest` serves both commands,
-//! and its `even_if_it_serves` is the `--force` option.
-//!
-//! In a standby cluster, `creator` (`lead` in the status) is the node that streams from the other site.
+//! A standby cluster is a read-only cluster that replicates from another one. `state.following` is set in it, and
+//! `state.creator` is the node that streams from the other site. `pgctl site follow` turns a cluster into a standby
+//! cluster, and `pgctl site promote` makes it writable. The checks here keep both commands from losing WAL or leaving
+//! two writable sites.
 
 use super::control_service::ControlService;
 use super::errors::{conflict, invalid};
@@ -27,13 +26,18 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const RESTART_GRACE: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(200);
 
-/// Checks and commits a request to follow another site or to be promoted.
+/// Handles one of three requests:
+///
+/// * With `verify_handover`, it only verifies that the site in `follow` has all of this cluster's WAL.
+/// * Otherwise, if `follow` has a connection string, this cluster starts to follow that site.
+/// * Otherwise this cluster is promoted.
 pub(super) async fn handle_command(
     service: &ControlService,
     request: RequestId,
     message: &wire::DirectSiteRequest,
 ) -> Result<Response<wire::Change>, Status> {
     let state = service.consensus.state();
+    // `--force` (`even_if_it_serves`) skips the checks, and so does a repeated request that already has a result.
     let needs_checks = !message.even_if_it_serves && previous_result(&state, &request)?.is_none();
     let command = if message.follow.is_empty() && !message.verify_handover {
         if needs_checks {
@@ -78,7 +82,7 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
         .as_ref()
         .filter(|it| it.phase == SitePhase::Following);
     // In every other phase, the state machine decides the request.
-    let (Some(following), Some(system)) = (following, state.system_id) else {
+    let (Some(following), Some(system_id)) = (following, state.system_id) else {
         return Ok(());
     };
     // Probe the other site's servers. If they may only be restarting, give them time to return.
@@ -107,7 +111,8 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
         let excluded = state.fenced.contains_key(node) || state.maintenance.contains(node);
         is_running(*node) && !excluded
     });
-    // Like the coordinator, fall back to the node that streams from the other site if tags exclude all nodes.
+    // Prefer the most advanced node that may be promoted automatically (it has no `no_failover_reason`). Like the
+    // coordinator, fall back to the node that streams from the other site if tags exclude all nodes.
     let best = candidates
         .filter(|(_, node)| state.no_failover_reason(*node).is_none() || state.creator == Some(*node))
         .max_by_key(|(at, node)| (state.no_failover_reason(*node).is_none(), *at));
@@ -120,10 +125,11 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
     };
     // Compare it with the other site, and then with the remaining local nodes. An active stream from the other site
     // counts as a running primary there.
-    let mut verdict = site_handover::may_promote(system, ours, &remote_servers);
+    let mut verdict = site_handover::may_promote(system_id, ours, &remote_servers);
     if state.creator.is_some_and(is_running) && receiving_standby(state, &view).is_some_and(is_streaming) {
         verdict = Err(Obstacle::Primary(following.site.to_string()));
     }
+    // No other local node may be further ahead. `and` keeps an obstacle that was found earlier.
     if let Some((theirs, node)) = positions()
         .max()
         .filter(|(at, _)| site_handover::is_behind(ours, *at))
@@ -161,7 +167,7 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
     })
 }
 
-/// Runs before the primary stops. Fails unless the other site is keeping up or has already been promoted.
+/// Runs before the primary stops to follow `site`. Fails unless that site is keeping up or has already been promoted.
 async fn check_successor(
     service: &ControlService,
     state: &ClusterState,
@@ -169,7 +175,7 @@ async fn check_successor(
 ) -> Result<(), Status> {
     let view = service.overview.view();
     // Without a running primary, no write downtime starts here. The verification afterward still applies.
-    let (Some(system), Some(ours)) = (
+    let (Some(system_id), Some(ours)) = (
         state.system_id,
         state.holder.and_then(|node| position(&view, node)),
     ) else {
@@ -178,9 +184,9 @@ async fn check_successor(
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     loop {
         let remote_servers = service.server.probe_site(site.clone()).await;
-        match site_handover::has_received(system, ours, &remote_servers) {
+        match site_handover::has_received(system_id, ours, &remote_servers) {
             Ok(()) => return Ok(()),
-            Err(_) if site_handover::has_primary(system, &remote_servers) => return Ok(()),
+            Err(_) if site_handover::has_primary(system_id, &remote_servers) => return Ok(()),
             Err(_) if Instant::now() < deadline => tokio::time::sleep(POLL).await,
             Err(obstacle) => {
                 return Err(conflict(
@@ -207,16 +213,17 @@ async fn verify_handover(
             "Neither site accepts writes. Run \"pgctl site promote\" on this cluster to resume writes here.",
         )
     };
+    // If the other site has already been promoted, there is nothing left to verify.
     let remote_servers = service.server.probe_site(site).await;
     if state
         .system_id
-        .is_some_and(|system| site_handover::has_primary(system, &remote_servers))
+        .is_some_and(|system_id| site_handover::has_primary(system_id, &remote_servers))
     {
         return Ok(());
     }
     let view = service.overview.view();
     // Only as a standby does the former primary report the final end of its WAL.
-    let former_primary = || match &view
+    let former_primary_end = || match &view
         .reports
         .get(&state.history.back()?.holder)?
         .1
@@ -227,8 +234,8 @@ async fn verify_handover(
         Server::Standby(standby) => Some(standby.position),
         _ => None,
     };
-    match state.system_id.zip(former_primary()) {
-        Some((system, end)) => site_handover::has_received(system, end, &remote_servers)
+    match state.system_id.zip(former_primary_end()) {
+        Some((system_id, end)) => site_handover::has_received(system_id, end, &remote_servers)
             .map_err(|why| incomplete(why.to_string())),
         None => Err(incomplete(
             "the former primary has not restarted as a standby".to_owned(),
@@ -252,6 +259,7 @@ fn receiving_standby<'a>(state: &ClusterState, view: &'a ClusterView) -> Option<
     }
 }
 
+/// Returns the status of this cluster as a standby cluster, or `None` if it is not one.
 pub(super) fn describe(state: &ClusterState, view: &ClusterView) -> Option<wire::Site> {
     let following = state.following.as_ref()?;
     let receiving_standby = receiving_standby(state, view);

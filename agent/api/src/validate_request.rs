@@ -172,6 +172,7 @@ pub(super) fn check_removable(
             "Add another standby first, or change \"sync_mode\" or \"sync_standbys\" with \"pgctl config set\".",
         ));
     }
+    // Removing a voter changes the voters, which can complete only while a primary holds the lease.
     if responds && state.voters.votes(node) && state.holder.is_some() && !lease_is_held(state, overview) {
         return Err(errors::conflict(
             "no-primary",
@@ -179,8 +180,8 @@ pub(super) fn check_removable(
             "Run \"pgctl explain\", and retry when the cluster has a primary.",
         ));
     }
-    // A permanently lost node may be removed while commits wait for it. A responding node must leave the synchronous
-    // set first.
+    // A responding node must leave the synchronous set first. A permanently lost node may be removed while commits wait
+    // for it, provided that the rule identifies its members' data directories.
     let must_leave = |rule: &SyncRule| rule.members.contains(&node) && (responds || !rule.has_data_ids());
     if state.sync.iter().any(must_leave) {
         let message = format!("cannot remove node \"{name}\": it is in the synchronous set");
@@ -213,9 +214,11 @@ pub(super) fn check_failover_allowed(
     accept_data_loss: bool,
 ) -> Result<(), Status> {
     let to = state.name_of(risk.target);
-    // The lease holder is a valid target only if it is still a standby, may lack commits, and that loss is accepted.
-    let is_blocked_standby = risk.target_ready && !risk.acknowledged_is_safe;
-    if state.holder == Some(risk.target) && !(is_blocked_standby && accept_data_loss) {
+    // `target_ready` means that the target responds and runs a standby. `acknowledged_is_safe` means that no
+    // acknowledged commit would be lost. The lease holder is a valid target only if it is still a standby, may lack
+    // commits, and that loss is accepted.
+    let is_standby_that_may_lack_commits = risk.target_ready && !risk.acknowledged_is_safe;
+    if state.holder == Some(risk.target) && !(is_standby_that_may_lack_commits && accept_data_loss) {
         let message = format!("node \"{to}\" is already the lease holder");
         return Err(errors::conflict(
             "already-primary",

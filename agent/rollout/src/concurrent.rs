@@ -27,13 +27,14 @@ const MAX_DEADLOCK_ATTEMPTS: u32 = 5;
 /// How long to wait for a canceled statement to return.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Executes the step. `begun` is true if an earlier attempt recorded its start in the ledger.
+/// Executes step `number` of the rollout. `started_earlier` is true if an earlier attempt recorded its start in the
+/// ledger.
 pub(super) async fn execute(
     job: &Job,
     number: u32,
     step: &RolloutStep,
     agent: &Db,
-    begun: bool,
+    started_earlier: bool,
 ) -> Result<StepReport, StepFailure> {
     let worker = job.worker_session(step).await?;
     worker
@@ -44,20 +45,25 @@ pub(super) async fn execute(
         epoch: job.epoch,
         ..StepReport::default()
     };
-    if !begun && let Some(why) = missing_object_error(&worker, step).await? {
+    // On the first attempt, the catalogs show the state from before the step. A missing object is then an error, and an
+    // identical index is not this step's work.
+    if !started_earlier && let Some(why) = missing_object_error(&worker, step).await? {
         return Err(StepFailure::Rejected(why));
     }
-    if !begun && matches!(index_state(&worker, &step.class).await?, IndexState::Done) {
+    if !started_earlier && matches!(index_state(&worker, &step.class).await?, IndexState::Done) {
         worker.rows(&ledger::mark_preexisting_sql(job, number)).await?;
         report.note = "the index already existed with the same definition".to_owned();
         return Ok(report);
     }
     worker.rows(&ledger::mark_started_sql(job, number)).await?;
+    // Alternate between inspecting the catalogs and acting on them, until nothing remains. Retries go through the same
+    // loop.
     let queue = LockQueue::new(job, agent, &worker, step).await?;
     loop {
         job.ensure_not_aborted()?;
         match remaining_work(&worker, step).await? {
             RemainingWork::Nothing(note) => {
+                // The note applies only if this attempt has run no statement.
                 report.note = if report.tries == 0 { note } else { String::new() };
                 break;
             }
@@ -66,6 +72,7 @@ pub(super) async fn execute(
                 continue;
             }
             RemainingWork::Run(sql) => {
+                // A step that would block other sessions waits for a good moment, and runs with a lock timeout.
                 if !step.may_wait_for_locks {
                     let timeout = queue.wait_for_turn(report.tries).await?;
                     worker.rows(&format!("SET lock_timeout = {timeout}")).await?;
@@ -76,22 +83,25 @@ pub(super) async fn execute(
                     status.activity = "running";
                     status.tries = tries;
                 });
-                let (stall, result) = run_monitored(job, &worker, agent, &sql).await;
-                report.stall_ms = report.stall_ms.max(stall);
+                let (stall_ms, result) = run_monitored(job, &worker, agent, &sql).await;
+                report.stall_ms = report.stall_ms.max(stall_ms);
                 match result {
                     // The progress of these classes cannot be detected, so they are done once the statement succeeds.
                     Ok(()) if matches!(step.class, StepClass::Outside | StepClass::Reindex { .. }) => break,
                     Ok(()) => {}
                     Err(Interruption::Canceled) => return Err(StepFailure::Canceled),
                     Err(Interruption::Error(error)) => match classify_sqlstate(error.code.as_deref()) {
+                        // The lock was not granted in time, so pause and retry.
                         SqlErrorClass::LockUnavailable if !step.may_wait_for_locks => {
                             queue.back_off(report.tries, &error.message).await?;
                         }
+                        // Without a lock timeout, this is a deadlock. Retry a few times.
                         SqlErrorClass::LockUnavailable if report.tries < MAX_DEADLOCK_ATTEMPTS => {}
                         SqlErrorClass::ConnectionLost => return Err(error.into()),
                         _ => {
                             // Do not keep invalid indexes while the rollout waits for an operator.
                             drop_leftover_indexes(job, &worker, agent, step).await?;
+                            // If the step had no effect, remove the record that it has started.
                             if partial_effect(&worker, step).await?.is_none() {
                                 worker.rows(&ledger::delete_sql(job, number)).await?;
                             }
@@ -149,6 +159,7 @@ async fn remaining_work(worker: &Db, step: &RolloutStep) -> Result<RemainingWork
         {
             None => RemainingWork::Nothing("the partition was already detached".to_owned()),
             Some(false) => RemainingWork::Run(sql),
+            // An interrupted attempt has left the detach pending.
             Some(true) => {
                 RemainingWork::Run(format!("ALTER TABLE {parent} DETACH PARTITION {child} FINALIZE"))
             }
@@ -328,8 +339,8 @@ async fn run_monitored(job: &Job, worker: &Db, agent: &Db, sql: &str) -> (u64, R
             }
         }
     };
-    let (result, stall) = lock_monitor::measure_stall(agent, worker.pid, work).await;
-    (stall, result)
+    let (result, stall_ms) = lock_monitor::measure_stall(agent, worker.pid, work).await;
+    (stall_ms, result)
 }
 
 async fn report_progress(job: &Job, agent: &Db, pid: i32) {
@@ -342,6 +353,8 @@ async fn report_progress(job: &Job, agent: &Db, pid: i32) {
     // Progress is only informational, so errors are ignored.
     let Ok(rows) = agent.rows(&sql).await else { return };
     let Some(row) = rows.first() else { return };
+    // The fields are: 0 the phase, 1 the transactions waited for, 2 the blocks done, 3 all blocks, and 4 the session
+    // that is being waited for.
     let mut detail = field(row, 0).to_owned();
     if field(row, 3) != "0" {
         detail.push_str(&format!(", {} of {} blocks", field(row, 2), field(row, 3)));

@@ -1,9 +1,11 @@
-//! The lease thread's connection to the guard: sends it deadlines and tracks which ones it has confirmed.
+//! The lease thread's connection to the guard, a separate process that kills the server when its lease (the
+//! time-limited permission to be primary) expires.
 //!
-//! The lease is a node's time-limited permission to be primary during one numbered epoch. The guard is a separate
-//! process that kills ("fences") the server at the lease deadline. Sending it a deadline "arms" it. On request, it
-//! freezes the server at the deadline instead and kills it later. That is called a deferral. See "The guard" and
-//! "Suspension" in `docs/safety.md`.
+//! After each renewal, the agent sends the new deadline (`Arm`). The lease counts only up to the deadline that the
+//! guard has confirmed (`Armed`). A guard that stops replying is replaced.
+//!
+//! The agent can also request a deferral (`Defer`): at the deadline, the guard then freezes the server, and kills it
+//! only later. See "The guard" and "Suspension" in `docs/safety.md`.
 
 use agent_core::ids::Epoch;
 use agent_core::time::ClockReading;
@@ -108,12 +110,14 @@ impl GuardLink {
         timeout: Duration,
         now: ClockReading,
     ) -> Option<Epoch> {
+        // A different socket means that the guard was lost or replaced.
         let current = self.guard.connection();
         if !same_socket(self.socket.as_ref(), current.as_ref()) {
             self.socket = current;
             self.state.new_guard();
         }
         let socket = self.socket.clone()?;
+        // Read all waiting replies. The loop yields a reason if the guard must be considered lost.
         let mut fenced_epoch = None;
         let loss_reason = loop {
             match guard::receive(&socket) {
@@ -127,6 +131,7 @@ impl GuardLink {
                 Err(_) => break Some("guard process exited"),
             }
         };
+        // If the guard is still there, send it at most one frame.
         let loss_reason = loss_reason.or_else(|| {
             let frame = self
                 .state
@@ -188,17 +193,20 @@ impl LinkState {
         })
     }
 
-    /// The frame that requests, checks or cancels a deferral. A new deadline is sent first.
+    /// Returns the `Defer` frame to send, if any. It requests a deferral until `kill_at`, or cancels the deferral if
+    /// `kill_at` is `None`. `held` is the epoch and deadline of this node's lease.
     fn next_deferral_frame(
         &mut self,
         held: Option<(Epoch, ClockReading)>,
         kill_at: Option<ClockReading>,
         now: ClockReading,
     ) -> Option<Frame> {
+        // Send nothing unless the guard already has the current deadline. A new deadline goes first.
         let (epoch, _) = self
             .last_sent
             .filter(|last_sent| held.is_none_or(|held| held == *last_sent))?;
         let is_past_deadline = self.confirmed.is_some_and(|until| now.any_reached(until));
+        // Past the deadline, the request is repeated to learn whether the guard has frozen the server.
         let awaits_freeze =
             is_past_deadline && self.deferral == Deferral::Promised && self.unanswered_since.is_none();
         // Cancel a deferral only while the lease lasts; afterward, the agent kills the server itself. The cancellation
@@ -207,6 +215,7 @@ impl LinkState {
         if kill_at.is_none() && !is_cancelable {
             return None;
         }
+        // Record the request. Send the same one again only to check for the freeze.
         if self.requested_deferral.replace(kill_at) == Some(kill_at) && !awaits_freeze {
             return None;
         }
@@ -225,6 +234,7 @@ impl LinkState {
     fn on_frame(&mut self, frame: Frame, now: ClockReading) -> Option<Epoch> {
         self.last_reply = Some(now);
         self.unanswered_since = None;
+        // If the guard is armed although it has confirmed no deadline to this agent, an earlier agent has armed it.
         self.inherited = match frame {
             Frame::Armed { epoch, .. } | Frame::Deferred { epoch, .. } if self.confirmed.is_none() => {
                 Some(epoch)
@@ -233,9 +243,10 @@ impl LinkState {
         };
         match frame {
             Frame::Armed { epoch, until }
-                if self.last_sent.is_some_and(|(last_sent, _)| last_sent == epoch) =>
+                if self.last_sent.is_some_and(|(sent_epoch, _)| sent_epoch == epoch) =>
             {
-                // The guard thaws the server when it accepts a deadline in the future.
+                // Record the confirmed deadline. If it is a new one, the server is no longer frozen: the guard thaws it
+                // when it accepts a deadline in the future.
                 if self.confirmed.replace(until) != Some(until) && self.deferral == Deferral::Frozen {
                     self.deferral = Deferral::Promised;
                 }
@@ -249,10 +260,11 @@ impl LinkState {
                 };
                 None
             }
+            // The guard has killed the servers of all epochs up to `fenced`.
             Frame::Idle { fenced } => self
                 .last_sent
-                .map(|(last_sent, _)| last_sent)
-                .filter(|last_sent| *last_sent <= fenced),
+                .map(|(sent_epoch, _)| sent_epoch)
+                .filter(|sent_epoch| *sent_epoch <= fenced),
             _ => None,
         }
     }
@@ -286,6 +298,7 @@ mod tests {
 
     const EPOCH: Epoch = Epoch(3);
 
+    /// Returns the reading of both clocks at `ms` milliseconds.
     fn at(ms: u64) -> ClockReading {
         ClockReading {
             boot_ns: ms * 1_000_000,
@@ -347,27 +360,31 @@ mod tests {
 
     #[test]
     fn the_agent_kills_unless_the_guard_confirms_the_freeze_in_time() {
-        let (mut state, within, kill_at) = (LinkState::default(), Duration::from_millis(10), Some(at(900)));
+        let (mut state, freeze_within, kill_at) =
+            (LinkState::default(), Duration::from_millis(10), Some(at(900)));
         let deferred = |is_frozen| Frame::Deferred {
             epoch: EPOCH,
             is_frozen,
         };
         state.next_frame(Some((EPOCH, at(100))), at(0));
         state.on_frame(armed(100), at(1));
+        // Request a deferral. The guard replies with `Armed`, as an older guard would.
         assert!(state.next_deferral_frame(None, kill_at, at(50)).is_some());
         state.on_frame(armed(100), at(51));
         assert!(
-            state.has_expired(at(100), within),
+            state.has_expired(at(100), freeze_within),
             "an older guard does not agree to freeze, so the deadline applies"
         );
+        // The guard agrees. At the deadline, the agent asks again, and allows 10 ms for the freeze to be confirmed.
         state.on_frame(deferred(false), at(52));
         assert_eq!(state.next_deferral_frame(None, kill_at, at(99)), None);
         assert!(state.next_deferral_frame(None, kill_at, at(100)).is_some());
-        assert!(!state.has_expired(at(109), within) && state.has_expired(at(110), within));
+        assert!(!state.has_expired(at(109), freeze_within) && state.has_expired(at(110), freeze_within));
+        // Once the server is frozen, the agent need not kill it, unless the guard is replaced.
         state.on_frame(deferred(true), at(105));
-        assert!(!state.has_expired(at(800), within));
+        assert!(!state.has_expired(at(800), freeze_within));
         state.new_guard();
-        assert!(state.has_expired(at(800), within));
+        assert!(state.has_expired(at(800), freeze_within));
     }
 
     #[test]

@@ -1,9 +1,16 @@
 //! The steps of a major upgrade by logical replication, which run on the old cluster's primary.
 //!
-//! Each phase has a method that is called repeatedly until it advances the phase: `build` waits for the new cluster,
-//! `copy` makes the initial copy, `follow` monitors replication, and `run_switched` runs while the new cluster serves
-//! clients. `finish` or `abort` ends the upgrade. With `copies_files`, the initial copy is a base backup converted by
-//! `pg_upgrade` instead of a copy of the rows. A "gap" means that replication may have missed changes.
+//! Each phase has a method that is called repeatedly until it advances the phase:
+//!
+//! * `build` waits for the new cluster.
+//! * `copy` makes the initial copy. With `copies_files`, that is a base backup converted by `pg_upgrade` instead of a
+//!   copy of the rows.
+//! * `follow` monitors replication from the old cluster to the new one.
+//! * `run_switched` monitors the reverse replication while the new cluster serves clients.
+//! * `finish` or `abort` ends the upgrade.
+//!
+//! In these methods, `old` and `new` are the primaries of the two clusters. A `ReplicationLink` replicates one database
+//! between them, and has a `gap` if it may have missed changes.
 
 use super::error::{Gap, UpgradeError};
 use super::primary::{Primary, connect, fetch_new_cluster, query_without_timeout};
@@ -59,13 +66,17 @@ impl UpgradeExecutor<'_> {
         Ok(self.advance_from_turn(self.state.clients.sequence, phase).await?)
     }
 
-    /// Proposes entering `phase`. `turn` is the sequence number of the client admission state (accepting or rejecting)
-    /// that the caller has seen.
-    pub(super) async fn advance_from_turn(&self, turn: u64, phase: UpgradePhase) -> Result<(), ProposeError> {
+    /// Proposes entering `phase`. `admission_sequence` is the sequence number of the client admission state (accepting
+    /// or rejecting) that the caller has seen.
+    pub(super) async fn advance_from_turn(
+        &self,
+        admission_sequence: u64,
+        phase: UpgradePhase,
+    ) -> Result<(), ProposeError> {
         let command = UpgradeCommand::Reach {
             id: self.upgrade.id.clone(),
             epoch: self.epoch,
-            sequence: turn,
+            sequence: admission_sequence,
             phase,
         };
         self.upgrades.propose(None, command).await
@@ -118,6 +129,7 @@ impl UpgradeExecutor<'_> {
             return self.check_copy_progress(&old, &new, &databases).await;
         }
         for database in &databases {
+            // Copy the schema, publish the tables on both sides, and subscribe. Start over if the link has a gap.
             let session = old.open(&database.name).await?;
             schema::prepare(&session, &system_id, self.upgrade.to, self.state.level).await?;
             programs.copy_schema(&old, &new, database).await?;
@@ -161,6 +173,7 @@ impl UpgradeExecutor<'_> {
         self.upgrades
             .meters
             .update(ProcedureKind::Upgrade, WorkUnit::Tables, ready, Some(tables));
+        // While tables remain, only report the health of the forward replication and the progress.
         if ready < tables {
             let replication = if errors > 0 {
                 ReplicationStatus::CopyHadErrors
@@ -172,6 +185,7 @@ impl UpgradeExecutor<'_> {
                 .await;
             return Ok(());
         }
+        // Every table is copied. Restore the `NOT VALID` constraints and gather statistics.
         for database in databases {
             let session = new.open(&database.name).await?;
             not_valid_constraints::restore(&old.open(&database.name).await?, &session).await?;
@@ -205,7 +219,8 @@ impl UpgradeExecutor<'_> {
                 return self.advance_to(UpgradePhase::Copying).await;
             }
         }
-        // Repair what a reverted cutover or an interrupted rollback may have left.
+        // Make replication run from the old cluster to the new one again, in case a reverted cutover or an interrupted
+        // rollback has left it otherwise.
         cutover_database::reverse_replication(&old, &new, &databases).await?;
         let replication = adapt_commits(&old, &new, &databases).await?;
         self.report_health((&old, &new), replication, false).await
@@ -238,8 +253,8 @@ impl UpgradeExecutor<'_> {
             (None, Some(error)) => format!(
                 "paused while {error}; fix the cause and run `pgctl upgrade resume`, or run `pgctl upgrade abort`"
             ),
-            (Some(full), _) => format!(
-                "paused because {full}; free disk space and run `pgctl upgrade resume`, or run `pgctl upgrade abort`"
+            (Some(cause), _) => format!(
+                "paused because {cause}; free disk space and run `pgctl upgrade resume`, or run `pgctl upgrade abort`"
             ),
             (None, None) => {
                 "paused: the old cluster retains WAL until you run `pgctl upgrade resume`".to_owned()
@@ -269,12 +284,16 @@ impl UpgradeExecutor<'_> {
     /// possible, and handles the operator's `request` to roll back or finish.
     pub(super) async fn run_switched(&self, request: Option<UpgradeRequest>) -> Result<(), UpgradeError> {
         let (old, new) = (self.old_primary()?, self.new_primary().await?);
+        // Make sure that the new cluster accepts clients, and that replication runs from it to the old cluster.
         let channel = connect(self.upgrades, &new.agent).await?;
         set_new_cluster_admission(&channel, &new, self.upgrade.new_cluster_admission()).await?;
         self.release_poolers(self.upgrade);
         let databases = self.databases(&old).await?;
         cutover_database::reverse_replication(&new, &old, &databases).await?;
-        let diverged = super::replication::continuity::lost_commits_since(&new, self.upgrade.phase_since);
+        // A rollback is impossible if the new cluster has lost commits in a failover, or if a link has a gap. Neither
+        // matters for finishing.
+        let new_lost_commits =
+            super::replication::continuity::lost_commits_since(&new, self.upgrade.phase_since);
         for database in &databases {
             let link = ReplicationLink {
                 from: &new,
@@ -285,7 +304,7 @@ impl UpgradeExecutor<'_> {
                 && let Some(gap) = link
                     .gap()
                     .await?
-                    .or_else(|| diverged.then(|| Gap::PublisherLostCommits(database.name.clone())))
+                    .or_else(|| new_lost_commits.then(|| Gap::PublisherLostCommits(database.name.clone())))
             {
                 let health = UpgradeHealth {
                     lag_bytes: None,
@@ -294,6 +313,7 @@ impl UpgradeExecutor<'_> {
                 };
                 self.record_health(health).await;
                 let error = UpgradeError::RollbackImpossible(gap);
+                // Discard the operator's pending request (`true`), and record the reason.
                 if request.is_some() {
                     self.set_status(&error.to_string(), true, None).await;
                     return Ok(());
@@ -304,10 +324,13 @@ impl UpgradeExecutor<'_> {
         match request {
             Some(UpgradeRequest::Rollback) => self.roll_back().await,
             Some(UpgradeRequest::Finish) if self.back_up_before_finish().await => {
+                // Hand this cluster's newest state to the new cluster first.
                 self.confirm_inheritance(&new.agent).await?;
                 self.advance_to(UpgradePhase::Finishing).await
             }
+            // The request was dropped with a reason, or replaced by another one.
             Some(UpgradeRequest::Finish) => Ok(()),
+            // With nothing to do, report the health of the reverse (`true`) replication.
             _ => {
                 let replication = adapt_commits(&new, &old, &databases).await?;
                 self.report_health((&new, &old), replication, true).await
@@ -315,6 +338,8 @@ impl UpgradeExecutor<'_> {
         }
     }
 
+    /// Removes the upgrade's objects and role from the old cluster, and records that. The role is dropped last, so its
+    /// absence means that the cleanup is already done.
     pub(super) async fn abort(&self) -> Result<(), UpgradeError> {
         if self.upgrade.copies_files {
             self.server.pg_upgrade().drop_copy_slot().await?;
@@ -333,6 +358,8 @@ impl UpgradeExecutor<'_> {
         Ok(self.upgrades.propose(None, command).await?)
     }
 
+    /// Removes the upgrade's objects from both clusters and its role from the old one, and ends the upgrade. After a
+    /// file copy, it also updates the new cluster's extensions.
     pub(super) async fn finish(&self) -> Result<(), UpgradeError> {
         let session = self.local_session().await?;
         let mut remarks = Vec::new();

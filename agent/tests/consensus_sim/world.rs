@@ -75,14 +75,18 @@ pub fn run(seed: u64, plan: Plan) -> Outcome {
     }))
 }
 
+/// The state of one run. Its maps are keyed by node number, unless stated otherwise.
 struct World {
     plan: Plan,
     random: Rng,
     network: SimNetwork,
     disks: BTreeMap<u64, SimDisk>,
+    /// The longest delay of a disk operation on each node. It is 2 ms on a healthy disk.
     max_disk_delay_ms: BTreeMap<u64, Arc<Mutex<u64>>>,
     running: BTreeMap<u64, Running>,
+    /// The texts of the acknowledged proposals.
     acknowledged: Arc<Mutex<BTreeSet<String>>>,
+    /// The number of proposals submitted so far.
     proposals: u64,
     /// The node that was first observed as leader under each leader ID.
     leaders: BTreeMap<LeaderIdKey, u64>,
@@ -94,6 +98,7 @@ struct World {
 /// A Raft leader ID, as (term, node).
 type LeaderIdKey = (u64, u64);
 
+/// A node that is up: its Raft instance, its applied state, and the tasks that a crash ends.
 struct Running {
     raft: SimRaft,
     view: StateView,
@@ -138,6 +143,7 @@ impl World {
             .expect("a fresh group");
     }
 
+    /// Starts a node from the contents of its simulated disk.
     async fn start(&mut self, node: u64) {
         let tasks = Tasks::default();
         let disk = self.disks[&node].clone();
@@ -150,6 +156,7 @@ impl World {
             }
         };
         let (machine, view) = StateMachine::new(snapshot, store.jobs()).expect("a readable snapshot");
+        // Small limits make snapshots and log truncation frequent.
         let config = openraft::Config {
             snapshot_policy: SnapshotPolicy::LogsSinceLast(25),
             max_in_snapshot_log_to_keep: 5,
@@ -166,6 +173,8 @@ impl World {
         };
         let max_disk_delay_ms = Arc::clone(&self.max_disk_delay_ms[&node]);
         let mut random = self.random.fork();
+        // Run the disk worker, which delays each job randomly, and Raft itself. Both belong to `tasks`, so a crash ends
+        // them.
         let started = tasks
             .scope(async {
                 SimRuntime::spawn(async move {
@@ -212,17 +221,18 @@ impl World {
             self.check_invariants();
             self.propose();
             if Instant::now() >= next_fault {
-                self.fault().await;
+                self.apply_random_fault().await;
                 next_fault = Instant::now() + self.random.between_ms(50, 1_500);
             }
         }
     }
 
     /// Injects or ends one random fault: a crash, a restart, a cut link, an isolated node, a slow disk or message loss.
-    async fn fault(&mut self) {
+    async fn apply_random_fault(&mut self) {
         let node = 1 + self.random.below(self.plan.nodes);
         let other = 1 + self.random.below(self.plan.nodes);
         match self.random.below(10) {
+            // Crash the node, or restart it if it is down.
             0..=2 => match self.running.contains_key(&node) {
                 true => self.crash(node),
                 false => self.start(node).await,
@@ -233,6 +243,7 @@ impl World {
                     self.crash(node);
                 }
             }
+            // Restart every crashed node.
             3 | 4 => {
                 for node in 1..=self.plan.nodes {
                     if !self.running.contains_key(&node) {
@@ -240,7 +251,9 @@ impl World {
                     }
                 }
             }
+            // Cut one link in one direction.
             5 => drop(self.network.with(|links| links.cut.insert((node, other)))),
+            // Isolate the node in both directions.
             6 => {
                 let nodes = self.plan.nodes;
                 self.network.with(|links| {
@@ -249,11 +262,14 @@ impl World {
                     }
                 });
             }
+            // Restore all links.
             7 => self.network.with(|links| links.cut.clear()),
+            // Change the speed of the node's disk.
             8 => {
                 let slowest = [2, 2, 50, 800][usize::try_from(self.random.below(4)).expect("small")];
                 *self.max_disk_delay_ms[&node].lock().expect("no panic") = slowest;
             }
+            // Change the share of lost messages.
             _ => {
                 let percent = [0, 0, 2, 20][usize::try_from(self.random.below(4)).expect("small")];
                 self.network.with(|links| links.lost_percent = percent);
@@ -263,6 +279,7 @@ impl World {
 
     /// Submits a proposal to a random running node.
     fn propose(&mut self) {
+        // Each proposal becomes an event, and the state keeps only the last 500. `recovery_blocker` must find them all.
         if self.proposals >= 450 || self.running.is_empty() {
             return;
         }
@@ -285,7 +302,8 @@ impl World {
         });
     }
 
-    /// Checks the invariants that must hold at all times.
+    /// Checks the invariants that must hold at all times: Raft has not stopped, only one node leads under each leader
+    /// ID, and all nodes have the same state after the same log entry.
     fn check_invariants(&mut self) {
         let mut violations = Vec::new();
         for (node, running) in &self.running {

@@ -28,6 +28,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 /// A cluster of nodes numbered from 1. The last one is the Raft leader.
 pub struct Nodes {
     pub log: SharedLog,
+    /// Each node's agent state and its PostgreSQL server.
     nodes: BTreeMap<NodeId, (Arc<Node>, Instance)>,
     stop: watch::Sender<bool>,
     /// The node loops, which would restart stopped servers.
@@ -52,11 +53,12 @@ impl Nodes {
             .tempdir()
             .expect("a temporary directory");
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).expect("permissions");
+        // Choose the ports, and describe each node as a cluster member.
         let peers: Vec<(TcpListener, SocketAddr)> = (0..count).map(|_| peer_port()).collect();
         let ids = || (1..=count).map(NodeId);
-        let postgres: Vec<u16> = (0..count).map(|_| free_port()).collect();
+        let postgres_ports: Vec<u16> = (0..count).map(|_| free_port()).collect();
         let members = ids()
-            .zip(peers.iter().zip(&postgres))
+            .zip(peers.iter().zip(&postgres_ports))
             .map(|(id, ((_, peer), port))| {
                 let member = Member {
                     name: format!("n{id}"),
@@ -69,6 +71,7 @@ impl Nodes {
                 };
                 (id, member)
             });
+        // Bootstrap the shared cluster state, with every node as a voter.
         let mut state = ClusterState::default();
         let secrets = Secrets {
             replication_password: "r".repeat(16).into(),
@@ -89,10 +92,11 @@ impl Nodes {
             .expect("bootstrap the cluster");
         state.apply_voters(1, &[ids().collect::<BTreeSet<_>>()]);
         let log = SharedLog::new(state);
+        // Start the nodes.
         let (stop, stopped) = watch::channel(false);
         let mut nodes = BTreeMap::new();
         let mut loops = Vec::new();
-        for (id, ((listener, address), port)) in ids().zip(peers.into_iter().zip(postgres)) {
+        for (id, ((listener, address), port)) in ids().zip(peers.into_iter().zip(postgres_ports)) {
             let consensus = SharedLogHandle {
                 node: id,
                 leader: NodeId(count),
@@ -134,7 +138,7 @@ impl Nodes {
 
     /// Returns the leader's latest report of a node.
     pub fn report(&self, id: NodeId) -> Option<NodeReport> {
-        let leader = &self.nodes.last_key_value()?.1.0;
+        let (_, (leader, _)) = self.nodes.last_key_value()?;
         let view = leader.reports.view();
         view.reports.get(&id).map(|(_, report)| (**report).clone())
     }
@@ -144,7 +148,8 @@ impl Nodes {
         self.log.state().members[&id].peer.clone()
     }
 
-    /// Returns whether the primary accepts writes and has a settled synchronous set of `members` standbys.
+    /// Returns whether the primary accepts writes, no change of its synchronous rule is in progress, and commits wait
+    /// for one (`k`) of `members` standbys.
     pub fn settled(&self, members: usize) -> bool {
         let state = self.log.state();
         state
@@ -205,6 +210,7 @@ fn start_node(
     address: SocketAddr,
     stop: &watch::Receiver<bool>,
 ) -> (Arc<Node>, Instance, JoinHandle<()>) {
+    // Set up the node's directories and its PostgreSQL instance.
     let node_dir = params.root.join(format!("n{}", params.id));
     let state_dir = node_dir.join("state");
     let config = InstanceConfig {
@@ -248,6 +254,8 @@ fn start_node(
         is_only_finishing: Box::new(move || observer.is_only_finishing()),
     })
     .expect("a thread");
+    // Start the lease thread. `promise` is how long a voter supports the primary after a renewal, and 1 is the
+    // incarnation (the number of this start of the agent).
     let promise = Settings::default().timing.promise();
     let lease = {
         let fences = Fences {
@@ -268,6 +276,7 @@ fn start_node(
         Default::default(),
         &state_dir,
     );
+    // Start the gRPC service and the background tasks.
     let coordinator = Coordinator::new(node.clone());
     let service = SupervisionServer::new(SupervisionService::new(node.clone(), coordinator.clone()));
     listener.set_nonblocking(true).expect("non-blocking");
@@ -309,6 +318,7 @@ fn peer_port() -> (TcpListener, SocketAddr) {
     }
 }
 
+/// Returns the last directory in `PGCTL_TEST_PG_BINDIRS`, or else the binaries of the newest installed version.
 fn bin_dir() -> Option<PathBuf> {
     if let Some(dirs) = std::env::var_os("PGCTL_TEST_PG_BINDIRS") {
         return std::env::split_paths(&dirs).last();

@@ -21,6 +21,7 @@ use test_support::wait_until;
 const OWN_RULES: &str =
     "table inet mine { chain input { type filter hook input priority 0; tcp dport 2222 drop; }; }\n";
 
+/// Runs a shell command with `input` as its standard input. Unlike `run`, it accepts a failure.
 fn shell(command: &str, input: &str) -> Output {
     let mut child = Command::new("sh")
         .args(["-ec", command])
@@ -64,6 +65,7 @@ fn address(text: &str) -> SocketAddr {
     text.parse().expect("an address")
 }
 
+/// Redirects `from` to the port `to`, in the redirect table of the agent whose state directory is `state_dir`.
 fn redirect(state_dir: &str, from: SocketAddr, to: u16) {
     let table = Redirects::for_agent(Path::new(state_dir));
     table.set(&[Redirect { from, to }]).expect("redirected");
@@ -75,6 +77,7 @@ fn every_table_can_be_listed_and_loaded() {
         load(OWN_RULES);
         let mut filters = Vec::new();
         for listen in ["10.0.0.1:5432", "0.0.0.0:5432", "[fd00::1]:5432", "[::]:5432"] {
+            // The address also serves as the state directory, so that each address gets its own table.
             redirect(listen, address(listen), 5433);
             // Create a filter in every state. Renewals alternate between two timers, hence `turn-a` and `turn-b`.
             for state in ["unarmed", "closed", "turn-a", "turn-b", "suspended", "expired"] {
@@ -97,6 +100,7 @@ fn every_table_can_be_listed_and_loaded() {
         wait_until("the short timers expire", || {
             !run("nft list ruleset", "").contains("timeout 8")
         });
+        // Every style of listing must load after a boot.
         for options in ["", "--stateless", "--numeric", "--handle"] {
             let saved = run(&format!("nft {options} list ruleset"), "");
             in_network_namespace("boot", || {
@@ -104,8 +108,9 @@ fn every_table_can_be_listed_and_loaded() {
                 assert!(has_table("mine"));
             });
         }
+        // The loaded rules must equal the original ones. The comparison ignores table owners, blank lines, and the
+        // protocol test that nft adds because a TCP reset implies it.
         let saved = saved_without_owner();
-        // nft adds the protocol test that a TCP reset implies.
         let normalize = r"sed -E '/^\tflags /d; /^$/d; s/ # progname.*//; s/meta l4proto tcp //'";
         let rules = || run(&format!("nft --stateless --terse list ruleset | {normalize}"), "");
         let original = rules();
@@ -152,6 +157,7 @@ fn copies_loaded_at_boot_neither_block_nor_redirect() {
 
 #[test]
 fn copies_loaded_later_are_removed_and_originals_stay() {
+    // A saved file may or may not start by flushing the ruleset.
     for flush in ["flush ruleset\n", ""] {
         in_network_namespace("copies_loaded_later", || {
             let (server, new_server) = (echo("127.0.0.1:5432"), echo("127.0.0.1:5433"));
@@ -164,8 +170,7 @@ fn copies_loaded_later_are_removed_and_originals_stay() {
                 run(&format!("nft delete table inet {}", table_id(server).table()), "");
             }
             redirect("/var/lib/pgctl", address("127.0.0.1:5431"), 5433);
-            remove_saved_copies().expect("a thread");
-
+            remove_saved_copies().expect("start the thread that keeps removing copies");
             // Without a flush, the stale redirect is merged into the original table.
             load(&format!("{flush}{saved}"));
             // Add tables that must stay: two of other agents, one of which has exited, and one of an earlier pgctl
@@ -175,11 +180,13 @@ fn copies_loaded_later_are_removed_and_originals_stay() {
                 .close()
                 .expect("closed");
             load("table inet pgctl_8432_00000000 { chain requests { counter comment \"released\"; }; }\n");
+            // Load one more copy as a marker: once it is gone, the background thread has checked everything above.
             let copy = "table inet pgctl_last { chain saved_copy_check { accept comment \"copy\"; }; }\n";
             load(copy);
             wait_until("the copies are removed", || !has_table("pgctl_last"));
             assert_open(server);
             assert_open(address("127.0.0.1:6432"));
+            // Only the three tables that must stay are left.
             assert_eq!(run("nft list tables", "").lines().count(), 3);
         });
     }
@@ -227,6 +234,7 @@ fn an_agent_replaces_the_rules_of_the_table_that_it_takes_over() {
         first.open_until(from_now(60_000)).expect("open");
         drop(first);
         let mut client = Client::connect(server).expect("accepted");
+        // Replace the table's rules with different ones. The next agent must restore its own and keep the lease.
         let table = table_id(server).table().to_owned();
         load(&format!(
             "flush chain inet {table} input\nflush chain inet {table} saved_copy_check\n\

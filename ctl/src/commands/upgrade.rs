@@ -1,9 +1,11 @@
-//! `pgctl upgrade`: upgrades PostgreSQL to a new major version. The agents build a new cluster next to the old one. The
-//! cutover switches clients to it, and a rollback switches them back.
+//! `pgctl upgrade`: upgrades PostgreSQL to a new major version.
 //!
-//! The command sends requests with the `Direct` RPC, whose `order` field names the action, and then polls the upgrade's
-//! phase. In phase `following`, the old cluster serves clients and the new one replicates from it. In `switched`, the
-//! new cluster serves them. An "in-place" upgrade uses `pg_upgrade` instead of logical replication.
+//! The agents do the work: they build a new cluster next to the old one. The cutover switches clients to it, and a
+//! rollback switches them back. Most subcommands only send an action in the `order` field of the `Direct` RPC, and
+//! `execute_request` then polls the upgrade's phase until it shows success or failure.
+//!
+//! In phase `following`, the old cluster serves clients and the new one replicates from it. In `switched`, the new
+//! cluster serves them. An "in-place" upgrade uses `pg_upgrade` during the cutover instead of logical replication.
 
 mod replacement;
 mod reports;
@@ -202,6 +204,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         Command::Status => show(globals.output, &status(&session).await?),
         Command::Cutover(answer) => {
             let in_place = is_in_place(&session).await?;
+            // `reverted_phases` are the phases to which a failed cutover returns, and `max_polls` limits the wait for
+            // the measured downtime.
             let (question, reverted_phases, max_polls) = match in_place {
                 true => (
                     "Switch to the new version? The database is unavailable until pg_upgrade completes.",
@@ -268,6 +272,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         Command::Compare => compare(globals).await,
         Command::Abort(answer) => {
             confirm("Abort the upgrade and remove the new cluster?", answer.yes)?;
+            // With no phases given, this waits until the upgrade no longer exists.
             execute_request(&session, request("abort"), &[], &[]).await?;
             output::line("upgrade aborted; each node removes its part of the new cluster")
         }
@@ -316,6 +321,7 @@ async fn progress(session: &Session) -> Result<Status, Failure> {
     }
 }
 
+/// Returns the failure for a request that was accepted, but whose result is unknown.
 fn unconfirmed(cause: &str) -> Failure {
     Failure::Unknown {
         message: format!("could not confirm the result of the accepted request: {cause}"),
@@ -329,6 +335,8 @@ async fn is_in_place(session: &Session) -> Result<bool, Failure> {
     Ok(upgrade.is_some_and(|upgrade| !upgrade.pg_upgrade.is_empty()))
 }
 
+/// Asks an agent to check the prerequisites. With `rehearse`, it also loads the configuration and the schema into a
+/// temporary server of the new version.
 async fn plan(session: &Session, version: &TargetArgs, rehearse: bool) -> Result<PlanReply, Failure> {
     let request = PlanRequest {
         to: version.to,
@@ -341,6 +349,7 @@ async fn plan(session: &Session, version: &TargetArgs, rehearse: bool) -> Result
     call_upgrade(session, Intent::Read, rpc).await
 }
 
+/// Checks the prerequisites without a rehearsal, and starts the upgrade if none blocks it.
 async fn start(globals: &Globals, args: &StartArgs) -> Result<(), Failure> {
     let reply = plan(
         &globals.session()?.with_min_timeout(PLAN_TIMEOUT),
@@ -377,6 +386,7 @@ async fn start(globals: &Globals, args: &StartArgs) -> Result<(), Failure> {
     show(globals.output, &initial_status)
 }
 
+/// Sends `command` and prints the status in the reply, without waiting for a phase.
 async fn send_command(globals: &Globals, command: &str) -> Result<(), Failure> {
     let request = request(command);
     let rpc = async |mut client: Client| client.direct(request.clone()).await;
@@ -384,7 +394,8 @@ async fn send_command(globals: &Globals, command: &str) -> Result<(), Failure> {
     show(globals.output, &status)
 }
 
-/// Compares the tables of the old and the new cluster, and prints each result as it arrives.
+/// Compares the tables of the old and the new cluster, and prints each result as it arrives. Each request continues
+/// after the last table of the previous reply, until a reply names no table.
 async fn compare(globals: &Globals) -> Result<(), Failure> {
     let session = globals.session()?.with_min_timeout(crate::session::NO_TIMEOUT);
     let mut request = CompareRequest {
@@ -451,10 +462,12 @@ async fn execute_request(
     let mut last_note = String::new();
     let mut last_upgrade_state = None;
     let mut reason_polls_left = REASON_POLLS;
+    // The current phase, and when it began or was last mentioned in a notice.
     let mut phase_and_notice_time = (String::new(), Instant::now());
     loop {
         let Some(upgrade) = latest_status.upgrade else {
-            // After a finish, only an agent that has already moved to the new cluster reports no upgrade.
+            // The agent reports no upgrade. After a finish with `--replace`, that means success: only an agent that has
+            // already moved to the new cluster reports none.
             if let Some(finishing) =
                 last_upgrade_state.filter(|it: &UpgradeState| it.replace && request.order == "finish")
             {
@@ -471,6 +484,7 @@ async fn execute_request(
             return Ok(UpgradeState::default());
         };
         last_upgrade_state = Some(upgrade.clone());
+        // Keep the user informed: print a notice if a phase lasts long, and each new note from the agent.
         if phase_and_notice_time.0 != upgrade.phase {
             phase_and_notice_time = (upgrade.phase.clone(), Instant::now());
         } else if phase_and_notice_time.1.elapsed() > WAIT_NOTICE_INTERVAL {
@@ -488,12 +502,14 @@ async fn execute_request(
             );
             last_note.clone_from(&upgrade.note);
         }
+        // The request has succeeded.
         if success_phases.contains(&upgrade.phase.as_str()) {
             if !(upgrade.replace && upgrade.phase == "finished") {
                 session.wait_until_visible().await;
             }
             return Ok(upgrade);
         }
+        // The request has failed if the upgrade is back in its earlier phase and no action (`order`) is pending.
         if reverted_phases.contains(&upgrade.phase.as_str()) && upgrade.order.is_empty() {
             // The reason is recorded shortly after the request is cleared, so wait for it briefly.
             if upgrade.note.is_empty() && reason_polls_left > 0 {
@@ -522,6 +538,7 @@ async fn execute_request(
 async fn wait_for_downtime(session: &Session, state: UpgradeState, max_polls: u32) -> UpgradeState {
     let mut state = state;
     for _ in 0..max_polls {
+        // `pause_ms` is the write downtime.
         if state.pause_ms.is_some() {
             break;
         }

@@ -34,7 +34,8 @@ impl<'a> Selection<'a> {
                 .ids
                 .extend(selection.with_parts(root).map(|entry| entry.id));
         }
-        // If the parent index is not restored, ATTACH PARTITION attaches the partition's index.
+        // Select an `INDEX ATTACH` entry only if all of its tables are selected. If the parent index is not restored,
+        // ATTACH PARTITION attaches the partition's index.
         for entry in toc.entries.iter().filter(|entry| entry.kind == "INDEX ATTACH") {
             let mut linked = toc.dependencies(entry).filter(|it| it.is_table()).peekable();
             if linked.peek().is_some() && linked.all(|table| selection.contains(table)) {
@@ -84,8 +85,8 @@ impl<'a> Selection<'a> {
         self.needed_through(|_| true)
     }
 
-    /// Returns the prerequisites, including the dependencies of each prerequisite that can be created and that
-    /// `is_followed` accepts.
+    /// Returns the prerequisites, except indexes and constraints. A prerequisite's own dependencies are included too if
+    /// it can be created and `is_followed` accepts it.
     fn needed_through(&self, is_followed: impl Fn(&Entry) -> bool) -> Vec<&'a Entry> {
         let mut needed = BTreeMap::new();
         let mut pending: Vec<&Entry> = self.entries().collect();
@@ -100,11 +101,14 @@ impl<'a> Selection<'a> {
         needed.into_values().filter(is_object).collect()
     }
 
-    /// Adapts the selection to a database that lacks the `absent` prerequisites. Returns those that were added, and
-    /// each entry that was removed with its absent prerequisite.
+    /// Adapts the selection to a database that lacks the prerequisites whose IDs are in `absent`.
+    ///
+    /// Returns two lists: the prerequisites that were added to the selection, and the links (see `LINKS`) that were
+    /// removed from it, each paired with the absent prerequisite that it needs.
     pub fn adapt(&mut self, absent: &BTreeSet<u32>) -> (Vec<&'a Entry>, Vec<(&'a Entry, &'a Entry)>) {
         let is_absent = |entry: &Entry| absent.contains(&entry.id);
         let toc = self.toc;
+        // Remove each link that needs an absent object that cannot be created.
         let links = self
             .entries()
             .filter(|entry| LINKS.contains(&entry.kind.as_str()));
@@ -119,6 +123,7 @@ impl<'a> Selection<'a> {
                 self.ids.remove(&entry.id);
             }
         }
+        // Add the absent prerequisites that can be created.
         let mut added = self.needed_through(is_absent);
         added.retain(|entry| is_absent(entry) && can_be_created(entry));
         for entry in &added {
@@ -143,9 +148,10 @@ impl<'a> Selection<'a> {
             if covered.contains(&entry.id) || entry.kind == "INDEX ATTACH" {
                 continue;
             }
-            let causes = self.toc.dependencies(entry);
-            let causes = causes.filter(|cause| affected.contains(&cause.id));
-            if let Some(cause) = causes.max_by_key(|cause| cause.is_relation()) {
+            let affected_dependencies = self.toc.dependencies(entry);
+            let affected_dependencies = affected_dependencies.filter(|cause| affected.contains(&cause.id));
+            // If there are several causes, prefer to name a relation.
+            if let Some(cause) = affected_dependencies.max_by_key(|cause| cause.is_relation()) {
                 warnings.push(format!(
                     "{} is not restored, although it depends on {}",
                     entry.describe(),
@@ -167,9 +173,10 @@ impl<'a> Selection<'a> {
         warnings
     }
 
-    /// The entries to restore before the rows, and those to restore after them.
+    /// Returns the definitions to restore before the rows, and those to restore after them, each in restore order.
     pub fn definitions(&self) -> (Vec<&'a Entry>, Vec<&'a Entry>) {
-        // Attaching to an existing table creates missing indexes, which would conflict with the restored ones.
+        // Attach partitions to an unselected table only after their indexes are restored. Attaching to an existing
+        // table creates missing indexes, which would conflict with the restored ones.
         let (attachments, others): (Vec<_>, Vec<_>) = self.entries().partition(|entry| {
             let mut tables = self.toc.dependencies(entry).filter(|it| it.is_table());
             entry.kind == "TABLE ATTACH" && tables.any(|table| !self.contains(table))
@@ -202,6 +209,7 @@ fn can_be_created(entry: &Entry) -> bool {
 
 /// Returns whether the table has a column of type `oid` or `lo`, which may refer to large objects.
 fn has_oid_column(table: &Entry) -> bool {
+    // Skip the first word of each line, which is the column's name.
     let words = table
         .definition
         .lines()
@@ -213,7 +221,7 @@ fn has_oid_column(table: &Entry) -> bool {
 
 /// Maps each entry to its parts. A partition or an inheritance child is a part of each of its parents.
 fn parts(toc: &Toc) -> BTreeMap<u32, Vec<&Entry>> {
-    let named: BTreeMap<(&[u8], &[u8]), &Entry> = toc
+    let by_schema_and_name: BTreeMap<(&[u8], &[u8]), &Entry> = toc
         .entries
         .iter()
         .filter(|entry| entry.is_relation() || entry.kind == "DOMAIN")
@@ -221,11 +229,13 @@ fn parts(toc: &Toc) -> BTreeMap<u32, Vec<&Entry>> {
         .collect();
     let mut parts: BTreeMap<u32, Vec<&Entry>> = BTreeMap::new();
     for entry in &toc.entries {
-        let by_name = |name: &[u8]| named.get(&(entry.schema.as_slice(), name)).copied();
+        let by_name = |name: &[u8]| by_schema_and_name.get(&(entry.schema.as_slice(), name)).copied();
         let mut dependencies = toc.dependencies(entry);
+        // Find the entries of which this entry is a part. How they are identified depends on its kind.
         let owners: Vec<&Entry> = match entry.kind.as_str() {
             "TABLE" | "FOREIGN TABLE" => dependencies.filter(|other| inherits(entry, other)).collect(),
             "TABLE ATTACH" => {
+                // The partition is a part of its parent, and this entry is a part of the partition.
                 let partition = by_name(&entry.name);
                 for parent in dependencies.filter(|other| other.is_table()) {
                     parts.entry(parent.id).or_default().extend(partition);
@@ -241,6 +251,8 @@ fn parts(toc: &Toc) -> BTreeMap<u32, Vec<&Entry>> {
             // include other tables too.
             "DEFAULT" | "CONSTRAINT" | "CHECK CONSTRAINT" | "FK CONSTRAINT" | "TRIGGER" | "RULE"
             | "POLICY" => {
+                // A table's name may contain spaces too, so try each space, and prefer a table on which the entry
+                // depends.
                 let spaces = (0..entry.name.len()).filter(|at| entry.name[*at] == b' ');
                 let candidates = spaces.filter_map(|at| by_name(&entry.name[..at]));
                 let owner = candidates.max_by_key(|table| entry.dependencies.contains(&table.id));
@@ -265,13 +277,13 @@ fn parts(toc: &Toc) -> BTreeMap<u32, Vec<&Entry>> {
 /// entry.
 fn inherits(table: &Entry, dependency: &Entry) -> bool {
     let name = String::from_utf8_lossy(&dependency.name).replace('"', "\"\"");
-    let clause = table.definition.split_once("\nINHERITS (").map(|(_, rest)| rest);
-    let mut attachment = table
+    let inherits_clause = table.definition.split_once("\nINHERITS (").map(|(_, rest)| rest);
+    let mut attach_lines = table
         .definition
         .lines()
         .filter(|line| line.contains(" ATTACH PARTITION "));
     dependency.is_table()
-        && clause
-            .or(attachment.next())
+        && inherits_clause
+            .or(attach_lines.next())
             .is_some_and(|text| text.contains(&name))
 }

@@ -67,6 +67,7 @@ pub async fn copy(
             why: Refusal::SameRepository,
         });
     }
+    // List both repositories, and work out which backups, dumps and other objects the destination lacks.
     let source = from.list(&incarnation.to_string()).await?;
     check_source_key(from, incarnation, &source).await?;
     let existing: BTreeSet<String> = to
@@ -112,7 +113,8 @@ pub async fn copy(
     Ok(copier.copied)
 }
 
-/// Fails early if the source's repository key is missing or wrong.
+/// Fails early if the source's repository key is missing or wrong. It tests that by decrypting one of the data keys,
+/// which encrypt the objects and are themselves encrypted with the repository key.
 async fn check_source_key(
     from: &Repository,
     incarnation: &IncarnationKey,
@@ -175,6 +177,7 @@ impl CopyStep<'_> {
                     .into_iter()
                     .map(|(key, _)| key)
                     .collect();
+                // `objects` omits the manifest of a backup without a block index (`blocks`).
                 keys.extend(entry.blocks.is_none().then(|| incarnation.manifest(&entry.id)));
                 keys
             }
@@ -198,6 +201,7 @@ fn plan_steps<'a>(
         let found = missing.iter().filter(move |listed| listed.key.starts_with(&dir));
         found.copied().collect::<Vec<&'a ListedObject>>()
     };
+    // First come the history files, backup labels, partial segments, records of deleted WAL and restore drill results.
     let first_dirs = [
         incarnation.histories(),
         incarnation.labels(),
@@ -209,16 +213,18 @@ fn plan_steps<'a>(
     let mut steps = vec![CopyStep::Objects(
         first_dirs.into_iter().flat_map(missing_under).collect(),
     )];
+    // Each chain (a full backup and its incremental backups) is preceded by the remaining WAL since its start.
     let mut wal = missing_under(incarnation.wal());
     for chain in chains_newest_first(backups) {
         let Some(full) = chain.first() else { continue };
-        let bytes = full.segment_bytes.max(1);
-        let first_segment = Segment::numbered(full.timeline, full.start.0 / bytes, bytes).to_string();
-        let (since, before) = wal
+        let segment_bytes = full.segment_bytes.max(1);
+        let first_segment =
+            Segment::numbered(full.timeline, full.start.0 / segment_bytes, segment_bytes).to_string();
+        let (since_start, before_start) = wal
             .into_iter()
             .partition(|listed| segment_position(&listed.key) >= segment_position(&first_segment));
-        wal = before;
-        steps.push(CopyStep::Objects(since));
+        wal = before_start;
+        steps.push(CopyStep::Objects(since_start));
         steps.extend(chain.into_iter().map(CopyStep::Backup));
     }
     // Then come the WAL before the oldest backup and the WAL of diverged servers, and finally the dumps.
@@ -231,6 +237,7 @@ fn plan_steps<'a>(
 /// Returns a segment's name without its timeline, which sorts by WAL position.
 fn segment_position(key: &str) -> &str {
     let name = key.rsplit('/').next().unwrap_or_default();
+    // The first eight hexadecimal digits are the timeline.
     name.get(8..).unwrap_or_default()
 }
 
@@ -238,18 +245,18 @@ fn segment_position(key: &str) -> &str {
 /// first, because each depends on its predecessors.
 fn chains_newest_first(backups: &[BackupMetadata]) -> Vec<Vec<&BackupMetadata>> {
     let mut chains: BTreeMap<(i64, &str), Vec<&BackupMetadata>> = BTreeMap::new();
-    for entry in backups {
-        let mut first = entry;
+    for backup in backups {
+        let mut chain_start = backup;
         // Follow the parent links to the start of the chain. The bound guards against a cycle.
         for _ in backups {
-            let parent = first.parent.as_deref();
+            let parent = chain_start.parent.as_deref();
             match backups.iter().find(|other| Some(other.id.as_str()) == parent) {
-                Some(parent) => first = parent,
+                Some(parent) => chain_start = parent,
                 None => break,
             }
         }
-        let chain = chains.entry((first.ended_ms, &first.id)).or_default();
-        chain.push(entry);
+        let chain = chains.entry((chain_start.ended_ms, &chain_start.id)).or_default();
+        chain.push(backup);
     }
     chains.into_values().rev().collect()
 }
@@ -282,20 +289,27 @@ struct CopyRoute<'a> {
 }
 
 impl CopyRoute<'_> {
-    /// Copies one object and verifies that it was stored. If `expected` is given, the content must have that hash.
-    async fn copy_object(self, writer: &Repository, key: &str, expected: Option<&str>) -> Result<(), Error> {
+    /// Copies one object and verifies that it was stored. `writer` is a handle of the destination that encrypts with
+    /// the appropriate data key. If `expected_hash` is given, the content must have that hash.
+    async fn copy_object(
+        self,
+        writer: &Repository,
+        key: &str,
+        expected_hash: Option<&str>,
+    ) -> Result<(), Error> {
+        // Skip an object that an interrupted copy has already written correctly.
         let exists = self.existing.contains(key);
         if exists
-            && let Some(expected) = expected
+            && let Some(expected_hash) = expected_hash
             && writer
                 .header(key)
                 .await
-                .is_ok_and(|header| header.hash == expected)
+                .is_ok_and(|header| header.hash == expected_hash)
         {
             return Ok(());
         }
         let (header, content) = self.from.read(key).await?;
-        if expected.is_some_and(|expected| header.hash != expected) {
+        if expected_hash.is_some_and(|expected_hash| header.hash != expected_hash) {
             return Err(self.from.damaged(key, "hash does not match the backup metadata"));
         }
         let writer = match header.kind {
@@ -315,6 +329,7 @@ impl CopyRoute<'_> {
                 .create_hashed(key.to_owned(), kind, &name, header.about, content, known_hash)
                 .await?;
         }
+        // Read the header back to verify the write.
         match writer.header(key).await {
             Ok(existing) if existing.hash == hash => Ok(()),
             Ok(_) => {
@@ -343,6 +358,7 @@ struct Copier<'a, P> {
 
 impl<P: FnMut(u64, u64)> Copier<'_, P> {
     async fn run(&mut self, steps: &[CopyStep<'_>]) -> Result<(), Error> {
+        // Create a data key for WAL only if there are such objects to copy.
         let objects = |step: &CopyStep<'_>| matches!(step, CopyStep::Objects(objects) if !objects.is_empty());
         let wal_writer = match steps.iter().any(objects) {
             true => self.route.to.with_wal_data_key(self.incarnation).await?,
@@ -383,10 +399,10 @@ impl<P: FnMut(u64, u64)> Copier<'_, P> {
         Ok(())
     }
 
-    async fn copy_backup(&mut self, entry: &BackupMetadata) -> Result<(), Error> {
-        let (route, incarnation, id) = (self.route, self.incarnation, &entry.id);
+    async fn copy_backup(&mut self, backup: &BackupMetadata) -> Result<(), Error> {
+        let (route, incarnation, id) = (self.route, self.incarnation, &backup.id);
         let key = incarnation.backup(id);
-        if let Some(parent) = &entry.parent
+        if let Some(parent) = &backup.parent
             && !route.existing.contains(&incarnation.backup(parent))
             && !self.copied.backups.contains(parent)
         {
@@ -394,30 +410,31 @@ impl<P: FnMut(u64, u64)> Copier<'_, P> {
             self.copied.skip(&key, why);
             return Ok(());
         }
-        let writer = route.to.with_new_data_key(incarnation, id).await?;
-        let mut content = entry.objects(incarnation);
+        let encrypting_writer = route.to.with_new_data_key(incarnation, id).await?;
+        let mut content = backup.objects(incarnation);
         // Older pgctl versions stored the manifest only inside the archive.
-        if entry.blocks.is_none() && self.sizes.contains_key(incarnation.manifest(id).as_str()) {
-            content.push((incarnation.manifest(id), entry.manifest_hash.clone()));
+        if backup.blocks.is_none() && self.sizes.contains_key(incarnation.manifest(id).as_str()) {
+            content.push((incarnation.manifest(id), backup.manifest_hash.clone()));
         }
-        if !self.copy_content(&writer, &key, content).await? {
+        if !self.copy_content(&encrypting_writer, &key, content).await? {
             return Ok(());
         }
-        let dir = incarnation.pin(id, "");
+        // Copy the pins, and only then publish the metadata. An empty pin name gives the prefix of all of its pins.
+        let pin_prefix = incarnation.pin(id, "");
         let pins: Vec<String> = self
             .sizes
             .keys()
-            .filter(|key| key.starts_with(&dir))
+            .filter(|key| key.starts_with(&pin_prefix))
             .map(|key| (*key).to_owned())
             .collect();
         for pin in pins {
-            match route.copy_object(&writer, &pin, None).await {
+            match route.copy_object(&encrypting_writer, &pin, None).await {
                 // The pin was removed meanwhile.
                 Err(error) if error.is_missing() => {}
                 result => result?,
             }
         }
-        if publish_metadata(&writer, incarnation, entry).await? {
+        if publish_metadata(&encrypting_writer, incarnation, backup).await? {
             self.copied.backups.push(id.clone());
         } else {
             self.copied.skip(

@@ -14,6 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 impl Pusher {
+    /// Decides whether archiving may continue past the invalid file `name`, which failed its check with `rejection`.
     /// Succeeds if the server may recycle the file. Otherwise returns `rejection` or the error of a repository.
     pub(crate) async fn resolve_rejected(
         &self,
@@ -26,6 +27,7 @@ impl Pusher {
         if view.cluster_id.is_empty() {
             return Err(PushError::NoClusterId);
         }
+        // Read the file, and the newest timeline history next to it in `pg_wal`.
         let path = self.path(name);
         let reading = tokio::task::spawn_blocking(move || {
             let mut content = Vec::new();
@@ -41,7 +43,7 @@ impl Pusher {
                     error,
                 })?;
         let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
-        let (usable, last_error) = self.repository_set.usable(&incarnation).await;
+        let (usable, repository_error) = self.repository_set.usable(&incarnation).await;
         let repositories: Vec<Repository> = usable.into_iter().map(|opened| opened.wal).collect();
 
         // Decide whether any recovery needs a file of this name. If so, every repository must already have an intact
@@ -57,7 +59,8 @@ impl Pusher {
                 let fork = local_history.and_then(|history| history.end_of(segment.timeline));
                 let is_past_fork = diverged == Some(true) || fork.is_some_and(|fork| end > fork);
                 if is_past_fork && !has_pages_of(segment, segment_bytes, &content) {
-                    // A standby that fetches the fork's segment under the new timeline's name leaves this file behind.
+                    // The file has no pages of this segment, so there is nothing to keep. A standby that fetches the
+                    // fork's segment under the new timeline's name leaves such a file behind.
                     tracing::info!(file = %name, "skipping a recycled WAL segment past the end of its timeline");
                     return Ok(PutOutcome::AlreadyStored);
                 }
@@ -66,7 +69,8 @@ impl Pusher {
             WalName::History(_) => true,
             WalName::Partial(_) | WalName::Label(..) => false,
         };
-        if let Some(error) = last_error {
+        // All repositories must be available for the remaining steps.
+        if let Some(error) = repository_error {
             return Err(error.into());
         }
         for repository in &repositories {
@@ -86,6 +90,7 @@ impl Pusher {
         for repository in &repositories {
             key = Some(repository.quarantine_wal(name, content.clone(), &source).await?);
         }
+        // Without any repository, the file could not be saved.
         let Some(key) = key else {
             return Err(PushError::Rejected(Arc::clone(rejection)));
         };

@@ -1,10 +1,10 @@
 //! Writes the files that PostgreSQL reads at a start or reload: the agent's include file `pgctl.conf`, the WAL
 //! receiver's password file, and the agent's entries in `pg_hba.conf` and `pg_ident.conf`.
 //!
-//! The include directive is kept as the last line of `postgresql.conf`, so that the agent's settings take precedence.
-//! "Managed" and "owned" both describe settings whose values the agent decides. All others are the operator's, also
-//! called user settings. A `ServerConf` is the desired state of the server, such as its upstream and whether it accepts
-//! clients.
+//! The input is a `ServerConf`, the desired state of the server, such as its upstream and whether it accepts clients.
+//! `render` writes the operator's settings into `pgctl.conf`, followed by the managed settings, whose values the agent
+//! decides (`owned_settings`). The include directive is kept as the last line of `postgresql.conf`, so that the managed
+//! settings take precedence. `overridden` reports which of the operator's values they replace.
 
 use crate::configuration::ManagedSetting;
 use crate::configuration::certificates::remove_snakeoil;
@@ -40,9 +40,11 @@ impl ConfigFiles<'_> {
             return Vec::new();
         };
         let auto_conf = settings_in(&self.config.data_dir.join("postgresql.auto.conf"));
+        // `user_settings` includes values from the server's own files. `operator_settings` has only those from pgctl's
+        // configuration.
         let user_settings = self.settings(&conf);
         let operator_settings = self.instance.user_settings().operator_settings(&conf).parameters;
-        let mut all = Vec::new();
+        let mut overridden_settings = Vec::new();
         // If the agent does not manage archiving, the operator's `restore_command` applies whenever the server has an
         // upstream.
         let is_delegated = |name: &str| name == "restore_command" && self.config.wal_commands.is_none();
@@ -53,16 +55,16 @@ impl ConfigFiles<'_> {
         {
             // If the agent only raises a value to a minimum, report that only for a value from pgctl's configuration,
             // not for one from the server's existing files.
-            let wanted = user_settings
+            let configured_value = user_settings
                 .get(managed.name)
                 .filter(|_| operator_settings.contains_key(managed.name) || !managed.is_minimum());
-            let user_values = [auto_conf.get(managed.name), wanted];
+            let user_values = [auto_conf.get(managed.name), configured_value];
             for user_value in user_values
                 .into_iter()
                 .flatten()
                 .filter(|value| !same_value(&managed.value, value))
             {
-                all.push(OverriddenSetting {
+                overridden_settings.push(OverriddenSetting {
                     name: managed.name.to_owned(),
                     user_value: user_value.clone(),
                     our_value: managed.value.clone(),
@@ -70,7 +72,7 @@ impl ConfigFiles<'_> {
                 });
             }
         }
-        all
+        overridden_settings
     }
 
     /// Describes the operator's settings that have no effect, because the agent overrides them or PostgreSQL rejects
@@ -173,7 +175,7 @@ impl ConfigFiles<'_> {
     }
 
     /// Returns the operator's settings. In ascending precedence, they come from the server's own files, the
-    /// cluster-wide settings and `node.toml`.
+    /// cluster-wide settings and `node.toml`. From the files, only `RESPECTED_PARAMETERS` are taken.
     pub(crate) fn settings(self, conf: &ServerConf) -> BTreeMap<String, String> {
         let data_dir = &self.config.data_dir;
         let agent_files = [data_dir.join(INCLUDE_FILE), data_dir.join(CLIENTS_FILE)];
@@ -214,6 +216,7 @@ impl ConfigFiles<'_> {
         let kept = filter_lines(&content, |line| {
             parse_setting(line).is_none_or(|(name, _)| keep(&name))
         });
+        // Append the respected settings to `postgresql.conf` before they are removed here.
         let moved = parse_settings(&String::from_utf8_lossy(&content)).into_iter();
         let moved: String = moved
             .filter(|(name, _)| RESPECTED_PARAMETERS.contains(&name.as_str()))
@@ -250,9 +253,10 @@ impl ConfigFiles<'_> {
                 .certificate_files()
                 .certificate_settings(&user_settings),
         );
-        let needed = logical_slot_feedback();
-        if any_logical(&self.config.data_dir) && owned.iter().all(|owned| owned.name != needed.name) {
-            owned.push(needed);
+        // Add the feedback setting if the data directory has a logical slot, unless it is already managed.
+        let slot_feedback = logical_slot_feedback();
+        if any_logical(&self.config.data_dir) && owned.iter().all(|owned| owned.name != slot_feedback.name) {
+            owned.push(slot_feedback);
         }
         owned
     }
@@ -260,7 +264,7 @@ impl ConfigFiles<'_> {
     /// Returns the contents of `pgctl.conf`. The managed settings follow the operator's, so that they win.
     fn render(self, conf: &ServerConf) -> String {
         let parameters = &self.instance.user_settings().operator_settings(conf).parameters;
-        let main = settings_in(&self.config.data_dir.join("postgresql.conf"));
+        let main_file_settings = settings_in(&self.config.data_dir.join("postgresql.conf"));
         let mut text = String::from(
             "# Written by pgctl-agent. Do not edit: changes are overwritten. Use pgctl config set \
              postgres.NAME=VALUE, or `parameters` in node.toml.\n",
@@ -273,10 +277,11 @@ impl ConfigFiles<'_> {
                 .filter(|(name, value)| !self.rejected.has_parameter(name, value))
                 .map(|(name, value)| (name.as_str(), value)),
         );
+        // A logging default applies only if neither pgctl's configuration nor `postgresql.conf` sets the parameter.
         let defaults = log_defaults(self.config);
         let unset_defaults = defaults
             .iter()
-            .filter(|(name, _)| !parameters.contains_key(**name) && !main.contains_key(**name))
+            .filter(|(name, _)| !parameters.contains_key(**name) && !main_file_settings.contains_key(**name))
             .map(|(name, value)| (*name, value));
         section(&mut text, "logging defaults", unset_defaults);
         if let Some(command) = self.instance.wal_files().standby_restore_command(conf) {
@@ -334,7 +339,7 @@ impl ConfigFiles<'_> {
     /// Writes the agent's block into `pg_hba.conf` and `pg_ident.conf`. Returns whether either file changed.
     pub(crate) fn write_hba_files(self, conf: &ServerConf) -> Result<bool, PgError> {
         let (data_dir, account) = (&self.config.data_dir, self.instance.account());
-        let rollout = self.config.rollout_role.as_deref();
+        let rollout_role = self.config.rollout_role.as_deref();
         let superuser = &self.config.superuser;
         let operator_settings = self.instance.user_settings().operator_settings(conf);
         // The preview role may query the new cluster of a major upgrade before the cutover. Allow it only on a standby,
@@ -343,7 +348,7 @@ impl ConfigFiles<'_> {
             .instance
             .old_server()
             .filter(|_| conf.refuse_clients && conf.upstream.is_some());
-        let preview = old_server.and_then(|old_server| old_server.preview_role.as_deref());
+        let preview_role = old_server.and_then(|old_server| old_server.preview_role.as_deref());
         let mut operator_entries = operator_settings.hba;
         operator_entries.retain(|line| !self.rejected.has_hba_entry(line));
         let mut changed = false;
@@ -353,14 +358,14 @@ impl ConfigFiles<'_> {
                 hba::hba_entries(
                     &self.instance.credentials(),
                     superuser,
-                    rollout,
-                    preview,
+                    rollout_role,
+                    preview_role,
                     &operator_entries,
                 ),
             ),
             (
                 "pg_ident.conf",
-                hba::ident_entries(&account.name, superuser, rollout, &operator_settings.ident),
+                hba::ident_entries(&account.name, superuser, rollout_role, &operator_settings.ident),
             ),
         ] {
             let path = data_dir.join(name);
@@ -375,6 +380,7 @@ impl ConfigFiles<'_> {
     }
 }
 
+/// Appends `settings` to `text` in configuration file syntax, below a comment with `title`.
 fn section<'a>(text: &mut String, title: &str, settings: impl Iterator<Item = (&'a str, &'a String)>) {
     let lines: String = settings.fold(String::new(), |mut lines, (name, value)| {
         // Writing to a string cannot fail.

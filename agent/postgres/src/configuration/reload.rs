@@ -70,6 +70,7 @@ impl Reloader<'_> {
             .instance
             .run_blocking(move |instance| instance.config_files().write_configuration_unsynced(&wanted))
             .await?;
+        // Skip the reload if no file changed and this postmaster has already confirmed the same configuration.
         let confirmed = self
             .instance
             .conf_state()
@@ -83,6 +84,7 @@ impl Reloader<'_> {
             return Ok(admitted);
         }
         tracing::debug!(after = ?begun.elapsed(), "wrote the new server configuration");
+        // Flush the files to disk while the server reloads.
         let (flushed, applied) = tokio::join!(
             self.instance
                 .run_blocking(|instance| instance.config_files().flush_configuration()),
@@ -110,6 +112,8 @@ impl Reloader<'_> {
             .conf_state()
             .confirmed()
             .filter(|confirmed| confirmed.postmaster == postmaster.pid && confirmed.conf == refusing);
+        // The fast path is only for a primary (no `upstream`) whose confirmed configuration is `conf` with clients
+        // refused.
         if conf.refuse_clients || conf.upstream.is_some() || confirmed.is_none() {
             return Ok(false);
         }
@@ -121,14 +125,16 @@ impl Reloader<'_> {
         Ok(true)
     }
 
-    /// Reloads the server and confirms that `conf` is in effect. `confirmed` is the previously confirmed configuration.
+    /// Reloads the server and confirms that `conf` is in effect. If `files_changed`, it also checks the entries of
+    /// `pg_hba.conf`. `confirmed` is the previously confirmed configuration.
     async fn reload_and_confirm(
         self,
         conf: &ServerConf,
         postmaster: &Postmaster,
-        changed: bool,
+        files_changed: bool,
         confirmed: Option<ConfirmedConf>,
     ) -> Result<(), PgError> {
+        // No configuration counts as confirmed until every step below has succeeded.
         self.instance.conf_state().set_confirmed(None);
         postmaster.signal(Signal::SIGHUP)?;
         let priority_pids = self
@@ -136,12 +142,14 @@ impl Reloader<'_> {
             .control_queries()
             .control_values("reload the configuration", RELOAD_FIRST, SQL_TIMEOUT)
             .await?;
-        let names_before = confirmed.map(|confirmed| confirmed.conf.synchronous_standby_names);
+        let previous_standby_names = confirmed.map(|confirmed| confirmed.conf.synchronous_standby_names);
         // Determine whether a process with the old settings could acknowledge a commit. A single PID means that there
         // is no startup process, so the server is a primary. On a standby or during a promotion, no process could. Nor
         // could one under the "unsatisfiable" rule, a `synchronous_standby_names` that no standby can meet.
         let may_acknowledge_commits =
-            priority_pids.len() == 1 && names_before != Some(SyncRule::unsatisfiable());
+            priority_pids.len() == 1 && previous_standby_names != Some(SyncRule::unsatisfiable());
+        // If safety depends on the reload, wait until the postmaster has signaled all its children. Otherwise it is
+        // enough to signal the processes of `RELOAD_FIRST` directly.
         if may_acknowledge_commits || conf.refuse_clients {
             self.wait_for_postmaster().await?;
         } else {
@@ -151,13 +159,14 @@ impl Reloader<'_> {
         }
         self.wait_until_in_effect(conf).await?;
         self.instance.memory().settings_changed();
-        if changed {
+        if files_changed {
             self.check_hba_entries(conf).await?;
         }
         if conf.refuse_clients {
             self.instance.clients().terminate_clients().await?;
         }
-        if may_acknowledge_commits && names_before.as_ref() != Some(&conf.synchronous_standby_names) {
+        if may_acknowledge_commits && previous_standby_names.as_ref() != Some(&conf.synchronous_standby_names)
+        {
             confirm_wal_senders(self.instance).await?;
         }
         self.instance.conf_state().set_confirmed(Some(ConfirmedConf {
@@ -200,15 +209,15 @@ impl Reloader<'_> {
             .config_files()
             .owned_settings(conf)
             .into_iter()
-            .filter(|owned| DYNAMIC_PARAMETERS.contains(&owned.name))
+            .filter(|setting| DYNAMIC_PARAMETERS.contains(&setting.name))
             .collect();
-        // Two remedies are each tried once: reverting `ALTER SYSTEM` values (`reset`), and disabling settings that
-        // PostgreSQL rejects (`config_checked`, and `reloaded` if there were any).
-        let (mut reset, mut config_checked, mut reloaded) = (false, false, false);
+        // Two remedies are each tried once: reverting `ALTER SYSTEM` values, and disabling settings that PostgreSQL
+        // rejects. Each signals another reload if it changes something.
+        let (mut reverted_alter_system, mut config_checked, mut disabled_rejected) = (false, false, false);
         loop {
             let why = match self.find_differences(&wanted).await {
                 // An earlier iteration signaled another reload, so wait until the postmaster has handled it.
-                Ok(differing) if differing.is_empty() && (reset || reloaded) => {
+                Ok(differing) if differing.is_empty() && (reverted_alter_system || disabled_rejected) => {
                     return self.wait_for_postmaster().await;
                 }
                 Ok(differing) if differing.is_empty() => return Ok(()),
@@ -217,8 +226,8 @@ impl Reloader<'_> {
                         .iter()
                         .filter(|difference| difference.by_alter_system)
                         .collect();
-                    if !altered.is_empty() && !reset {
-                        reset = true;
+                    if !altered.is_empty() && !reverted_alter_system {
+                        reverted_alter_system = true;
                         self.reset_altered(&altered).await?;
                     }
                     differing
@@ -229,6 +238,7 @@ impl Reloader<'_> {
                 }
                 Err(error) => error.to_string(),
             };
+            // The reload is slow, so check whether PostgreSQL has rejected a setting.
             if begun.elapsed() >= CHECK_CONFIG_AFTER && !config_checked {
                 config_checked = true;
                 if self
@@ -237,7 +247,7 @@ impl Reloader<'_> {
                     .disable_rejected_settings_async(conf)
                     .await?
                 {
-                    reloaded = true;
+                    disabled_rejected = true;
                     self.signal_reload()?;
                 }
             }
@@ -255,7 +265,7 @@ impl Reloader<'_> {
 
     /// Returns the settings in `wanted` for which the control session still sees another value.
     async fn find_differences(self, wanted: &[ManagedSetting]) -> Result<Vec<Difference>, PgError> {
-        let names: Vec<String> = wanted.iter().map(|owned| sql_literal(owned.name)).collect();
+        let names: Vec<String> = wanted.iter().map(|setting| sql_literal(setting.name)).collect();
         let sql = format!(
             "SELECT name, current_setting(name), sourcefile LIKE '%/postgresql.auto.conf' \
              FROM pg_settings WHERE name IN ({}) \
@@ -267,6 +277,7 @@ impl Reloader<'_> {
             .control_queries()
             .control_rows("read the current settings", &sql, SQL_TIMEOUT)
             .await?;
+        // Maps each name to its current value, and whether `ALTER SYSTEM` set it.
         let current_values: BTreeMap<String, (String, bool)> = rows
             .into_iter()
             .filter_map(|mut row| {
@@ -275,11 +286,11 @@ impl Reloader<'_> {
                 Some((row.get_mut(0)?.take()?, (value, altered)))
             })
             .collect();
-        let differing = wanted.iter().filter_map(|owned| {
-            let (value, by_alter_system) = current_values.get(owned.name).cloned().unwrap_or_default();
-            let same = value == owned.value || same_value(&owned.value, &value);
+        let differing = wanted.iter().filter_map(|setting| {
+            let (value, by_alter_system) = current_values.get(setting.name).cloned().unwrap_or_default();
+            let same = value == setting.value || same_value(&setting.value, &value);
             (!same).then_some(Difference {
-                name: owned.name,
+                name: setting.name,
                 value,
                 by_alter_system,
             })
@@ -421,6 +432,7 @@ async fn confirm_wal_senders(instance: &Instance) -> Result<(), PgError> {
     if pids.is_empty() {
         return Ok(());
     }
+    // A sender is confirmed once its standby has flushed up to this position, which is read after the reload.
     let marker_lsn = instance.checkpoints().current_wal_flush().await?;
     let unconfirmed_senders_sql = format!(
         "SELECT pid FROM pg_stat_get_wal_senders() WHERE pid IN ({}) AND (flush_lsn IS NULL OR flush_lsn < '{marker_lsn}')",

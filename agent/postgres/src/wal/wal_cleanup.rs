@@ -15,13 +15,15 @@ use std::collections::BTreeMap;
 /// Returns zero if the slot retains no WAL, including if the next field marks it as invalidated. Returns `None` if the
 /// file is invalid.
 fn restart_lsn(state: &[u8]) -> Option<Lsn> {
+    // Bytes 4 to 7 hold the checksum of everything after them. Bytes 96 to 103 hold `restart_lsn`.
     let checksum = u32::from_ne_bytes(state.get(4..8)?.try_into().ok()?);
     let lsn = u64::from_ne_bytes(state.get(96..104)?.try_into().ok()?);
     let invalidated = state.get(104..108)? != [0; 4];
     (checksum == crc32c::crc32c(state.get(8..)?)).then_some(Lsn(if invalidated { 0 } else { lsn }))
 }
 
-/// The end position in the name of a WAL summary file.
+/// Returns the end position in the name of a WAL summary file. It follows 24 hexadecimal digits: 8 for the timeline and
+/// 16 for the start position.
 fn summary_end(name: &str) -> Option<Lsn> {
     u64::from_str_radix(name.strip_suffix(".summary")?.get(24..)?, 16)
         .ok()
@@ -37,15 +39,17 @@ impl WalArchiver<'_> {
     pub async fn archive_serves_standbys(self, was_primary: bool) -> Result<bool, PgError> {
         self.instance
             .run_blocking(move |instance| {
+                // pgctl supplies the archive and restore commands.
                 if instance.config().wal_commands.is_some() {
                     return Ok(instance.major() >= RESTORE_COMMAND_RELOAD_VERSION);
                 }
+                // The commands are the operator's, so both archiving and a `restore_command` must be configured.
                 let archives = file_settings(instance.data_dir())
                     .get("archive_mode")
                     .is_some_and(|mode| {
                         mode.eq_ignore_ascii_case("always") || (was_primary && same_value("on", mode))
                     });
-                let restore = match instance.conf_state().last_conf() {
+                let restore_command = match instance.conf_state().last_conf() {
                     Some(conf) => instance.config_files().settings(&conf).remove("restore_command"),
                     None => instance
                         .user_settings()
@@ -53,7 +57,7 @@ impl WalArchiver<'_> {
                         .parameters
                         .remove("restore_command"),
                 };
-                Ok(archives && restore.is_some_and(|command| !command.trim().is_empty()))
+                Ok(archives && restore_command.is_some_and(|command| !command.trim().is_empty()))
             })
             .await
     }
@@ -62,21 +66,21 @@ impl WalArchiver<'_> {
     /// needs WAL, or `None` if that is unknown.
     ///
     /// `members` has the other members' control files by slot name, because a stopped server's slots do not advance.
-    /// The slots in `ignored` retain nothing.
+    /// The slots in `ignored_slots` retain nothing.
     pub async fn wal_horizon(
         self,
         members: BTreeMap<String, ControlFile>,
-        ignored: Vec<String>,
+        ignored_slots: Vec<String>,
     ) -> Result<Option<Lsn>, PgError> {
         self.instance
-            .run_blocking(move |instance| instance.wal_archiver().read_wal_horizon(&members, &ignored))
+            .run_blocking(move |instance| instance.wal_archiver().read_wal_horizon(&members, &ignored_slots))
             .await
     }
 
     fn read_wal_horizon(
         self,
         members: &BTreeMap<String, ControlFile>,
-        ignored: &[String],
+        ignored_slots: &[String],
     ) -> Result<Option<Lsn>, PgError> {
         let data_dir = self.config.data_dir.as_path();
         // With a backup label, recovery starts at the label's checkpoint, not at the control file's.
@@ -91,22 +95,26 @@ impl WalArchiver<'_> {
             .and_then(|file| file.sync_all())
             .map_err(PgError::file("flush", &path))?;
 
-        // Start with what crash recovery and `wal_keep_size` need, then lower the horizon for the summarizer and each
-        // slot.
+        // `wal_keep_size` counts back from the end of the WAL. Estimate that end from the checkpoint and the complete
+        // segments, which have an archive status file.
         let settings = file_settings(data_dir);
-        let mut end = control.file.checkpoint;
+        let mut wal_end = control.file.checkpoint;
         for suffix in [".ready", ".done"] {
             let complete = segments(data_dir, suffix, control.segment_size)?;
-            end = complete.iter().fold(end, |end, segment| end.max(segment.end));
+            wal_end = complete
+                .iter()
+                .fold(wal_end, |wal_end, segment| wal_end.max(segment.end));
         }
         let keep_mib = settings
             .get("wal_keep_size")
             .and_then(|size| size.strip_suffix("MB")?.parse::<u64>().ok());
-        // `None` sorts first, so one unknown requirement retains all WAL.
+        // Start with what `wal_keep_size` and crash recovery need. Each further requirement lowers the horizon with
+        // `min`. An unknown requirement is `None`, which is less than any `Some`, so it retains all WAL.
         let mut horizon = keep_mib
-            .map(|mib| Lsn(end.0.saturating_sub(mib.saturating_mul(1 << 20))))
+            .map(|mib| Lsn(wal_end.0.saturating_sub(mib.saturating_mul(1 << 20))))
             .min(Some(control.file.redo));
 
+        // The WAL summarizer of PostgreSQL 17 and later needs the WAL after its newest summary.
         if self.instance.major() >= 17
             && settings
                 .get("summarize_wal")
@@ -116,26 +124,27 @@ impl WalArchiver<'_> {
             horizon = horizon.min(names.iter().rev().find_map(|name| summary_end(name)));
         }
 
+        // Each replication slot needs the WAL from its `restart_lsn` onward.
         let history = wal_files::history(data_dir, control.file.newest_timeline()).ok();
-        let slots = data_dir.join("pg_replslot");
-        for name in file_names(&slots)? {
+        let slots_dir = data_dir.join("pg_replslot");
+        for name in file_names(&slots_dir)? {
             // The server discards a slot whose creation or removal was interrupted.
-            if name.ends_with(".tmp") || ignored.contains(&name) {
+            if name.ends_with(".tmp") || ignored_slots.contains(&name) {
                 continue;
             }
-            let path = slots.join(&name).join("state");
-            let restart = restart_lsn(&os_account::read(&path).map_err(PgError::file("read", &path))?);
+            let path = slots_dir.join(&name).join("state");
+            let slot_restart = restart_lsn(&os_account::read(&path).map_err(PgError::file("read", &path))?);
             // A member whose checkpoint is on this server's history needs no WAL before that checkpoint's redo
             // position, even if its slot is older.
             let member = members.get(&name).filter(|member| {
-                let fork = history
+                let leaves_history_at = history
                     .as_ref()
                     .and_then(|history| history.end_of(member.timeline));
-                member.system_id == control.file.system_id && Some(member.checkpoint) < fork
+                member.system_id == control.file.system_id && Some(member.checkpoint) < leaves_history_at
             });
             // Zero means that the slot reserves no WAL.
-            if restart != Some(Lsn(0)) {
-                horizon = horizon.min(restart.max(member.map(|member| member.redo)));
+            if slot_restart != Some(Lsn(0)) {
+                horizon = horizon.min(slot_restart.max(member.map(|member| member.redo)));
             }
         }
         Ok(horizon)
@@ -149,18 +158,21 @@ impl WalArchiver<'_> {
     pub async fn remove_archived_wal(
         self,
         members: BTreeMap<String, ControlFile>,
-        ignored: Vec<String>,
+        ignored_slots: Vec<String>,
     ) -> Result<usize, PgError> {
         self.instance
             .run_blocking(move |instance| {
                 let data_dir = instance.data_dir();
-                let horizon = instance.wal_archiver().read_wal_horizon(&members, &ignored)?;
+                let horizon = instance
+                    .wal_archiver()
+                    .read_wal_horizon(&members, &ignored_slots)?;
                 let mut removed = 0;
                 for segment in segments(
                     data_dir,
                     ".done",
                     instance.data_directory().existing_control()?.segment_size,
                 )? {
+                    // Stop if another operation has claimed the data directory.
                     if instance.data_directory().job().is_some() {
                         break;
                     }

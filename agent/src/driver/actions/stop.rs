@@ -25,6 +25,7 @@ pub(super) const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Stops a server that may not run here. If its shutdown stalls, it is killed and the stall is returned as the error.
 pub async fn stop(server: &ManagedServer) -> Result<(), PerformError> {
+    // The lock also guards the configuration that was last applied, which is unknown after a stop.
     let mut applied = server.operation_lock.lock().await;
     applied.conf = None;
     if let Err(error) = server
@@ -43,6 +44,7 @@ pub async fn stop(server: &ManagedServer) -> Result<(), PerformError> {
 /// Records a stalled shutdown as an event, and as the outcome of this node's turn in a rolling restart.
 pub(super) fn report_kill(node: &Arc<Node>, error: &impl std::fmt::Display) {
     let state = node.consensus.state();
+    // The rolling restart, if it is currently this node's turn.
     let restart = state
         .restart
         .as_ref()
@@ -82,12 +84,14 @@ pub async fn stop_primary(
     epoch: Epoch,
 ) -> Result<(), PerformError> {
     node.run_hooks(HookEvent::BeforeDemotion).await;
+    // Close the write gate, so that this node no longer reports that it is ready for clients that write.
     node.set_write_gate(None);
     let deadline = Duration::from_millis(node.consensus.state().settings.switchover_deadline_ms);
-    let applied = server.operation_lock.lock().await;
+    let operation_guard = server.operation_lock.lock().await;
     // The confirmation names the data directory, together with the position at which its WAL ends.
     let data_dir_id = server.instance.observer().data_id().await;
     let is_switchover = node.consensus.state().switchover.is_some();
+    // A switchover can also have this node as its target.
     let changes_primary = node
         .consensus
         .state()
@@ -110,7 +114,7 @@ pub async fn stop_primary(
             let _ = tokio::time::timeout(FENCE_TIMEOUT, server.fencer.on_shutdown(epoch, clean_end)).await;
             // The next primary's first commit may need this node as its standby. So in a switchover, stop waiting for
             // the remaining processes if the next primary is still not chosen or not yet promoted.
-            let urgent = async {
+            let next_primary_is_late = async {
                 loop {
                     tokio::time::sleep(URGENT_EXIT_TIMEOUT).await;
                     let state = node.consensus.state();
@@ -119,10 +123,10 @@ pub async fn stop_primary(
                     }
                 }
             };
-            finish_shutdown(server, urgent).await
+            finish_shutdown(server, next_primary_is_late).await
         }
         Err(error) => {
-            drop(applied);
+            drop(operation_guard);
             tracing::error!(%error, "the shutdown did not end in time; killing the server");
             report_kill(node, &error);
             node.lease.stop_renewing(epoch);

@@ -1,8 +1,11 @@
-//! Before a major upgrade switches clients to the other cluster (the target), waits for that cluster's standbys to
-//! synchronize the slots for reverse replication, which keeps the cluster that loses the clients up to date.
+//! Waits until standbys have copies of the logical slots for reverse replication.
 //!
-//! From PostgreSQL 17 on, standbys synchronize slots automatically, but poll rarely on an idle server. Without this
-//! wait, a failover just after the switch would make rollback impossible.
+//! A major upgrade switches clients from one cluster to another. Afterward, reverse replication keeps the cluster that
+//! lost the clients up to date, so that a rollback is possible. Its slots are on the primary that receives the clients.
+//! If that primary failed over before its standbys had copies of the slots, rollback would be impossible.
+//!
+//! From PostgreSQL 17 on, standbys synchronize slots automatically, but poll rarely on an idle server. So before the
+//! switch, this module prompts them and waits.
 
 use crate::config::HostPort;
 use crate::upgrade::cutover::database_pair::DatabasePair;
@@ -19,7 +22,8 @@ use tokio::time::Instant;
 const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Makes every standby of `to` synchronize the new slots. Returns the standbys that timed out or failed.
+/// Makes every standby of `to`, the primary that will receive the clients, synchronize the new slots. There is one slot
+/// for each database in `pairs`. Returns the standbys that timed out or failed.
 pub(in crate::upgrade) async fn synchronize_to_standbys(
     to: &Primary,
     pairs: &[DatabasePair],
@@ -27,6 +31,7 @@ pub(in crate::upgrade) async fn synchronize_to_standbys(
     let Some(first) = pairs.first() else {
         return Ok(Vec::new());
     };
+    // `first.to` is a session on the primary `to`.
     if !supports_failover_slots(&first.to).await? {
         return Ok(Vec::new());
     }
@@ -38,6 +43,7 @@ pub(in crate::upgrade) async fn synchronize_to_standbys(
         .collect();
     let names = names.join(", ");
     let standbys = to.standbys();
+    // Wait for all standbys concurrently. Each yields its address if it failed.
     let copying = join_all(standbys.iter().map(|standby| async {
         let copied = wait_for_slot_copies(standby, &names, pairs.len(), deadline).await;
         if let Err(why) = &copied {
@@ -46,6 +52,7 @@ pub(in crate::upgrade) async fn synchronize_to_standbys(
         copied.is_err().then(|| standby.address.clone())
     }));
     tokio::pin!(copying);
+    // Keep advancing the slots on the primary until all of those waits have ended.
     loop {
         tokio::select! {
             unsynchronized = &mut copying => {
@@ -74,7 +81,8 @@ async fn advance_slots(primary: &Session, names: &str) -> Result<(), UpgradeErro
     query_without_timeout(primary, &sql).await.map(drop)
 }
 
-/// Waits until `standby` has a permanent copy of all `count` slots. `names` lists them as SQL literals.
+/// Waits until `standby` has a permanent copy of all `count` slots. `names` lists them as SQL literals. The type
+/// `Primary` serves here only to connect to the standby.
 async fn wait_for_slot_copies(
     standby: &Primary,
     names: &str,

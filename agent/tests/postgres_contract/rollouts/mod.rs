@@ -56,6 +56,7 @@ fn crash_at_any_point_gives_same_result() {
     on_each_version(|fixture| async move {
         let mut harness = RolloutHarness::new(&fixture).await;
         harness.reset().await;
+        // An uninterrupted run gives the expected result and the number of operations at which a crash can happen.
         let steps = harness.plan(CHANGE).await;
         let crash_plan = CrashPlan::none();
         harness.start_rollout(&steps);
@@ -76,6 +77,7 @@ fn crash_at_any_point_gives_same_result() {
             steps.len()
         );
         for number in 0..operations {
+            // Choose the crashes to try at this operation. By default, the kinds of `AGENT_CRASHES` take turns.
             let kinds = match number {
                 _ if tries_all_crashes => vec![
                     CrashKind::Before,
@@ -92,12 +94,12 @@ fn crash_at_any_point_gives_same_result() {
             for crash in kinds {
                 harness.reset().await;
                 harness.start_rollout(&steps);
-                let first = harness.run_agent(&CrashPlan::at(number, crash)).await;
+                let first_outcome = harness.run_agent(&CrashPlan::at(number, crash)).await;
                 // In half of the cases, the next agent runs as if after a failover.
                 if number % 2 == 0 {
                     harness.begin_epoch();
                 }
-                let outcome = match first {
+                let outcome = match first_outcome {
                     RunOutcome::Crashed => harness.run_agent(&CrashPlan::none()).await,
                     stopped @ RunOutcome::Settled(_) => stopped,
                 };
@@ -129,6 +131,7 @@ fn in_flight_commit_is_not_repeated() {
             "UPDATE orders SET touched = touched + 1",
             "BEGIN; UPDATE orders SET touched = touched + 1 WHERE id = 1; ALTER TABLE customers ADD COLUMN extra int; COMMIT",
         ] {
+            // Run the change once without a crash and once with a crash during the slow commit. The results must match.
             let mut snapshots = Vec::new();
             for crash_plan in [
                 CrashPlan::none(),
@@ -163,13 +166,13 @@ fn in_flight_commit_is_not_repeated() {
 #[test]
 fn random_changes_survive_random_crashes() {
     let seeds = std::env::var("PGCTL_ROLLOUT_SEEDS").map_or(SEEDS, |text| text.parse().unwrap());
-    let first = std::env::var("PGCTL_ROLLOUT_SEED").map_or(0, |text| text.parse().unwrap());
+    let first_seed = std::env::var("PGCTL_ROLLOUT_SEED").map_or(0, |text| text.parse().unwrap());
     on_each_version(|fixture| async move {
         let mut harness = RolloutHarness::new(&fixture).await;
         harness.reset().await;
         let before = harness.snapshot().await;
         let mut undone = 0;
-        for seed in first..first + seeds {
+        for seed in first_seed..first_seed + seeds {
             let mut rng = StdRng::seed_from_u64(seed);
             let script = changes::random(&mut rng);
             let context = format!("seed {seed}:\n{script}");
@@ -177,19 +180,21 @@ fn random_changes_survive_random_crashes() {
             let steps = harness.plan(&script).await;
             let crash_plan = CrashPlan::none();
             harness.start_rollout(&steps);
-            // An uninterrupted run gives the expected result. The second run has random crashes, failovers and undo
-            // requests.
+            // An uninterrupted run gives the expected result.
             let (outcome, operations) = (harness.run_agent(&crash_plan).await, crash_plan.operations());
             let (message, baseline) = (harness.message(), harness.snapshot().await);
 
             harness.reset().await;
             harness.start_rollout(&steps);
+            // The second run has random crashes, failovers (`begin_epoch`) and undo requests. `expected` holds the
+            // outcome and the snapshot. After an undo, the snapshot must be the one from before the change.
             let mut expected = (outcome, baseline);
             let mut crashes_left: u32 = rng.random_range(1..6);
             let result = loop {
                 let crash_plan = if crashes_left == 0 {
                     CrashPlan::none()
                 } else {
+                    // One crash in 20 includes the server.
                     let crash = match rng.random_range(0..20) {
                         0 => CrashKind::WithServer,
                         number => AGENT_CRASHES[number % AGENT_CRASHES.len()],

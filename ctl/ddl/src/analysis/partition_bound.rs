@@ -73,6 +73,7 @@ fn normalize_timestamp(text: &str) -> Option<String> {
 impl Bound {
     /// Parses `FOR VALUES ...`. Returns `None` for DEFAULT, hash and multicolumn bounds.
     pub(super) fn parse(bound: &str) -> Option<Bound> {
+        // The prefix makes the bound a complete statement for the tokenizer.
         with_tokens("ALTER TABLE t ATTACH PARTITION p ", bound, Bound::from_tokens)?
     }
 
@@ -88,6 +89,7 @@ impl Bound {
         }
         let from = strip(tokens, &["from"])?;
         let to = from.iter().position(|token| token.is("to"))?;
+        // Returns `Some(None)` for an unbounded limit, and `None` for an unsupported one.
         let limit = |tokens: &[SqlToken<'_>], unbounded_keyword: &str| match unparenthesized(tokens)? {
             [token] if token.is(unbounded_keyword) => Some(None),
             inner => Some(Some(Limit(constant(inner, None)?))),
@@ -107,18 +109,20 @@ impl Bound {
         not_null: bool,
         checks: &[&Expr],
     ) -> bool {
-        let range = ValueRange::from_checks(key, key_type, checks);
-        if !(not_null || range.not_null) {
+        let allowed = ValueRange::from_checks(key, key_type, checks);
+        if !(not_null || allowed.not_null) {
             return false;
         }
-        let at_least = |limit: &Value| match (&range.lower, &range.one_of) {
+        // These two closures tell whether all allowed values are at or above a limit, or strictly below it. Either a
+        // comparison or a list of values can prove that.
+        let all_at_least = |limit: &Value| match (&allowed.lower, &allowed.one_of) {
             (Some((lower, _)), _) if lower.compare(limit).is_some_and(Ordering::is_ge) => true,
             (_, Some(values)) => values
                 .iter()
                 .all(|value| value.compare(limit).is_some_and(Ordering::is_ge)),
             _ => false,
         };
-        let below = |limit: &Value| match (&range.upper, &range.one_of) {
+        let all_below = |limit: &Value| match (&allowed.upper, &allowed.one_of) {
             (Some((upper, included)), _)
                 if upper
                     .compare(limit)
@@ -133,13 +137,13 @@ impl Bound {
         };
         match self {
             Bound::Range(from, to) => {
-                from.as_ref().is_none_or(|from| at_least(&from.0))
-                    && to.as_ref().is_none_or(|to| below(&to.0))
+                from.as_ref().is_none_or(|from| all_at_least(&from.0))
+                    && to.as_ref().is_none_or(|to| all_below(&to.0))
             }
-            Bound::List(list) => range.one_of.is_some_and(|values| {
+            Bound::List(list) => allowed.one_of.is_some_and(|values| {
                 values.iter().all(|value| {
                     list.iter()
-                        .any(|one| one.0.compare(value).is_some_and(Ordering::is_eq))
+                        .any(|element| element.0.compare(value).is_some_and(Ordering::is_eq))
                 })
             }),
         }
@@ -147,12 +151,13 @@ impl Bound {
 
     /// Returns whether every row that satisfies `checks` is outside the bound.
     pub(super) fn is_excluded(&self, key: &str, key_type: Option<&TypeName>, checks: &[&Expr]) -> bool {
-        let range = ValueRange::from_checks(key, key_type, checks);
+        let allowed = ValueRange::from_checks(key, key_type, checks);
         match self {
             Bound::Range(from, to) => {
+                // The allowed values must all lie below the range, or all at or above its exclusive end.
                 let below =
                     from.as_ref()
-                        .zip(range.upper.as_ref())
+                        .zip(allowed.upper.as_ref())
                         .is_some_and(|(from, (upper, included))| {
                             upper
                                 .compare(&from.0)
@@ -160,14 +165,14 @@ impl Bound {
                         });
                 let above = to
                     .as_ref()
-                    .zip(range.lower.as_ref())
+                    .zip(allowed.lower.as_ref())
                     .is_some_and(|(to, (lower, _))| lower.compare(&to.0).is_some_and(Ordering::is_ge));
                 below || above
             }
-            Bound::List(list) => range.one_of.is_some_and(|values| {
+            Bound::List(list) => allowed.one_of.is_some_and(|values| {
                 values.iter().all(|value| {
                     list.iter()
-                        .all(|one| one.0.compare(value).is_some_and(Ordering::is_ne))
+                        .all(|element| element.0.compare(value).is_some_and(Ordering::is_ne))
                 })
             }),
         }
@@ -189,6 +194,7 @@ impl BoundConditions {
         // The prefix makes the bound a complete statement for the tokenizer. Token offsets include its length.
         const BEFORE: &str = "ALTER TABLE t ATTACH PARTITION p ";
         let key = quote(key);
+        // Returns the original SQL text of some tokens.
         let text = |tokens: &[SqlToken<'_>]| {
             let (first, last) = (tokens.first()?, tokens.last()?);
             bound.get(first.start - BEFORE.len()..last.end() - BEFORE.len())
@@ -213,6 +219,7 @@ impl BoundConditions {
                 inner if split(inner, ",").len() == 1 => Some(Some(text(inner)?.to_owned())),
                 _ => None,
             };
+            // Each limit is its SQL text, or `None` if it is unbounded. It adds one comparison to each condition.
             let low = limit(&from[..to], "minvalue")?;
             let high = limit(&from[to + 1..], "maxvalue")?;
             let (mut within, mut outside) = (format!("{key} IS NOT NULL"), format!("{key} IS NULL"));
@@ -226,10 +233,9 @@ impl BoundConditions {
         })?
     }
 
-    /// Builds the conditions for a list bound. `values` holds its non-null elements, and `null` is whether it includes
-    /// NULL.
-    fn from_list(key: &str, values: &str, null: bool) -> BoundConditions {
-        match (values.is_empty(), null) {
+    /// Builds the conditions for a list bound. `values` holds its non-null elements, separated by commas.
+    fn from_list(key: &str, values: &str, includes_null: bool) -> BoundConditions {
+        match (values.is_empty(), includes_null) {
             (true, _) => BoundConditions {
                 within: format!("{key} IS NULL"),
                 outside: format!("{key} IS NOT NULL"),
@@ -285,6 +291,7 @@ impl ValueRange {
         if let Some(inner) = unparenthesized(condition) {
             return self.add_condition(inner, key, key_type);
         }
+        // `key BETWEEN low AND high` is two comparisons.
         if let [name, between, rest @ ..] = condition
             && is_key(name, key)
             && between.is("between")
@@ -295,6 +302,7 @@ impl ValueRange {
             }
             return;
         }
+        // Each part of a conjunction narrows the range separately.
         let parts = split(condition, "and");
         if parts.len() > 1 {
             for part in parts {
@@ -302,6 +310,7 @@ impl ValueRange {
             }
             return;
         }
+        // The remaining forms are `key IS NOT NULL`, `key IN (...)`, and a comparison of the key with a constant.
         match condition {
             [name, is, not, null] if is_key(name, key) && is.is("is") && not.is("not") && null.is("null") => {
                 self.not_null = true;
@@ -313,6 +322,7 @@ impl ValueRange {
                 self.one_of = values.unwrap_or(None).or(self.one_of.take());
             }
             [name, rest @ ..] if is_key(name, key) => {
+                // An operator such as `<=` may consist of several tokens.
                 let symbols = rest
                     .iter()
                     .take_while(|token| token.kind == SqlTokenKind::Symbol && is_comparison(token.text));
@@ -362,24 +372,24 @@ fn unparenthesized<'w, 'a>(tokens: &'w [SqlToken<'a>]) -> Option<&'w [SqlToken<'
 
 /// Splits at each `by` outside parentheses, except the AND of a BETWEEN.
 fn split<'w, 'a>(tokens: &'w [SqlToken<'a>], by: &str) -> Vec<&'w [SqlToken<'a>]> {
-    let (mut depth, mut betweens) = (0_i32, 0_u32);
-    let outside = |token: &SqlToken<'_>| {
+    let (mut depth, mut open_betweens) = (0_i32, 0_u32);
+    let is_separator = |token: &SqlToken<'_>| {
         if token.is("(") {
             depth += 1;
         } else if token.is(")") {
             depth -= 1;
         }
         if depth == 0 && token.is("between") {
-            betweens += 1;
+            open_betweens += 1;
         }
         let separates = depth == 0 && token.is(by);
-        if separates && by == "and" && betweens > 0 {
-            betweens -= 1;
+        if separates && by == "and" && open_betweens > 0 {
+            open_betweens -= 1;
             return false;
         }
         separates
     };
-    tokens.split(outside).collect()
+    tokens.split(is_separator).collect()
 }
 
 /// Returns the rest of `tokens` if they begin with the keywords `first`.
@@ -396,6 +406,7 @@ fn constant(tokens: &[SqlToken<'_>], key_type: Option<&TypeName>) -> Option<Valu
     if let Some(inner) = unparenthesized(tokens) {
         return constant(inner, key_type);
     }
+    // Separate the value from its type, which is written as `value::type` or as `type 'value'`.
     let colons = tokens.iter().position(|token| token.text.starts_with(':'));
     let (value, cast) = tokens.split_at(colons.unwrap_or(tokens.len()));
     let cast: Vec<&str> = cast
@@ -415,12 +426,14 @@ fn constant(tokens: &[SqlToken<'_>], key_type: Option<&TypeName>) -> Option<Valu
         return None;
     }
     match value {
-        [one] if one.kind == SqlTokenKind::Number => one.text.parse().ok().map(Value::Number),
-        [minus, one] if minus.is("-") && one.kind == SqlTokenKind::Number => {
-            one.text.parse::<i128>().ok().map(|number| Value::Number(-number))
-        }
-        [one] if one.kind == SqlTokenKind::String => {
-            let inner = one.text.strip_prefix('\'')?.strip_suffix('\'')?;
+        [literal] if literal.kind == SqlTokenKind::Number => literal.text.parse().ok().map(Value::Number),
+        [minus, literal] if minus.is("-") && literal.kind == SqlTokenKind::Number => literal
+            .text
+            .parse::<i128>()
+            .ok()
+            .map(|number| Value::Number(-number)),
+        [literal] if literal.kind == SqlTokenKind::String => {
+            let inner = literal.text.strip_prefix('\'')?.strip_suffix('\'')?;
             Some(Value::Text(inner.to_owned()))
         }
         _ => None,
@@ -479,6 +492,7 @@ mod tests {
         let tens = "FOR VALUES FROM (0) TO (10)";
         let may = "FOR VALUES FROM ('2024-05-01') TO ('2024-06-01')";
         let list = "FOR VALUES IN ('a', 'b')";
+        // Each case has a bound, a CHECK condition, and whether the condition implies and excludes the bound.
         for (bound, check, implied, excluded) in [
             (tens, "k IS NOT NULL AND k >= 0 AND k < 10", true, false),
             (tens, "((k IS NOT NULL) AND ((k >= 3) AND (k <= 9)))", true, false),

@@ -275,6 +275,7 @@ async fn schema_after(server: &Server, client: &Client, script: &str) -> anyhow:
             break;
         }
     }
+    // Undo the script's session state. With an empty search path, the snapshot qualifies every name.
     let _ = client.batch_execute("ROLLBACK").await;
     client
         .batch_execute("RESET ALL; SET search_path = ''")
@@ -294,8 +295,9 @@ async fn schema_after(server: &Server, client: &Client, script: &str) -> anyhow:
     outcome.map(|()| snapshot)
 }
 
-/// Returns the safer form of the script, after checking that it was handled as expected.
-fn safer(version: u16, sql: &str, expected_fix: ExpectedFix) -> anyhow::Result<String> {
+/// Lints `sql` for the major `version`, and returns the safer form of the script. Fails if the linter did not handle it
+/// as `expected_fix` says.
+fn checked_safer_sql(version: u16, sql: &str, expected_fix: ExpectedFix) -> anyhow::Result<String> {
     let options = Options {
         pg: version,
         ..Options::default()
@@ -303,7 +305,7 @@ fn safer(version: u16, sql: &str, expected_fix: ExpectedFix) -> anyhow::Result<S
     let analyzed =
         |text: &str| lint(&[("x.sql".to_owned(), text.to_owned())], schema(SETUP), &options).remove(0);
     let file = analyzed(sql);
-    let (text, count) = apply_fixes(sql, &file);
+    let (text, fix_count) = apply_fixes(sql, &file);
     let expected_fix = match expected_fix {
         ReplacedSince(since, _) if version >= since => Replaced,
         ReplacedSince(_, rule) => Suggested(rule),
@@ -315,12 +317,13 @@ fn safer(version: u16, sql: &str, expected_fix: ExpectedFix) -> anyhow::Result<S
             .flat_map(|analyzed| &analyzed.verdict.findings)
     };
     match expected_fix {
-        Replaced if count == 0 => Err(anyhow!("not replaced: {:?}", findings().collect::<Vec<_>>())),
+        Replaced if fix_count == 0 => Err(anyhow!("not replaced: {:?}", findings().collect::<Vec<_>>())),
+        // A second fix must find nothing more to replace.
         Replaced => match apply_fixes(&text, &analyzed(&text)) {
             (_, 0) => Ok(text),
             (again, _) => Err(anyhow!("{text}\nis replaced again:\n{again}")),
         },
-        Unchanged | Suggested(_) if count > 0 => Err(anyhow!("replaced: {text}")),
+        Unchanged | Suggested(_) if fix_count > 0 => Err(anyhow!("replaced: {text}")),
         Unchanged
             if !findings().any(|finding| finding.message.contains("leave the statement unchanged: ")) =>
         {
@@ -331,6 +334,7 @@ fn safer(version: u16, sql: &str, expected_fix: ExpectedFix) -> anyhow::Result<S
         }
         Unchanged | ReplacedSince(..) => Ok(text),
         Suggested(rule) => {
+            // Replace the script's last statement with the SQL that the rule suggests.
             let last: &AnalyzedStatement = file.statements.last().context("no statement")?;
             let suggestion = last.verdict.findings.iter().find(|finding| finding.rule == rule);
             let suggestion = suggestion.ok_or_else(|| anyhow!("no {rule}: {:?}", last.verdict.findings))?;
@@ -383,6 +387,7 @@ fn shadow_column_stays_in_sync_and_replaces_original() {
                 .expect("the table should be created");
             for segment in split(safe) {
                 client.batch_execute(segment.text).await.expect(segment.text);
+                // Once the trigger exists, insert a row as a client would during the change.
                 if segment.text.starts_with("CREATE TRIGGER") {
                     let concurrent_insert = "INSERT INTO \"T\" VALUES (3, '3')";
                     client
@@ -413,7 +418,7 @@ fn safer_sql_produces_the_same_schema() {
         for (expected_fix, sql) in supported
             .flat_map(|(expected_fix, _, scripts)| scripts.iter().map(move |sql| (expected_fix, sql)))
         {
-            let text = match safer(server.version, sql, *expected_fix) {
+            let text = match checked_safer_sql(server.version, sql, *expected_fix) {
                 Ok(text) => text,
                 Err(why) => {
                     failures.push(format!("{sql}\n  {why}"));

@@ -1,13 +1,12 @@
-//! The timelines that grants have reserved, and what a WAL position on them proves.
+//! Answers questions about WAL positions and timelines from the history of grants.
 //!
-//! A *grant* is the log entry that makes a node the lease holder (the primary) for a numbered period, an *epoch*, and
-//! reserves a timeline for it. `history` lists the recent grants. A grant is accepted only if the node, at WAL position
-//! `G`, has every commit acknowledged earlier. Any node at or beyond `G` has those commits too: on the same timeline it
-//! has all WAL up to `G`, and on a later granted timeline its WAL comes from a primary that passed the same check. A
-//! later failover can therefore rely on any node that has reached `G`, and needs neither that lease holder nor its
-//! standbys.
+//! A grant is the log entry that makes a node the primary (the lease holder) for a new epoch, and reserves a timeline
+//! for it. `history` lists the recent grants, each with the node's WAL position at that time.
 //!
-//! See "Reusing a grant as proof" in `docs/safety.md`.
+//! A grant is accepted only if the node has every commit that was acknowledged earlier. So any node that has reached
+//! the grant's position has those commits too: on the same timeline it has the same WAL, and on a later granted
+//! timeline its WAL comes from a primary that passed the same check. A later failover can rely on such a node, and
+//! needs neither that lease holder nor its standbys. See "Reusing a grant as proof" in `docs/safety.md`.
 
 use super::{Cause, ClusterState, EpochRecord};
 use crate::ids::{DataId, Epoch, NodeId};
@@ -18,6 +17,7 @@ impl ClusterState {
     /// retained grant count as granted; they are behind all retained ones.
     #[must_use]
     pub fn was_granted(&self, timeline: TimelineId) -> bool {
+        // Grants up to `granted_before` are from before this cluster became a standby cluster, and prove nothing.
         let relevant_grants = self
             .history
             .iter()
@@ -27,11 +27,11 @@ impl ClusterState {
             || granted_timelines.any(|granted| granted == timeline)
     }
 
-    /// Returns whether the timelines written without a grant, up to `timeline`, have numbers that no grant has.
-    /// `pg_rewind` compares timelines only by number.
+    /// Returns whether `pg_rewind` can tell a node's ungranted timelines from the granted ones. It compares timelines
+    /// only by number, so no grant may have reserved any of their numbers.
     ///
-    /// `last_good` is the last epoch in whose timeline history the data was seen. Without it, only `timeline` itself is
-    /// checked.
+    /// `last_good` is the last epoch in whose timeline history the node's data was seen. The ungranted timelines are
+    /// those after that epoch's, up to `timeline`. Without `last_good`, only `timeline` itself is checked.
     #[must_use]
     pub fn timelines_are_distinguishable(&self, last_good: Option<Epoch>, timeline: TimelineId) -> bool {
         let last_good_grant =
@@ -72,7 +72,8 @@ impl ClusterState {
         Some(end.lsn.bytes_since(shared_lsn))
     }
 
-    /// Returns whether a node at `position` has every commit that was acknowledged under the rules of `epoch`.
+    /// Returns whether a node at `position` has every commit that was acknowledged under the rules of `epoch`. It does
+    /// if it has reached the position of any later grant that still counts as proof.
     pub(super) fn has_all_commits_of(&self, epoch: Epoch, position: Position) -> bool {
         let later = self.history.iter().filter(|record| record.epoch > epoch);
         later
@@ -89,8 +90,8 @@ impl ClusterState {
             .any(|record| record.epoch > epoch && record.holder == node && Some(position) < record.position)
     }
 
-    /// Returns whether `grant` accepted a data loss that did not occur, because a later lease holder had more WAL of
-    /// the earlier timeline. The discarded commits exist again and a client may have read them, so that grant proves
+    /// Returns whether commits that `grant` gave up as lost have come back. That happens if a later lease holder was
+    /// still on the earlier timeline, and had more of its WAL. A client may have read those commits, so `grant` proves
     /// nothing.
     fn discarded_commits_returned(&self, grant: &EpochRecord) -> bool {
         let later = self.history.iter().filter(|record| record.epoch > grant.epoch);
@@ -111,13 +112,13 @@ impl ClusterState {
             | ControlState::ShutDownInRecovery
             | ControlState::StartingUp => false,
         };
-        let granted = |timeline: TimelineId| {
+        let node_has_grant_from = |timeline: TimelineId| {
             self.history
                 .iter()
                 .any(|record| record.holder == node && record.timeline >= timeline)
         };
         let timeline = control.newest_timeline();
-        was_writable && !(granted(timeline) && self.was_granted(timeline))
+        was_writable && !(node_has_grant_from(timeline) && self.was_granted(timeline))
     }
 
     /// Returns whether `data`, reported by the current lease holder, is the data directory with which it was granted

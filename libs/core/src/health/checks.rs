@@ -1,12 +1,12 @@
 //! The checks that decide whether an HTTP health endpoint returns 200 or 503.
 //!
-//! The lease is the time-limited permission to be primary. It is granted for an epoch, a numbered period with at most
-//! one primary. A node fences its server by killing it when the lease has ended.
+//! `first_failed_check` maps each endpoint to methods of `RequestContext`, most of which are named after the endpoint
+//! that they serve. They read a snapshot of the agent's state and perform no I/O. The checks for writers require the
+//! lease, the time-limited permission to be primary in the current epoch. The checks for readers look at the standby's
+//! streaming state and lag, and tolerate short interruptions.
 //!
-//! Each failed check is a [`Reason`] with its own ID. The IDs are released names, and state the condition that should
-//! have held: `clients-are-let-in` (the cluster accepts connections), `client-gate-is-open` (the synchronous standbys
-//! have confirmed a write in this epoch), `receives-from-another-site` (this node is the standby leader), `takes-load`
-//! (no tag excludes the node from read load balancing), `loop-turns` (the agent's control loop runs).
+//! A failed check returns a `Reason`. Its ID is a released name that states the condition that should have held, and
+//! its text describes what was found instead.
 
 use super::last_known::Streaming;
 use super::{Endpoint, HealthSnapshot, Query, RequestTime};
@@ -104,8 +104,8 @@ impl<'a> RequestContext<'a> {
     pub(super) fn lease_remaining(&self) -> Option<Duration> {
         let state = &self.snapshot.state;
         let lease = self.snapshot.lease?;
-        let mine = lease.epoch == state.epoch && state.holder == Some(self.snapshot.node);
-        mine.then(|| self.now.reading.until_any(lease.deadline))
+        let is_held_here = lease.epoch == state.epoch && state.holder == Some(self.snapshot.node);
+        is_held_here.then(|| self.now.reading.until_any(lease.deadline))
     }
 
     /// Returns the server state from the latest probe, unless that probe is stale.
@@ -169,7 +169,8 @@ impl<'a> RequestContext<'a> {
         }
     }
 
-    /// Checks that this node holds the lease and is ready for clients that write.
+    /// Checks that this node holds the lease and is ready for clients that write. That includes an open client gate:
+    /// the synchronous standbys have confirmed a write in this epoch.
     fn primary(&self) -> Check {
         self.leader()?;
         self.accepts_clients()?;
@@ -188,7 +189,8 @@ impl<'a> RequestContext<'a> {
         Ok(())
     }
 
-    /// Checks that this node holds the lease, and that the lease is not about to expire.
+    /// Checks that this node holds the lease, that the lease is not about to expire, and that the node is not fencing
+    /// (killing) its server.
     fn leader(&self) -> Check {
         const ID: &str = "lease-is-held";
         let state = &self.snapshot.state;
@@ -251,6 +253,7 @@ impl<'a> RequestContext<'a> {
         }
     }
 
+    /// Returns whether the separate probe of the postmaster is not overdue.
     fn postmaster_is_running(&self) -> bool {
         self.snapshot
             .probe
@@ -262,19 +265,21 @@ impl<'a> RequestContext<'a> {
     /// That lasts for `READER_GRACE`, and only while a change of primary can explain the interruption.
     fn reader_grace(&self) -> Option<Streaming> {
         let state = &self.snapshot.state;
-        let last = self.snapshot.last_known.streaming?;
+        let last_streaming = self.snapshot.last_known.streaming?;
         let report = state
             .holder
             .and_then(|holder| self.snapshot.view.reports.get(&holder));
-        // If the primary of the same epoch still served well after streaming stopped, the fault is this standby's.
+        // If the primary of the same epoch reported that it serves clients more than `max_age` after streaming stopped,
+        // the fault is this standby's.
         let same_primary_serves = report.is_some_and(|(at, report)| {
-            at.since(last.at) > self.max_age()
+            at.since(last_streaming.at) > self.max_age()
                 && report
                     .holder
-                    .is_some_and(|held| held.epoch == last.epoch && held.client_gate_open)
+                    .is_some_and(|held| held.epoch == last_streaming.epoch && held.client_gate_open)
                 && self.reported_primary_lsn().is_some()
         });
-        (!same_primary_serves && self.now.mono.since(last.at) <= READER_GRACE).then_some(last)
+        (!same_primary_serves && self.now.mono.since(last_streaming.at) <= READER_GRACE)
+            .then_some(last_streaming)
     }
 
     /// Checks that the standby is streaming, or is still within `READER_GRACE`.
@@ -285,6 +290,7 @@ impl<'a> RequestContext<'a> {
         }
     }
 
+    /// Returns the server's state if a recent probe shows that it is a standby.
     fn standby(&self) -> Result<&'a StandbyView, Reason> {
         match self.fresh_server()? {
             Server::Standby(standby) => Ok(standby),
@@ -300,7 +306,9 @@ impl<'a> RequestContext<'a> {
     /// request with a lag limit fails.
     fn tolerates_slow_standby(&self, query: &Query) -> bool {
         let last_known = self.snapshot.last_known;
-        let last = if query.streaming && last_known.disconnected {
+        // Find when the standby last streamed. If the request requires streaming and the standby is known to be
+        // disconnected, that counts only under the conditions of `reader_grace`.
+        let last_streaming = if query.streaming && last_known.disconnected {
             self.reader_grace()
         } else {
             last_known.streaming
@@ -308,9 +316,11 @@ impl<'a> RequestContext<'a> {
         matches!(self.fresh_server(), Ok(Server::Unresponsive { .. }))
             && self.postmaster_is_running()
             && query.lag_bytes.is_none()
-            && last.is_some_and(|last| self.now.mono.since(last.at) <= READER_GRACE)
+            && last_streaming
+                .is_some_and(|last_streaming| self.now.mono.since(last_streaming.at) <= READER_GRACE)
     }
 
+    /// Checks that the server is a standby that may serve readers, within the streaming and lag limits of `query`.
     fn replica(&self, query: &Query) -> Check {
         if self.tolerates_slow_standby(query) {
             return self.accepts_readers();
@@ -323,6 +333,7 @@ impl<'a> RequestContext<'a> {
         self.lag_within_limit(standby, query.lag_bytes, query.by_received)
     }
 
+    /// Checks that neither the cluster's state nor this node's tags keep readers away.
     fn accepts_readers(&self) -> Check {
         self.accepts_clients()?;
         if self.snapshot.state.restores.running.is_some() {
@@ -340,6 +351,7 @@ impl<'a> RequestContext<'a> {
         Ok(())
     }
 
+    /// Checks that the server passes `replica`, is streaming right now, and is in the synchronous set.
     fn sync(&self, query: &Query) -> Check {
         self.replica(query)?;
         is_streaming(self.standby()?)?;
@@ -353,6 +365,7 @@ impl<'a> RequestContext<'a> {
         }
     }
 
+    /// Checks that the server passes `replica` and is not in the synchronous set.
     fn asynchronous(&self, query: &Query) -> Check {
         self.replica(query)?;
         if self.in_synchronous_set() {
@@ -397,15 +410,16 @@ impl<'a> RequestContext<'a> {
         let Err(not_primary) = self.primary() else {
             return Ok(());
         };
+        // A primary that failed its checks is not ready. Any other server is judged as a standby.
         if matches!(self.fresh_server()?, Server::Primary(_)) {
             return Err(not_primary);
         }
         let standby = self.standby()?;
         self.streams_for_readers(standby)?;
-        let bound = query
+        let max_lag_bytes = query
             .lag_bytes
             .unwrap_or(self.snapshot.state.settings.max_lag_bytes);
-        self.lag_within_limit(standby, Some(bound), query.by_received)
+        self.lag_within_limit(standby, Some(max_lag_bytes), query.by_received)
     }
 
     fn matches_tags(&self, query: &Query) -> Check {
@@ -443,6 +457,7 @@ impl<'a> RequestContext<'a> {
         } else {
             standby.replay
         };
+        // During a change of primary, fall back to the end of WAL that was known when the standby last streamed.
         let last_end = self.reader_grace().map(|last| last.upstream_end);
         match self.primary_lsn(standby).or(last_end) {
             None => Err(blocked(

@@ -38,6 +38,7 @@ pub struct Loss {
     pub consequence: &'static str,
 }
 
+/// The inputs of the assessment.
 struct Cluster<'a> {
     state: &'a ClusterState,
     /// The reports of the nodes that have reported recently.
@@ -67,12 +68,13 @@ pub fn assess<'a>(state: &'a ClusterState, recent: impl Fn(NodeId) -> Option<&'a
             sites.entry(format!("site {site}")).or_default().insert(*node);
         }
     }
-    // The number of groups that consist of a single node.
+    // The number of groups that consist of a single node. They come first in `groups` and in `losses`.
     let nodes = groups.len();
     if sites.len() > 1 {
         groups.extend(sites);
     }
     let available = cluster.is_available();
+    // Losses are predicted only for a cluster that is available now.
     let losses = groups.into_iter().filter(|_| available).map(|(lost, nodes)| {
         let (survived, consequence) = match cluster.after_losing(&nodes) {
             Consequence::Survives(text) => (true, text),
@@ -87,16 +89,16 @@ pub fn assess<'a>(state: &'a ClusterState, recent: impl Fn(NodeId) -> Option<&'a
     let losses: Vec<Loss> = losses.collect();
     let mut warnings = cluster.warnings();
     // Warn only about single nodes. With two sites, losing the one that has the majority is always fatal.
-    let fatal: Vec<&str> = losses
+    let fatal_losses: Vec<&str> = losses
         .iter()
         .take(nodes)
         .filter(|loss| !loss.survived)
         .map(|loss| loss.lost.as_str())
         .collect();
-    if !fatal.is_empty() {
+    if !fatal_losses.is_empty() {
         warnings.push(format!(
             "the cluster would not survive the loss of {}",
-            fatal.join(" or ")
+            fatal_losses.join(" or ")
         ));
     }
     let archive = cluster.holder().and_then(|report| report.archive.as_ref());
@@ -125,13 +127,15 @@ impl Cluster<'_> {
         self.reports.get(&self.state.holder?).copied()
     }
 
+    /// Returns whether the primary reports a valid lease for the current epoch and is open to clients. A standby
+    /// cluster is available if any node is streaming.
     fn is_available(&self) -> bool {
         if self.state.is_standby_cluster() {
             return self.reports.keys().any(|node| self.is_streaming(*node));
         }
-        let held = self.holder().and_then(|report| report.holder);
-        held.is_some_and(|held| {
-            held.epoch == self.state.epoch && held.client_gate_open && !held.left.is_zero()
+        let lease = self.holder().and_then(|report| report.holder);
+        lease.is_some_and(|lease| {
+            lease.epoch == self.state.epoch && lease.client_gate_open && !lease.left.is_zero()
         })
     }
 
@@ -148,6 +152,7 @@ impl Cluster<'_> {
     fn after_losing(&self, lost: &BTreeSet<NodeId>) -> Consequence {
         let state = self.state;
         let remains = |node: &NodeId| self.reports.contains_key(node) && !lost.contains(node);
+        // First, a majority of every voter set must remain.
         let has_majority =
             |voters: &BTreeSet<NodeId>| 2 * voters.iter().filter(|node| remains(node)).count() > voters.len();
         if !state.voters.sets.iter().all(has_majority) {
@@ -158,6 +163,7 @@ impl Cluster<'_> {
             .keys()
             .filter(|node| remains(node) && self.is_streaming(**node));
         let standbys: Vec<NodeId> = standbys.copied().collect();
+        // A standby cluster has no primary, and only needs a streaming standby.
         let Some(holder) = state.holder.filter(|_| !state.is_standby_cluster()) else {
             return if standbys.is_empty() {
                 Consequence::Outage("no standby remains")
@@ -168,6 +174,7 @@ impl Cluster<'_> {
         let fails_over = lost.contains(&holder);
         // The synchronous rule: each commit waits for `k` of the standbys in `members`.
         let rule = state.sync_rule().filter(|rule| rule.k > 0);
+        // If the primary is lost, an automatic failover must be possible.
         if fails_over {
             let is_eligible = |node: &NodeId| {
                 state.is_auto_promotable(*node)
@@ -180,9 +187,9 @@ impl Cluster<'_> {
             if !standbys.iter().any(is_eligible) {
                 return Consequence::Outage("no standby can be promoted");
             }
-            let is_proven = match rule {
+            let candidate_has_all_commits = match rule {
                 Some(rule) => {
-                    // Commits may have been confirmed by exactly those standbys that cannot be promoted.
+                    // If `k` members are gone or cannot be promoted, a commit may have been confirmed by exactly those.
                     let unpromotable = rule
                         .members
                         .iter()
@@ -191,10 +198,11 @@ impl Cluster<'_> {
                 }
                 None => state.settings.sync_mode == SyncMode::Async,
             };
-            if !is_proven {
+            if !candidate_has_all_commits {
                 return Consequence::Outage("no remaining standby is known to have every commit");
             }
         }
+        // Finally, check whether enough standbys remain to confirm commits.
         let confirming = standbys
             .iter()
             .filter(|node| match fails_over {
@@ -203,8 +211,8 @@ impl Cluster<'_> {
             })
             .count();
         // In a failover, one of these standbys becomes the primary and no longer confirms commits.
-        let is_short = confirming < state.required_standbys() as usize + usize::from(fails_over);
-        match (state.settings.sync_mode, fails_over, is_short) {
+        let too_few_standbys = confirming < state.required_standbys() as usize + usize::from(fails_over);
+        match (state.settings.sync_mode, fails_over, too_few_standbys) {
             (SyncMode::Async, true, _) => {
                 Consequence::Survives("automatic failover, which can lose recent commits")
             }
@@ -222,6 +230,7 @@ impl Cluster<'_> {
         }
     }
 
+    /// Returns the current problems: first those of each node, then those of the whole cluster.
     fn warnings(&self) -> Vec<String> {
         let state = self.state;
         let mut warnings = Vec::new();
@@ -241,21 +250,21 @@ impl Cluster<'_> {
                 // `open` means that the check passed.
                 .any(|reason| !reason.open && HEALTH_CHECKS.contains(&reason.id.as_str()));
             warn(is_unhealthy, "fails a health probe");
-            let is_archived = self.reports.values().any(|report| report.archive.is_some());
+            let cluster_archives = self.reports.values().any(|report| report.archive.is_some());
             warn(
-                is_archived && member.kind == MemberKind::Data && report.archive.is_none(),
+                cluster_archives && member.kind == MemberKind::Data && report.archive.is_none(),
                 "has no backup repository",
             );
             warn(
                 report.archive.as_ref().is_some_and(|archive| archive.lacks_key),
                 "cannot archive without the repository's current encryption key (set key_file on that node; see pgctl wal status)",
             );
-            let waiting = report
+            let oldest_unarchived_ms = report
                 .archive
                 .as_ref()
                 .and_then(|archive| archive.oldest_ready_ms);
             warn(
-                waiting > Some(ARCHIVE_DELAY_MS),
+                oldest_unarchived_ms > Some(ARCHIVE_DELAY_MS),
                 "has not archived its WAL for over 5 minutes",
             );
         }
@@ -266,11 +275,11 @@ impl Cluster<'_> {
             state.clients.refused.is_some(),
             "this cluster is rejecting clients during a major upgrade",
         );
-        let is_short = state
+        let too_few_standbys = state
             .sync_rule()
             .is_some_and(|rule| rule.k < state.required_standbys());
         warn(
-            is_short && state.settings.sync_mode != SyncMode::Async,
+            too_few_standbys && state.settings.sync_mode != SyncMode::Async,
             "commits wait for fewer standbys than configured",
         );
         if let Some(archive) = self.holder().and_then(|report| report.archive.as_ref()) {

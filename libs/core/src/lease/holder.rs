@@ -1,9 +1,15 @@
-//! The state machine of the lease holder: the node that may be primary in an epoch, as long as a majority of the voters
-//! acknowledges its renewals.
+//! The state machine of the lease holder: the node that may be primary in an epoch (one primary's numbered tenure).
 //!
-//! Each acknowledgment is a *promise* to support no other primary for a fixed time. If the lease expires, the server is
-//! either killed (*fenced*), or frozen so that the lease can still resume (*suspended*). See section 2 of
-//! `docs/safety.md`.
+//! The holder keeps sending renewals to the voters. A voter that acknowledges one promises to support no other primary
+//! for a fixed time. Once a majority has acknowledged the same renewal, the holder may write until a deadline that
+//! counts from when the renewal was sent.
+//!
+//! If the deadline passes, the lease normally ends for good, and the server is killed (fenced). If suspension is
+//! allowed, the server is frozen instead, and a majority can still resume the lease for a limited time. See section 2
+//! of `docs/safety.md`.
+//!
+//! A `ClockReading` holds the readings of two clocks. A deadline has passed as soon as either reaches it
+//! (`any_reached`).
 
 use crate::cluster::LeaseVoters;
 use crate::ids::{Epoch, NodeId};
@@ -21,6 +27,7 @@ pub struct Holder {
     next_round: u64,
     /// Pending renewals by round number.
     rounds: BTreeMap<u64, Round>,
+    /// When the lease expires; `None` until a majority has acknowledged a renewal.
     deadline: Option<ClockReading>,
     /// The clock reading taken before sending the latest renewal that a majority acknowledged.
     renewed_at: Option<ClockReading>,
@@ -38,6 +45,7 @@ pub struct Holder {
 struct Round {
     sent_at: ClockReading,
     /// The lease duration at the time of sending. The voters were asked for a promise that covers only this duration.
+    /// It is zero for a probe.
     lease: Duration,
     acks: BTreeSet<NodeId>,
 }
@@ -152,6 +160,7 @@ impl Holder {
         if !voters.is_majority(&pending.acks) {
             return false;
         }
+        // The round was a probe. It gives no lease, but lets the next round be a real renewal.
         if pending.lease.is_zero() {
             self.probe_answered = true;
             return false;

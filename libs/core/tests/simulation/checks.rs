@@ -1,16 +1,17 @@
-//! The simulator's safety invariants, and its definition of a healthy (converged) cluster.
+//! The simulator's safety invariants, and its definition of a healthy (converged) cluster. See `docs/safety.md`,
+//! sections 2 to 4.
 //!
-//! * An *epoch* is a numbered period with at most one primary. A *grant* is the Raft log entry that starts an epoch and
-//!   names its *lease holder*, the node that may be primary while a majority keeps renewing its lease.
-//! * A *pledge* is a node's durable commitment never to support an earlier epoch. `PledgeRepair` is a grant that only
-//!   brings the epoch up to date with such a pledge.
-//! * A *synchronous rule* states which standbys, and how many (`k`), must confirm a commit. The *client gate* opens
-//!   once they have confirmed the epoch's first commit.
-//! * To *fence* a server is to kill it. The *guard* is a separate process that does so when the lease expires. A node
-//!   is `unguarded` if nothing could have fenced it, which exempts it from the checks for two primaries.
-//! * A *mutant* is a deliberate bug that the simulator must detect.
+//! The simulator calls the `check_` methods as commits are acknowledged, servers are promoted and Raft entries are
+//! applied. Together they verify that there are never two primaries, and that no commit that must survive is lost. The
+//! first violation ends the run. `convergence_blocker` tells whether the cluster has fully recovered.
 //!
-//! See `docs/safety.md`, sections 2 to 4.
+//! A Raft entry called a grant starts a new epoch and names its lease holder, the only node that may be primary. When
+//! the lease expires, the agent or a separate guard process must kill (fence) the server. A node is `unguarded` if
+//! neither could have done so, which exempts it from the checks for two primaries.
+//!
+//! A `node: usize` is an index from 0. `id` and `index` convert it to and from a `NodeId`, which starts at 1, so
+//! messages print `node + 1`. `self.raft.newest()` is the latest cluster state. `self.mutant` is set in runs with a
+//! deliberate bug that the simulator must detect.
 
 use crate::clock::{MS, Time};
 use crate::losses::Losses;
@@ -102,7 +103,8 @@ impl World {
         self.check_rule_recorded(node, commit.position);
     }
 
-    /// Checks that a recorded synchronous rule justifies acknowledging the commit.
+    /// Checks that a synchronous rule in the cluster state justifies acknowledging the commit: at least `k` of the
+    /// rule's standbys must have it.
     fn check_rule_recorded(&mut self, node: usize, commit: WalPoint) {
         let state = self.raft.newest();
         if state.holder != Some(id(node)) {
@@ -121,11 +123,11 @@ impl World {
             });
             has_it_now || had_commit(member)
         };
-        let explained = Quorum::possible(&state.sync).iter().any(|rule| {
+        let is_justified = Quorum::possible(&state.sync).iter().any(|rule| {
             let have = rule.members.iter().filter(|member| has_commit(member)).count();
             rule.primary.is_some_and(|primary| primary.node == id(node)) && have >= rule.k as usize
         });
-        if !explained {
+        if !is_justified {
             let rules = format!("{:?}", state.sync);
             self.violation(&format!(
                 "n{} acknowledges {commit:?}, which only {replicas_with_commit:?} have; recorded: {rules}",
@@ -136,15 +138,17 @@ impl World {
 
     /// Checks that a promotion in `epoch` at `point` creates no second primary and loses no commit that must survive.
     pub fn check_promotion(&mut self, node: usize, epoch: Epoch, point: WalPoint) {
-        // A server is unguarded if neither a guard nor its agent is in a position to fence it.
+        // A server is unguarded if neither a guard nor its agent is in a position to fence it. A guard needs a moment
+        // after its machine resumes, and an agent after it starts.
         let recently_started = self.now < self.nodes[node].agent_since + 1_000 * MS;
         let sim_node = &self.nodes[node];
-        let resumed = sim_node.resumed.is_some_and(|at| self.now < at + 1_000 * MS);
-        let guarded = sim_node.guard.is_some() && !sim_node.host_frozen && !resumed;
+        let recently_resumed = sim_node.resumed.is_some_and(|at| self.now < at + 1_000 * MS);
+        let guarded = sim_node.guard.is_some() && !sim_node.host_frozen && !recently_resumed;
         if !guarded && (self.nodes[node].agent.is_none() || self.nodes[node].frozen || recently_started) {
             self.nodes[node].unguarded = true;
         }
         let unguarded = self.nodes[node].unguarded;
+        // A node must not be promoted in an epoch that has ended, unless it also holds the current one.
         if !unguarded && epoch < self.raft.newest().epoch {
             let newest = self.raft.newest();
             if newest.holder != Some(id(node)) {
@@ -154,12 +158,13 @@ impl World {
                 ));
             }
         }
+        // No other server may be writable, unless its guard has frozen it (`halted`) or it was promoted manually.
         for other in 0..self.nodes.len() {
             let sim_node = &self.nodes[other];
-            let by_grant = sim_node.server.writable()
+            let is_writable_by_grant = sim_node.server.writable()
                 && sim_node.halted.is_none()
                 && sim_node.server.manually_promoted_at.is_none();
-            if other != node && by_grant && !sim_node.unguarded && !unguarded {
+            if other != node && is_writable_by_grant && !sim_node.unguarded && !unguarded {
                 self.violation(&format!(
                     "two primaries: n{} is promoted while n{} is writable",
                     node + 1,
@@ -167,6 +172,7 @@ impl World {
                 ));
             }
         }
+        // The first promotion of a new epoch must keep the commits that have to survive.
         if self.checks.newest.is_none_or(|(newest, _)| newest < epoch) {
             self.checks.newest = Some((epoch, point.branch));
             self.check_nothing_lost(epoch, point);
@@ -192,6 +198,8 @@ impl World {
                 if after.epoch != before.epoch.next() {
                     self.violation("a grant does not raise the epoch by one");
                 }
+                // Each grant reserves a new timeline. The exception is `PledgeRepair`, which only brings the epoch up
+                // to date with a pledge (a node's durable commitment never to support an earlier epoch).
                 if change.cause != Cause::PledgeRepair && !self.checks.timelines.insert(after.timeline.0) {
                     self.violation(&format!("timeline {} is reserved twice", after.timeline));
                 }
@@ -205,6 +213,8 @@ impl World {
                 if change.cause == Cause::Failover && !before.is_auto_promotable(change.to) {
                     self.violation("an automatic failover promotes a node that its tags exclude");
                 }
+                // Only the grant that completes an in-place restore may follow it. It discards the commits after the
+                // target.
                 let restore = before.restores.running.as_ref();
                 if let Some(target) = restore.and_then(|running| self.recovery_target(&running.target)) {
                     if change.cause != Cause::Restore {
@@ -222,6 +232,7 @@ impl World {
                 }
             }
             Command::OpenClientGate { timeline, lsn, .. } => {
+                // Clients may be admitted only once the epoch's first commit is acknowledged.
                 let position = Position {
                     timeline: *timeline,
                     lsn: *lsn,
@@ -239,6 +250,7 @@ impl World {
         if matches!(command, Command::Note { .. }) || self.mutant.is_some() {
             return;
         }
+        // Apply the command to a copy, then reset the fields that are allowed to differ.
         let mut again = state.clone();
         let _ = again.apply(command);
         again.events.clone_from(&state.events);
@@ -265,7 +277,7 @@ impl World {
             let reading = self.reading(node);
             let sim_node = &self.nodes[node];
             // The guard may still hold a deadline from the agent's previous incarnation.
-            let inherited = sim_node
+            let guard_deadline_applies = sim_node
                 .guard
                 .and_then(|guard| guard.armed())
                 .is_some_and(|(_, until)| !reading.any_reached(until));
@@ -275,12 +287,13 @@ impl World {
                 // These cases have their own time limits.
                 && sim_node.server.manually_promoted_at.is_none()
                 && sim_node.server.serves_until.is_none()
-                && !inherited
+                && !guard_deadline_applies
                 && sim_node.agent.as_ref().is_some_and(|agent| {
-                    let old = agent
+                    // The previous epoch's deadline may still apply until a majority confirms the new epoch.
+                    let old_deadline_applies = agent
                         .old_deadline
                         .is_some_and(|deadline| !reading.any_reached(deadline));
-                    !old && agent.holder.as_ref().is_none_or(|holder| !holder.is_valid(reading))
+                    !old_deadline_applies && agent.holder.as_ref().is_none_or(|holder| !holder.is_valid(reading))
                 });
             if !lease_expired {
                 self.checks.lease_expired_since.remove(&node);
@@ -297,7 +310,7 @@ impl World {
     }
 
     /// Checks that a decision that waits also reports a reason. `actions` is its number of actions, and `wakes` whether
-    /// it has set a timer.
+    /// it has set a timer. `rule` is the ID of the decision rule that matched.
     pub fn check_explained(
         &mut self,
         node: usize,
@@ -306,6 +319,7 @@ impl World {
         reasons: &[Reason],
         wakes: bool,
     ) {
+        // A reason that is not `open` is a failed check, which explains the wait.
         if actions == 0 && !wakes && !reasons.iter().any(|reason| !reason.open) && !IDLE_RULES.contains(&rule)
         {
             self.violation(&format!(
@@ -318,18 +332,19 @@ impl World {
     /// Returns why the cluster has not converged yet, or an empty string if it has.
     pub fn convergence_blocker(&self) -> String {
         let state = self.raft.newest();
+        // The primary must have a valid lease and serve clients. `promotion` is set once it accepts writes.
         let Some(holder) = state.holder else {
             return self.with_reasons("there is no lease holder");
         };
         let primary = index(holder);
         let reading = self.reading(primary);
         let sim_node = &self.nodes[primary];
-        let valid = sim_node.agent.as_ref().is_some_and(|a| {
+        let has_valid_lease = sim_node.agent.as_ref().is_some_and(|a| {
             a.holder
                 .as_ref()
                 .is_some_and(|h| h.epoch() == state.epoch && h.is_valid(reading))
         });
-        if !valid {
+        if !has_valid_lease {
             return self.with_reasons("the primary has no valid lease");
         }
         if sim_node.server.run != RunState::Primary || state.promotion.is_none() {
@@ -342,7 +357,7 @@ impl World {
         {
             return self.with_reasons("the client gate is closed");
         }
-        let point = sim_node.server.position().expect("a primary has data");
+        let primary_point = sim_node.server.position().expect("a primary has data");
         // Every standby must be streaming. Collect those that commits could wait for.
         let mut sync_candidates = Vec::new();
         for node in state
@@ -358,10 +373,11 @@ impl World {
                 continue;
             }
             let server = &self.nodes[node].server;
+            // It must stream from the primary or from its assigned upstream, under the expected `application_name`.
             let streams = server.run == RunState::Standby
                 && server.receiver.as_ref().is_some_and(|receiver| {
-                    let named = state.streams_from(id(node)) == Some(id(receiver.upstream));
-                    (receiver.upstream == primary || named)
+                    let is_assigned_upstream = state.streams_from(id(node)) == Some(id(receiver.upstream));
+                    (receiver.upstream == primary || is_assigned_upstream)
                         && (receiver.name
                             == state.application_name(id(node), state.epoch, self.data_of(node))
                             || self.mutant.is_some())
@@ -369,24 +385,25 @@ impl World {
             if !streams
                 || !server
                     .position()
-                    .is_some_and(|standby_point| self.wal.contains(point, standby_point))
+                    .is_some_and(|standby_point| self.wal.contains(primary_point, standby_point))
             {
                 return self.with_reasons(&format!("n{} is not streaming", node + 1));
             }
-            let directly = server
+            let streams_from_primary = server
                 .receiver
                 .as_ref()
                 .is_some_and(|receiver| receiver.upstream == primary);
-            if directly && state.may_be_synchronous(id(node)) {
+            if streams_from_primary && state.may_be_synchronous(id(node)) {
                 sync_candidates.push(id(node));
             }
         }
+        // The synchronous set must be stable and complete.
         let rule = state.sync_rule().expect("a lease holder has a synchronous rule");
         if state.has_multiple_sync_rules() || state.voters.has_old_sets() {
             return self.with_reasons("a change of the synchronous set is in progress");
         }
         // A rewound or copied standby counts again once the rule lists its new data ID.
-        let counts = |node: usize| {
+        let is_listed_correctly = |node: usize| {
             let replica = Replica {
                 node: id(node),
                 data: self.data_of(node),
@@ -410,13 +427,14 @@ impl World {
         {
             sync_candidates.retain(|node| state.is_auto_promotable(*node));
         }
-        let full = state.settings.sync_mode == SyncMode::Async
+        let is_sync_set_full = state.settings.sync_mode == SyncMode::Async
             || (rule.members.len() == sync_candidates.len()
-                && (0..self.nodes.len()).all(counts)
+                && (0..self.nodes.len()).all(is_listed_correctly)
                 && rule.k as usize == sync_candidates.len().min(wanted));
-        if !full {
+        if !is_sync_set_full {
             return self.with_reasons("the synchronous set is not full");
         }
+        // No other change may be pending.
         if state.level < FEATURE_LEVEL || !state.uses_data_ids() {
             return self.with_reasons("the feature level has not been raised");
         }
@@ -433,7 +451,8 @@ impl World {
         }
     }
 
-    /// Returns whether several commits were acknowledged since the cluster first converged.
+    /// Returns whether more commits than there are nodes were acknowledged since the cluster first converged. The first
+    /// call records that starting point.
     pub fn acknowledges_commits(&mut self) -> bool {
         let acknowledged = self.checks.acknowledged;
         acknowledged

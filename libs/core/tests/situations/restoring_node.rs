@@ -1,8 +1,12 @@
 //! Tests a node's decisions during an in-place restore, which is a point-in-time recovery of the running cluster.
 //!
-//! n1 is the old primary, and n2 restores. `at(timeline, lsn)` is a WAL position. An epoch is one term of a primary,
-//! and the `holder` is the node chosen for it. To fence a server is to kill it and confirm that to the other nodes. In
-//! rule IDs and actions, to "put back" is to return to the data directory from before the restore.
+//! Each case builds one node's view, runs `decide` on it, and checks which rule fires and which action comes first. n1
+//! is the old primary, and n2 restores. The restoring node keeps a marker (`memory.restored`) that says how far its
+//! data directory has been restored. In rule IDs and actions, to "put back" is to return to the data directory from
+//! before the restore.
+//!
+//! Among the fixtures, `at(timeline, lsn)` is a WAL position. `standby(position, streaming)`, `primary(position,
+//! fork_lsn, epoch, standbys)`, `observed(server, control_state, timeline)` and `down()` describe the node's server.
 
 use crate::fixtures::{N1, N2, N3, NOW, at, down, node_view, observed, primary, serving, standby};
 use crate::restore::{apply_restore, committed, id, reached, restoring, running, target_lsn};
@@ -69,6 +73,7 @@ fn primary_shuts_down_before_standbys_stop() {
         "end-the-epoch",
         "Fence",
     );
+    // The node has fenced its server of epoch 1: it has killed it and confirmed that.
     crashed.lease.fenced = Epoch(1);
     assert_decides(
         "the primary has confirmed its stop",
@@ -133,8 +138,9 @@ fn node_restores_recovers_and_reports() {
         view
     };
     let starting = || observed(Server::Starting, ControlState::InProduction, 2);
-    let none = || observed(Server::NoData, ControlState::ShutDown, 2);
+    let no_data = || observed(Server::NoData, ControlState::ShutDown, 2);
     let manually_promoted = || primary(at(3, 300), 150, 1, &[]);
+    // Each case has a description, the server, the marker, and the expected rule and action.
     let cases: [(&str, PgObservation, Option<RestoredData>, &str, &str); 10] = [
         (
             "the old standby is running",
@@ -152,7 +158,7 @@ fn node_restores_recovers_and_reports() {
         ),
         (
             "the old data directory has been set aside",
-            none(),
+            no_data(),
             Some(data(1, false)),
             "restore-in-place",
             "RestoreInPlace",
@@ -204,9 +210,9 @@ fn node_restores_recovers_and_reports() {
     for (case, pg, restored, rule, action) in cases {
         assert_decides(case, &view_of(pg, restored), rule, action);
     }
-    let mut holder = state.clone();
-    holder.holder = Some(N2);
-    let mut view = node_view(N2, &holder, paused(at(2, 150)));
+    let mut n2_was_primary = state.clone();
+    n2_was_primary.holder = Some(N2);
+    let mut view = node_view(N2, &n2_was_primary, paused(at(2, 150)));
     view.lease.valid = false;
     view.memory.restored = Some(data(1, true));
     assert_decides(
@@ -239,6 +245,7 @@ fn node_restores_recovers_and_reports() {
 
 #[test]
 fn step_forward_continues_and_step_back_restarts() {
+    // The first round stopped at LSN 150, so 160 is a step forward and 140 a step back.
     for (target, continues) in [(target_lsn(160), true), (target_lsn(140), false)] {
         let mut state = restoring(RestorePhase::Inspecting);
         apply_restore(
@@ -280,6 +287,7 @@ fn step_forward_continues_and_step_back_restarts() {
                 .continues_replay()
         );
     }
+    // After a step, the previous round can no longer be committed.
     let mut state = restoring(RestorePhase::Inspecting);
     apply_restore(
         &mut state,
@@ -319,16 +327,16 @@ fn abort_reverts_data_before_anything_else() {
         "put-old-data-back",
         "PutBack",
     );
-    let none = observed(Server::NoData, ControlState::ShutDown, 2);
+    let no_data = observed(Server::NoData, ControlState::ShutDown, 2);
     assert_decides(
         "there is no data directory",
-        &view_of(N2, none),
+        &view_of(N2, no_data),
         "put-old-data-back",
         "PutBack",
     );
-    let mut holder = state.clone();
-    holder.holder = Some(N2);
-    let mut view = node_view(N2, &holder, down());
+    let mut n2_holds_epoch = state.clone();
+    n2_holds_epoch.holder = Some(N2);
+    let mut view = node_view(N2, &n2_holds_epoch, down());
     view.memory.restored = Some(data(1, true));
     assert_decides(
         "also on the node that holds the epoch",
@@ -388,9 +396,9 @@ fn granted_node_keeps_recovery_target_until_promoted() {
         "keep-restored",
         "KeepRestored",
     );
-    let mut lost = state.clone();
-    lost.holder = Some(N1);
-    let mut view = node_view(N2, &lost, paused(at(2, 150)));
+    let mut n1_was_chosen = state.clone();
+    n1_was_chosen.holder = Some(N1);
+    let mut view = node_view(N2, &n1_was_chosen, paused(at(2, 150)));
     view.memory.restored = Some(data(1, true));
     assert_decides(
         "another node was chosen as primary",

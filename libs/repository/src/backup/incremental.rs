@@ -56,6 +56,7 @@ struct HeaderReader(Vec<u8>);
 impl HeaderReader {
     /// Consumes the bytes of `piece` that belong to the header, and returns the header once it is complete.
     fn feed(&mut self, piece: &mut &[u8]) -> Result<Option<Header>, IncrementalError> {
+        // The header's length is known only once its fixed part has arrived, so compute it anew after each chunk.
         while let missing @ 1.. = header_bytes(&self.0)? - self.0.len() {
             if piece.is_empty() {
                 return Ok(None);
@@ -82,6 +83,7 @@ pub(crate) struct IncrementalFile {
     state: Option<ApplyState>,
 }
 
+/// The progress of applying an `INCREMENTAL.` file, once its header is complete.
 #[derive(Debug)]
 struct ApplyState {
     pages: Vec<u32>,
@@ -121,6 +123,7 @@ impl IncrementalFile {
         self.write(piece)
     }
 
+    /// Writes page content to its place in the file. The pages arrive in the order in which the header lists them.
     fn write(&mut self, mut piece: &[u8]) -> Result<(), IncrementalError> {
         let Some(state) = &mut self.state else {
             return Ok(());
@@ -154,7 +157,7 @@ impl IncrementalFile {
     }
 }
 
-/// Returns the header's length, or a lower bound while its fixed part is incomplete.
+/// Returns the header's length, or a lower bound while its fixed part (three words, 12 bytes) is incomplete.
 fn header_bytes(header: &[u8]) -> Result<usize, IncrementalError> {
     if header.len() < 12 {
         return Ok(12);
@@ -162,8 +165,8 @@ fn header_bytes(header: &[u8]) -> Result<usize, IncrementalError> {
     if read_u32(header, 0) != MAGIC {
         return Err(IncrementalError::Magic);
     }
-    let (count, length) = (read_u32(header, 1), read_u32(header, 2));
-    if count > PAGES_MAX || length > PAGES_MAX {
+    let (count, truncation) = (read_u32(header, 1), read_u32(header, 2));
+    if count > PAGES_MAX || truncation > PAGES_MAX {
         return Err(IncrementalError::BlockList);
     }
     let bytes = 12 + 4 * count as usize;
@@ -206,6 +209,7 @@ pub(crate) fn remove_all_but(dir: &Path, listed: &BTreeSet<PathBuf>) -> Result<(
     let is_link = dir.is_symlink();
     for entry in fs::read_dir(dir).map_err(failed)? {
         let path = entry.map_err(failed)?.path();
+        // Keep other clusters' entries, the restore's marker file and `lost+found`.
         if (is_link && !listed.contains(&path))
             || [crate::restore::delta_restore::RESTORE_MARKER, LOST_AND_FOUND]
                 .iter()
@@ -226,7 +230,8 @@ pub(crate) fn remove_all_but(dir: &Path, listed: &BTreeSet<PathBuf>) -> Result<(
 }
 
 /// Rewrites `backup_label` and the manifest as those of a full backup. PostgreSQL does not start from an incremental
-/// backup, and the manifest must list the combined files.
+/// backup, and the manifest must list the combined files. The entries of the files in `changed` get a new size and
+/// checksum.
 pub(crate) fn convert_to_full(data_dir: &Path, changed: &BTreeSet<String>) -> Result<(), FileError> {
     let label = data_dir.join(LABEL);
     let text = os_account::read_to_string(&label).map_err(FileError::at(LABEL))?;

@@ -1,5 +1,10 @@
 //! Plans a restore: chooses the backup, the timeline and the WAL to replay, or explains why the target is unreachable.
-//! Planning performs no I/O.
+//! Planning performs no I/O. It works from the backups' metadata and the `Inventory`, which lists the archived WAL
+//! segments and timeline histories.
+//!
+//! The planner chooses a backup, follows the timeline history from there, and finds the last segment that recovery can
+//! reach without a gap. It then checks that the target is not beyond that segment. Finally, unless the operator chose
+//! the timeline, it selects the one on which the target lies.
 
 use crate::backup::backup_metadata::{BackupMetadata, chain, complete_backups};
 use crate::restore::timeline_choice::{Ambiguous, TimelineNote};
@@ -168,6 +173,7 @@ pub(crate) fn plan_with_location(
     request: &RestoreRequest<'_>,
     location: Option<TargetLocation>,
 ) -> Result<RestorePlan, PlanError> {
+    // Choose a backup. The backups that it is based on and the WAL that it needs must all exist.
     let chosen = choose_backup(backups, inventory, request, location)?;
     if chain(backups, &chosen.id).is_none() {
         return Err(PlanError::BrokenChain(chosen.id.clone()));
@@ -179,13 +185,14 @@ pub(crate) fn plan_with_location(
             last: gap.last.clone(),
         });
     }
+    // Find the WAL that leads from the backup to the end of the timeline, and how far it extends without a gap.
     let timeline = request
         .timeline
         .unwrap_or_else(|| newest_descendant(inventory, chosen));
-    let from = chosen.start_timeline(inventory);
+    let start_timeline = chosen.start_timeline(inventory);
     let spans = Some(chosen)
         .filter(|chosen| chosen.can_reach(inventory, timeline))
-        .and_then(|chosen| inventory.recovery_ranges(from, chosen.start, timeline))
+        .and_then(|chosen| inventory.recovery_ranges(start_timeline, chosen.start, timeline))
         .ok_or_else(|| PlanError::NotInHistory {
             backup: chosen.id.clone(),
             from: chosen.timeline,
@@ -195,8 +202,8 @@ pub(crate) fn plan_with_location(
         .last_reachable_segment(&spans)
         .ok_or_else(|| PlanError::Incomplete {
             id: chosen.id.clone(),
-            first: inventory.segment_name(from, inventory.segment_number(chosen.start)),
-            last: inventory.segment_name(from, inventory.segment_number(chosen.start)),
+            first: inventory.segment_name(start_timeline, inventory.segment_number(chosen.start)),
+            last: inventory.segment_name(start_timeline, inventory.segment_number(chosen.start)),
         })?;
     let holes = gaps_in_ranges(inventory, &spans);
     let plan = RestorePlan {
@@ -224,8 +231,10 @@ pub(crate) fn plan_with_location(
 
 /// Rejects a plan whose recovery would end before its target.
 fn check_target_reachable(plan: &RestorePlan, inventory: &Inventory) -> Result<(), PlanError> {
+    // Below, `reach_at.1` is the number of the last reachable segment, and `at / 1_000` converts a target time from
+    // microseconds to milliseconds.
     let gap = plan.holes.first();
-    let crosses_gap = match &plan.target {
+    let may_exceed_reach = match &plan.target {
         RecoveryTarget::Immediate => false,
         // "Latest" includes all archived WAL.
         RecoveryTarget::Latest => true,
@@ -237,7 +246,7 @@ fn check_target_reachable(plan: &RestorePlan, inventory: &Inventory) -> Result<(
         // A time after the last reachable segment was archived may be inside the gap.
         RecoveryTarget::Time(at) => plan.reach_ms.is_none_or(|reach| at / 1_000 > reach),
     };
-    if let (Some(gap), true) = (gap, crosses_gap) {
+    if let (Some(gap), true) = (gap, may_exceed_reach) {
         return Err(PlanError::Gap {
             first: gap.first.clone(),
             last: gap.last.clone(),
@@ -274,7 +283,7 @@ fn choose_backup<'a>(
     location: Option<TargetLocation>,
 ) -> Result<&'a BackupMetadata, PlanError> {
     if let Some(id) = request.backup {
-        let named = backups.iter().find(|entry| entry.id == id);
+        let named = backups.iter().find(|backup| backup.id == id);
         return named.ok_or_else(|| PlanError::NoSuchBackup(id.to_owned()));
     }
     if backups.is_empty() {
@@ -283,7 +292,7 @@ fn choose_backup<'a>(
     // A newer backup may be on an abandoned timeline, which must never be restored by accident.
     let followed_timeline = request.timeline.or(inventory.newest_timeline());
     let is_in_history =
-        |entry: &&BackupMetadata| followed_timeline.is_none_or(|to| entry.can_reach(inventory, to));
+        |backup: &&BackupMetadata| followed_timeline.is_none_or(|to| backup.can_reach(inventory, to));
     let complete = complete_backups(backups, inventory);
     let newest_complete = complete.last().copied();
     let complete: Vec<&BackupMetadata> = complete.into_iter().filter(is_in_history).collect();
@@ -297,16 +306,19 @@ fn choose_backup<'a>(
                 request.timeline,
                 newest_complete.zip(followed_timeline),
             ) {
+                // Complete backups exist, but none leads to the cluster's newest timeline.
                 (_, None, Some((newest_complete, newest))) => PlanError::AllBackupsAbandoned {
                     newest,
                     backup: newest_complete.id.clone(),
                     timeline: newest_complete.timeline,
                 },
+                // The newest backup lacks some of its WAL.
                 (Some(gap), ..) => PlanError::Incomplete {
                     id: newest.id.clone(),
                     first: gap.first.clone(),
                     last: gap.last.clone(),
                 },
+                // The newest backup has its WAL, but does not lead to the requested timeline.
                 (None, Some(to), _) => PlanError::NotInHistory {
                     backup: newest.id.clone(),
                     from: newest.timeline,
@@ -316,8 +328,13 @@ fn choose_backup<'a>(
             },
         );
     };
-    let newest_before = |fits: &dyn Fn(&BackupMetadata) -> bool, target: String| {
-        let before = complete.iter().rev().find(|entry| fits(entry)).copied();
+    // Picks the newest backup that ended before the target. The `String` describes the target for the error.
+    let newest_before = |ends_before_target: &dyn Fn(&BackupMetadata) -> bool, target: String| {
+        let before = complete
+            .iter()
+            .rev()
+            .find(|backup| ends_before_target(backup))
+            .copied();
         before.ok_or_else(|| PlanError::TooEarly {
             target,
             oldest: format!(
@@ -329,12 +346,13 @@ fn choose_backup<'a>(
     };
     match (request.target, location.and_then(|location| location.at)) {
         (RecoveryTarget::Time(at), _) => {
-            newest_before(&|entry| entry.ended_ms <= at / 1_000, show_briefly(*at))
+            newest_before(&|backup| backup.ended_ms <= at / 1_000, show_briefly(*at))
         }
-        (RecoveryTarget::Lsn(lsn), _) => newest_before(&|entry| entry.stop <= *lsn, lsn.to_string()),
-        (RecoveryTarget::Xid(_) | RecoveryTarget::Name(_), Some(at)) => {
-            newest_before(&|entry| entry.stop <= at, format!("the recovery target at {at}"))
-        }
+        (RecoveryTarget::Lsn(lsn), _) => newest_before(&|backup| backup.stop <= *lsn, lsn.to_string()),
+        (RecoveryTarget::Xid(_) | RecoveryTarget::Name(_), Some(at)) => newest_before(
+            &|backup| backup.stop <= at,
+            format!("the recovery target at {at}"),
+        ),
         // A target that is not in the archive can only have been written later.
         _ => newest_before(&|_| true, String::new()),
     }
@@ -361,7 +379,8 @@ fn narrow_to_target_timeline(
 ) -> RestorePlan {
     let history = inventory.histories.get(&plan.timeline);
     let mut switches = history.into_iter().flat_map(|history| &history.switches);
-    let ends_on = match (&plan.target, location) {
+    // Determine the timeline and the position at which recovery will stop, if possible.
+    let stop_point = match (&plan.target, location) {
         (RecoveryTarget::Immediate, _) => Some((backup.timeline, Lsn(backup.stop.0.saturating_sub(1)))),
         (_, Some(location)) => location.at.map(|at| (location.timeline, at)),
         // Without a search, a segment that contains a fork is attributed to the later timeline.
@@ -370,7 +389,10 @@ fn narrow_to_target_timeline(
             .map(|switch| (switch.timeline, *lsn)),
         _ => None,
     };
-    let Some((timeline, at)) = ends_on.filter(|(it, _)| (backup.timeline..plan.timeline).contains(it)) else {
+    // Keep the plan unless that timeline is the backup's or a later one, and precedes the planned timeline.
+    let Some((timeline, at)) =
+        stop_point.filter(|(stop_timeline, _)| (backup.timeline..plan.timeline).contains(stop_timeline))
+    else {
         return plan;
     };
     // Switch only if that timeline's WAL reaches the target's segment, possibly through the copy with which the next
@@ -416,6 +438,7 @@ fn gaps_in_ranges(inventory: &Inventory, spans: &[SegmentRange]) -> Vec<WalGap> 
     let mut gaps = Vec::new();
     for span in spans {
         let mut span = *span;
+        // The last range is open-ended, so end it at the newest archived segment.
         if span.last == u64::MAX {
             let newest = inventory
                 .segments

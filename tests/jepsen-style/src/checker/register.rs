@@ -1,4 +1,5 @@
-//! Checks the linearizability of registers with read, write and compare-and-set.
+//! Checks the linearizability of registers with read, write and compare-and-set: there must be an order of the calls
+//! that explains every reply, and in which a call that returned before another was invoked comes first.
 //!
 //! Each key is checked separately with Wing and Gong's search and Lowe's memoization, as in Porcupine. The search tries
 //! every call that may come next, and remembers which combinations of applied calls and register value it has visited.
@@ -145,6 +146,7 @@ impl<'a> Search<'a> {
     /// Returns whether a valid order exists, or `None` if the budget is used up.
     fn run(&mut self) -> Option<bool> {
         let mut visited: HashSet<(Vec<u64>, u64)> = HashSet::new();
+        // Start with no call applied and the value 0. The bit set needs one `u64` for every 64 calls.
         let mut stack = vec![self.new_state(vec![0; self.ops.len().div_ceil(64)], 0, 0, 0)];
         while let Some(state) = stack.last_mut() {
             if state.known_done == self.known_count {
@@ -162,6 +164,7 @@ impl<'a> Search<'a> {
             let Some(value) = step(op, state.value) else {
                 continue;
             };
+            // The call can take effect here. Descend, unless the same calls have led to the same value before.
             let mut done = state.done.clone();
             done[index / 64] |= 1 << (index % 64);
             let known_done = state.known_done + usize::from(op.reply != Reply::Unknown);
@@ -178,19 +181,19 @@ impl<'a> Search<'a> {
     fn new_state(&mut self, done: Vec<u64>, known_done: usize, depth: usize, value: u64) -> SearchState {
         let is_pending = |index: &usize| done[index / 64] & (1 << (index % 64)) == 0;
         // The earliest time at which a pending call with a known outcome returned.
-        let mut horizon = Nanos::MAX;
+        let mut earliest_return = Nanos::MAX;
         let mut next = Vec::new();
         for index in (0..self.ops.len()).filter(is_pending) {
             let op = self.ops[index];
-            if op.invoked > horizon {
+            if op.invoked > earliest_return {
                 break;
             }
             if op.reply != Reply::Unknown {
-                horizon = horizon.min(op.returned);
+                earliest_return = earliest_return.min(op.returned);
             }
             next.push(index);
         }
-        next.retain(|index| self.ops[*index].invoked <= horizon);
+        next.retain(|index| self.ops[*index].invoked <= earliest_return);
         // Candidates are popped from the end, so put calls with a known outcome last, with the earliest at the very
         // end.
         next.sort_by_key(|index| {
@@ -199,6 +202,7 @@ impl<'a> Search<'a> {
                 std::cmp::Reverse(*index),
             )
         });
+        // Remember the furthest point reached and up to four of its candidates, for the report of a violation.
         if depth >= self.deepest.0 {
             self.deepest = (
                 depth,
@@ -219,6 +223,7 @@ impl<'a> Search<'a> {
 /// observed. Such a write is kept if it could explain a failed compare-and-set.
 fn relevant_ops<'a>(ops: &[&'a Op]) -> Vec<&'a Op> {
     let mut observed_values = BTreeSet::new();
+    // The latest time at which a failed compare-and-set returned.
     let mut last_failed_cas = None;
     for op in ops {
         match (op.call, op.reply) {

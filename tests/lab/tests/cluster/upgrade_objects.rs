@@ -18,7 +18,8 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
 
-/// Each element is one transaction in the named database.
+/// The statements that create the objects before the upgrade starts. Each element is a database name and one
+/// transaction to run there.
 const BEFORE_START: &[(&str, &str)] = &[
     ("postgres", "ALTER TABLE lab_writes REPLICA IDENTITY FULL"),
     ("postgres", "CREATE ROLE app LOGIN PASSWORD 'one'; CREATE ROLE leaver; CREATE ROLE staff"),
@@ -43,6 +44,7 @@ const BEFORE_START: &[(&str, &str)] = &[
     ),
 ];
 
+/// Changes on the old cluster while the new one replicates from it.
 const AFTER_START: &[(&str, &str)] = &[
     (
         "postgres",
@@ -60,6 +62,7 @@ const AFTER_START: &[(&str, &str)] = &[
     ),
 ];
 
+/// Changes on the new cluster, which a rollback must bring to the old one.
 const AFTER_CUTOVER: &[(&str, &str)] = &[
     (
         "postgres",
@@ -115,6 +118,7 @@ async fn dump(bin_dir: &Path, server: SocketAddr) -> Result<BTreeSet<String>> {
     Ok(lines.map(normalize).collect())
 }
 
+/// Fails if the dumps differ, or are so short that the comparison would prove nothing.
 fn ensure_same_dump(before: &BTreeSet<String>, after: &BTreeSet<String>) -> Result<()> {
     let truncated = |lines: std::collections::btree_set::Difference<'_, String>| -> Vec<String> {
         lines.map(|line| line.chars().take(200).collect()).collect()
@@ -148,6 +152,7 @@ async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
     let mut fixture = Fixture::start(&lab, "same", configure).await?;
     let addresses = fixture.cluster.pg_addresses();
     let old_primary = writable_server(&addresses).await?;
+    // Create the objects, an `ALTER SYSTEM` setting and a backup, then start the upgrade.
     run(old_primary, BEFORE_START).await?;
     for server in &addresses {
         sql::query(*server, "ALTER SYSTEM SET work_mem = '77MB'").await?;
@@ -187,6 +192,7 @@ async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
         .pgctl_ok(&cutover)
         .await
         .with_context(|| logs(&fixture))?;
+    // The new cluster listens on the next port. It must have the same objects, and refreshed materialized views.
     let new_primary = writable_server(&addresses).await?;
     ensure!(
         new_primary.port() == old_primary.port() + 1,
@@ -200,6 +206,7 @@ async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
     let before = dump(new, new_primary).await?;
     switch_clusters(&fixture, "rollback", "following").await?;
     ensure_same_dump(&before, &dump(new, writable_server(&addresses).await?).await?)?;
+    // Cut over again and finish. The member's tag must remain, and the upgrade must have taken a backup.
 
     fixture
         .cluster
@@ -252,6 +259,7 @@ async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
     }
     fixture.writable_after(Mono::now()).await?;
     let final_primary = writable_server(&addresses).await?;
+    // The `ALTER SYSTEM` setting, the cluster setting and the `pg_hba.conf` entry must all have survived.
     let settings = "SELECT concat_ws('; ', current_setting('work_mem'), current_setting('datestyle'), \
                     (SELECT auth_method FROM pg_hba_file_rules WHERE user_name = '{late}'))";
     wait_for_value(final_primary, settings, "77MB; ISO, DMY; reject").await?;
@@ -266,6 +274,8 @@ async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
     let lab = Lab::with_hosts()?;
     let fixture = Fixture::start(&lab, "named", |cluster| upgradable_cluster(cluster, old)).await?;
     let primary = writable_server(&fixture.cluster.pg_addresses()).await?;
+    // Each table in the schema `bad` cannot be replicated, for the reason that its name gives. The plan must block the
+    // upgrade and name them all.
     let tables = "ALTER TABLE lab_writes REPLICA IDENTITY FULL; CREATE TABLE a (id int PRIMARY KEY);
         CREATE TABLE fine (name varchar(9), tags text[], at tstzrange, body jsonb); ALTER TABLE fine REPLICA IDENTITY FULL;
         CREATE SCHEMA bad; SET LOCAL search_path = bad;
@@ -289,7 +299,7 @@ async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
         );
     }
     sql::query(primary, "DROP SCHEMA bad CASCADE").await?;
-    // Version 17 removed this function.
+    // A rehearsal must detect a view that the new version cannot load. Version 17 removed this function.
     let removed = "CREATE VIEW writes AS SELECT pg_stat_get_buf_written_backend();
                    CREATE ROLE tester LOGIN PASSWORD 'secret'; GRANT ALL ON a TO tester";
     sql::query(primary, removed).await?;
@@ -342,6 +352,7 @@ async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
     )
     .await?;
 
+    // Runs a query on the new cluster's servers in turn, and returns the first successful result.
     let on_the_subscriber = |query: &str| {
         let mut results = fixture
             .cluster
@@ -355,7 +366,7 @@ async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
     on_the_subscriber("INSERT INTO a VALUES (1)")?;
     sql::query(primary, "INSERT INTO a VALUES (1)").await?;
     // Waits until the metric has the value `failing`. With 1, the status must also name the table.
-    let until_failing = async |failing: u8| {
+    let wait_for_failing_metric = async |failing: u8| {
         wait_until("the status and the metrics agree", RECOVERY_TIMEOUT, || async {
             let status = upgrade_status(&fixture).await?;
             let error = status["upgrade"]["error"].as_str().context("an error field")?;
@@ -377,9 +388,9 @@ async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
         })
         .await
     };
-    until_failing(1).await?;
+    wait_for_failing_metric(1).await?;
     on_the_subscriber("DELETE FROM a")?;
-    until_failing(0).await?;
+    wait_for_failing_metric(0).await?;
 
     // A persistent error pauses the upgrade.
     on_the_subscriber("INSERT INTO a VALUES (2)")?;
@@ -397,8 +408,9 @@ async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
         on_the_subscriber("DELETE FROM a WHERE id = 2; SELECT bool_or(subenabled) FROM pg_subscription")?
             .ends_with('f')
     );
+    // The subscription was disabled, and the conflicting row is now deleted. Resuming must deliver the row.
     fixture.cluster.pgctl_ok(&["upgrade", "resume"]).await?;
-    until_failing(0).await?;
+    wait_for_failing_metric(0).await?;
     wait_until("the row arrives", RECOVERY_TIMEOUT, || async {
         ensure!(on_the_subscriber("SELECT count(*) FROM a WHERE id = 2")? == "1");
         Ok(())

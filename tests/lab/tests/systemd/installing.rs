@@ -1,6 +1,9 @@
 //! Installs three machines with the manual's commands, then tests an agent restart, an upgrade, a reboot and a power
 //! cut.
 //!
+//! The commands come from the documentation itself: `block(file, text)` returns the code block of `file` that contains
+//! `text`. The machines with indexes 0 to 2 run the nodes n1 to n3.
+//!
 //! In pgctl's JSON output, `holder` is the released name for the primary. The epoch rises with each promotion, so it
 //! counts the changes of primary.
 
@@ -53,6 +56,7 @@ async fn wait_until_settled(machine: &Machine<'_>) -> Result<(usize, u64)> {
     .await
 }
 
+/// Returns the PID of the machine's postmaster.
 fn postmaster(machine: &Machine<'_>) -> Result<String> {
     let pid = machine.run("head -n1 /var/lib/postgresql/main/postmaster.pid")?;
     Ok(pid.trim().to_owned())
@@ -147,6 +151,7 @@ fn install(machines: &[Machine<'_>]) -> Result<()> {
         machine.write("/usr/local/bin/edit-node", &edit, 0o755)?;
         if number == 3 {
             machine.write("/etc/pgctl/node.toml", RELEASED_NODE, 0o640)?;
+            // Swap in the first release's unit just before the documented commands reload systemd.
             let (before, after) = without_secret
                 .split_once("sudo systemctl daemon-reload")
                 .context("docs/installation.md no longer runs daemon-reload")?;
@@ -163,9 +168,10 @@ fn install(machines: &[Machine<'_>]) -> Result<()> {
     Ok(())
 }
 
+/// Runs the README's quick start commands, which must switch over to n2. `primary` is the current primary's index.
 async fn run_quick_start(machines: &[Machine<'_>], primary: usize) -> Result<()> {
     if primary == 1 {
-        // The README switches over to n2.
+        // n2 is already the primary, so move the role away first.
         machines[0].run("pgctl switchover --to n1 --yes")?;
         wait_until_settled(&machines[0]).await?;
     }
@@ -183,7 +189,7 @@ async fn run_quick_start(machines: &[Machine<'_>], primary: usize) -> Result<()>
 /// Checks that restarting the primary's agent neither restarts its server nor changes the epoch.
 async fn restart(machines: &[Machine<'_>]) -> Result<()> {
     let (primary, epoch) = wait_until_settled(&machines[0]).await?;
-    let server = postmaster(&machines[primary])?;
+    let postmaster_pid = postmaster(&machines[primary])?;
     machines[primary].run(&block("docs/operations.md", "restart")?)?;
     let after = wait_until_settled(&machines[primary]).await?;
     ensure!(
@@ -191,7 +197,7 @@ async fn restart(machines: &[Machine<'_>]) -> Result<()> {
         "an agent restart changed the primary or the epoch: {after:?}"
     );
     ensure!(
-        postmaster(&machines[primary])? == server,
+        postmaster(&machines[primary])? == postmaster_pid,
         "the server was restarted"
     );
     ensure_server_in_unit_cgroup(&machines[primary])
@@ -200,7 +206,7 @@ async fn restart(machines: &[Machine<'_>]) -> Result<()> {
 /// Upgrades the third node from the first release's installation. Its server must keep running.
 async fn upgrade(machines: &[Machine<'_>]) -> Result<()> {
     let released_node = &machines[2];
-    let server = postmaster(released_node)?;
+    let postmaster_pid = postmaster(released_node)?;
     released_node.run(&block("docs/operations.md", "make install")?)?;
     wait_until_settled(released_node).await?;
     // Give it the secret too, then disable plaintext on all nodes, as `docs/security.md` describes.
@@ -214,7 +220,10 @@ async fn upgrade(machines: &[Machine<'_>]) -> Result<()> {
         machine.run("sed -i '/^plaintext/d' /etc/pgctl/node.toml && systemctl restart pgctl-agent")?;
         wait_until_settled(machine).await?;
     }
-    ensure!(postmaster(released_node)? == server, "the server was restarted");
+    ensure!(
+        postmaster(released_node)? == postmaster_pid,
+        "the server was restarted"
+    );
     let program = released_node.run("readlink /proc/$(systemctl show -P MainPID pgctl-agent)/exe")?;
     ensure!(
         program.trim() == "/usr/local/bin/pgctl-agent",

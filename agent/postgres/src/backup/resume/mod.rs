@@ -115,7 +115,8 @@ impl DataCopy<'_> {
         measured.await.ok().flatten()
     }
 
-    /// Turns `dir` into a durable base backup of `from`, including its WAL.
+    /// Turns `dir` into a durable base backup of `from`, including its WAL. Matching chunks may be taken from `old`, an
+    /// old data directory. `progress` receives the bytes done and the total.
     pub(super) async fn resume_copy(
         self,
         from: &Upstream,
@@ -126,7 +127,7 @@ impl DataCopy<'_> {
         let source = Source::open(self.instance.remote_servers().open_source(from).await?).await?;
         source.request_checkpoint().await?;
         let start = source.checkpoint().await?;
-        let copy = Transfer {
+        let transfer = Transfer {
             source,
             local: LocalCopy::new(dir, old),
             // Skip verification if the previous copy found a damaged page. Even if this source is damaged too, a
@@ -134,23 +135,28 @@ impl DataCopy<'_> {
             verifies_before: (start.has_checksums && !self.copy_found_damage()).then_some(start.redo),
             fetched: AtomicU64::new(0),
         };
-        copy.local.mirror(String::new(), copy.list("").await?).await?;
-        copy.local.mirror("pg_wal".to_owned(), Vec::new()).await?;
+        // Mirror the top-level directory (the empty path), and empty the local `pg_wal`.
+        transfer
+            .local
+            .mirror(String::new(), transfer.list("").await?)
+            .await?;
+        transfer.local.mirror("pg_wal".to_owned(), Vec::new()).await?;
         // Copy the data files, and concurrently the WAL from the segment that contains the checkpoint's redo position.
-        let mut next = Lsn(start.redo.0 - start.redo.0 % start.segment_size);
+        let mut next_segment = Lsn(start.redo.0 - start.redo.0 % start.segment_size);
         let files = async {
-            let files = copy.mirror_directories(self.instance, dir).await?;
+            let files = transfer.mirror_directories(self.instance, dir).await?;
             let total = files.iter().map(|file| file.size).sum();
-            copy.sync_files(&files, |done| progress(done, Some(total)))
+            transfer
+                .sync_files(&files, |done| progress(done, Some(total)))
                 .await?;
             Ok::<u64, PgError>(total)
         };
         let total = tokio::select! {
             total = files => total?,
-            Err(error) = copy.follow_wal(&start, &mut next) => return Err(error),
+            Err(error) = transfer.follow_wal(&start, &mut next_segment) => return Err(error),
         };
-        let fetched_bytes = copy.fetched.load(Ordering::Relaxed);
-        copy.complete(&start, next, dir).await?;
+        let fetched_bytes = transfer.fetched.load(Ordering::Relaxed);
+        transfer.complete(&start, next_segment, dir).await?;
         tracing::info!(
             fetched_bytes,
             total_bytes = total,
@@ -185,7 +191,8 @@ impl Transfer {
         Ok(entries)
     }
 
-    /// Creates the source's directories, removes what the source does not have, and returns its files.
+    /// Links the tablespaces, creates the source's directories, removes what the source does not have, and returns the
+    /// source's files.
     async fn mirror_directories(&self, instance: &Instance, dir: &Path) -> Result<Vec<Entry>, PgError> {
         let tablespaces = self.source.tablespaces().await?;
         let links: Vec<String> = tablespaces
@@ -196,6 +203,7 @@ impl Transfer {
         instance
             .run_blocking(move |instance| instance.tablespaces().link_tablespaces(&dir, &linked))
             .await?;
+        // Walk the source's tree, starting at the top-level directory.
         let (mut files, mut directories) = (Vec::new(), vec![String::new()]);
         while let Some(directory) = directories.pop() {
             let mut entries = self.list(&directory).await?;
@@ -230,9 +238,11 @@ impl Transfer {
     async fn compare_chunk(&self, path: &str, offset: u64) -> Result<Option<Chunk>, PgError> {
         let local = self.local.read(path, offset).await?;
         let digest = local.as_ref().map(|local| local.digest.clone());
-        let mut block = 0;
+        let mut damaged_block_number = 0;
         // Try twice, because a read that overlaps a write can return a torn page.
         for _ in 0..2 {
+            // The source sends the content only if it differs from `digest`. Whichever content will be kept is
+            // verified.
             let Some(mut chunk) = self.source.read(path, offset, digest.clone()).await? else {
                 return Ok(None);
             };
@@ -241,25 +251,32 @@ impl Transfer {
                 .fetch_add(fetched.map_or(0, |_| chunk.length), Ordering::Relaxed);
             let content = fetched.or(local.as_ref().map(|local| &local.content));
             if let Some(damaged) = content.and_then(|content| self.damaged_block(path, offset, content)) {
-                block = damaged;
+                damaged_block_number = damaged;
                 continue;
             }
+            // Matching content from the old data directory is not in the copy yet, so it must be written too.
             chunk.content = chunk
                 .content
                 .or(local.filter(|local| local.is_old).map(|local| local.content));
             return Ok(Some(chunk));
         }
         let path = path.to_owned();
-        Err(PgError::DamagedPage { path, block })
+        Err(PgError::DamagedPage {
+            path,
+            block: damaged_block_number,
+        })
     }
 
     /// Returns the number of the first block in the chunk with an invalid checksum. Only relation files are verified.
     fn damaged_block(&self, path: &str, offset: u64, content: &[u8]) -> Option<u32> {
-        let (start, first) = (self.verifies_before?, first_page(path)?);
+        // Block numbers are relative to this file. A checksum depends on the block's number within the whole relation,
+        // so the number of the file's first page is added.
+        let (verifies_before, first_block_of_file) = (self.verifies_before?, first_page(path)?);
         let blocks = u32::try_from(offset / PAGE_SIZE as u64).ok()?..;
         let mut pages = blocks.zip(content.chunks_exact(PAGE_SIZE));
-        let damaged =
-            pages.find(|(block, page)| is_intact(page, first.wrapping_add(*block), start) == Some(false));
+        let damaged = pages.find(|(block, page)| {
+            is_intact(page, first_block_of_file.wrapping_add(*block), verifies_before) == Some(false)
+        });
         damaged.map(|(block, _)| block)
     }
 
@@ -276,22 +293,23 @@ impl Transfer {
             Ok::<_, PgError>((index, offset, is_last, chunk))
         };
         let mut answers = stream::iter(chunks).map(compare).buffered(IN_FLIGHT);
-        // `ended` is the index of the file whose end has been found, so that its remaining chunks are skipped.
-        let (mut ended, mut all_exist, mut done) = (None, true, 0);
+        // `ended_file` is the index of the file whose end has been found, so that its remaining chunks are skipped.
+        let (mut ended_file, mut all_exist, mut done) = (None, true, 0);
         while let Some(answer) = answers.next().await {
             let (index, offset, is_last, chunk) = answer?;
-            if ended == Some(index) {
+            if ended_file == Some(index) {
                 continue;
             }
             let path = files[index].path.clone();
             let Some(Chunk { length, content }) = chunk else {
-                (ended, all_exist) = (Some(index), false);
+                (ended_file, all_exist) = (Some(index), false);
                 self.local.remove(path).await?;
                 continue;
             };
-            let end = (is_last || length < CHUNK).then_some(offset + length);
-            ended = end.map(|_| index);
-            self.local.update(path, offset, content, end).await?;
+            // The last or a short chunk gives the file's length.
+            let file_length = (is_last || length < CHUNK).then_some(offset + length);
+            ended_file = file_length.map(|_| index);
+            self.local.update(path, offset, content, file_length).await?;
             done += length;
             progress(done);
         }
@@ -310,7 +328,8 @@ impl Transfer {
         }
     }
 
-    /// Copies the segment that begins at `lsn`, on every timeline that has it.
+    /// Copies the segment that begins at `lsn`, on every timeline from the checkpoint's onward that has it. If
+    /// `is_complete`, the source has finished writing it, and it is marked as archived.
     async fn copy_segment(&self, start: &Checkpoint, lsn: Lsn, is_complete: bool) -> Result<(), PgError> {
         let name = segment_name(start.timeline, lsn, start.segment_size);
         let mut files = self.source.segments_like(&name).await?;
@@ -340,6 +359,7 @@ impl Transfer {
             self.copy_segment(start, next, following <= end.lsn).await?;
             next = following;
         }
+        // Every timeline except the first has a history file.
         if end.timeline > TimelineId(1) {
             let name = format!("{:08X}.history", end.timeline.0);
             self.sync_files(&[Entry::file(format!("pg_wal/{name}"))], |_| {})

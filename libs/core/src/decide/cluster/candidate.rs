@@ -1,9 +1,12 @@
 //! Chooses the next primary, and the standbys that its commits will wait for (its synchronous rule).
 //!
-//! The choice is among the *pledged* nodes: those that have durably abandoned the old primary (the *lease holder*) and
-//! reported their final WAL position. A `ReleaseRound` collects these positions in `released`. The result is a *grant*,
-//! the log entry that starts the next *epoch*, a numbered period with at most one primary. It must pass the safety
-//! checks in `promotion_gate`. See `docs/safety.md`, sections 3 and 4.
+//! Before a new primary is chosen, nodes pledge: they durably abandon the old primary (`state.holder`) and report their
+//! final WAL position. Each such report is a `Release`, and `ReleaseRound::released` collects them.
+//!
+//! `best_grant` picks one of those nodes and returns a grant (`EpochChange`), the log entry that makes it the primary
+//! of the next epoch. The grant is accepted only if it passes the safety checks in `promotion_gate`. The most advanced
+//! node always wins, so the way to avoid an undesirable node is to mark its position as `left_out` and see whether the
+//! checks still pass. See `docs/safety.md`, sections 3 and 4.
 
 use super::{CoordinatorView, ReleaseRound};
 use crate::cluster::{Cause, EpochChange, Release, SyncMode, SyncRule, UNKNOWN_LOSS, promotion_gate};
@@ -27,6 +30,7 @@ pub(super) fn initial_sync_rule(
 ) -> SyncRule {
     let settings = &view.state.settings;
     let wanted = view.state.required_standbys();
+    // Find the other pledged nodes that can confirm the new primary's first commits.
     let mut followers: BTreeSet<NodeId> = released
         .iter()
         .filter(|(node, _)| **node != to)
@@ -42,7 +46,7 @@ pub(super) fn initial_sync_rule(
         .filter(|node| view.state.confirms_after_promotion(*node))
         .collect();
     view.state.prefer_standbys(to, &mut followers);
-    let others = || {
+    let all_possible_standbys = || {
         view.state
             .data_members()
             .map(|(id, _)| id)
@@ -50,11 +54,13 @@ pub(super) fn initial_sync_rule(
             .collect::<BTreeSet<_>>()
     };
     let count = |set: &BTreeSet<NodeId>| u32::try_from(set.len()).unwrap_or(u32::MAX);
+    // Commits wait for `k` of `members`. With too few followers, quorum mode lowers `k`. Strict mode keeps it, and
+    // lists every node that may be synchronous.
     let (k, members) = match settings.sync_mode {
         SyncMode::Async => (0, BTreeSet::new()),
         SyncMode::Quorum => (wanted.min(count(&followers)), followers),
         SyncMode::Strict if count(&followers) >= wanted => (wanted, followers),
-        SyncMode::Strict => (wanted, others()),
+        SyncMode::Strict => (wanted, all_possible_standbys()),
     };
     let rule = SyncRule {
         epoch: view.state.epoch.next(),
@@ -63,6 +69,7 @@ pub(super) fn initial_sync_rule(
         members,
         data: BTreeMap::new(),
     };
+    // From feature level 1 on, the rule also identifies each member's data directory.
     match view.state.level {
         0 => rule,
         _ => rule.with_data_ids(|node| match released.get(&node) {
@@ -84,8 +91,8 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
         release.left_out = !position_is_valid(view, *node, release);
     }
     let mut chosen = grant_among(view, round, &valid, why);
-    // Keep a switchover's target only if it passes the promotion gate. Insisting on it must not leave the cluster
-    // without a primary.
+    // A manual failover's target is final. A switchover's target, or the primary that returns after an aborted restore,
+    // is kept only if it passes the promotion gate. Insisting on it must not leave the cluster without a primary.
     let is_final = |change: &EpochChange| {
         change.cause == Cause::ManualFailover
             || ((view.state.switchover.is_some() || primary_after_aborted_restore(view) == Some(change.to))
@@ -94,7 +101,10 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
     if chosen.as_ref().is_some_and(is_final) {
         return chosen;
     }
-    // In async mode, the lease holder may be the only node with its last commits.
+    // Otherwise, define the reasons to avoid a node. The table `exclusions` below combines them.
+    //
+    // The first reasons are that the node is the failed lease holder, is ineligible, or is unhealthy. In async mode,
+    // a lease holder that has accepted writes (`promotion` is set) may be the only node with its last commits.
     let may_exclude_holder =
         view.state.settings.sync_mode != SyncMode::Async || view.state.promotion.is_none();
     // A primary whose disk is full is no worse a choice than the others if none of them is healthy.
@@ -111,7 +121,8 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
         .released
         .iter()
         .filter(|(_, release)| release.effective_position().is_some());
-    // An archive outage that filled the primary's disk fills other disks too. In async mode this only breaks ties.
+    // Avoid a node whose disk is filling up, if a usable node without that problem exists. An archive outage that
+    // filled the primary's disk fills other disks too. In async mode this only breaks ties.
     let avoid_filling = view.state.settings.sync_mode != SyncMode::Async
         && with_position
             .clone()
@@ -119,34 +130,41 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
     let filling = |node: NodeId| avoid_filling && fills_up(view, node);
     let some_are_filling = round.released.keys().any(|node| filling(*node));
     let preferred = |node: NodeId| usable(node) && !filling(node);
+    // Avoid a node whose priority is below the highest among the preferred nodes.
     let priorities = with_position
         .filter(|(node, _)| preferred(**node))
         .map(|(node, _)| view.state.priority(*node));
-    let highest = priorities.clone().max().unwrap_or_default();
-    let same_priority = priorities.min().unwrap_or_default() == highest;
+    let highest_priority = priorities.clone().max().unwrap_or_default();
+    let same_priority = priorities.min().unwrap_or_default() == highest_priority;
     // In async mode, the node with the highest priority may lack commits that another has, so `best_candidate` uses
     // priority only to break ties.
     let by_priority = !same_priority && view.state.settings.sync_mode != SyncMode::Async;
-    // Logical replication consumers can continue only on a node that has copies of their slots.
+    // Avoid a node that lacks slots. Logical replication consumers can continue only where their slots have copies.
     let loses_slots = |node: NodeId| lacks_slots(view, node);
     // In async mode this only breaks ties, because it would trade commits for slots.
     let some_lose_slots = view.state.settings.sync_mode != SyncMode::Async
         && round.released.keys().any(|node| loses_slots(*node));
-    let slow = |node: NodeId| replay_backlog(view, node).is_some_and(|bytes| bytes > MAX_REPLAY_BACKLOG);
+    // Avoid a node that still has much WAL to replay.
+    let slow_to_replay =
+        |node: NodeId| replay_backlog(view, node).is_some_and(|bytes| bytes > MAX_REPLAY_BACKLOG);
     // In async mode, passing a standby over would trade commits for time.
-    let some_slow =
-        view.state.settings.sync_mode != SyncMode::Async && round.released.keys().any(|node| slow(*node));
-    // Each entry is whether it applies, and the nodes that it excludes. The first that passes the promotion gate wins.
+    let some_slow = view.state.settings.sync_mode != SyncMode::Async
+        && round.released.keys().any(|node| slow_to_replay(*node));
+    // Each entry is a pair: whether to try it, and a predicate for the nodes to leave out. Earlier entries are more
+    // selective. The first whose grant passes the promotion gate wins.
     let exclusions: [(bool, &dyn Fn(NodeId) -> bool); 9] = [
         (some_slow, &|node| {
-            !preferred(node) || loses_slots(node) || slow(node) || view.state.priority(node) < highest
+            !preferred(node)
+                || loses_slots(node)
+                || slow_to_replay(node)
+                || view.state.priority(node) < highest_priority
         }),
         (by_priority && some_lose_slots, &|node| {
-            !preferred(node) || loses_slots(node) || view.state.priority(node) < highest
+            !preferred(node) || loses_slots(node) || view.state.priority(node) < highest_priority
         }),
         (some_lose_slots, &|node| !preferred(node) || loses_slots(node)),
         (by_priority, &|node| {
-            !preferred(node) || view.state.priority(node) < highest
+            !preferred(node) || view.state.priority(node) < highest_priority
         }),
         (some_are_filling, &|node| !preferred(node)),
         (true, &|node| !usable(node)),
@@ -248,17 +266,18 @@ pub(super) fn lacks_slots(view: &CoordinatorView<'_>, node: NodeId) -> bool {
         .state
         .holder
         .and_then(|holder| view.reports.reports.get(&holder));
-    let originals = holder
+    // The slots on the old primary, according to its last report.
+    let primary_slots = holder
         .and_then(|(_, report)| report.pg.as_ref())
         .filter(|pg| view.state.was_granted_with(pg.data))
         .and_then(|pg| pg.slot_names.as_ref());
     // Counts the slots of a node that are not pgctl's own and that exist on the primary, if its slots are known.
-    let copies = |node: NodeId| {
+    let count_slot_copies = |node: NodeId| {
         let names = pg(node)?.slot_names.as_ref()?.iter();
         let names = names.filter(|name| !name.starts_with(SLOT_PREFIX));
         Some(
             names
-                .filter(|name| originals.is_none_or(|all| all.contains(name)))
+                .filter(|name| primary_slots.is_none_or(|all| all.contains(name)))
                 .count(),
         )
     };
@@ -266,9 +285,12 @@ pub(super) fn lacks_slots(view: &CoordinatorView<'_>, node: NodeId) -> bool {
         .state
         .data_members()
         .filter(|(other, _)| view.state.holder != Some(*other));
-    let most = standbys.filter_map(|(other, _)| copies(other)).max();
+    let most_copies = standbys.filter_map(|(other, _)| count_slot_copies(other)).max();
+    // Either the node itself reports missing slots, or it has fewer copies than another standby.
     pg(node).is_some_and(|pg| !pg.missing_slots.is_none())
-        || copies(node).zip(most).is_some_and(|(count, most)| count < most)
+        || count_slot_copies(node)
+            .zip(most_copies)
+            .is_some_and(|(count, most_copies)| count < most_copies)
 }
 
 /// Returns a standby that has the slots which `chosen` lacks, but has not pledged a position yet.
@@ -309,18 +331,20 @@ fn grant_among(
     released: &BTreeMap<NodeId, Release>,
     why: &str,
 ) -> Option<EpochChange> {
-    let request = view
+    let manual_failover = view
         .state
         .manual_failover
         .as_ref()
-        .filter(|request| request.epoch == view.state.epoch);
+        .filter(|manual_failover| manual_failover.epoch == view.state.epoch);
     let switchover = view
         .state
         .switchover
         .as_ref()
         .filter(|s| s.epoch == view.state.epoch);
-    let (to, cause) = match (request, switchover) {
-        (Some(request), _) => (request.to, Cause::ManualFailover),
+    // A manual failover dictates the node. A switchover's target only wins ties, so the switchover becomes a failover
+    // if another node is further ahead.
+    let (to, cause) = match (manual_failover, switchover) {
+        (Some(manual_failover), _) => (manual_failover.to, Cause::ManualFailover),
         (None, Some(switchover)) => {
             let to = best_candidate(view, released, Some(switchover.to))?;
             (
@@ -349,8 +373,8 @@ fn grant_among(
         at: view.wall,
         decided: None,
     };
-    let loss_accepted = request.is_some_and(|request| request.accept_data_loss);
-    let is_async_failover = request.is_none() && view.state.settings.sync_mode == SyncMode::Async;
+    let loss_accepted = manual_failover.is_some_and(|manual_failover| manual_failover.accept_data_loss);
+    let is_async_failover = manual_failover.is_none() && view.state.settings.sync_mode == SyncMode::Async;
     // Record a data loss only if the promotion gate cannot pass without it, because it exempts later grants from
     // proving that no commit is lost.
     if (loss_accepted || is_async_failover)
@@ -401,7 +425,7 @@ fn best_candidate(
 /// recorded may have written WAL.
 fn bytes_behind(view: &CoordinatorView<'_>, round: &ReleaseRound, to: NodeId) -> Option<u64> {
     let position = |release: &Release| release.position;
-    let target = round.released.get(&to).and_then(position)?;
+    let candidate_position = round.released.get(&to).and_then(position)?;
     let holder = round.released.get(&view.state.holder?);
     let pledged_end = holder
         .filter(|release| view.state.was_granted_with(release.data))
@@ -416,5 +440,5 @@ fn bytes_behind(view: &CoordinatorView<'_>, round: &ReleaseRound, to: NodeId) ->
         .into_iter()
         .chain(view.state.granted_at);
     let highest_end = others.chain(reported_ends).fold(end, Position::max);
-    view.state.missing_bytes(target, highest_end)
+    view.state.missing_bytes(candidate_position, highest_end)
 }

@@ -1,5 +1,11 @@
-//! Cuts the server's tar archive into parts (the objects in which a backup is stored) at 8 KiB block boundaries. It
-//! also builds each part's index of block hashes, and the list of files that a restore creates.
+//! Cuts the server's tar archive into parts, the objects in which a backup is stored.
+//!
+//! The tar parser passes each file to the `Splitter`, which collects it in 8 KiB blocks and hashes each block. A full
+//! backup keeps every byte, including the tar headers. In `Mode::Changes`, only the blocks that earlier backups lack
+//! are kept. A part never ends within a block.
+//!
+//! The splitter also builds each part's index, which lists the hashes of its blocks in runs of consecutive blocks, and
+//! the list of files that a restore creates.
 
 use super::file_list::{Item, ItemKind};
 use super::index::{self, Digest, Run};
@@ -76,6 +82,7 @@ impl Splitter {
         matches!(self.mode, Mode::Changes(_))
     }
 
+    /// Queues the current part with its index, unless it is empty, and starts a new one.
     pub(crate) fn finish_part(&mut self) {
         if self.buffer.is_empty() && self.runs.is_empty() {
             return;
@@ -93,6 +100,7 @@ impl Splitter {
 
     /// Adds a block, stored at `offset` in the current part, to that part's index.
     fn record(&mut self, file: &OpenFile, block: u32, offset: u32, digest: Digest) {
+        // The block extends the last run if it follows that run both in the same file and in the part.
         let continues = |run: &Run| {
             let next = run.part_range().map(|range| range.end);
             run.blocks().end == u64::from(block) && next == Some(u64::from(offset)) && run.path == file.path
@@ -114,34 +122,38 @@ impl Splitter {
     fn read_blocks(&mut self, file: &mut OpenFile, mut piece: &[u8]) {
         while !piece.is_empty() {
             let block = file.received;
-            let length = (file.bytes - u64::from(block) * BLOCK).min(BLOCK) as usize;
-            if file.pending == 0 && self.buffer.len() + length > PART_BYTES {
+            // The file's last block may be shorter than `BLOCK`.
+            let block_bytes = (file.bytes - u64::from(block) * BLOCK).min(BLOCK) as usize;
+            // Start a new part if the next block would not fit.
+            if file.pending == 0 && self.buffer.len() + block_bytes > PART_BYTES {
                 self.finish_part();
             }
-            let (chunk, rest) = piece.split_at(piece.len().min(length - file.pending));
+            let (chunk, rest) = piece.split_at(piece.len().min(block_bytes - file.pending));
             self.buffer.extend_from_slice(chunk);
             (file.pending, piece) = (file.pending + chunk.len(), rest);
-            if file.pending < length {
+            if file.pending < block_bytes {
                 break;
             }
+            // The block is complete, and is at the end of the buffer.
             (file.pending, file.received) = (0, file.received + 1);
-            let start = self.buffer.len() - length;
-            let digest = Digest::of(&self.buffer[start..], file.is_main_fork);
+            let block_start = self.buffer.len() - block_bytes;
+            let digest = Digest::of(&self.buffer[block_start..], file.is_main_fork);
             match file.stored_digests.get(block as usize) {
-                Some(stored) if stored.hash == digest.hash => self.buffer.truncate(start),
+                Some(stored) if stored.hash == digest.hash => self.buffer.truncate(block_start),
                 // Another node has stored this page with the same LSN (`version`, 0 if unknown). Only hint bits and
                 // unused space differ.
                 Some(stored) if stored.version != 0 && stored.version == digest.version => {
                     file.combined = true;
-                    self.buffer.truncate(start);
+                    self.buffer.truncate(block_start);
                 }
-                _ => self.record(file, block, start as u32, digest),
+                _ => self.record(file, block, block_start as u32, digest),
             }
         }
     }
 }
 
 impl Visitor for Splitter {
+    /// Stores bytes without indexing them. A packed backup omits them.
     fn framing(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() && !self.is_packed() {
             if self.buffer.len() == PART_BYTES {
@@ -159,6 +171,7 @@ impl Visitor for Splitter {
             EntryKind::Link(target) => ItemKind::Link {
                 target: target.clone(),
             },
+            // The manifest is neither indexed nor listed.
             EntryKind::File if entry.path == MANIFEST => return Ok(()),
             EntryKind::File => {
                 let stored_digests = match &self.mode {
@@ -183,6 +196,7 @@ impl Visitor for Splitter {
     }
 
     fn content(&mut self, _: &Entry, piece: &[u8]) -> Result<(), ArchiveError> {
+        // Only the manifest has content but no open file.
         let Some(mut file) = self.file.take() else {
             self.framing(piece);
             return Ok(());

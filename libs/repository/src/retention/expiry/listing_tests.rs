@@ -17,6 +17,7 @@ async fn lists_only_needed_wal_directories() {
     let inner = Arc::new(InMemory::new());
     let repository = open(&inner).await;
     let key = |number| incarnation().segment(Segment::numbered(TimelineId(1), number, 1 << 20));
+    // Fill WAL directories 0 to 7, and take one backup in directory 0 and one in directory 2.
     for number in 1..8 * SEGMENTS_PER_DIR {
         let key = key(number).into();
         inner
@@ -24,8 +25,8 @@ async fn lists_only_needed_wal_directories() {
             .await
             .expect("store the segment");
     }
-    let newest = 2 * SEGMENTS_PER_DIR + 10;
-    for (id, segment) in [("old", 5), ("new", newest)] {
+    let new_backup_segment = 2 * SEGMENTS_PER_DIR + 10;
+    for (id, segment) in [("old", 5), ("new", new_backup_segment)] {
         back_up(&repository, id, segment, None)
             .await
             .expect("take the backup");
@@ -48,6 +49,7 @@ async fn lists_only_needed_wal_directories() {
             .may_have(&snapshot.inventory, TimelineId(1), 4 * SEGMENTS_PER_DIR)
     );
 
+    // A real run must delete the old backup and exactly the WAL before the new one.
     let expiry = expire(
         &repository,
         &incarnation(),
@@ -62,7 +64,10 @@ async fn lists_only_needed_wal_directories() {
     let mut remaining = keys(&inner).await;
     remaining.retain(|key| key.starts_with(&incarnation().wal()));
     assert!(
-        remaining == (newest..8 * SEGMENTS_PER_DIR).map(key).collect::<Vec<_>>(),
+        remaining
+            == (new_backup_segment..8 * SEGMENTS_PER_DIR)
+                .map(key)
+                .collect::<Vec<_>>(),
         "{} segments",
         remaining.len()
     );
