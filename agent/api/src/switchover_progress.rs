@@ -70,7 +70,8 @@ fn finished(succeeded: bool, message: String) -> Stage {
     }
 }
 
-/// Streams each new stage until the request finishes.
+/// Streams each new stage until the request finishes or the client disconnects. If the primary shows no sign of working
+/// on the request for twice the switchover deadline plus `GRACE_PERIOD`, the outcome is reported as unknown.
 pub(super) fn stream_progress(service: &ControlService, watched: WatchedRequest) -> ProgressStream {
     let (consensus, overview) = (Arc::clone(&service.consensus), Arc::clone(&service.overview));
     let (sender, receiver) = mpsc::channel(16);
@@ -82,8 +83,9 @@ pub(super) fn stream_progress(service: &ControlService, watched: WatchedRequest)
             .switchover_deadline_ms
             .saturating_mul(2);
         let deadline = Duration::from_millis(deadline).saturating_add(GRACE_PERIOD);
-        // A checkpoint, shutdown or promotion may take arbitrarily long. The agents abort those that stall.
-        let overdue = async {
+        // This future completes once the primary has been idle for `deadline`. Time spent working does not count,
+        // because a checkpoint, shutdown or promotion may take arbitrarily long. The agents abort those that stall.
+        let idle_timeout = async {
             let mut idle = Duration::ZERO;
             while idle < deadline {
                 tokio::time::sleep(POLL).await;
@@ -92,26 +94,30 @@ pub(super) fn stream_progress(service: &ControlService, watched: WatchedRequest)
                     .switchover
                     .as_ref()
                     .is_some_and(|running| running.phase == SwitchoverPhase::Stopping);
+                // A new epoch has begun, but its primary has not recorded its promotion yet.
                 let promoting = state.epoch > watched.epoch && state.promotion.is_none();
                 let reports = overview.view();
-                let holder = state
-                    .holder
-                    .filter(|holder| overview.report_age(*holder).is_some_and(|age| age < GRACE_PERIOD));
+                // Only a recent report shows what the primary is doing.
+                let reporting_primary = state.holder.filter(|reporting_primary| {
+                    overview
+                        .report_age(*reporting_primary)
+                        .is_some_and(|age| age < GRACE_PERIOD)
+                });
                 // The primary counts as working while it prepares the switchover, while it shuts down (its check
                 // `server-free` fails), or while it holds the new lease but is still in recovery.
-                let working = holder
-                    .and_then(|holder| reports.reports.get(&holder))
+                let working = reporting_primary
+                    .and_then(|reporting_primary| reports.reports.get(&reporting_primary))
                     .is_some_and(|(_, report)| {
                         let in_recovery = report
                             .pg
                             .as_ref()
                             .is_some_and(|pg| matches!(pg.server, Server::Standby(_)));
-                        let busy = report
+                        let is_server_busy = report
                             .explain
                             .iter()
                             .any(|reason| reason.id == "server-free" && !reason.open);
                         report.preparation.is_some()
-                            || (stopping && busy)
+                            || (stopping && is_server_busy)
                             || (promoting
                                 && in_recovery
                                 && report.holder.is_some_and(|lease| !lease.left.is_zero()))
@@ -119,11 +125,12 @@ pub(super) fn stream_progress(service: &ControlService, watched: WatchedRequest)
                 idle = if working { Duration::ZERO } else { idle + POLL };
             }
         };
-        let work = send_stages(consensus.as_ref(), overview.as_ref(), &watched, started, &sender);
+        let send_until_finished =
+            send_stages(consensus.as_ref(), overview.as_ref(), &watched, started, &sender);
         tokio::select! {
             () = sender.closed() => {}
-            () = work => {}
-            () = overdue => {
+            () = send_until_finished => {}
+            () = idle_timeout => {
                 let waited = started.elapsed().as_secs();
                 let text = format!("request {} has not finished after {waited} s", watched.request);
                 // Sending fails only if the client has disconnected.
@@ -143,12 +150,13 @@ async fn send_stages(
     sender: &mpsc::Sender<Result<wire::Progress, Status>>,
 ) {
     let mut states = consensus.watch();
-    let mut last = None;
+    let mut last_sent = None;
     loop {
         let state = Arc::clone(&states.borrow_and_update());
         let stage = stage(&state, watched);
-        if stage.is_some() && stage != last {
-            last.clone_from(&stage);
+        // Report a new stage. Otherwise wait for the next change of the state, and look again.
+        if stage.is_some() && stage != last_sent {
+            last_sent.clone_from(&stage);
         } else if states.changed().await.is_err() {
             let _ = sender
                 .send(Err(errors::unknown_outcome(
@@ -169,6 +177,7 @@ async fn send_stages(
         });
         let ended = outcome.is_some();
         let elapsed_ms = milliseconds(started.elapsed());
+        // Wait until the old primary has rejoined after a switchover, and until the other nodes see the change.
         if stage.success == Some(true) {
             if let (Kind::Switchover, Some(from)) = (watched.kind, watched.from) {
                 visibility::wait_until_rejoined(consensus, overview, from).await;
@@ -236,6 +245,7 @@ fn failover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<Stag
             format!("{to} will be promoted as soon as the old primary is fenced"),
         ));
     }
+    // `requests` lists the requests that have been applied.
     if !state
         .requests
         .iter()
@@ -243,6 +253,8 @@ fn failover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<Stag
     {
         return None;
     }
+    // The request was applied and is no longer pending. Either its target became primary, another node did, or it was
+    // dropped.
     let granted = state.history.back().filter(|record| {
         record.holder == watched.to && (record.epoch > watched.epoch || record.cause == Cause::ManualFailover)
     });

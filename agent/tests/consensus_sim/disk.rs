@@ -20,11 +20,12 @@ impl SimDisk {
     /// Simulates a crash. Half of the time, it leaves the beginning of an unacknowledged write behind.
     pub fn crash(&self, random: &mut Rng) {
         let mut contents = self.0.lock().expect("no panic");
-        let from = contents.last_record;
+        let last_record_start = contents.last_record;
         let Some(log) = contents.files.get_mut(LOG_FILE) else {
             return;
         };
-        let last = log[from.min(log.len())..].to_vec();
+        // A strict prefix of the last record, appended again, stands in for the torn write.
+        let last = log[last_record_start.min(log.len())..].to_vec();
         if last.len() > 1 && random.chance(50) {
             let torn = 1 + usize::try_from(random.below(last.len() as u64 - 1)).expect("small");
             log.extend_from_slice(&last[..torn]);

@@ -3,7 +3,9 @@
 //! Older agents share Raft logs, snapshots and messages with current ones until the feature level (the protocol version
 //! that all agents understand) rises. They reject unknown settings and commands.
 //!
-//! `released/COMMIT.txt` lists every field and variant that the core's serialized types had in a release.
+//! `released/COMMIT.txt` lists every field and variant that the core's serialized types had in a release. The tests
+//! extract the same list from the current source text and compare the two. Nothing may be removed, and an addition must
+//! not be written at a feature level that an older agent supports.
 
 use agent_core::cluster::{Cause, ClusterState, Command, EpochChange, FEATURE_LEVEL, Release, SyncRule};
 use agent_core::ids::{DataId, Epoch, NodeId};
@@ -71,6 +73,7 @@ impl Shape {
     }
 }
 
+/// The fields and variants by qualified name, such as `Type.field` or `Type::Variant`.
 type Shapes = BTreeMap<String, Shape>;
 
 /// Returns the name that a type has in the released lists. Type names are not serialized, so they may change; each line
@@ -135,8 +138,9 @@ fn shapes_of(dir: &Path) -> Shapes {
     let mut shapes = Shapes::new();
     for path in sources(dir) {
         let text = fs::read_to_string(&path).expect("readable");
-        // `item` is the serialized type being read: its released name, and whether it is an enum.
-        let (mut item, mut variant, mut attributes) = (None::<(String, bool)>, String::new(), String::new());
+        // `current_type` is the serialized type being read: its released name, and whether it is an enum.
+        let (mut current_type, mut variant, mut attributes) =
+            (None::<(String, bool)>, String::new(), String::new());
         // Whether a multi-line attribute is still open.
         let mut in_attribute = false;
         let mut kebab_case = false;
@@ -151,38 +155,48 @@ fn shapes_of(dir: &Path) -> Shapes {
             if line.starts_with("//") || line.is_empty() {
                 continue;
             }
-            match &item {
+            match &current_type {
+                // Outside a serialized type, look for the start of one.
                 None if indent == 0 => {
                     let derives = std::mem::take(&mut attributes);
                     let words: Vec<&str> = line.split([' ', '<', '(', ';']).collect();
-                    let kind = words.iter().position(|word| matches!(*word, "struct" | "enum"));
-                    if let (Some(kind), true, true) =
-                        (kind, derives.contains("Serialize"), line.ends_with('{'))
+                    let keyword_index = words.iter().position(|word| matches!(*word, "struct" | "enum"));
+                    if let (Some(keyword_index), true, true) =
+                        (keyword_index, derives.contains("Serialize"), line.ends_with('{'))
                     {
-                        item = Some((released_name(words[kind + 1]).to_owned(), words[kind] == "enum"));
+                        current_type = Some((
+                            released_name(words[keyword_index + 1]).to_owned(),
+                            words[keyword_index] == "enum",
+                        ));
                         variant.clear();
                         kebab_case = derives.contains("rename_all = \"kebab-case\"");
                     }
                 }
                 None => attributes.clear(),
-                Some(_) if indent == 0 => item = None,
+                // The type's closing brace.
+                Some(_) if indent == 0 => current_type = None,
+                // Inside the type, a line declares a field or a variant, and starts with its name.
                 Some((name, is_enum)) => {
                     let shape = Shape {
                         attributes: std::mem::take(&mut attributes),
                         declaration: line.to_owned(),
                     };
-                    let word = line.trim_start_matches("pub ").trim_start_matches("pub(super) ");
-                    let word: String = word
+                    let member_name = line.trim_start_matches("pub ").trim_start_matches("pub(super) ");
+                    let member_name: String = member_name
                         .chars()
                         .take_while(|c| c.is_alphanumeric() || *c == '_')
                         .collect();
-                    let word = listed_name(&word, &shape.attributes, kebab_case && *is_enum && indent == 4);
+                    let member_name = listed_name(
+                        &member_name,
+                        &shape.attributes,
+                        kebab_case && *is_enum && indent == 4,
+                    );
                     // Struct fields and enum variants are indented by 4 columns, and the fields of a variant by 8.
                     match (is_enum, indent) {
-                        (_, _) if word.is_empty() => {}
-                        (false, 4) => drop(shapes.insert(format!("{name}.{word}"), shape)),
+                        (_, _) if member_name.is_empty() => {}
+                        (false, 4) => drop(shapes.insert(format!("{name}.{member_name}"), shape)),
                         (true, 4) => {
-                            variant = format!("{name}::{word}");
+                            variant = format!("{name}::{member_name}");
                             shapes.insert(variant.clone(), shape);
                             // A short variant has its fields on the same line.
                             let fields = line.split_once('{').map_or("", |(_, fields)| fields);
@@ -194,7 +208,7 @@ fn shapes_of(dir: &Path) -> Shapes {
                                 shapes.insert(format!("{variant}.{}", field.0.trim()), shape);
                             }
                         }
-                        (true, 8) => drop(shapes.insert(format!("{variant}.{word}"), shape)),
+                        (true, 8) => drop(shapes.insert(format!("{variant}.{member_name}"), shape)),
                         _ => {}
                     }
                 }
@@ -254,6 +268,7 @@ fn new_fields_are_hidden_from_older_agents() {
             continue;
         }
         let owner = name.rsplit_once('.').map(|(owner, _)| owner);
+        // The owner is the type or variant that a field belongs to. A variant has none.
         let is_field = owner.is_some();
         let in_a_later_variant = owner.is_some_and(|owner| LATER_VARIANTS.contains(&owner));
         let listed = LATER_VARIANTS.contains(&name.as_str()) || ALWAYS_WRITTEN.contains(&name.as_str());
@@ -299,18 +314,20 @@ fn replicated_types(shapes: &Shapes) -> BTreeSet<&str> {
 
 /// The additions to replicated types that agents of the latest release would reject or drop, if this code had `level`.
 fn incompatible_additions(shapes: &Shapes, level: u64) -> Vec<&str> {
-    let frozen: BTreeSet<&str> = FROZEN.lines().collect();
-    let frozen_types: BTreeSet<&str> = frozen.iter().map(|name| type_of(name)).collect();
+    let released_names: BTreeSet<&str> = FROZEN.lines().collect();
+    let released_types: BTreeSet<&str> = released_names.iter().map(|name| type_of(name)).collect();
     let replicated = replicated_types(shapes);
+    // Without a new level, every addition is incompatible. With one, a new field of a released type or variant still
+    // is, unless it is omitted while it has its default value.
     let is_incompatible = |name: &str, shape: &Shape| {
         let owner = name.rsplit_once('.').map(|(owner, _)| owner);
         let extends_released =
-            owner.is_some_and(|owner| frozen.contains(owner) || frozen_types.contains(owner));
+            owner.is_some_and(|owner| released_names.contains(owner) || released_types.contains(owner));
         level <= FROZEN_LEVEL || (extends_released && !shape.is_omitted_by_default())
     };
     shapes
         .iter()
-        .filter(|(name, _)| !frozen.contains(name.as_str()) && replicated.contains(type_of(name)))
+        .filter(|(name, _)| !released_names.contains(name.as_str()) && replicated.contains(type_of(name)))
         .filter(|(name, shape)| is_incompatible(name, shape))
         .map(|(name, _)| name.as_str())
         .collect()
@@ -407,6 +424,7 @@ fn level_0_grant_has_only_released_fields() {
         at: WallTime(0),
         decided: None,
     };
+    // Returns the JSON keys of the grant as it is written at this feature level.
     let written = |level: u64| {
         let state = ClusterState {
             level,
@@ -427,13 +445,17 @@ fn level_0_grant_has_only_released_fields() {
         .filter(|name| ["EpochChange", "Release", "FenceReceipt", "SyncRule"].contains(&type_of(name)))
         .filter_map(|name| Some(name.rsplit_once('.')?.1))
         .collect();
-    let unknown = |level| -> Vec<String> {
+    let unreleased_keys = |level| -> Vec<String> {
         let written = written(level);
         written
             .into_iter()
             .filter(|key| !released.contains(key.as_str()))
             .collect()
     };
-    assert_eq!(unknown(0), [""; 0]);
-    assert!(unknown(1).contains(&"data".to_owned()), "{:?}", unknown(1));
+    assert_eq!(unreleased_keys(0), [""; 0]);
+    assert!(
+        unreleased_keys(1).contains(&"data".to_owned()),
+        "{:?}",
+        unreleased_keys(1)
+    );
 }

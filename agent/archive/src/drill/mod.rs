@@ -107,9 +107,9 @@ pub(super) async fn run_scheduled(
         .into_result()?;
     // The disk may hold only one restore, so wait until the first is removed.
     drop(archive.drill_lock.lock().await);
-    let same = [newest.repository.clone()];
+    let same_repository = [newest.repository.clone()];
     let id = format!("{id}-older");
-    let older = run(archive, &id, DrillTarget::Older, &same, |_| ())
+    let older = run(archive, &id, DrillTarget::Older, &same_repository, |_| ())
         .await
         .into_result()?;
     let description = format!("{}; {}", newest.summary(), older.summary());
@@ -145,6 +145,7 @@ pub(super) async fn run(
         "another restore drill is running on this node".clone_into(&mut result.error);
         return result;
     };
+    // The result is stored even if the drill fails, provided that it got as far as choosing a repository.
     let mut result_target = None;
     let outcome = execute(
         archive,
@@ -246,24 +247,24 @@ async fn execute(
     *result_target = Some((repository.clone(), incarnation.clone()));
     // Choose the backup and the recovery target.
     let archived = inventory(&repository, &incarnation).await?;
-    let entries = backups(&repository, &incarnation).await?;
-    let (plan, expected) = choose(&entries, &archived, which, rand::random_range)?;
-    let entry = entries.iter().find(|entry| entry.id == plan.backup);
+    let all_backups = backups(&repository, &incarnation).await?;
+    let (plan, required_lsn) = choose(&all_backups, &archived, which, rand::random_range)?;
+    let entry = all_backups.iter().find(|entry| entry.id == plan.backup);
     let entry = entry.ok_or(DrillError::BackupMissing)?;
     result.backup.clone_from(&entry.id);
     result
         .warnings
-        .extend(repository::unreliable(&entries, &entry.id).map(|found| found.to_string()));
+        .extend(repository::unreliable(&all_backups, &entry.id).map(|found| found.to_string()));
     result.timeline = plan.timeline.0;
     result.wal_segments = plan.segments;
-    result.expected_lsn = expected.to_string();
+    result.expected_lsn = required_lsn.to_string();
     if let RecoveryTarget::Lsn(lsn) = &plan.target {
         result.target_lsn = lsn.to_string();
     }
     // Prepare the temporary directory, and check that the restored data will fit.
     let mut temp_server = TempServer::create(&archive.config, archive.source.superuser(), lock)?;
-    let backup_chain = chain(&entries, &entry.id).ok_or(DrillError::ParentMissing)?;
-    let bytes = backup_chain
+    let backup_chain = chain(&all_backups, &entry.id).ok_or(DrillError::ParentMissing)?;
+    let estimated_data_bytes = backup_chain
         .iter()
         .map(|part| part.bytes)
         .sum::<u64>()
@@ -281,10 +282,12 @@ async fn execute(
         is_temporary: true,
     };
     let pgctl = command::installed_program("pgctl", "restore drills")?;
-    check_free_space(&setup, bytes)?;
+    check_free_space(&setup, estimated_data_bytes)?;
+    // The second element of `restored_sizes` lists the tablespaces.
     let mappings = temp_server.tablespace_mappings(&restored_sizes(&backup_chain).1)?;
     on_phase("restoring");
     let begun = Instant::now();
+    // The two closures ignore the progress and skip the recovery setup, which follows the verification.
     let restored = restore_into(
         &repository,
         entry,
@@ -313,10 +316,10 @@ async fn execute(
     let reached = server.value("SELECT pg_last_wal_replay_lsn()").await?;
     result.reached_lsn.clone_from(&reached);
     let lsn: Lsn = reached.parse().map_err(|_| DrillError::InvalidLsn(reached))?;
-    if lsn < expected {
+    if lsn < required_lsn {
         return Err(DrillError::EndedEarly {
             reached: lsn,
-            expected,
+            expected: required_lsn,
         });
     }
     check_epoch(archive, &server, lsn, result).await?;
@@ -339,29 +342,31 @@ fn elapsed_ms(begun: Instant) -> u64 {
 /// `RESERVED_BYTES`.
 fn check_free_space(setup: &RecoverySetup<'_>, bytes: u64) -> Result<(), DrillError> {
     let (dir, plan, archived) = (setup.data, setup.plan, setup.inventory);
-    let last = match plan.target {
+    let last_segment = match plan.target {
         RecoveryTarget::Lsn(lsn) => archived.segment_number(lsn),
         RecoveryTarget::Immediate => archived.segment_number(setup.backup.stop),
         _ => u64::MAX,
     };
+    // Recovery replays the archived segments on its path through the timelines, up to the target's segment. They need
+    // space of their own if they are copied for the server in advance.
     let replayed = archived.sizes.iter().filter(|((timeline, number), _)| {
-        *number <= last && plan.spans.iter().any(|span| span.contains(*timeline, *number))
+        *number <= last_segment && plan.spans.iter().any(|span| span.contains(*timeline, *number))
     });
-    let copied = if setup.copies_wal() {
+    let copied_wal_bytes = if setup.copies_wal() {
         replayed.map(|(_, bytes)| bytes).sum()
     } else {
         0
     };
     let free = free_bytes(dir)?;
     // Replayed WAL is recycled, so only a bounded amount is on disk at a time.
-    let wal = plan
+    let recycled_wal_bytes = plan
         .segments
         .saturating_mul(archived.segment_bytes)
         .min(RESERVED_BYTES);
     let needed = bytes
         .saturating_add(bytes / 5)
-        .saturating_add(wal)
-        .saturating_add(copied)
+        .saturating_add(recycled_wal_bytes)
+        .saturating_add(copied_wal_bytes)
         .saturating_add(RESERVED_BYTES);
     if free < needed {
         return Err(DrillError::NoSpace {
@@ -373,7 +378,8 @@ fn check_free_space(setup: &RecoverySetup<'_>, bytes: u64) -> Result<(), DrillEr
     Ok(())
 }
 
-/// Checks the restored files against the backup manifest with `pg_verifybackup`.
+/// Checks the restored files against the backup manifest with `pg_verifybackup`. Returns the outcome for the result. A
+/// missing program is not an error.
 async fn verify(archive: &Archive, data: &Path) -> Result<String, DrillError> {
     let mut command = archive.source.low_priority_command("pg_verifybackup");
     // The WAL is replayed next, which is a stricter check than parsing it.
@@ -420,6 +426,7 @@ async fn check_epoch(
     reached: Lsn,
     result: &mut DrillResult,
 ) -> Result<(), DrillError> {
+    // The epoch and its time, in Unix microseconds, are stored as the values of two sequences.
     let sequence = |name: &str| format!("pg_sequence_last_value(to_regclass('pgctl.{name}'))");
     let mut sources = format!(
         "SELECT {} AS epoch, to_timestamp({} / 1e6) AS at",
@@ -427,8 +434,9 @@ async fn check_epoch(
         sequence("epoch_unix_us")
     );
     // pgctl 0.1 and 0.2 write a table.
-    let table = "SELECT count(*) FROM pg_class WHERE oid = to_regclass('pgctl.epochs') AND relkind = 'r'";
-    if server.value(table).await? == "1" {
+    let table_exists =
+        "SELECT count(*) FROM pg_class WHERE oid = to_regclass('pgctl.epochs') AND relkind = 'r'";
+    if server.value(table_exists).await? == "1" {
         sources.push_str(" UNION ALL SELECT epoch, at FROM pgctl.epochs");
     }
     let newest = format!(
@@ -442,11 +450,14 @@ async fn check_epoch(
         result.newest_epoch = epoch.to_owned();
         result.newest_epoch_at = at.to_owned();
     }
-    let found: u64 = result.newest_epoch.parse().unwrap_or(0);
+    let restored_epoch: u64 = result.newest_epoch.parse().unwrap_or(0);
+    // Compare with the cluster's latest promotion: its epoch, and the LSN of its record.
     match (archive.view)().promotion {
-        Some((epoch, lsn)) if lsn <= reached && found < epoch => {
-            Err(DrillError::EpochMissing { epoch, lsn, found })
-        }
+        Some((epoch, lsn)) if lsn <= reached && restored_epoch < epoch => Err(DrillError::EpochMissing {
+            epoch,
+            lsn,
+            found: restored_epoch,
+        }),
         _ => Ok(()),
     }
 }
@@ -461,6 +472,7 @@ async fn find_newest_commit(server: &TempServerClient, result: &mut DrillResult)
         let canary = "SELECT (extract(epoch FROM max(at)) * 1000)::bigint FROM pgctl.pulse";
         result.canary_unix_ms = server.value(canary).await?.parse().ok();
     }
+    // The time may be stored in a sequence, in microseconds, instead of the table. The later value counts.
     let sequence_query = "SELECT concat(pg_sequence_last_value(to_regclass('pgctl.pulse_unix_us')) / 1000)";
     result.canary_unix_ms = result
         .canary_unix_ms

@@ -6,6 +6,9 @@
 //! indistinguishable from a node that has moved, so the agent queries the other agents before it starts Raft. See
 //! "Clone check" in `docs/safety.md`.
 //!
+//! The agent describes itself in an `IdentityClaim` and compares that with the replies, which include each agent's
+//! *sightings*: what it has last seen of each member. `verify` does this at startup, and `watch` while the agent runs.
+//!
 //! A refusal is permanent. Otherwise the copy would take over, with outdated state, at the original's next reboot.
 
 mod assess;
@@ -67,18 +70,25 @@ pub(crate) async fn verify(
     incarnation: u64,
 ) -> Result<(), CloneError> {
     let directory = &context.config.state_dir;
-    let failed = |source: io::Error| OpenError::Io {
+    let io_error = |source: io::Error| OpenError::Io {
         what: "could not verify the location of state directory",
         path: directory.display().to_string(),
         source,
     };
-    if let Some(reason) = store::read_file(directory, MARKER_FILE).map_err(failed)? {
+    if let Some(reason) = store::read_file(directory, MARKER_FILE).map_err(io_error)? {
         return Err(refused(context, String::from_utf8_lossy(&reason).into_owned()));
     }
-    let current = Location::current(directory, &context.config.member.peer).map_err(failed)?;
+    // A mere restart, from the same directory during the same boot, needs no check: the directory's lock excludes a
+    // second agent. Neither does a node that has no identity yet.
+    let current = Location::current(directory, &context.config.member.peer).map_err(io_error)?;
     let previous = Location::load(directory)?;
-    let start = current.start_after(previous.as_ref());
-    if let Some(identity) = context.identity_store.get().filter(|_| start != Start::Restart) {
+    let start_kind = current.start_after(previous.as_ref());
+    if let Some(identity) = context
+        .identity_store
+        .get()
+        .filter(|_| start_kind != Start::Restart)
+    {
+        // This start has reported nothing yet, so the others can have seen at most the previous incarnation.
         let mut claim = claim(
             context,
             &identity,
@@ -86,44 +96,49 @@ pub(crate) async fn verify(
             last_index,
             incarnation.saturating_sub(1),
         );
+        // The original of a copy would still answer at this node's previous address.
         claim.addresses.extend(match &previous {
             Some(previous) => Some(previous.peer.clone()),
             None => state.members.get(&identity.node_id).map(|it| it.peer.clone()),
         });
         // After an upgrade from an agent that recorded no location, a primary must renew its lease and cannot wait for
         // members that are down.
-        let members = match start {
+        let members = match start_kind {
             Start::Unrecorded => BTreeSet::new(),
             _ => member_addresses(context, &identity, state),
         };
-        wait_for_verdict(context, &claim, start, &members).await?;
+        wait_for_verdict(context, &claim, start_kind, &members).await?;
     }
     if previous.as_ref() != Some(&current) {
-        current.store(directory).map_err(failed)?;
+        current.store(directory).map_err(io_error)?;
     }
     Ok(())
 }
 
+/// Queries the other agents until their replies show whether this agent may proceed, and publishes why it waits.
 async fn wait_for_verdict(
     context: &RpcContext,
     claim: &IdentityClaim,
-    start: Start,
+    start_kind: Start,
     members: &BTreeSet<String>,
 ) -> Result<(), CloneError> {
     let name = &context.config.member.name;
-    let mut reporting_since: Option<Instant> = None;
+    // Since when the replies have continuously shown recent activity of an agent with this node's ID.
+    let mut other_active_since: Option<Instant> = None;
     loop {
         let replies = query_agents(context, claim, members).await;
-        let reporting_for = reporting_since.map(|since| since.elapsed()).unwrap_or_default();
-        let reason = match claim.assess(start, &replies, reporting_for) {
+        let other_active_for = other_active_since
+            .map(|since| since.elapsed())
+            .unwrap_or_default();
+        let reason = match claim.assess(start_kind, &replies, other_active_for) {
             Verdict::Proceed => return Ok(()),
             Verdict::Refuse(conflict) => return Err(refuse(context, claim, &replies, &conflict).await),
             Verdict::AwaitSilence => {
-                reporting_since.get_or_insert_with(Instant::now);
+                other_active_since.get_or_insert_with(Instant::now);
                 format!("another agent of node \"{name}\" was active recently; verifying that it has stopped")
             }
             Verdict::AwaitOwnAddress => {
-                reporting_since = None;
+                other_active_since = None;
                 format!(
                     "the machine or state directory of node \"{name}\" has changed, and its address {} does not lead \
                      to this agent; if the node has moved, correct cluster.members or peer.advertise",
@@ -131,7 +146,7 @@ async fn wait_for_verdict(
                 )
             }
             Verdict::AwaitMembers => {
-                reporting_since = None;
+                other_active_since = None;
                 format!(
                     "the machine, address or state directory of node \"{name}\" has changed; a majority of the \
                      agents must respond to rule out that this is a clone"
@@ -256,7 +271,7 @@ async fn refuse(
     refused(context, reason)
 }
 
-/// Offers the event to each agent that replied. Only the Raft leader accepts it.
+/// Offers the event to each agent that replied, and returns whether one applied it. Only the Raft leader accepts it.
 async fn record_event(
     context: &RpcContext,
     claim: &IdentityClaim,

@@ -1,7 +1,12 @@
 //! Explains why a standby is not streaming from its *upstream*, the server that it replicates from.
 //!
-//! Each time the agent polls its server, this module updates how long streaming has been down. After a short delay it
-//! starts a background task that probes the upstream (see `upstream_probe`). Later polls report that task's findings.
+//! Each time the agent polls its server, `StreamDiagnosis::not_streaming` updates how long streaming has been down.
+//! After a short delay it starts a background task that probes the upstream (see `upstream_probe`). Later polls report
+//! that task's findings.
+//!
+//! A server that is still starting accepts no queries, so its process titles and its configuration file are read
+//! instead. `StreamDiagnosis` is a borrowed handle on the PostgreSQL instance, its configuration and its
+//! `StreamMonitor`.
 
 use crate::configuration::conf::INCLUDE_FILE;
 use crate::configuration::conf_text::parse_settings;
@@ -92,9 +97,9 @@ impl MonitorState {
     }
 
     /// Updates the state, and returns how long the standby has not been streaming steadily.
-    fn not_streaming_for(&mut self, streams: bool) -> Option<Duration> {
+    fn not_streaming_for(&mut self, is_streaming: bool) -> Option<Duration> {
         let now = Instant::now();
-        if streams {
+        if is_streaming {
             let since = *self.streaming_since.get_or_insert(now);
             if now.duration_since(since) >= STEADY_STREAMING {
                 (self.not_streaming_since, self.findings) = (None, None);
@@ -114,6 +119,7 @@ impl MonitorState {
 }
 
 impl StandbyStatus {
+    /// Returns `None` unless the server is a standby. `control` supplies the primary's parameter values.
     pub(crate) fn from_row(row: &StatusRow, control: Option<&ControlData>) -> Option<StandbyStatus> {
         let upstream = row.conninfo.as_deref().and_then(parse_upstream);
         let slot = row.slot.clone().filter(|slot| !slot.is_empty());
@@ -179,8 +185,8 @@ impl StreamDiagnosis<'_> {
         standby_status: Option<StandbyStatus>,
     ) -> Option<StreamingDiagnosis> {
         let postmaster = self.instance.process().pid()?;
-        // `from` is the position from which the standby needs WAL. It is unknown while the server is starting.
-        let from = match server {
+        // The position from which the standby needs WAL is unknown while the server is starting.
+        let needs_wal_from = match server {
             Server::Standby(standby) => Some(standby.position),
             Server::Starting => {
                 self.inspect_startup_process(postmaster).await;
@@ -189,6 +195,7 @@ impl StreamDiagnosis<'_> {
             _ => return None,
         };
         let mut state = self.monitor.lock();
+        // Without a status query, use the upstream that was last seen for this same server process.
         let upstream_config = match &standby_status {
             Some(standby_status) => standby_status.upstream_config.clone(),
             None => state
@@ -197,16 +204,18 @@ impl StreamDiagnosis<'_> {
                 .filter(|_| state.postmaster == postmaster),
         }?;
         state.reset_unless_same(postmaster, &upstream_config);
-        let streams = standby_status
+        // There is something to report if streaming has been down or the server has been starting for a while, or if a
+        // parameter is too low.
+        let is_streaming = standby_status
             .as_ref()
             .map_or(state.receiver_is_streaming, |standby_status| {
                 standby_status.streams
             });
         let is_stalled = state
-            .not_streaming_for(streams)
+            .not_streaming_for(is_streaming)
             .is_some_and(|is_stalled| is_stalled >= DIAGNOSE_AFTER);
         let is_starting = state
-            .starting_for(from.is_none())
+            .starting_for(needs_wal_from.is_none())
             .is_some_and(|is_starting| is_starting >= DIAGNOSE_AFTER);
         let too_low = standby_status
             .as_ref()
@@ -215,18 +224,18 @@ impl StreamDiagnosis<'_> {
         if !is_stalled && !is_starting && too_low.is_empty() {
             return None;
         }
-        // Start a diagnosis if one is due, and report the findings of the previous one.
-        let replays = state.replays.filter(|_| from.is_none());
-        let due = state
+        // Start a diagnosis if one is due. A starting server needs WAL from the segment that it is replaying.
+        let starting_replay = state.replays.filter(|_| needs_wal_from.is_none());
+        let is_diagnosis_due = state
             .findings
             .as_ref()
             .is_none_or(|(at, _)| at.elapsed() >= DIAGNOSE_INTERVAL);
-        if is_stalled && due && !state.is_diagnosing {
+        if is_stalled && is_diagnosis_due && !state.is_diagnosing {
             state.is_diagnosing = true;
             let request = DiagnosisRequest {
                 upstream: upstream_config.upstream.clone(),
                 slot: upstream_config.slot.clone(),
-                from: from.or(replays.map(|(segment, _)| segment)),
+                from: needs_wal_from.or(starting_replay.map(|(segment, _)| segment)),
                 server_version: standby_status
                     .as_ref()
                     .map(|standby_status| standby_status.server_version),
@@ -239,6 +248,7 @@ impl StreamDiagnosis<'_> {
                     .await
             });
         }
+        // Report the findings of the last diagnosis that has finished.
         let findings = state
             .findings
             .as_ref()
@@ -250,27 +260,28 @@ impl StreamDiagnosis<'_> {
             outdated: findings.outdated,
             answer: findings.answer,
             slot: findings.slot,
-            replays: replays.map(|(segment, since)| ReplayProgress {
+            replays: starting_replay.map(|(segment, since)| ReplayProgress {
                 segment,
                 stalled_ms: u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX),
             }),
         })
     }
 
+    /// Probes the upstream and stores the findings, unless the server or its upstream has changed meanwhile.
     async fn run_diagnosis(
         self,
         postmaster: i32,
         upstream_config: UpstreamConfig,
         request: DiagnosisRequest,
     ) {
-        let diagnosis = self.diagnose_streaming(request).await;
-        if let Some(cause) = cause(&diagnosis) {
+        let findings = self.diagnose_streaming(request).await;
+        if let Some(cause) = cause(&findings) {
             tracing::info!(upstream = %upstream_config.upstream.host, found = cause, "the standby is not streaming");
         }
         let mut state = self.monitor.lock();
         state.is_diagnosing = false;
         if state.postmaster == postmaster && state.upstream_config.as_ref() == Some(&upstream_config) {
-            state.findings = Some((Instant::now(), diagnosis));
+            state.findings = Some((Instant::now(), findings));
         }
     }
 
@@ -306,6 +317,7 @@ impl StreamDiagnosis<'_> {
         state.reset_unless_same(postmaster, &upstream_config);
         state.titles_read_at = Some(Instant::now());
         state.receiver_is_streaming = receiver_is_streaming;
+        // Restart the clock only when replay moves to another segment, so that it shows how long replay has stalled.
         if let Some(segment) = segment
             && state.replays.is_none_or(|(known, _)| known != segment)
         {
@@ -335,17 +347,18 @@ impl StreamDiagnosis<'_> {
 
 /// Returns the segment in the title of a startup process. `timeline` is that of the server's last checkpoint.
 fn replayed_segment(title: &str, timeline: TimelineId, segment_size: u64) -> Option<Position> {
-    let (named, lsn) = wal_files::parse_segment_name(title.split_whitespace().last()?, segment_size)?;
+    let (timeline_in_title, lsn) =
+        wal_files::parse_segment_name(title.split_whitespace().last()?, segment_size)?;
     Some(Position {
         // A server that lacks a segment also tries each older timeline, and the last attempt stays in the title.
-        timeline: named.max(timeline),
+        timeline: timeline_in_title.max(timeline),
         lsn,
     })
 }
 
 /// Describes what prevents streaming, if anything was found.
-fn cause(diagnosis: &Findings) -> Option<String> {
-    Some(match diagnosis.answer.as_ref()? {
+fn cause(findings: &Findings) -> Option<String> {
+    Some(match findings.answer.as_ref()? {
         UpstreamAnswer::Unreachable { why } => format!("could not connect to the upstream: {why}"),
         UpstreamAnswer::Refused { why, .. } => format!("the upstream rejected the connection: {why}"),
         UpstreamAnswer::OtherCluster { system_id } => {
@@ -356,10 +369,10 @@ fn cause(diagnosis: &Findings) -> Option<String> {
             format!("the upstream could not start streaming: {why}")
         }
         UpstreamAnswer::Diverged { at } => format!("the upstream's timeline history diverged at {at}"),
-        UpstreamAnswer::Streams | UpstreamAnswer::Other => match diagnosis.slot {
+        UpstreamAnswer::Streams | UpstreamAnswer::Other => match findings.slot {
             Some(UpstreamSlotState::Missing) => "the replication slot does not exist".to_owned(),
             Some(UpstreamSlotState::Lost) => "the replication slot was invalidated".to_owned(),
-            _ if diagnosis.outdated.is_some() => "the server is running outdated binaries".to_owned(),
+            _ if findings.outdated.is_some() => "the server is running outdated binaries".to_owned(),
             _ => return None,
         },
     })

@@ -9,8 +9,7 @@
 //! forever. Therefore the highest completed timeline is recorded in the database, where the next primary finds it. A
 //! rejected file is removed from the queue and retried later.
 //!
-//! A file is *queued* by creating its `.ready` status file. An *offer* is a history file that still has to be archived,
-//! with its state.
+//! A file is *queued* by creating its `.ready` status file, which the archiver renames to `.done` on success.
 
 use crate::configuration::conf_text::{quote_name, sql_literal};
 use crate::sql::session::Session;
@@ -80,6 +79,7 @@ impl HistoryFileState {
             .rejected
             .is_none_or(|(_, archived)| archived != archiver.archived);
         match self.queued {
+            // The archiver has removed the `.ready` file, so it succeeded.
             Some(_) if !ready => ArchiveStep::Archived,
             Some(failed) if failed != archiver.failed && archiver.last_failed == Some(timeline) => {
                 self.queued = None;
@@ -105,6 +105,7 @@ impl WalArchiver<'_> {
     ///
     /// Fails if the server stops or does not respond, or if `pg_wal` cannot be written. The call can be repeated.
     pub async fn archive_history_files(self, first: TimelineId, current: TimelineId) -> Result<(), PgError> {
+        // With `wal_commands`, pgctl archives the WAL itself.
         if self.config.wal_commands.is_some() {
             return Ok(());
         }
@@ -127,6 +128,7 @@ impl WalArchiver<'_> {
             .await?
             .file
             .system_id;
+        // Read the highest timeline that an earlier primary has recorded as completed.
         let role = self.instance.credentials().replication_user;
         let sql = format!(
             "SELECT split_part(setting, '/', 2) FROM pg_roles, unnest(rolconfig) setting \
@@ -135,20 +137,25 @@ impl WalArchiver<'_> {
         );
         let recorded = session.text(ACTION, &sql, SQL_TIMEOUT).await?;
         let recorded = recorded.and_then(|id| id.parse().ok()).map(TimelineId);
-        let mut offers = self
+        // Queue the files that the archive may lack, and poll until each one is done.
+        let mut pending_files = self
             .instance
             .run_blocking(move |this| this.wal_archiver().prepare_offers(first, recorded, current))
             .await?;
         let mut pause = FIRST_POLL;
-        while !offers.is_empty() {
+        while !pending_files.is_empty() {
             tokio::time::sleep(pause).await;
             pause = (pause + FIRST_POLL).min(LONGEST_POLL);
             let archiver = read_archiver(&session).await?;
-            offers = self
+            pending_files = self
                 .instance
-                .run_blocking(move |this| this.wal_archiver().advance_offers(offers, current, archiver))
+                .run_blocking(move |this| {
+                    this.wal_archiver()
+                        .advance_offers(pending_files, current, archiver)
+                })
                 .await?;
         }
+        // Record the completion for later primaries.
         let sql = format!(
             "ALTER ROLE {} SET {RECORD_PARAMETER} = '{system_id}/{current}'",
             quote_name(&role)
@@ -156,7 +163,8 @@ impl WalArchiver<'_> {
         session.execute(ACTION, &sql, SQL_TIMEOUT).await
     }
 
-    /// Lists the history files that the archive may lack, and writes the placeholders among them.
+    /// Lists the history files that the archive may lack, and writes the placeholders among them. The files up to
+    /// timeline `recorded` are known to be archived, and timeline 1 has no history file.
     fn prepare_offers(
         self,
         first: TimelineId,
@@ -165,7 +173,7 @@ impl WalArchiver<'_> {
     ) -> Result<BTreeMap<TimelineId, HistoryFileState>, PgError> {
         let data_dir = &self.config.data_dir;
         let history = wal_files::history(data_dir, current)?;
-        let (mut offers, mut placeholders) = (BTreeMap::new(), Vec::new());
+        let (mut pending_files, mut placeholders) = (BTreeMap::new(), Vec::new());
         for timeline in (2..current.0).map(TimelineId) {
             // An earlier run may have left a file in the queue that another primary has archived since.
             let was_queued = self.withdraw(timeline)?;
@@ -173,37 +181,39 @@ impl WalArchiver<'_> {
                 continue;
             }
             let exists = wal_files::history_path(data_dir, timeline).exists();
-            // A node that was cloned lacks the older files.
-            let skipped = !exists && timeline > first && history.end_of(timeline).is_none();
-            if skipped || is_placeholder(data_dir, timeline) {
+            // A node that was cloned lacks the older files, so a missing file counts as a skipped ID only if the
+            // timeline is also not an ancestor of the current one.
+            let is_skipped_id = !exists && timeline > first && history.end_of(timeline).is_none();
+            if is_skipped_id || is_placeholder(data_dir, timeline) {
                 placeholders.push(timeline);
-                offers.insert(timeline, HistoryFileState::default());
+                pending_files.insert(timeline, HistoryFileState::default());
             } else if exists && (was_queued || timeline > first) {
                 // The primary of that timeline may have failed before it had archived its history.
-                offers.insert(timeline, HistoryFileState::default());
+                pending_files.insert(timeline, HistoryFileState::default());
             }
         }
         self.instance
             .wal_files()
             .write_placeholders(placeholders.into_iter())?;
-        Ok(offers)
+        Ok(pending_files)
     }
 
     /// Takes the next step for each file, and returns those that are not archived yet.
     fn advance_offers(
         self,
-        offers: BTreeMap<TimelineId, HistoryFileState>,
+        pending_files: BTreeMap<TimelineId, HistoryFileState>,
         current: TimelineId,
         archiver: ArchiverStats,
     ) -> Result<BTreeMap<TimelineId, HistoryFileState>, PgError> {
         let status = |timeline, status| status_path(&self.config.data_dir, timeline, status);
+        // Wait until the primary's own history file is archived.
         if status(current, "ready").exists() {
-            return Ok(offers);
+            return Ok(pending_files);
         }
-        let (mut pending, mut wake) = (BTreeMap::new(), false);
-        for (timeline, mut offer) in offers {
+        let (mut still_pending, mut queue_changed) = (BTreeMap::new(), false);
+        for (timeline, mut file_state) in pending_files {
             let ready = status(timeline, "ready");
-            match offer.advance(timeline, ready.exists(), archiver, Instant::now()) {
+            match file_state.advance(timeline, ready.exists(), archiver, Instant::now()) {
                 ArchiveStep::Archived => continue,
                 ArchiveStep::AssumeArchived => {
                     tracing::warn!(
@@ -214,17 +224,17 @@ impl WalArchiver<'_> {
                 }
                 ArchiveStep::Queue => {
                     durable_file::remove(&status(timeline, "done"))?;
-                    wake |= durable_file::replace_unsynced(&ready, "", 0o600)?;
+                    queue_changed |= durable_file::replace_unsynced(&ready, "", 0o600)?;
                 }
-                ArchiveStep::Withdraw => wake |= self.withdraw(timeline)?,
+                ArchiveStep::Withdraw => queue_changed |= self.withdraw(timeline)?,
                 ArchiveStep::Wait => {}
             }
-            pending.insert(timeline, offer);
+            still_pending.insert(timeline, file_state);
         }
-        if wake {
+        if queue_changed {
             self.wake_archiver();
         }
-        Ok(pending)
+        Ok(still_pending)
     }
 
     /// Takes a history file out of the archiver's queue; true if it was queued.
@@ -271,44 +281,50 @@ mod tests {
     const SIX: TimelineId = TimelineId(6);
 
     /// Takes the history file of timeline 6 through one rejection. The boolean is whether its `.ready` file exists.
-    fn reject(offer: &mut HistoryFileState, archiver: &mut ArchiverStats, now: Instant) {
-        assert_eq!(offer.advance(SIX, false, *archiver, now), ArchiveStep::Queue);
-        assert_eq!(offer.advance(SIX, true, *archiver, now), ArchiveStep::Wait);
+    fn reject(file_state: &mut HistoryFileState, archiver: &mut ArchiverStats, now: Instant) {
+        assert_eq!(file_state.advance(SIX, false, *archiver, now), ArchiveStep::Queue);
+        assert_eq!(file_state.advance(SIX, true, *archiver, now), ArchiveStep::Wait);
         archiver.failed += 1;
         archiver.last_failed = Some(SIX);
-        assert_eq!(offer.advance(SIX, true, *archiver, now), ArchiveStep::Withdraw);
-        assert_eq!(offer.advance(SIX, false, *archiver, now), ArchiveStep::Wait);
+        assert_eq!(
+            file_state.advance(SIX, true, *archiver, now),
+            ArchiveStep::Withdraw
+        );
+        assert_eq!(file_state.advance(SIX, false, *archiver, now), ArchiveStep::Wait);
     }
 
     #[test]
     fn archive_outage_is_not_mistaken_for_a_duplicate() {
-        let (mut offer, mut archiver, mut now) = (
+        let (mut file_state, mut archiver, mut now) = (
             HistoryFileState::default(),
             ArchiverStats::default(),
             Instant::now(),
         );
         for _ in 0..100 {
-            reject(&mut offer, &mut archiver, now);
+            reject(&mut file_state, &mut archiver, now);
             now += RETRY_IDLE;
         }
         archiver.archived += 1;
-        assert_eq!(offer.advance(SIX, false, archiver, now), ArchiveStep::Queue);
-        assert_eq!(offer.advance(SIX, false, archiver, now), ArchiveStep::Archived);
+        assert_eq!(file_state.advance(SIX, false, archiver, now), ArchiveStep::Queue);
+        assert_eq!(
+            file_state.advance(SIX, false, archiver, now),
+            ArchiveStep::Archived
+        );
     }
 
     #[test]
     fn repeatedly_rejected_file_is_assumed_archived() {
-        let (mut offer, mut archiver, now) = (
+        let (mut file_state, mut archiver, now) = (
             HistoryFileState::default(),
             ArchiverStats::default(),
             Instant::now(),
         );
         for _ in 0..MAX_REJECTIONS {
-            reject(&mut offer, &mut archiver, now);
+            reject(&mut file_state, &mut archiver, now);
             archiver.archived += 1;
         }
         assert_eq!(
-            offer.advance(SIX, false, archiver, now),
+            file_state.advance(SIX, false, archiver, now),
             ArchiveStep::AssumeArchived
         );
     }

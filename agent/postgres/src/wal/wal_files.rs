@@ -92,6 +92,7 @@ pub fn end_of_checkpoint(data_dir: &Path, control: &ControlData) -> Result<Posit
     let timeline = control.file.timeline;
     let start = control.file.checkpoint;
     let path = pg_wal_dir(data_dir).join(segment_name(timeline, start, control.segment_size));
+    // A record starts with its total length.
     let mut length = [0u8; 4];
     let file = os_account::open(&path).map_err(PgError::file("open", &path))?;
     file.read_exact_at(&mut length, start.0 % control.segment_size)
@@ -140,11 +141,13 @@ pub fn is_partial_record(
     if start >= end.lsn || !end.lsn.0.is_multiple_of(page_size) {
         return false;
     }
-    let (record, last_page) = (first_byte(start.0), end.lsn.0 - page_size);
-    let ends_at = end_by_length(record, record.0);
-    ends_at > Some(end.lsn)
-        && (record.0 > last_page
-            || ends_at == end_by_length(first_byte(last_page), last_page + REMAINING_LENGTH))
+    // A record starts with its total length. It is partial if that reaches past `end`, and it either starts on the last
+    // page or ends where the remaining length in that page's header says.
+    let (record_start, last_page_start) = (first_byte(start.0), end.lsn.0 - page_size);
+    let claimed_end = end_by_length(record_start, record_start.0);
+    claimed_end > Some(end.lsn)
+        && (record_start.0 > last_page_start
+            || claimed_end == end_by_length(first_byte(last_page_start), last_page_start + REMAINING_LENGTH))
 }
 
 /// Returns the end of a record of `length` bytes that starts at `start`, including the page headers that it spans.
@@ -331,11 +334,12 @@ mod tests {
             start in 0..u64::MAX / 2,
             length in 0..=1_u32 << 22,
             size in segment_size(),
-            page in 10..17_u32,
+            page_size_bits in 10..17_u32,
         ) {
-            let end = record_end(Lsn(start), u64::from(length), size, 1 << page);
+            let end = record_end(Lsn(start), u64::from(length), size, 1 << page_size_bits);
             let bytes = u64::from(length).next_multiple_of(ALIGNMENT);
-            let pages = bytes / ((1 << page) - SEGMENT_HEADER) + 2;
+            // An upper bound on the pages that the record touches, including a partial one at each end.
+            let pages = bytes / ((1 << page_size_bits) - SEGMENT_HEADER) + 2;
             prop_assert!(end.0 - start >= bytes);
             prop_assert!(end.0 - start <= bytes + pages * SEGMENT_HEADER);
         }

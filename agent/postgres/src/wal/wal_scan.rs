@@ -73,19 +73,21 @@ fn scan(data_dir: &Path, control: &ControlData) -> Result<WalEnd, PgError> {
 
 /// The checkpoint's timeline, and every later one that contains the checkpoint.
 fn histories(data_dir: &Path, control: &ControlData) -> Result<Vec<TimelineHistory>, PgError> {
-    let own = control.file.timeline;
-    let mut histories = vec![match wal_files::history_path(data_dir, own).exists() {
-        true => wal_files::history(data_dir, own)?,
-        false => TimelineHistory::new(own, Vec::new()),
-    }];
+    let checkpoint_timeline = control.file.timeline;
+    let mut histories = vec![
+        match wal_files::history_path(data_dir, checkpoint_timeline).exists() {
+            true => wal_files::history(data_dir, checkpoint_timeline)?,
+            false => TimelineHistory::new(checkpoint_timeline, Vec::new()),
+        },
+    ];
     let directory = wal_files::pg_wal_dir(data_dir);
     for entry in std::fs::read_dir(&directory).map_err(PgError::file("read", &directory))? {
         let name = entry.map_err(PgError::file("read", &directory))?.file_name();
         let id = name.to_str().and_then(|name| name.strip_suffix(".history"));
         let timeline = id.and_then(|id| u32::from_str_radix(id, 16).ok()).map(TimelineId);
-        if let Some(timeline) = timeline.filter(|timeline| *timeline > own) {
+        if let Some(timeline) = timeline.filter(|timeline| *timeline > checkpoint_timeline) {
             let history = wal_files::history(data_dir, timeline)?;
-            if history.end_of(own) > Some(control.file.checkpoint) {
+            if history.end_of(checkpoint_timeline) > Some(control.file.checkpoint) {
                 histories.push(history);
             }
         }
@@ -93,6 +95,7 @@ fn histories(data_dir: &Path, control: &ControlData) -> Result<Vec<TimelineHisto
     Ok(histories)
 }
 
+/// The outcome of reading one record. Positions are LSNs, and `previous` is the start of the record that it links to.
 enum Record {
     Valid {
         start: u64,
@@ -112,13 +115,15 @@ struct Reader<'a> {
     data_dir: &'a Path,
     control: &'a ControlData,
     history: &'a TimelineHistory,
+    /// The segment file that was read last, which is kept open.
     segment: Option<(PathBuf, File)>,
     page: Vec<u8>,
-    /// The arguments with which `page` was loaded.
+    /// The address and timeline for which `page` was loaded.
     loaded: Option<(u64, TimelineId)>,
 }
 
 impl Reader<'_> {
+    /// Follows the records from the checkpoint on. Returns `None` if not even the first one is valid.
     fn read_to_end(&mut self) -> Result<Option<WalEnd>, PgError> {
         let mut at = self.control.file.checkpoint.0;
         // The start, end and checksum of the last valid record.
@@ -130,7 +135,7 @@ impl Reader<'_> {
                     end,
                     previous,
                     crc,
-                } if last.is_none_or(|(before, _, _)| before == previous) => {
+                } if last.is_none_or(|(last_start, _, _)| last_start == previous) => {
                     last = Some((start, end, crc));
                     at = end;
                 }
@@ -152,18 +157,22 @@ impl Reader<'_> {
     /// Reads and verifies the record at position `at`, which may span pages.
     fn record(&mut self, mut at: u64) -> Result<Record, PgError> {
         let (page_size, segment_size) = (self.control.page_size, self.control.segment_size);
+        // The timeline that contains the byte at `at`.
         let timeline = wal_files::timeline_of_end(self.history, Lsn(at + 1));
         let mut header = Vec::with_capacity(RECORD_HEADER);
         let (mut start, mut bytes_left, mut crc) = (None, 0, 0);
+        // Each iteration reads the record's part on one page. `start` is set from the first part on.
         while start.is_none() || bytes_left > 0 {
-            let page = at - at % page_size;
-            if !self.load(page, timeline)? {
+            let page_start = at - at % page_size;
+            if !self.load(page_start, timeline)? {
                 return Ok(Record::Invalid);
             }
-            if at == page {
+            // Check and skip the page header. Its flags, at byte 2, must mark a continuation exactly if the record
+            // began on an earlier page.
+            if at == page_start {
                 let flags = u16::from_ne_bytes(field(&self.page, 2));
                 if start.is_some() && flags & FIRST_IS_OVERWRITE_CONTRECORD != 0 {
-                    return Ok(Record::Overwritten { page });
+                    return Ok(Record::Overwritten { page: page_start });
                 }
                 if (flags & FIRST_IS_CONTRECORD != 0) != start.is_some() {
                     return Ok(Record::Invalid);
@@ -173,7 +182,8 @@ impl Reader<'_> {
                     false => PAGE_HEADER,
                 };
             }
-            let rest = &self.page[(at - page) as usize..];
+            let rest = &self.page[(at - page_start) as usize..];
+            // A record starts with its total length.
             if start.is_none() {
                 start = Some(at);
                 bytes_left = u32::from_ne_bytes(field(rest, 0)) as usize;
@@ -181,9 +191,10 @@ impl Reader<'_> {
                     return Ok(Record::Invalid);
                 }
             }
+            // Collect the record's header, which may itself span pages, and add the data after it to the checksum.
             let part = &rest[..bytes_left.min(rest.len())];
-            let (of_header, data) = part.split_at((RECORD_HEADER - header.len()).min(part.len()));
-            header.extend_from_slice(of_header);
+            let (header_part, data) = part.split_at((RECORD_HEADER - header.len()).min(part.len()));
+            header.extend_from_slice(header_part);
             crc = crc32c::crc32c_append(crc, data);
             bytes_left -= part.len();
             at += part.len() as u64;
@@ -195,6 +206,7 @@ impl Reader<'_> {
         Ok(match start {
             Some(start) if crc == u32::from_ne_bytes(field(&header, CRC_AT)) => Record::Valid {
                 start,
+                // The next record starts at a multiple of 8 bytes, or in the next segment after a switch.
                 end: at.next_multiple_of(if is_switch { segment_size } else { 8 }),
                 previous: u64::from_ne_bytes(field(&header, 8)),
                 crc,
@@ -231,7 +243,7 @@ impl Reader<'_> {
                 Err(error) => return Err(PgError::file("read", &path)(error)),
             }
             self.segment = Some((path, file));
-            // A recycled segment has the page addresses of its earlier use.
+            // Byte 8 of a page header starts the page's address. A recycled segment has those of its earlier use.
             if u64::from_ne_bytes(field(&self.page, 8)) == address {
                 self.loaded = Some((address, timeline));
                 return Ok(true);
@@ -266,6 +278,7 @@ mod tests {
     }
 
     impl Wal {
+        /// Writes a page header with `flags`, if the WAL ends at a page boundary.
         fn begin_page(&mut self, flags: u16) {
             let at = self.bytes.len();
             if at.is_multiple_of(PAGE) {
@@ -279,6 +292,7 @@ mod tests {
         /// Appends a record of `length` bytes whose `xl_info` is `info`, and returns the position of its end.
         fn append(&mut self, info: u8, length: usize) -> u64 {
             self.begin_page(0);
+            // The header has the total length, the previous record, `xl_info`, the resource manager and the checksum.
             let mut record = vec![7; length];
             record[..4].copy_from_slice(&(length as u32).to_ne_bytes());
             record[8..16].copy_from_slice(&self.previous.to_ne_bytes());
@@ -329,6 +343,7 @@ mod tests {
         Some((timeline.0, lsn.0))
     }
 
+    /// Writes `wal` on timeline 1 and scans it.
     fn end_of(wal: &Wal, min_recovery: u64) -> Option<(u32, u64)> {
         let dir = tempfile::tempdir().unwrap();
         wal.write(dir.path(), 1);
@@ -357,11 +372,13 @@ mod tests {
         let mut wal = Wal::default();
         let (intact, previous) = (wal.append(0, 100), wal.previous);
         let torn = wal.append(0, 2 * PAGE);
+        // Damage the second record, and then cut it off after its first page.
         wal.bytes[PAGE + 100] ^= 1;
         assert_eq!(end_of(&wal, 0), Some((1, intact)));
         assert_eq!(end_of(&wal, torn), None, "the data files are ahead of the WAL");
         wal.bytes.truncate(PAGE);
         assert_eq!(end_of(&wal, 0), Some((1, intact)));
+        // After a crash, the server continues on the next page and links to the last intact record.
         (wal.flags, wal.previous) = (FIRST_IS_OVERWRITE_CONTRECORD, previous);
         let end = wal.append(0, 50);
         assert_eq!(end_of(&wal, 0), Some((1, end)));
@@ -374,12 +391,13 @@ mod tests {
         let mut old = Wal::default();
         let fork = old.append(0, 100);
         let mut new = old.clone();
-        let tail = old.append(0, 5_000);
+        let old_end = old.append(0, 5_000);
         old.write(dir.path(), 1);
+        // Timeline 5 forks after the first record, but has no WAL yet. Timeline 4 was skipped.
         let history = |id| wal_files::history_path(dir.path(), TimelineId(id));
         std::fs::write(history(4), TimelineHistory::PLACEHOLDER).unwrap();
         std::fs::write(history(5), format!("1\t{}\tpromoted\n", Lsn(fork))).unwrap();
-        assert_eq!(end_in(dir.path(), 0), Some((1, tail)));
+        assert_eq!(end_in(dir.path(), 0), Some((1, old_end)));
         let end = new.append(0, 60);
         new.write(dir.path(), 5);
         assert_eq!(end_in(dir.path(), 0), Some((5, end)));

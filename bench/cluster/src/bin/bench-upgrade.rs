@@ -77,32 +77,37 @@ fn test_data_sql(rows: u64) -> String {
     )
 }
 
+/// Runs the whole benchmark, from the oldest to the newest installed PostgreSQL version, and writes the results.
 async fn measure(args: &Args) -> Result<()> {
+    // Measure `pg_upgrade` first, as the baseline.
     let dirs = binaries::postgres_bin_dirs()?;
-    let (old, new) = (
+    let (old_bin_dir, new_bin_dir) = (
         dirs[0].clone(),
         dirs.last()
             .context("no PostgreSQL installation was found")?
             .clone(),
     );
-    let (from, to) = (binaries::major_version(&old), binaries::major_version(&new));
-    ensure!(from != to, "an upgrade needs two versions");
-    let pg_upgrade_time = pg_upgrade_downtime(&old, &new, args.rows).await?;
+    let (old_version, new_version) = (
+        binaries::major_version(&old_bin_dir),
+        binaries::major_version(&new_bin_dir),
+    );
+    ensure!(old_version != new_version, "an upgrade needs two versions");
+    let pg_upgrade_time = pg_upgrade_downtime(&old_bin_dir, &new_bin_dir, args.rows).await?;
     eprintln!("pg_upgrade --link, stop to start: {pg_upgrade_time:?}");
 
-    // Start the old cluster and load the test data.
+    // Start the old cluster and load the test data. The lock limit grows with the number of tables.
     let lab = Lab::with_hosts()?;
     let mut cluster = Cluster::builder(&lab, "bench")
         .timing("default")
-        .postgres(&old)
+        .postgres(&old_bin_dir)
         .data_nodes(2)
         .witnesses(1)
         .parameter("wal_level", "logical")
         .parameter("max_locks_per_transaction", &(64 + args.tables / 25).to_string())
         .build()?;
-    let host = args.pooled.then(|| lab.host("pooler")).transpose()?;
-    if let Some(host) = &host {
-        ProxyChain::configure_agents(&mut cluster, host)?;
+    let pooler_host = args.pooled.then(|| lab.host("pooler")).transpose()?;
+    if let Some(pooler_host) = &pooler_host {
+        ProxyChain::configure_agents(&mut cluster, pooler_host)?;
     }
     cluster.start().await?;
     let primary = cluster.wait_all_in_sync(4 * DEADLINE).await?;
@@ -110,6 +115,7 @@ async fn measure(args: &Args) -> Result<()> {
     Writer::prepare(old_primary).await?;
     sql::query(old_primary, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
     sql::query(old_primary, &test_data_sql(args.rows)).await?;
+    // Create the additional sequences and tables in batches, so that no transaction needs too many locks.
     let sequences = format!(
         "DO $$ BEGIN FOR n IN 1..{} LOOP EXECUTE 'CREATE SEQUENCE s' || n; \
          IF n % 2 = 0 THEN PERFORM nextval('s' || n); END IF; IF n % 500 = 0 THEN COMMIT; END IF; END LOOP; END $$",
@@ -125,8 +131,8 @@ async fn measure(args: &Args) -> Result<()> {
         sql::query(old_primary, &tables).await?;
     }
     // Start the upgrade and wait until the new cluster has copied the data.
-    let (bin_dir, version) = (new.display().to_string(), to.to_string());
-    let mut start = vec![
+    let (bin_dir, version) = (new_bin_dir.display().to_string(), new_version.to_string());
+    let mut start_arguments = vec![
         "upgrade",
         "start",
         "--yes",
@@ -135,16 +141,20 @@ async fn measure(args: &Args) -> Result<()> {
         "--bin-dir",
         &bin_dir,
     ];
-    start.extend(args.copy_files.then_some("--copy-files"));
+    start_arguments.extend(args.copy_files.then_some("--copy-files"));
     let started = Instant::now();
-    cluster.pgctl_ok(&start).await?;
-    let limit = 20 * DEADLINE + Duration::from_millis(200) * args.tables;
-    wait_until("the new cluster replicates from the old one", limit, || async {
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        let status = status(&cluster).await?;
-        ensure!(status["phase"] == "following", "{status}");
-        Ok(())
-    })
+    cluster.pgctl_ok(&start_arguments).await?;
+    let copy_timeout = 20 * DEADLINE + Duration::from_millis(200) * args.tables;
+    wait_until(
+        "the new cluster replicates from the old one",
+        copy_timeout,
+        || async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let upgrade = upgrade_status(&cluster).await?;
+            ensure!(upgrade["phase"] == "following", "{upgrade}");
+            Ok(())
+        },
+    )
     .await?;
     let sync_time = started.elapsed();
     eprintln!("built and copied within {sync_time:?}");
@@ -153,10 +163,10 @@ async fn measure(args: &Args) -> Result<()> {
     let old_servers = cluster.pg_addresses();
     let new_servers = old_servers
         .iter()
-        .map(|old| SocketAddr::new(old.ip(), old.port() + 1));
+        .map(|server| SocketAddr::new(server.ip(), server.port() + 1));
     let all_servers: Vec<SocketAddr> = old_servers.iter().copied().chain(new_servers).collect();
-    let proxies = match host {
-        Some(host) => Some(ProxyChain::start(&lab, &cluster, host).await?),
+    let proxies = match pooler_host {
+        Some(pooler_host) => Some(ProxyChain::start(&lab, &cluster, pooler_host).await?),
         None => None,
     };
     let options = WriterOptions {
@@ -179,7 +189,7 @@ async fn measure(args: &Args) -> Result<()> {
     let (mut pauses, mut cutover_windows) = (Vec::new(), Vec::new());
     for number in 0..args.cutovers {
         let action = if number % 2 == 0 { "cutover" } else { "rollback" };
-        let at = Mono::now();
+        let switch_started = Mono::now();
         let output = cluster
             .pgctl_ok(&["upgrade", action, "--yes", "-o", "json"])
             .await?;
@@ -188,31 +198,31 @@ async fn measure(args: &Args) -> Result<()> {
             .as_u64()
             .context("the output has no pause_ms")?;
         writer.wait_for_ack_after(Mono::now(), DEADLINE).await?;
-        cutover_windows.push((at, Mono::now()));
+        cutover_windows.push((switch_started, Mono::now()));
         eprintln!("{action}: {pause} ms");
         pauses.push(pause);
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     let history = writer.stop().await;
     // Check that the final primary has every acknowledged row exactly once.
-    let mut serving = None;
+    let mut final_primary = None;
     for server in &all_servers {
         if sql::value(*server, "SELECT pg_is_in_recovery()")
             .await
             .is_ok_and(|standby| standby == "f")
         {
-            serving = Some(*server);
+            final_primary = Some(*server);
         }
     }
     let verdict = verify(
-        serving.context("neither the old nor the new cluster has a primary")?,
+        final_primary.context("neither the old nor the new cluster has a primary")?,
         &history,
     )
     .await?;
     let gaps = gaps(&history, &cutover_windows);
     let results = json!({
-        "from": from,
-        "to": to,
+        "from": old_version,
+        "to": new_version,
         "clients": args.clients,
         "pooled": args.pooled,
         "rows": args.rows,
@@ -244,7 +254,7 @@ async fn measure(args: &Args) -> Result<()> {
     Ok(())
 }
 
-async fn status(cluster: &Cluster) -> Result<Value> {
+async fn upgrade_status(cluster: &Cluster) -> Result<Value> {
     let output = cluster.pgctl_ok(&["upgrade", "status", "-o", "json"]).await?;
     let output: Value = serde_json::from_str(&output)?;
     Ok(output["upgrade"].clone())
@@ -277,6 +287,7 @@ async fn pg_upgrade_downtime(old: &Path, new: &Path, rows: u64) -> Result<Durati
     let dir = host.dir().join("upgrade");
     user.make_dir(&dir)?;
     let path = |name: &str| dir.join(name).display().to_string();
+    // Create the data directories of both versions.
     let (old_data, new_data) = (path("old"), path("new"));
     let run = |program: PathBuf, arguments: &[&str]| host.output(user, &program, arguments);
     for (bin, data) in [(old, &old_data), (new, &new_data)] {
@@ -312,8 +323,10 @@ async fn pg_upgrade_downtime(old: &Path, new: &Path, rows: u64) -> Result<Durati
         )
     };
     let server: SocketAddr = format!("127.0.0.1:{port}").parse()?;
+    // Load the test data into the old server.
     start(old, &old_data)?;
     sql::query(server, &test_data_sql(rows)).await?;
+    // The downtime covers stopping the old server, upgrading, starting the new one and its first write.
     let started = Instant::now();
     run(
         old.join("pg_ctl"),

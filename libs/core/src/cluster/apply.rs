@@ -1,11 +1,13 @@
-//! Applies committed Raft commands to the replicated state.
+//! Applies committed Raft commands to the replicated state. `ClusterState::apply` recognizes repeated requests and
+//! dispatches each command, mostly to a method in another module. This module itself handles bootstrap, settings and
+//! changes of primary.
 //!
-//! An *epoch* is a numbered period in which only one node, the lease holder (`holder`), may be primary. A *grant*
-//! starts one, after the safety checks of the *promotion gate*. A *pledge* is a node's durable commitment never to
-//! support an earlier epoch. `level` is the feature level, the protocol version that all agents understand.
+//! A change of primary takes two commands. `ChangeEpoch`, called a *grant*, starts a new *epoch*: a numbered period in
+//! which only one node, the lease holder (`holder`), may be primary. It must pass the safety checks of the *promotion
+//! gate*. `OpenClientGate` later records that the new primary accepts writes.
 //!
-//! Event and error IDs are released names: `creator` is the node that bootstraps the cluster, and `gate-opened` means
-//! that the primary accepts writes.
+//! `level` is the feature level, the protocol version that all agents understand. Event and error IDs, such as
+//! `gate-opened`, are released names.
 
 use super::id_allocation::next_node_id;
 use super::outcome::{Applied, Outcome, conflict};
@@ -73,14 +75,15 @@ impl ClusterState {
                 if !self.cluster_id.is_empty() {
                     return Ok(Applied::Unchanged);
                 }
-                let next = members
+                // New members get IDs above the highest initial one.
+                let first_unused_id = members
                     .keys()
                     .next_back()
                     .map_or(Ok(1), |node| next_node_id(*node))?;
                 self.cluster_id.clone_from(cluster_id);
                 self.name.clone_from(name);
                 self.members.clone_from(members);
-                self.next_node = self.next_node.max(next);
+                self.next_node = self.next_node.max(first_unused_id);
                 self.settings.clone_from(settings);
                 self.secrets = secrets.clone();
                 self.auto_standbys = *auto_standbys;
@@ -104,6 +107,7 @@ impl ClusterState {
                 Applied::Unchanged
             }),
             Command::ChooseCreator { node, at } => self.choose_bootstrap_node(*node, *at),
+            // The `creator`, the node that was chosen to bootstrap the cluster, reports its system identifier.
             Command::AdoptSystem { node, system_id, at } => {
                 if self
                     .system_id
@@ -267,9 +271,11 @@ impl ClusterState {
         let decision = self.gate_decision_for(change)?;
         let rules_to_keep = promotion_gate::rules_with_possible_commits(self, change).len();
         let epoch = self.epoch.next();
-        // A pledge repair keeps the same primary running, so the timeline and the promotion record stay.
-        let in_place = change.cause == Cause::PledgeRepair;
+        // A pledge repair follows a failover that never completed, but left a node committed (pledged) to the next
+        // epoch. It keeps the same primary running, so the timeline and the promotion record stay.
+        let keeps_primary = change.cause == Cause::PledgeRepair;
         let timeline = decision.timeline;
+        // `released` has the WAL positions that the nodes reported when they gave up the old epoch.
         let position = change
             .released
             .get(&change.to)
@@ -291,7 +297,7 @@ impl ClusterState {
         };
         self.epoch = epoch;
         self.holder = Some(change.to);
-        if !in_place {
+        if !keeps_primary {
             self.timeline = timeline;
             self.granted_at = position;
             self.promotion = None;
@@ -321,6 +327,7 @@ impl ClusterState {
         while self.history.len() > MAX_HISTORY {
             self.history.pop_front();
         }
+        // Update the operations that depend on who the primary is.
         self.finish_role_change_requests(change);
         if change.cause == Cause::Restore {
             self.retire_rollout("the cluster was restored to an earlier point", change.at);
@@ -396,6 +403,8 @@ impl ClusterState {
         Ok(Applied::Done)
     }
 
+    /// Replaces the settings, provided that they are based on the current version, are valid, and use nothing that an
+    /// agent at the current feature level would not understand. `by` names who made the change.
     pub(super) fn change_settings(&mut self, settings: &Settings, by: &str, at: WallTime) -> Outcome {
         if settings.version != self.settings.version {
             return Err(conflict(

@@ -38,9 +38,11 @@ pub fn is_secret_name(name: &str) -> bool {
         "password_encryption",
     ];
     let name = name.to_ascii_lowercase();
+    // A bare `key` is not treated as a secret, and `sslkey` is the path of a file.
     if name == "key" || name == "sslkey" || PUBLIC_ENDINGS.iter().any(|ending| name.ends_with(ending)) {
         return false;
     }
+    // The last condition covers the parameters of extensions, such as `extension.accesskey`.
     ANYWHERE.iter().any(|part| name.contains(part))
         || name.split(['_', '.', '-']).any(|word| WORDS.contains(&word))
         || (name.contains('.') && name.ends_with("key"))
@@ -97,11 +99,11 @@ pub(super) fn setting(name: &str, value: &str) -> Spans {
 /// Returns the rest of an SQL text from its first string constant, if the text mentions a secret.
 pub(super) fn sql(input: &str) -> Spans {
     let lower = input.to_ascii_lowercase();
-    let sensitive = ["crypt", "user mapping"].iter().any(|part| lower.contains(part))
+    let mentions_secret = ["crypt", "user mapping"].iter().any(|part| lower.contains(part))
         || lower.split(|c| !is_name_char(c)).any(is_secret_name)
         || !text(input).is_empty();
     match input.find(['\'', '$']) {
-        Some(start) if sensitive => rest_from(start, input),
+        Some(start) if mentions_secret => rest_from(start, input),
         _ => Spans::new(),
     }
 }
@@ -121,28 +123,30 @@ const PASSWORD_OPTIONS: [(&str, &str); 8] = [
 /// Returns the length of the command in setting `name` up to its first secret. Only a shell could determine where the
 /// secret ends.
 pub(super) fn command(name: &str, input: &str) -> usize {
-    let end = text(input).first().map_or(input.len(), |span| span.start);
-    // `at` is the offset of the current word. `options` collects the password options of the programs seen so far.
+    let first_text_secret = text(input).first().map_or(input.len(), |span| span.start);
+    // `at` is the offset of the current word. The password options are those of the programs seen so far.
     let (mut at, mut previous) = (0, "");
-    let mut options: Vec<&str> = Vec::new();
-    for piece in input[..end].split_inclusive(char::is_whitespace) {
+    let mut password_options: Vec<&str> = Vec::new();
+    for piece in input[..first_text_secret].split_inclusive(char::is_whitespace) {
         let word = piece.trim().trim_matches(['"', '\'']);
         let program = word.rsplit('/').next().unwrap_or(word);
+        // An option's value follows an equals sign, or is the word after the option.
         let (flag, value) = word.split_once('=').unwrap_or((previous, word));
         // The word itself contains a secret: `user:password`, a webhook URL, or an option with its value attached.
         let is_login = matches!(flag, "-u" | "--user") && value.contains(':');
         let is_webhook = word.contains("://hooks.") || (word.contains("://") && word.contains("webhook"));
-        let is_attached = options
+        let has_attached_password = password_options
             .iter()
             .any(|option| word != *option && word.starts_with(*option));
-        if is_login || is_webhook || is_attached {
+        if is_login || is_webhook || has_attached_password {
             return at;
         }
         at += piece.len();
-        // The next word is a secret: it follows a secret option or header name, or is printed by `echo` or `printf`.
+        // The next word is a secret if this one is a secret's label (an option or a header name, without a value) or a
+        // password option. So is what `echo` or `printf` prints for a secret setting or in a pipeline.
         let is_label = (word.starts_with('-') && !word.starts_with("--no-")) || word.ends_with(':');
         if (is_label && !word.contains(['=', '/']) && is_secret_name(word))
-            || options.contains(&word)
+            || password_options.contains(&word)
             || (matches!(program, "echo" | "printf") && (is_secret_name(name) || input.contains(" | ")))
         {
             return at;
@@ -150,10 +154,10 @@ pub(super) fn command(name: &str, input: &str) -> usize {
         let program_options = PASSWORD_OPTIONS
             .iter()
             .filter(|(start, _)| program.starts_with(*start));
-        options.extend(program_options.map(|(_, option)| *option));
+        password_options.extend(program_options.map(|(_, option)| *option));
         previous = word;
     }
-    end
+    first_text_secret
 }
 
 /// Finds the values of secret options, and the passwords in URIs, in arbitrary text.
@@ -169,11 +173,12 @@ pub(super) fn text(input: &str) -> Spans {
         let found = if rest.starts_with("://") {
             uri_password(rest)
         } else if is_secret_name(name) || (in_query && matches!(name, "key" | "auth")) {
-            // `pg_hba.conf` also accepts quotes around a whole option.
-            let enclosed = input[..start].ends_with('"')
+            // `pg_hba.conf` also accepts quotes around a whole option, as in `"name=value"`. Everything after the
+            // equals sign is then hidden.
+            let is_whole_option_quoted = input[..start].ends_with('"')
                 && rest.starts_with('=')
                 && placeholder_len(&rest[1..]).is_none();
-            if enclosed {
+            if is_whole_option_quoted {
                 Some(1..rest.len())
             } else {
                 assigned_value(rest)
@@ -201,6 +206,7 @@ fn uri_password(rest: &str) -> Option<Range<usize>> {
     } else {
         at_sign
     };
+    // The password starts after the colon. Adding 3, the length of `://`, makes the offsets relative to `rest`.
     Some(3 + colon + 1..3 + end)
 }
 
@@ -242,6 +248,8 @@ fn value_len(value: &str) -> usize {
                 chars.next();
             }
             (Some(open), _) if open == c => quote = None,
+            // A quote opens a string at the start of a list element, or reopens it if doubled. After any other quote,
+            // the end is unknown.
             (None, '"' | '\'') if previous == ',' || previous == c => quote = Some(c),
             (None, '"' | '\'') => break,
             (None, _) if c.is_ascii_whitespace() && previous == ',' => continue,

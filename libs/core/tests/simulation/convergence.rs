@@ -72,6 +72,7 @@ impl World {
     /// explain`, the operator makes nodes eligible or cancels a restart.
     fn override_tags(&mut self) {
         let state = self.raft.newest().clone();
+        // The operator intervenes only after the delay, and never in a run with a mutant.
         let Some(holder) = state
             .holder
             .map(index)
@@ -80,12 +81,13 @@ impl World {
             return;
         };
         let ineligible = self.ineligible_nodes();
-        // A node that could not replay the WAL that it had when it was chosen is not promoted again.
-        let position = self
+        // A node that could not replay the WAL that it had when it was chosen (`granted_at`) is not promoted again.
+        let holder_position = self
             .usable_data(holder)
             .map(|data| self.wal.position(data.position));
-        let damaged = (position < state.granted_at).then_some(holder);
-        let excluded: Vec<usize> = ineligible.iter().copied().chain(damaged).collect();
+        let damaged_holder = (holder_position < state.granted_at).then_some(holder);
+        let excluded: Vec<usize> = ineligible.iter().copied().chain(damaged_holder).collect();
+        // There is no primary, and the remaining nodes may lack acknowledged commits.
         if self.nodes[holder].server.run != RunState::Primary && !self.can_recover_without(&excluded) {
             for node in ineligible {
                 self.coverage
@@ -95,7 +97,9 @@ impl World {
             return;
         }
         // A rolling restart that has reached the primary needs a standby to switch over to. Cancel it if there is none.
-        let synchronous = |node: usize| {
+        // A target must be in the synchronous set, unless replication is asynchronous. With `SyncSite::Other`, it
+        // suffices that the node may join the set.
+        let is_switchover_candidate = |node: usize| {
             state.settings.sync_mode == SyncMode::Async
                 || state
                     .sync_rule()
@@ -103,7 +107,7 @@ impl World {
                 || (state.settings.sync_site == SyncSite::Other && state.may_be_synchronous(id(node)))
         };
         let has_target = (0..self.plan.data_nodes())
-            .any(|node| node != holder && !ineligible.contains(&node) && synchronous(node));
+            .any(|node| node != holder && !ineligible.contains(&node) && is_switchover_candidate(node));
         let needs_switchover = state
             .restart
             .as_ref()
@@ -127,6 +131,8 @@ impl World {
     fn accept_loss_if_stuck(&mut self) {
         let state = self.raft.newest().clone();
         let serves = |holder: usize| self.nodes[holder].server.run == RunState::Primary;
+        // No operator is needed if a primary serves or none was chosen yet, a failover is already requested, or no
+        // commit is at risk.
         if state.holder.is_none_or(|holder| serves(index(holder)))
             || state.manual_failover.is_some()
             || self.can_recover_without(&[])
@@ -139,10 +145,11 @@ impl World {
             return;
         }
         self.operator_needed_since = None;
-        let usable = |node: &usize| Some((self.wal.position(self.usable_data(*node)?.position), *node));
+        let position_and_node =
+            |node: &usize| Some((self.wal.position(self.usable_data(*node)?.position), *node));
         // A failover to the current lease holder is rejected, even if it has the most advanced remaining data.
         let others = (0..self.nodes.len()).filter(|node| state.holder != Some(id(*node)));
-        let Some((_, to)) = others.filter_map(|node| usable(&node)).max() else {
+        let Some((_, most_advanced)) = others.filter_map(|node| position_and_node(&node)).max() else {
             self.coverage
                 .count("only an older copy on the lease holder remained");
             self.done = true;
@@ -152,7 +159,7 @@ impl World {
         let request = self.next_request_id();
         self.submit_as_operator(Command::RequestFailover {
             request,
-            to: id(to),
+            to: id(most_advanced),
             accept_data_loss: true,
             at: WallTime(0),
         });

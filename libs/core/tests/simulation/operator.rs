@@ -10,16 +10,22 @@ use agent_core::cluster::{Command, RestartCommand, Settings, SyncMode};
 use agent_core::ids::RequestId;
 use agent_core::time::WallTime;
 
+/// How often, per thousand, a rolling restart restarts the primary in place.
+const IN_PLACE_PERMILLE: u64 = 400;
+/// How often, per thousand, a manual failover accepts data loss.
+const ACCEPT_DATA_LOSS_PERMILLE: u64 = 200;
+
 impl World {
     /// Submits the command that `fault` stands for. A pause or maintenance ends after `duration`.
     pub fn issue_operator_command(&mut self, fault: Fault, duration: Time) {
         let request = self.next_request_id();
         let at = WallTime(0);
-        let to = self.rng.index(self.nodes.len());
+        // The index of the node that the command applies to, if it needs one. `id` converts it to a node ID.
+        let target = self.rng.index(self.nodes.len());
         let command = match fault {
             Fault::Switchover => Command::StartSwitchover {
                 request,
-                to: id(to),
+                to: id(target),
                 at,
             },
             Fault::RollingRestart => {
@@ -29,7 +35,7 @@ impl World {
                     return;
                 }
                 let nodes = state.data_members().map(|(node, _)| node).collect();
-                let in_place = self.rng.chance(400);
+                let in_place = self.rng.chance(IN_PLACE_PERMILLE);
                 Command::Restart {
                     request: Some(request),
                     action: RestartCommand::Request {
@@ -41,10 +47,10 @@ impl World {
                 }
             }
             Fault::ManualFailover => {
-                let accept_data_loss = self.rng.chance(200);
+                let accept_data_loss = self.rng.chance(ACCEPT_DATA_LOSS_PERMILLE);
                 Command::RequestFailover {
                     request,
-                    to: id(to),
+                    to: id(target),
                     accept_data_loss,
                     at,
                 }
@@ -59,10 +65,13 @@ impl World {
                 }
             }
             Fault::Maintenance => {
-                self.after(duration, Event::Fault(FaultEvent::MaintenanceOff { node: to }));
+                self.after(
+                    duration,
+                    Event::Fault(FaultEvent::MaintenanceOff { node: target }),
+                );
                 Command::Maintenance {
                     request,
-                    node: id(to),
+                    node: id(target),
                     on: true,
                     at,
                     until: None,
@@ -76,7 +85,6 @@ impl World {
                     _ => *self.rng.pick(&[SyncMode::Quorum, SyncMode::Strict]),
                 };
                 let mut settings = Settings { sync_mode, ..old };
-                // A mutant's timing already violates the constraint, so a change would be rejected.
                 // A mutant (a deliberate bug) may use timing that violates the safety constraint, and a change would
                 // then be rejected. Otherwise draw new timing, with the shortest wait before a failover (`promise_ms`)
                 // that is safe.
@@ -108,6 +116,7 @@ impl World {
     /// Submits `command` directly to the Raft leader. The command is lost if there is no leader.
     pub fn submit_as_operator(&mut self, command: Command) {
         if let Some(leader) = self.raft.leader {
+            // A ticket identifies a proposal. The leader is both its receiver and its sender.
             self.tickets += 1;
             let ticket = self.tickets;
             self.accept_proposal(leader, leader, ticket, Box::new(command));

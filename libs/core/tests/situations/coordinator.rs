@@ -1,17 +1,16 @@
 //! Tests the decisions of the coordinator, the part of the Raft leader that handles bootstrap, failover and switchover.
+//! Each test builds the coordinator's view of the cluster and checks which decision rule fires.
 //!
-//! Each voter *promises* to support the current primary (the *holder*) for a fixed time, and is *bound* meanwhile.
-//! Before a failover, those promises must expire, or a *fence receipt* must confirm that the old server has stopped.
-//! The nodes then *release* the old epoch (term of a primary) and *pledge* to the next one, reporting their WAL
-//! positions. A *grant* names the new primary if the safety checks, the *promotion gate*, pass. See `docs/safety.md`,
-//! sections 2 to 4.
+//! A failover takes three steps (see `docs/safety.md`, sections 2 to 4):
 //!
-//! Rule IDs are released names: `holder-is-well` means that the primary is healthy, `failover-order-dropped` that a
-//! failover request was abandoned, and `mend-stray-pledge` that a pledge to an epoch that never started is repaired.
+//! * The old primary (the lease *holder*) must be unable to write. Either the voters' time-limited promises to support
+//!   it have expired, so that they are no longer *bound*, or a *fence receipt* confirms that it has stopped.
+//! * The nodes *release* its epoch (its term as primary): they *pledge* to the next one and report their WAL positions.
+//! * If the safety checks (the *promotion gate*) pass, the coordinator *grants* the next epoch to the new primary.
 //!
-//! In the fixtures, n1 is the primary of epoch 1. `at` and `pledged_at` take a timeline and an LSN. `primary` takes a
-//! position, the LSN at which its timeline forked, an epoch and each standby's flush LSN. `standby` takes a position
-//! and whether it is streaming.
+//! In the fixtures, n1 is the primary of epoch 1, and the first argument of `coordinator_view` is the node on which the
+//! coordinator runs. `at` and `pledged_at` take a timeline and an LSN. `standby` takes a position and whether it is
+//! streaming.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, SYSTEM, at, bootstrapped, coordinator_view, down, healthy_holder, observed, pledged_at,
@@ -33,6 +32,7 @@ fn assert_rule(view: &CoordinatorView<'_>, rule: &str) -> Vec<ClusterAction> {
     decision.actions
 }
 
+/// Returns the epoch change that the first of `actions` proposes.
 fn granted(actions: Vec<ClusterAction>) -> EpochChange {
     match actions.into_iter().next() {
         Some(ClusterAction::Propose(Command::ChangeEpoch(change))) => *change,
@@ -44,14 +44,18 @@ fn empty(node: NodeId) -> NodeReport {
     report(node, observed(Server::NoData, ControlState::ShutDown, 1))
 }
 
+/// Returns the reports of n1, n2 and n3, in that order. Both standbys are streaming and have all of n1's WAL.
 fn healthy_reports() -> Vec<NodeReport> {
+    let (epoch, fork_lsn) = (1, 100);
+    let flushed_lsns = [(N2, 300), (N3, 300)];
     vec![
-        healthy_holder(N1, 1, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)])),
+        healthy_holder(N1, epoch, primary(at(2, 300), fork_lsn, epoch, &flushed_lsns)),
         report(N2, standby(at(2, 300), true)),
         report(N3, standby(at(2, 300), true)),
     ]
 }
 
+/// Returns the confirmation that n1's server has stopped, without a clean shutdown.
 fn receipt() -> FenceReceipt {
     FenceReceipt {
         epoch: Epoch(1),
@@ -119,6 +123,7 @@ fn healthy_cluster_needs_no_action() {
 fn release_waits_for_majority_of_expired_promises() {
     let state = serving(SyncMode::Quorum);
     let mut reports = healthy_reports();
+    // n2's promise has expired, so the coordinator asks the voters how much longer they are bound.
     reports[1].voter.bound_for = Duration::ZERO;
     let mut view = coordinator_view(N2, &state, reports);
     let actions = assert_rule(&view, "ask-the-voters");
@@ -126,6 +131,7 @@ fn release_waits_for_majority_of_expired_promises() {
         matches!(&actions[..], [ClusterAction::AskBound { next: Epoch(2), .. }]),
         "{actions:?}"
     );
+    // n2 replies that it is no longer bound. Only n3's reply completes a majority.
     view.memory.bound.insert(N2, (NOW, Duration::ZERO));
     assert!(assert_rule(&view, "holder-is-well").is_empty());
     view.memory.bound.insert(N3, (NOW, Duration::ZERO));
@@ -220,6 +226,7 @@ fn advanced_node_in_maintenance_does_not_block_failover() {
 #[test]
 fn degraded_mode_blocks_failover_with_reason() {
     let mut state = serving(SyncMode::Quorum);
+    // In epoch 1, n1's commits waited for no standby.
     state.sync = vec![crate::fixtures::rule(1, N1, 0, &[])];
     let view = after_the_fence(&state, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
     let decision = decide(&view);
@@ -260,6 +267,7 @@ fn consecutive_failovers_back_off() {
         "no-flapping",
         "the first failover after a stable epoch must not be delayed"
     );
+    // After four short epochs, an epoch must last 2^4 = 16 seconds, of which 11 remain.
     view.memory.short_epochs = 4;
     let decision = decide(&view);
     assert_eq!(decision.rule, "no-flapping");
@@ -271,6 +279,7 @@ fn repeats_release_request_if_pledges_are_insufficient() {
     let state = serving(SyncMode::Quorum);
     let mut view = after_the_fence(&state, &[(N2, pledged_at(2, 300))]);
     assert!(assert_rule(&view, "wait-for-the-gate").is_empty());
+    // The nodes were last asked 300 ms ago.
     view.memory.round.as_mut().expect("a round").asked = MonoTime(NOW.0 - 300);
     assert_rule(&view, "ask-release-again");
 }
@@ -342,11 +351,10 @@ fn switchover_waits_for_voter_quarantine() {
 fn switchover_aborts_when_the_target_lags() {
     let state = switching(SyncMode::Quorum);
     let mut reports = healthy_reports();
-    reports[0] = healthy_holder(
-        N1,
-        1,
-        primary(at(2, 64 << 20), 100, 1, &[(N2, 64 << 20), (N3, 300)]),
-    );
+    // The target, n3, is almost 64 MiB behind.
+    let (epoch, fork_lsn, end_lsn) = (1, 100, 64 << 20);
+    let flushed_lsns = [(N2, end_lsn), (N3, 300)];
+    reports[0] = healthy_holder(N1, epoch, primary(at(2, end_lsn), fork_lsn, epoch, &flushed_lsns));
     reports[0].prepared_for = Some(request("r"));
     let mut view = coordinator_view(N2, &state, reports);
     view.memory.switchover_since = Some(NOW);
@@ -393,8 +401,9 @@ fn switchover_prefers_target_unless_it_lacks_commits() {
 #[test]
 fn in_place_restart_waits_only_after_clean_shutdown() {
     let mut state = switching(SyncMode::Quorum);
-    let running = state.switchover.as_mut().expect("a switchover is in progress");
-    (running.phase, running.to) = (SwitchoverPhase::Stopping, N1);
+    let switchover = state.switchover.as_mut().expect("a switchover is in progress");
+    // An in-place restart is a switchover to the primary itself. Without a clean shutdown, another node takes over.
+    (switchover.phase, switchover.to) = (SwitchoverPhase::Stopping, N1);
     let mut view = after_the_fence(&state, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
     let change = granted(assert_rule(&view, "grant-epoch"));
     assert_ne!(change.to, N1);
@@ -451,6 +460,7 @@ fn accepts_data_loss_only_if_unavoidable() {
 fn repairs_orphaned_pledge_without_changing_primary() {
     let state = serving(SyncMode::Quorum);
     let mut reports = healthy_reports();
+    // n3 pledged to an epoch that never started, and the coordinator has seen that for 10 seconds.
     reports[2].pledge = Epoch(2);
     let mut view = coordinator_view(N2, &state, reports);
     view.memory.orphaned_pledge_since = Some(MonoTime(NOW.0 - 10_000));
@@ -469,6 +479,7 @@ fn repairs_orphaned_pledge_without_changing_primary() {
 #[test]
 fn cold_start_regrants_holder_with_unreplicated_commits() {
     let mut state = serving(SyncMode::Quorum);
+    // In epoch 1, n1's commits waited for no standby.
     state.sync = vec![crate::fixtures::rule(1, N1, 0, &[])];
     let mut view = after_the_fence(
         &state,

@@ -1,10 +1,9 @@
-//! Tests decisions about servers that are running but unhealthy. To fence a primary is to kill its server, so that
-//! another node can take over. The primary (the `holder`) has a lease, its permission to write, for one term or epoch.
+//! Tests decisions about servers that are running but unhealthy: hung, crashing, or on a stalled or full disk.
 //!
-//! `probes` holds the probe results: `fresh` is a probe on a new connection, `kept` one on a persistent connection, and
-//! `write_probe` a disk probe. By default, a server counts as hung after five seconds, and a disk as stalled after
-//! three. In a reason, `open` means passed, `found` is the detail and `next` the hint. `at(timeline, lsn)` is a WAL
-//! position.
+//! Most tests give the primary, n1, some probe results. They then check whether it is *fenced* (killed, so that another
+//! node can take over) or the problem is only reported. By default, a server counts as hung after five seconds, and a
+//! disk as stalled after three. n1 is the `holder` of the lease, the permission to write, for epoch (term) 1.
+//! `at(timeline, lsn)` is a WAL position.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, configured, coordinator_view, down, node_view, observed, pledged_at, primary,
@@ -22,7 +21,7 @@ use agent_core::view::{FenceReceipt, NodeReport, Server};
 
 const GIB: u64 = 1 << 30;
 
-/// Returns a probe that has had no response for `ms` milliseconds.
+/// Returns a probe that has had no response for `ms` milliseconds. With 0, the probe has just been answered.
 fn no_response(ms: u64) -> ProbeStatus {
     ProbeStatus {
         silent_ms: ms,
@@ -30,27 +29,31 @@ fn no_response(ms: u64) -> ProbeStatus {
     }
 }
 
-fn disk(free: u64) -> Disk {
+/// Returns a 100 GiB volume that holds both WAL and data, and has `free_bytes` left.
+fn disk(free_bytes: u64) -> Disk {
     Disk {
         wal: true,
         data: true,
         path: "/data".to_owned(),
-        free_bytes: Some(free),
+        free_bytes: Some(free_bytes),
         total_bytes: 100 * GIB,
         ..Disk::default()
     }
 }
 
-fn peer(node: NodeId, free: u64) -> NodeReport {
+/// Returns the report of a streaming standby whose disk has `free_bytes` left.
+fn peer(node: NodeId, free_bytes: u64) -> NodeReport {
     let mut pg = standby(at(2, 300), true);
-    pg.probes.disks = vec![disk(free)];
+    pg.probes.disks = vec![disk(free_bytes)];
     report(node, pg)
 }
 
 /// Returns the view of n1, a serving primary with the probe results `probes`. n2 and n3 follow it and have plenty of
 /// disk space.
 fn primary_view(state: &ClusterState, probes: ProbeResults) -> NodeView<'_> {
-    let mut view = node_view(N1, state, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)]));
+    let (fork_lsn, epoch) = (100, 1);
+    let flushed_lsns = [(N2, 300), (N3, 300)];
+    let mut view = node_view(N1, state, primary(at(2, 300), fork_lsn, epoch, &flushed_lsns));
     let conf = Conf {
         upstream: None,
         slot: None,
@@ -69,7 +72,8 @@ fn primary_view(state: &ClusterState, probes: ProbeResults) -> NodeView<'_> {
     view
 }
 
-/// Returns the probes of a server that has not responded for `ms` milliseconds.
+/// Returns the probes of a server that has not responded for `ms` milliseconds, neither on a new connection (`fresh`)
+/// nor on a persistent one (`kept`).
 fn hung(ms: u64) -> ProbeResults {
     ProbeResults {
         fresh: no_response(ms),
@@ -91,6 +95,7 @@ fn stalled(ms: u64) -> ProbeResults {
     }
 }
 
+/// Returns the probes of a server whose disk has only 1 MiB left, which counts as full.
 fn full() -> ProbeResults {
     ProbeResults {
         disks: vec![disk(1 << 20)],
@@ -98,6 +103,7 @@ fn full() -> ProbeResults {
     }
 }
 
+/// Asserts that the decision rule with the ID `rule` fences the server.
 #[track_caller]
 fn assert_fenced(view: &NodeView<'_>, rule: &str) {
     let decision = decide(view);
@@ -121,6 +127,7 @@ fn assert_only_reported(view: &NodeView<'_>, id: &str, words: &[&str]) {
     assert_eq!(fence_if_unhealthy(view), None);
     let reason = decision.reasons.iter().find(|reason| reason.id == id);
     let reason = reason.unwrap_or_else(|| panic!("{id} is not reported: {decision:?}"));
+    // `open` means that the check passed. `found` is the reason's detail, and `next` its hint.
     assert!(!reason.open);
     let text = format!("{} | {}", reason.found, reason.next);
     for word in words {
@@ -300,6 +307,7 @@ fn successor_must_be_eligible_and_have_all_commits() {
     // With `ANY 1 (n2, n3)`, either standby may lack commits that the other acknowledged.
     view.peers.pop();
     assert_only_reported(&view, "disk-takes-writes", &["may lack acknowledged commits"]);
+    // Both standbys are present, but neither may be promoted.
     for node in [N2, N3] {
         state.members.get_mut(&node).expect("a member").nofailover = true;
     }
@@ -308,6 +316,7 @@ fn successor_must_be_eligible_and_have_all_commits() {
         "disk-takes-writes",
         &["excluded from failover"],
     );
+    // Commits waited for no standby (`k` is the number of required acknowledgments), so both may lack some.
     let degraded = {
         let mut state = serving(SyncMode::Quorum);
         for rule in &mut state.sync {
@@ -333,6 +342,7 @@ fn async_stall_failover_respects_max_lag() {
     }
     state.settings.max_lag_bytes = 1_000;
     let mut view = primary_view(&state, stalled(3_000));
+    // The standbys are at LSN 300, so they lag by exactly the limit here, and by one byte more below.
     view.pg = primary(at(2, 1_300), 100, 1, &[]);
     view.pg.probes = stalled(3_000);
     assert_eq!(
@@ -360,19 +370,19 @@ fn exhausted_connections_are_no_failure() {
 fn full_wal_volume_switches_to_node_with_space() {
     let state = serving(SyncMode::Quorum);
     let mut view = primary_view(&state, full());
-    let started = |view: &NodeView<'_>| match decide(view).actions.into_iter().next() {
+    let proposed_switchover = |view: &NodeView<'_>| match decide(view).actions.into_iter().next() {
         Some(NodeAction::Propose(Command::StartSwitchover { to, request, .. })) => Some((to, request)),
         _ => None,
     };
-    assert_eq!(started(&view).map(|(to, _)| to), Some(N2));
+    assert_eq!(proposed_switchover(&view).map(|(to, _)| to), Some(N2));
     // n2 cannot archive either, and will be full soon.
     let mut filling = peer(N2, 1 << 30);
     filling.archive.get_or_insert_default().ready = 100;
     view.peers[0] = filling.into();
-    assert_eq!(started(&view).map(|(to, _)| to), Some(N3));
+    assert_eq!(proposed_switchover(&view).map(|(to, _)| to), Some(N3));
     // n2 is just as full.
     view.peers[0] = peer(N2, 1 << 20).into();
-    assert_eq!(started(&view).map(|(to, _)| to), Some(N3));
+    assert_eq!(proposed_switchover(&view).map(|(to, _)| to), Some(N3));
     // A target needs more free space than just enough not to count as full.
     view.peers[1] = peer(N3, 100 << 20).into();
     assert_only_reported(&view, "disk-has-room", &["cannot move", "Free disk space"]);
@@ -381,9 +391,9 @@ fn full_wal_volume_switches_to_node_with_space() {
 #[test]
 fn disk_full_switchover_is_rate_limited_and_pausable() {
     let state = serving(SyncMode::Quorum);
-    let request = |now: u64| {
+    let request = |now_ms: u64| {
         let mut view = primary_view(&state, full());
-        view.now = MonoTime(now);
+        view.now = MonoTime(now_ms);
         match decide(&view).actions.into_iter().next() {
             Some(NodeAction::Propose(Command::StartSwitchover { request, .. })) => request,
             other => panic!("no switchover: {other:?}"),
@@ -433,6 +443,7 @@ fn full_data_volume_causes_no_switchover() {
 #[test]
 fn fences_crash_looping_lease_holder() {
     let mut state = serving(SyncMode::Quorum);
+    // n1 holds the lease, but its server is down. It is restarted after two crashes and fenced after the third.
     state.promotion = None;
     state.timeline = agent_core::pg::TimelineId(3);
     let mut view = node_view(N1, &state, down());
@@ -448,7 +459,7 @@ fn crash_looping_standby_restarts_with_backoff() {
     let state = serving(SyncMode::Quorum);
     let mut view = node_view(N2, &state, down());
     // Returns whether the server is started `ago` milliseconds after its last crash, and otherwise when to check again.
-    let mut starts = |crashes, ago| {
+    let mut starts_or_wakes_at = |crashes, ago| {
         view.pg.probes.crashes = crashes;
         view.pg.probes.crashed_ms_ago = Some(ago);
         let decision = decide(&view);
@@ -459,12 +470,19 @@ fn crash_looping_standby_restarts_with_backoff() {
         assert_eq!(reported, crashes >= 3);
         (!decision.actions.is_empty(), decision.wake_at.map(|(at, _)| at))
     };
-    assert_eq!(starts(2, 0), (true, None));
-    assert_eq!(starts(3, 1_000), (false, Some(MonoTime(NOW.0 + 4_000))));
-    assert_eq!(starts(3, 5_000), (true, None));
-    assert_eq!(starts(4, 9_999), (false, Some(MonoTime(NOW.0 + 1))));
-    assert_eq!(starts(60, 29_000), (false, Some(MonoTime(NOW.0 + 1_000))));
-    assert_eq!(starts(60, 30_000), (true, None));
+    // From the third crash on, the delay starts at 5 seconds and doubles, up to 30 seconds.
+    assert_eq!(starts_or_wakes_at(2, 0), (true, None));
+    assert_eq!(
+        starts_or_wakes_at(3, 1_000),
+        (false, Some(MonoTime(NOW.0 + 4_000)))
+    );
+    assert_eq!(starts_or_wakes_at(3, 5_000), (true, None));
+    assert_eq!(starts_or_wakes_at(4, 9_999), (false, Some(MonoTime(NOW.0 + 1))));
+    assert_eq!(
+        starts_or_wakes_at(60, 29_000),
+        (false, Some(MonoTime(NOW.0 + 1_000)))
+    );
+    assert_eq!(starts_or_wakes_at(60, 30_000), (true, None));
 }
 
 #[test]

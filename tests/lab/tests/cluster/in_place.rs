@@ -30,10 +30,10 @@ pub(crate) struct RestoreFixture {
 
 /// A restore point at which the table has 2000 rows.
 pub(crate) const RESTORE_POINT: &str = "before the sale";
-pub(crate) const DIGEST_1000_ROWS: &str = "1000 500500";
 /// A digest of the table `goods`: its row count and the sum of its IDs. The `DIGEST_` constants are its expected
 /// results.
 const CONTENT: &str = "SELECT count(*) || ' ' || coalesce(sum(id), 0) FROM goods";
+pub(crate) const DIGEST_1000_ROWS: &str = "1000 500500";
 pub(crate) const DIGEST_2000_ROWS: &str = "2000 2001000";
 pub(crate) const DIGEST_2500_ROWS: &str = "2500 3126250";
 
@@ -42,6 +42,7 @@ impl RestoreFixture {
         RestoreFixture::from_cluster(Cluster::builder(lab, name).repository(repository).build()?).await
     }
 
+    /// Like `start`, but with the `default` timing profile, for tests that kill agents or fail over.
     async fn start_for_failovers(lab: &Lab, name: &str, repository: &Path) -> Result<RestoreFixture> {
         let builder = Cluster::builder(lab, name).timing("default");
         RestoreFixture::from_cluster(builder.repository(repository).build()?).await
@@ -82,6 +83,7 @@ impl RestoreFixture {
         })
     }
 
+    /// Runs `pgctl restore` with `args`, and returns its JSON output.
     pub(crate) async fn restore(&self, args: &[&str]) -> Result<Value> {
         let all = [&["restore"], args, &["-o", "json"]].concat();
         let output = self.cluster.pgctl_ok(&all).await.with_context(|| self.logs())?;
@@ -97,11 +99,11 @@ impl RestoreFixture {
     }
 
     /// Checks that the restored server is readable and has these rows, and that no server accepts writes.
-    pub(crate) async fn expect_read_only_rows(&self, node: &str, content: &str) -> Result<()> {
+    pub(crate) async fn expect_read_only_rows(&self, node: &str, digest: &str) -> Result<()> {
         let address = self.cluster.node(node).pg_address()?;
         let read = wait_until("the restored server shows its rows", RECOVERY_TIMEOUT, || async {
             let found = sql::value(address, CONTENT).await?;
-            ensure!(found == content, "{found} instead of {content}");
+            ensure!(found == digest, "{found} instead of {digest}");
             Ok(())
         })
         .await;
@@ -202,6 +204,7 @@ async fn restore_steps_both_ways_and_survives_agent_kills() -> Result<()> {
         "the rejected restore must not stop the primary"
     );
 
+    // Restore to 2000 rows, and step forward to 2500.
     let reached = fixture
         .restore(&["--in-place", "--yes", "--to-lsn", &lsn_at_2000_rows])
         .await?;
@@ -280,6 +283,7 @@ async fn restore_steps_both_ways_and_survives_agent_kills() -> Result<()> {
     let next = fixture.fail_over(&primary).await?;
     let address = fixture.cluster.node(&next).pg_address()?;
     let found = sql::value(address, CONTENT).await?;
+    // The 2000 restored rows, and the row with ID 5.
     ensure!(found == "2001 2001005", "{found}");
     fixture.cluster.node_mut(&primary).start().await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
@@ -298,6 +302,7 @@ impl RestoreFixture {
             .wait_all_in_sync(RECOVERY_TIMEOUT)
             .await
             .with_context(|| self.logs())?;
+        // In the original data, the table `later` has its one row, and `goods` has been dropped.
         for node in self.cluster.data_nodes() {
             let found = sql::value(
                 node.pg_address()?,
@@ -343,20 +348,21 @@ async fn restore_to_before_failover(name: &str, segments: u32) -> Result<()> {
     let lab = Lab::new()?;
     let repository = create_repository_dir(&lab)?;
     let mut fixture = RestoreFixture::start_for_failovers(&lab, name, &repository).await?;
-    let (old, time_at_2500_rows) = (fixture.primary.clone(), fixture.time_at_2500_rows.clone());
-    let address = fixture.cluster.node(&old).pg_address()?;
+    let (old_primary, time_at_2500_rows) = (fixture.primary.clone(), fixture.time_at_2500_rows.clone());
+    let address = fixture.cluster.node(&old_primary).pg_address()?;
     for _ in 0..segments {
         let switch_wal = "SELECT pg_logical_emit_message(false, 'lab', 'more'), pg_switch_wal()";
         sql::query(address, switch_wal).await?;
     }
-    let new_primary = fixture.fail_over(&old).await?;
+    let new_primary = fixture.fail_over(&old_primary).await?;
     let address = fixture.cluster.node(&new_primary).pg_address()?;
-    let timeline = sql::value(
+    // The failover's timeline is in the first eight hexadecimal digits of the current WAL file's name.
+    let failover_timeline = sql::value(
         address,
         "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int",
     )
     .await?;
-    fixture.cluster.node_mut(&old).start().await?;
+    fixture.cluster.node_mut(&old_primary).start().await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     wait_until_archived(&fixture.cluster, &new_primary).await?;
 
@@ -381,14 +387,16 @@ async fn restore_to_before_failover(name: &str, segments: u32) -> Result<()> {
     ensure!(
         !history
             .lines()
-            .any(|line| line.starts_with(&format!("{timeline}\t"))),
+            .any(|line| line.starts_with(&format!("{failover_timeline}\t"))),
         "the timeline that began after the target is in the history: {history}"
     );
 
+    // The restored cluster must survive another failover.
     let next = fixture.fail_over(&new_primary).await?;
     let address = fixture.cluster.node(&next).pg_address()?;
     sql::query(address, "INSERT INTO goods VALUES (5)").await?;
     let found = sql::value(address, CONTENT).await?;
+    // The 2500 restored rows, and the row with ID 5.
     ensure!(found == "2501 3126255", "{found}");
     fixture.cluster.node_mut(&new_primary).start().await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
@@ -401,6 +409,7 @@ async fn aborted_restore_leaves_data_unchanged() -> Result<()> {
     let repository = create_repository_dir(&lab)?;
     let mut fixture = RestoreFixture::start_for_failovers(&lab, "givenup", &repository).await?;
     let (lsn_at_2000_rows, old_primary) = (fixture.lsn_at_2000_rows.clone(), fixture.primary.clone());
+    // Restore on a standby, restart its agent, and abort. No set-aside data directory may remain.
     let node = fixture
         .cluster
         .data_nodes()
@@ -444,8 +453,9 @@ async fn extracts_table_and_blocks_copy_from_archiving() -> Result<()> {
     let repository = create_repository_dir(&lab)?;
     let fixture = RestoreFixture::start(&lab, "table", &repository).await?;
     let address = fixture.cluster.node(&fixture.primary).pg_address()?;
+    // A machine outside the cluster. `into` is the data directory that it restores to.
     let restore_host = RestoreHost::new(&lab, &fixture.cluster, "bare").await?;
-    let home = restore_host
+    let work_dir = restore_host
         .into
         .parent()
         .context("the data directory has no parent")?
@@ -461,40 +471,41 @@ async fn extracts_table_and_blocks_copy_from_archiving() -> Result<()> {
         address.port()
     );
     // Extract the dropped table through a temporary server, and load it into the running cluster.
-    let scratch = [
+    let scratch_restore = [
         "restore",
         "--config",
         &config,
         "--scratch",
-        &home,
+        &work_dir,
         "--bin-dir",
         &bin_dir,
         "--to-lsn",
         &fixture.lsn_at_2000_rows,
     ];
-    let out = ["--table", "postgres.public.goods", "--dbname", &target];
-    restore_host.pgctl(&[&scratch[..], &out[..]].concat())?;
+    let load_table = ["--table", "postgres.public.goods", "--dbname", &target];
+    restore_host.pgctl(&[&scratch_restore[..], &load_table[..]].concat())?;
     ensure!(
         sql::value(address, CONTENT).await? == DIGEST_2000_ROWS,
         "the table must have the rows that it had at the target"
     );
-    let again = restore_host.pgctl(&[&scratch[..], &out[..]].concat());
+    let again = restore_host.pgctl(&[&scratch_restore[..], &load_table[..]].concat());
     ensure!(again.is_err(), "an existing table was overwritten");
     ensure!(
         sql::value(address, CONTENT).await? == DIGEST_2000_ROWS,
         "a failed load must change nothing"
     );
-    let file = format!("{home}/all.dump");
-    restore_host.pgctl(&[&scratch[..], &["--database", "postgres", "--dump", &file]].concat())?;
+    // Extract a whole database into a dump file. No temporary server's directory may remain.
+    let file = format!("{work_dir}/all.dump");
+    restore_host.pgctl(&[&scratch_restore[..], &["--database", "postgres", "--dump", &file]].concat())?;
     ensure!(std::fs::metadata(&file)?.len() > 1000, "the dump is too small");
-    let leftovers: Vec<String> = std::fs::read_dir(&home)?
+    let leftovers: Vec<String> = std::fs::read_dir(&work_dir)?
         .flatten()
         .map(|entry| entry.file_name().to_string_lossy().into_owned())
         .filter(|name| name.contains("scratch"))
         .collect();
     ensure!(leftovers.is_empty(), "{leftovers:?}");
 
-    // Start a separate cluster on a restored copy, with the same name and repository.
+    // Start a server on a restored copy. A delta restore, which reuses existing files, must refuse while it runs.
     restore_host.restore(&["--to-lsn", &fixture.lsn_at_2500_rows])?;
     restore_host.start().await?;
     let delta_args = ["--delta", "--to-lsn", &fixture.lsn_at_2000_rows];
@@ -519,8 +530,8 @@ async fn extracts_table_and_blocks_copy_from_archiving() -> Result<()> {
         .with_context(|| restore_host.log_tail())?;
     ensure!(rows == DIGEST_2000_ROWS, "{rows}");
     restore_host.run(&restore_host.bin_dir.join("pg_ctl"), &stop)?;
-    // The copy has the original's cluster name and system identifier, so its WAL would mix with the original's in the
-    // repository. Its archiving must be refused, and the original's must continue.
+    // Start a separate cluster on the copy, with the original's repository, cluster name and system identifier. Its WAL
+    // would mix with the original's, so its archiving must be refused, and the original's must continue.
     let mut copy = Cluster::builder(&lab, "copy")
         .data_nodes(1)
         .repository(&repository)

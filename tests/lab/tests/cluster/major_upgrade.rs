@@ -52,16 +52,18 @@ const CONTENT: &str =
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
-    let (old, new) = &two_versions()?;
-    let to = binaries::major_version(new).to_string();
+    let (old_bin_dir, new_bin_dir) = &two_versions()?;
+    let new_version = binaries::major_version(new_bin_dir).to_string();
     let lab = Lab::with_hosts()?;
-    let mut fixture = Fixture::start(&lab, "major", |cluster| upgradable_cluster(cluster, old)).await?;
+    let mut fixture =
+        Fixture::start(&lab, "major", |cluster| upgradable_cluster(cluster, old_bin_dir)).await?;
     let old_servers = fixture.cluster.pg_addresses();
     let new_addresses = new_servers(&old_servers);
+    let all_servers = [old_servers.clone(), new_addresses.clone()].concat();
     let old_primary = fixture.cluster.node(&fixture.first_primary).pg_address()?;
     sql::query(old_primary, SCHEMA).await?;
-    let bin_dir = new.display().to_string();
-    let version = ["--to", &to, "--bin-dir", &bin_dir];
+    let bin_dir = new_bin_dir.display().to_string();
+    let version = ["--to", &new_version, "--bin-dir", &bin_dir];
 
     // Plan the upgrade, abort a first attempt, and start again.
     let plan = fixture
@@ -69,26 +71,24 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
         .pgctl_ok(&[&["upgrade", "plan"], &version[..]].concat())
         .await?;
     ensure!(plan.contains("PASS") && !plan.contains("BLOCK"), "{plan}");
-    start_upgrade(&fixture, new, &[]).await?;
-    check_abort_cleans_up(&fixture, &to).await?;
-    start_upgrade(&fixture, new, &[]).await?;
+    start_upgrade(&fixture, new_bin_dir, &[]).await?;
+    check_abort_cleans_up(&fixture, &new_version).await?;
+    start_upgrade(&fixture, new_bin_dir, &[]).await?;
     wait_for_phase(&fixture, "following").await?;
 
-    // The first writer has only the old servers' addresses.
-    let early_history = switch_writer(
-        &mut fixture,
-        &[old_servers.clone(), new_addresses.clone()].concat(),
-    )
-    .await?;
+    // The first writer has only the old servers' addresses, so replace it with one that knows both clusters.
+    let early_history = switch_writer(&mut fixture, &all_servers).await?;
     // The schema is frozen during the upgrade, except for temporary tables.
     let frozen = sql::query(old_primary, "CREATE TABLE shop.late (x int)").await;
     ensure!(frozen.is_err(), "the schema was changed during the upgrade");
     sql::query(old_primary, "CREATE TEMP TABLE passing (x int)").await?;
 
-    ensure!(writable_server(&[old_servers.clone(), new_addresses.clone()].concat()).await? == old_primary);
+    ensure!(writable_server(&all_servers).await? == old_primary);
+
+    // The upgrade must survive a failover. Then add two things that a cutover has to carry over by itself.
     let old_primary = fail_over_both_clusters(&mut fixture, &old_servers).await?;
     sql::query(old_primary, MAKE_EXTENSION_TABLE).await?;
-    let consumer = LogicalConsumer::start(&fixture, old, old_primary).await?;
+    let consumer = LogicalConsumer::start(&fixture, old_bin_dir, old_primary).await?;
     // Cut over. The logical consumer must miss no row, and the extension's table must be copied.
     let output = switch_clusters(&fixture, "cutover", "switched").await?;
     eprintln!("cutover: {output}");
@@ -96,7 +96,7 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    let new_primary = writable_server(&[old_servers.clone(), new_addresses.clone()].concat()).await?;
+    let new_primary = writable_server(&all_servers).await?;
     ensure!(
         new_addresses.contains(&new_primary),
         "clients are still at {new_primary}"
@@ -117,7 +117,7 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    ensure!(writable_server(&[old_servers.clone(), new_addresses.clone()].concat()).await? == old_primary);
+    ensure!(writable_server(&all_servers).await? == old_primary);
     let rows = sql::query(
         old_primary,
         "SELECT count(*) FROM shop.orders WHERE item = 'on the new side'",
@@ -144,7 +144,7 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    let final_primary = writable_server(&[old_servers.clone(), new_addresses.clone()].concat()).await?;
+    let final_primary = writable_server(&all_servers).await?;
     ensure!(
         sql::query(final_primary, CONTENT).await? == content,
         "the old and the new cluster differ"
@@ -167,6 +167,7 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
     gone.await.with_context(|| logs(&fixture))?;
     sql::query(final_primary, "CREATE TABLE shop.late (x int)").await?;
 
+    // Every row that was acknowledged to either writer must exist exactly once.
     let writer = fixture.writer;
     let history = writer.stop().await;
     for history in [&early_history, &history] {
@@ -192,11 +193,11 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
 }
 
 /// Aborts the upgrade, and checks that each node removes the new cluster's files and nothing else.
-async fn check_abort_cleans_up(fixture: &Fixture, to: &str) -> Result<()> {
+async fn check_abort_cleans_up(fixture: &Fixture, new_version: &str) -> Result<()> {
     let mut data_dirs = Vec::new();
     for node in fixture.cluster.data_nodes() {
         let data = node.data_dir()?;
-        data_dirs.push((data.to_owned(), format!("{}-{to}", data.display())));
+        data_dirs.push((data.to_owned(), format!("{}-{new_version}", data.display())));
     }
     wait_until("the new cluster is being created", RECOVERY_TIMEOUT, || async {
         let made = data_dirs
@@ -295,6 +296,7 @@ impl LogicalConsumer {
         for row in sql::query(primary, changes).await? {
             decoded.extend(row.into_iter().flatten().chain(["\n".to_owned()]));
         }
+        // Each row written since the consumer started must have been decoded from the old cluster or the new one.
         let decoded: HashSet<&str> = decoded
             .lines()
             .filter_map(|line| line.split_once("INSERT: "))
@@ -313,8 +315,9 @@ impl LogicalConsumer {
     }
 }
 
-/// Powers off the machine that runs both primaries, and waits until the data has been copied again. The new cluster may
-/// have received changes that the old cluster's next primary lacks, and would miss the changes that replace them.
+/// Powers off the machine that runs both primaries, waits until the data has been copied again, and returns the old
+/// cluster's next primary. The copy is repeated because the new cluster may have received changes that this primary
+/// lacks, and would miss the changes that replace them.
 async fn fail_over_both_clusters(fixture: &mut Fixture, old_servers: &[SocketAddr]) -> Result<SocketAddr> {
     let primary = fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     fixture.cluster.node_mut(&primary).power_off()?;
@@ -368,6 +371,8 @@ async fn crash_agent_during_cutover(
     settled.await.with_context(|| logs(fixture))
 }
 
+/// Returns whether the new cluster's subscription commits synchronously. Its server listens one port above `old`, on
+/// the same machine.
 fn subscription_is_synchronous(fixture: &Fixture, old: SocketAddr) -> Result<bool> {
     let mut nodes = fixture.cluster.data_nodes();
     let node = nodes.find(|node| node.pg_address().is_ok_and(|address| address == old));

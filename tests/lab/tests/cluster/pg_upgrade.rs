@@ -3,8 +3,10 @@
 //!
 //! With `--pg-upgrade`, the upgrade waits in the phase `ready`, and the cutover converts the data directory
 //! (`converting`). With `--copy-files`, a converted copy catches up through logical replication (`following`) until the
-//! cutover (`switched`). The second argument of `start_writer` is the first client number, which keeps the writers'
-//! rows apart.
+//! cutover (`switched`).
+//!
+//! The fixture's *writer* is a group of clients that insert rows continuously. Stopping it returns its history of
+//! acknowledged rows, which `verify` compares with a server.
 
 use crate::cli_helpers::expect_error_id;
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
@@ -30,25 +32,34 @@ const CONTENT_DIGEST: &str =
     "SELECT (SELECT count FROM counted) || ' ' || (SELECT count(*) FROM without_a_key)
     || ' ' || convert_from(lo_get(4711), 'UTF8') || ' ' || current_setting('work_mem')";
 
+/// The first client numbers of the later writers, which keep their rows apart from those of the other writers.
+const FIRST_CLIENT_AFTER_CUTOVER: u32 = 200;
+const FIRST_CLIENT_AFTER_ROLLBACK: u32 = 300;
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pg_upgrade_cuts_over_and_rolls_back() -> Result<()> {
-    let (old, new) = &two_versions()?;
+    let (old_bin_dir, new_bin_dir) = &two_versions()?;
     let lab = Lab::with_hosts()?;
     let mut fixture = Fixture::start(&lab, "link", |cluster| {
-        cluster.postgres(old).data_nodes(2).witnesses(1).timing("default")
+        cluster
+            .postgres(old_bin_dir)
+            .data_nodes(2)
+            .witnesses(1)
+            .timing("default")
     })
     .await?;
     let old_servers = fixture.cluster.pg_addresses();
     let new_addresses = new_servers(&old_servers);
-    let all = [old_servers.clone(), new_addresses.clone()].concat();
+    let all_servers = [old_servers.clone(), new_addresses.clone()].concat();
     let old_primary = fixture.cluster.node(&fixture.first_primary).pg_address()?;
     sql::query(old_primary, CONTENT).await?;
     sql::query(old_primary, "ALTER SYSTEM SET work_mem = '7MB'").await?;
     sql::query(old_primary, "SELECT pg_reload_conf()").await?;
 
-    start_upgrade(&fixture, new, &["--pg-upgrade"]).await?;
+    start_upgrade(&fixture, new_bin_dir, &["--pg-upgrade"]).await?;
     wait_for_phase(&fixture, "ready").await?;
-    let early_history = switch_writer(&mut fixture, &all).await?;
+    // Replace the writer with one that knows the servers of both versions, and cut over.
+    let early_history = switch_writer(&mut fixture, &all_servers).await?;
 
     let cutover = ["upgrade", "cutover", "--yes"];
     let output = fixture
@@ -62,7 +73,7 @@ async fn pg_upgrade_cuts_over_and_rolls_back() -> Result<()> {
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await
         .with_context(|| logs(&fixture))?;
-    let new_primary = writable_server(&all).await?;
+    let new_primary = writable_server(&all_servers).await?;
     ensure!(
         new_addresses.contains(&new_primary),
         "clients are still at {new_primary}"
@@ -73,9 +84,12 @@ async fn pg_upgrade_cuts_over_and_rolls_back() -> Result<()> {
         "{digest:?}"
     );
     // Every row acknowledged so far must be present in the new version.
-    let cutover_history = std::mem::replace(&mut fixture.writer, start_writer(&all, 200))
-        .stop()
-        .await;
+    let cutover_history = std::mem::replace(
+        &mut fixture.writer,
+        start_writer(&all_servers, FIRST_CLIENT_AFTER_CUTOVER),
+    )
+    .stop()
+    .await;
     for history in [&early_history, &cutover_history] {
         let verdict = verify(new_primary, history).await?;
         ensure!(
@@ -100,14 +114,15 @@ async fn pg_upgrade_cuts_over_and_rolls_back() -> Result<()> {
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    let primary_after_rollback = writable_server(&all).await?;
+    let primary_after_rollback = writable_server(&all_servers).await?;
     ensure!(
         old_servers.contains(&primary_after_rollback),
         "clients are still at {primary_after_rollback}"
     );
     let verdict = verify(primary_after_rollback, &early_history).await?;
     ensure!(verdict.lost.is_empty(), "{verdict:?}");
-    let writer = start_writer(&all, 300);
+    // The rollback discarded some of the current writer's rows, so replace it and ignore its history.
+    let writer = start_writer(&all_servers, FIRST_CLIENT_AFTER_ROLLBACK);
     drop(std::mem::replace(&mut fixture.writer, writer).stop().await);
     // The node whose files were shared by both versions is reinitialized.
     wait_for_streaming_standby(primary_after_rollback)
@@ -115,7 +130,7 @@ async fn pg_upgrade_cuts_over_and_rolls_back() -> Result<()> {
         .with_context(|| logs(&fixture))?;
 
     // Upgrade again. The first cutover is interrupted by a crash, and the second one completes.
-    let restart_upgrade = || start_upgrade(&fixture, new, &["--pg-upgrade"]);
+    let restart_upgrade = || start_upgrade(&fixture, new_bin_dir, &["--pg-upgrade"]);
     wait_until(
         "every node has removed the first attempt",
         RECOVERY_TIMEOUT,
@@ -136,7 +151,7 @@ async fn pg_upgrade_cuts_over_and_rolls_back() -> Result<()> {
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    let final_primary = writable_server(&all).await?;
+    let final_primary = writable_server(&all_servers).await?;
     ensure!(
         new_addresses.contains(&final_primary),
         "clients are still at {final_primary}"
@@ -182,6 +197,7 @@ async fn crash_agent_during_conversion(fixture: &mut Fixture, old_servers: &[Soc
         .await?;
         fixture.cluster.node(&primary).signal_agent(Signal::SIGKILL)
     };
+    // The cutover's result is ignored, because its agent is killed.
     let (_, killed) = tokio::join!(
         tokio::time::timeout(Duration::from_secs(10), fixture.cluster.pgctl(&cutover_args)),
         killing
@@ -226,10 +242,10 @@ const EXTENSION_IS_CURRENT: &str = "SELECT installed_version = default_version F
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn copy_files_upgrade_replicates_from_exact_lsn() -> Result<()> {
-    let (old, new) = &two_versions()?;
+    let (old_bin_dir, new_bin_dir) = &two_versions()?;
     let lab = Lab::with_hosts()?;
     let mut fixture = Fixture::start(&lab, "files", |cluster| {
-        upgradable_cluster(cluster, old)
+        upgradable_cluster(cluster, old_bin_dir)
             .parameter("max_prepared_transactions", "5")
             // Simulate a slow disk. An apply worker that waited for each flush could not keep up with the clients.
             .parameter("commit_delay", "10000")
@@ -238,13 +254,13 @@ async fn copy_files_upgrade_replicates_from_exact_lsn() -> Result<()> {
     .await?;
     let old_servers = fixture.cluster.pg_addresses();
     let new_addresses = new_servers(&old_servers);
-    let all = [old_servers.clone(), new_addresses.clone()].concat();
+    let all_servers = [old_servers.clone(), new_addresses.clone()].concat();
     let old_primary = fixture.cluster.node(&fixture.first_primary).pg_address()?;
     sql::query(old_primary, INDEXED_TABLE).await?;
     sql::query(old_primary, "CREATE DATABASE second").await?;
-    switch_writer(&mut fixture, &all).await?;
+    switch_writer(&mut fixture, &all_servers).await?;
 
-    start_upgrade(&fixture, new, &["--copy-files"]).await?;
+    start_upgrade(&fixture, new_bin_dir, &["--copy-files"]).await?;
     // The clients write continuously. Every change after the copy must be replicated exactly once.
     wait_for_phase(&fixture, "following").await?;
     let compare = || async { fixture.cluster.pgctl_ok(&["upgrade", "compare"]).await };
@@ -274,7 +290,7 @@ async fn copy_files_upgrade_replicates_from_exact_lsn() -> Result<()> {
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    let new_primary = writable_server(&all).await?;
+    let new_primary = writable_server(&all_servers).await?;
     ensure!(
         new_addresses.contains(&new_primary),
         "clients are still at {new_primary}"
@@ -284,7 +300,7 @@ async fn copy_files_upgrade_replicates_from_exact_lsn() -> Result<()> {
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    let primary_after_rollback = writable_server(&all).await?;
+    let primary_after_rollback = writable_server(&all_servers).await?;
     ensure!(
         old_servers.contains(&primary_after_rollback),
         "clients are still at {primary_after_rollback}"
@@ -320,10 +336,10 @@ CREATE EXTENSION pg_stat_statements;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
-    let (old, new) = &two_versions()?;
+    let (old_bin_dir, new_bin_dir) = &two_versions()?;
     let lab = Lab::with_hosts()?;
     let fixture = Fixture::start(&lab, "single", |cluster| {
-        let cluster = cluster.postgres(old).data_nodes(1).timing("default");
+        let cluster = cluster.postgres(old_bin_dir).data_nodes(1).timing("default");
         cluster
             .parameter("archive_mode", "on")
             .parameter("archive_command", "true")
@@ -331,7 +347,7 @@ async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
     .await?;
     let old_servers = fixture.cluster.pg_addresses();
     let new_addresses = new_servers(&old_servers);
-    let all = [old_servers.clone(), new_addresses.clone()].concat();
+    let all_servers = [old_servers.clone(), new_addresses.clone()].concat();
     let icu =
         "CREATE DATABASE sorted TEMPLATE template0 LOCALE_PROVIDER icu ICU_LOCALE 'de-AT' ENCODING 'UTF8'";
     sql::query(old_servers[0], icu).await?;
@@ -342,11 +358,11 @@ async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
     sql::query(old_servers[0], subscription).await?;
 
     let data_dir = fixture.cluster.node("n1").data_dir()?;
-    let to = lab::binaries::major_version(new);
+    let new_version = lab::binaries::major_version(new_bin_dir);
     // A leftover file at a path that the upgrade needs must prevent its start.
-    let rehearsal = std::path::PathBuf::from(format!("{}-{to}.rehearsal", data_dir.display()));
+    let rehearsal = std::path::PathBuf::from(format!("{}-{new_version}.rehearsal", data_dir.display()));
     std::fs::write(&rehearsal, "")?;
-    let refused = start_upgrade(&fixture, new, &["--pg-upgrade=copy"])
+    let refused = start_upgrade(&fixture, new_bin_dir, &["--pg-upgrade=copy"])
         .await
         .err()
         .context("the upgrade was not refused")?;
@@ -354,7 +370,7 @@ async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
     std::fs::remove_file(rehearsal)?;
 
     // Whether the file system supports cloning must be reported before any downtime begins.
-    start_upgrade(&fixture, new, &["--pg-upgrade=clone"]).await?;
+    start_upgrade(&fixture, new_bin_dir, &["--pg-upgrade=clone"]).await?;
     wait_until(
         "the status reports whether files can be cloned",
         RECOVERY_TIMEOUT,
@@ -369,8 +385,9 @@ async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
     .await?;
     fixture.cluster.pgctl_ok(&["upgrade", "abort", "--yes"]).await?;
 
+    // Upgrade with copies of the files. The start is refused until the aborted attempt has been cleaned up.
     wait_until("the first attempt is removed", RECOVERY_TIMEOUT, || {
-        start_upgrade(&fixture, new, &["--pg-upgrade=copy"])
+        start_upgrade(&fixture, new_bin_dir, &["--pg-upgrade=copy"])
     })
     .await?;
     wait_for_phase(&fixture, "ready").await?;
@@ -385,7 +402,8 @@ async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
     )
     .await?;
     sql::query(old_servers[0], "DROP SUBSCRIPTION inbound").await?;
-    // The postmaster waits for the archiver after its shutdown checkpoint, so it is killed and leaves its lock file.
+    // Cut over with a frozen archiver. The postmaster waits for it after the shutdown checkpoint, so the postmaster is
+    // killed and leaves its lock file. `outer_pid` translates the process ID from the node's namespace.
     let archiver = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'archiver'";
     let archiver = sql::value(old_servers[0], archiver).await?.parse()?;
     let archiver = fixture.cluster.node("n1").host().outer_pid(archiver);
@@ -395,7 +413,7 @@ async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
         "the new version serves the existing data",
         RECOVERY_TIMEOUT,
         || async {
-            let server = writable_server(&all).await?;
+            let server = writable_server(&all_servers).await?;
             ensure!(new_addresses.contains(&server), "clients are still at {server}");
             let words = "SELECT string_agg(word, ' ' ORDER BY word) FROM words";
             let words = sql::query_in(server, "sorted", words).await?;
@@ -409,17 +427,19 @@ async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
         },
     )
     .await?;
+    // The old files were only copied, so a rollback works even without a standby.
     let rollback = ["upgrade", "rollback", "--yes", "--accept-data-loss"];
     fixture.cluster.pgctl_ok(&rollback).await?;
     wait_until("the old version serves again", RECOVERY_TIMEOUT, || async {
-        let server = writable_server(&all).await?;
+        let server = writable_server(&all_servers).await?;
         ensure!(old_servers.contains(&server), "clients are still at {server}");
         Ok(())
     })
     .await?;
 
+    // Upgrade once more, with hard links.
     wait_until("the first attempt is removed", RECOVERY_TIMEOUT, || {
-        start_upgrade(&fixture, new, &["--pg-upgrade=link"])
+        start_upgrade(&fixture, new_bin_dir, &["--pg-upgrade=link"])
     })
     .await?;
     wait_for_phase(&fixture, "ready").await?;
@@ -433,7 +453,7 @@ async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
     )
     .await?;
     fixture.cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await?;
-    let final_primary = writable_server(&all).await?;
+    let final_primary = writable_server(&all_servers).await?;
     ensure!(
         new_addresses.contains(&final_primary),
         "clients are at {final_primary}"

@@ -64,7 +64,8 @@ async fn successor(cluster: &Cluster) -> Result<&'static str> {
     .await
 }
 
-/// Locks a catalog of database `postgres`. Returns the locking session, and one in another database, once the standbys hold the lock too.
+/// Locks a catalog of database `postgres`. Returns the locking session, and one in another database, once the standbys
+/// hold the lock too.
 async fn lock_catalog(cluster: &Cluster, catalog: &str) -> Result<(Client, Client)> {
     let primary = cluster.node("n1");
     primary.sql("CREATE DATABASE shop").await?;
@@ -111,12 +112,14 @@ async fn catalog_lock_causes_no_failover_and_no_stuck_restart() -> Result<()> {
         },
     )
     .await?;
+    // The locking session has survived, and writes still work. A new database does not get pgctl's schema.
     locker.batch_execute("LOCK pg_class").await?;
     shop.batch_execute("CREATE DATABASE afterward").await?;
     let created = session(cluster.node("n1"), "afterward", "").await?;
     until_true(&created, "SELECT to_regnamespace('pgctl') IS NULL").await?;
     assert_eq!(epoch(&cluster).await?, epoch_before);
 
+    // The cluster must also start again after losing power while the lock is held.
     for name in cluster.names() {
         cluster.node_mut(&name).power_off()?;
     }
@@ -142,6 +145,7 @@ async fn a_lock_on_shared_catalogs_does_not_prevent_a_failover() -> Result<()> {
 async fn a_failover_needs_no_new_login() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = cluster(&lab, "logins").await?;
+    // Wait until each standby's agent has had its sessions open for a second, and open one for the test.
     let mut clients = std::collections::BTreeMap::new();
     for name in ["n2", "n3"] {
         let client = session(cluster.node(name), "postgres", "").await?;
@@ -162,6 +166,7 @@ async fn replaced_configuration_files_are_repaired_without_a_failover() -> Resul
     let lab = Lab::new()?;
     let cluster = cluster(&lab, "replaced").await?;
     let epoch_before = epoch(&cluster).await?;
+    // Lock each agent out: remove its entries from `pg_hba.conf`, and end its sessions.
     for node in cluster.nodes() {
         let client = session(node, "postgres", "").await?;
         std::fs::write(node.data_dir()?.join("pg_hba.conf"), "host all all all trust\n")?;
@@ -233,6 +238,7 @@ async fn switchover_rejects_paused_target_and_terminates_report() -> Result<()> 
     cluster
         .pgctl_ok(&["config", "set", "switchover_deadline_ms=3s"])
         .await?;
+    // The target has paused replay, so the switchover fails with exit code 1 and a hint to resume it.
     crate::cli_helpers::expect_failure(&cluster, &switchover, 1, &["pg_wal_replay_resume"]).await?;
     // Replay resumes, but now waits for the report's lock. The switchover must terminate the report.
     client.batch_execute("ALTER TABLE goods ADD note text").await?;
@@ -260,6 +266,7 @@ async fn stuck_consumer_archiver_or_client_cannot_block_switchover() -> Result<(
     cluster
         .pgctl_ok(&["config", "set", "switchover_deadline_ms=10min"])
         .await?;
+    // Start a consumer, and wait until both standbys have a copy of its slot.
     let consumer = tokio::process::Command::new(lab::binaries::newest_postgres()?.join("pg_recvlogical"))
         .args([
             "--create-slot",
@@ -287,6 +294,7 @@ async fn stuck_consumer_archiver_or_client_cannot_block_switchover() -> Result<(
         .await?;
     }
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    // Freeze the consumer. Neither it nor the hanging archiver may prevent a clean shutdown.
     lab::processes::signal(
         consumer.id().context("the consumer is not running")?.try_into()?,
         Signal::SIGSTOP,
@@ -367,6 +375,7 @@ async fn slow_restore_command_restarts_no_standby() -> Result<()> {
     cluster
         .pgctl_ok(&["config", "set", &format!("postgres.restore_command={slow}")])
         .await?;
+    // These sessions must survive a switchover and a failover. A restart of their server would end them.
     let reader = session(cluster.node("n3"), "postgres", "").await?;
     let target = session(cluster.node("n2"), "postgres", "").await?;
     cluster.pgctl_ok(&["switchover", "--to", "n2", "--yes"]).await?;

@@ -53,7 +53,8 @@ const SETTINGS: &str = "SELECT DISTINCT ON (lower(name)) lower(name), \
     FROM pg_file_settings, current_setting('data_directory') own WHERE name IS NOT NULL ORDER BY lower(name), seqno DESC";
 const PARAMETERS: &str = "SELECT lower(name), pending_restart FROM pg_settings";
 
-/// Returns a query for the entries of the file that `setting` names, without comments and extra whitespace.
+/// Returns a query for the entries of the file that `setting` names, without comments, extra whitespace, and the lines
+/// that end with `PREVIEW_MARK`.
 fn entries_query(setting: &str) -> String {
     format!(
         "SELECT regexp_replace(trim(line), '\\s+', ' ', 'g') FROM regexp_split_to_table(\
@@ -79,6 +80,7 @@ pub(super) async fn compare(from: &Session, to: &Session) -> Result<ConfigCompar
             compared.differences.push(difference);
         }
     }
+    // Also report an entry of `pg_hba.conf` that the target's version cannot parse.
     let rejected = "SELECT error FROM pg_hba_file_rules WHERE error IS NOT NULL AND type IS NULL LIMIT 1";
     for error in query_without_timeout(to, rejected)
         .await?
@@ -94,28 +96,32 @@ pub(super) async fn compare(from: &Session, to: &Session) -> Result<ConfigCompar
     Ok(compared)
 }
 
-/// Compares the configured values. `parameters` maps each parameter that the target knows to its `pending_restart`
-/// flag.
+/// Compares the configured values. `pending_restart` has each parameter that the target knows, with `t` if a change of
+/// it waits for a restart.
 fn compare_settings(
     source: &BTreeMap<String, String>,
     target: &BTreeMap<String, String>,
-    parameters: &BTreeMap<String, String>,
+    pending_restart: &BTreeMap<String, String>,
 ) -> ConfigComparison {
     let mut compared = ConfigComparison::default();
-    for (name, value) in source
+    for (name, source_value) in source
         .iter()
         .filter(|(name, _)| !MANAGED_PARAMETERS.contains(&name.as_str()))
     {
-        let detail = match (target.get(name), parameters.get(name).map(String::as_str)) {
+        let detail = match (target.get(name), pending_restart.get(name).map(String::as_str)) {
             // The target's version lacks this parameter. A name with a dot is a custom one, which any version accepts.
             (_, None) if !name.contains('.') => {
                 compared.unknown.push(name.clone());
                 continue;
             }
-            (Some(other), Some("t")) if other == value => "needs a restart of the other cluster".to_owned(),
-            (Some(other), _) if other == value => continue,
+            (Some(target_value), Some("t")) if target_value == source_value => {
+                "needs a restart of the other cluster".to_owned()
+            }
+            (Some(target_value), _) if target_value == source_value => continue,
+            // The archive settings may differ, but the target must have its own if the source uses them.
             (None, _)
-                if ARCHIVE_PARAMETERS.contains(&name.as_str()) && (value.is_empty() || value == "off") =>
+                if ARCHIVE_PARAMETERS.contains(&name.as_str())
+                    && (source_value.is_empty() || source_value == "off") =>
             {
                 continue;
             }
@@ -124,7 +130,10 @@ fn compare_settings(
             }
             (Some(_), _) if ARCHIVE_PARAMETERS.contains(&name.as_str()) => continue,
             (None, _) => "is not set on the other cluster".to_owned(),
-            (Some(other), _) => format!("is \"{}\" on the other cluster", redact::setting(name, other)),
+            (Some(target_value), _) => format!(
+                "is \"{}\" on the other cluster",
+                redact::setting(name, target_value)
+            ),
         };
         compared
             .differences
@@ -145,6 +154,7 @@ mod tests {
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
                 .collect()
         };
+        // The arguments are the source's values, the target's values, and the target's `pending_restart` flags.
         let compared = compare_settings(
             &map(
                 "work_mem=7MB timezone=UTC port=1 shared_buffers=1GB removed=1 app.mode=a archive_mode=on archive_command=old",

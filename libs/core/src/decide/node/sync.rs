@@ -1,15 +1,18 @@
 //! Maintains the synchronous rule on the primary. The rule makes commits wait for `k` standbys out of the synchronous
-//! set, and changes in two log entries.
+//! set. A failover relies on the rule to find every acknowledged commit, so the replicated state must always list every
+//! rule that may be in effect. A change therefore takes three steps:
 //!
-//! * The replicated state always lists every rule that may be in effect. A new rule is committed (`SyncBegin`) before
-//!   the server gets it. An old rule is dropped (`SyncDone`) only when every commit that it may have acknowledged is on
-//!   `k` members of the new one.
-//! * The evidence is a marker record in the WAL, written after the server has confirmed the configuration reload. By
-//!   then the postmaster has signaled every WAL sender, and a sender reloads its configuration before it reads the
-//!   reply that confirms the marker. Once all connected senders have confirmed it, none releases a commit under the old
-//!   rule.
+//! * The new rule is committed (`SyncBegin`) next to the old one, before the server gets it.
+//! * After the server has confirmed the configuration reload, a marker record is written to the WAL (`MarkSync`).
+//! * The old rule is dropped (`SyncDone`) once all connected standbys, including `k` members of the new rule, have
+//!   confirmed the marker. Every commit that the old rule may have acknowledged is then on those members.
 //!
-//! See "Changing the rule" in `docs/safety.md`.
+//! The marker also proves that no WAL sender still releases commits under the old rule. The postmaster had signaled
+//! every sender before the marker was written, and a sender reloads its configuration before it reads the reply that
+//! confirms it.
+//!
+//! A `Replica` is a standby's node together with the ID of its data directory. See "Changing the rule" in
+//! `docs/safety.md`.
 
 use super::{Decision, NodeAction, NodeView};
 use crate::cluster::{Command, Replica, SyncMode, SyncRule};
@@ -25,6 +28,7 @@ const MAX_JOIN_LAG: u64 = 16 << 20;
 /// Standbys have at least this long to follow a new primary before it commits without them.
 const MIN_FOLLOW_WAIT_MS: u64 = 3_000;
 
+/// Returns the next step toward the desired rule. A change is in progress while the state lists several rules.
 pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<NodeAction> {
     let Some(current) = view.state.sync_rule() else {
         return Decision::idle("no-rule");
@@ -34,7 +38,7 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
     let mut responding = connected.clone();
     responding.retain(|replica, _| !view.memory.standby_liveness.silent.contains(&replica.node));
     let (desired, wake_at) = desired_rule(view, primary, &responding, current);
-    // A change in progress is superseded only if too few of its members respond to complete it.
+    // Step 1: begin a change. One in progress is superseded only if too few of its members respond to complete it.
     let cannot_complete = responding
         .keys()
         .filter(|replica| current.lists(**replica))
@@ -54,6 +58,7 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
     if !view.state.has_multiple_sync_rules() {
         return with_wake(Decision::idle("primary-serves"), wake_at);
     }
+    // Step 2: write the marker for the new rule.
     let Some((marked_rule, marker_lsn)) = view.memory.sync_mark.as_ref().filter(|(rule, _)| rule == current)
     else {
         // After a rule with `k = 0`, commits wait only once the checkpointer has seen the change too.
@@ -66,6 +71,7 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
             },
         );
     };
+    // Step 3: drop the old rule once the standbys have confirmed the marker.
     let confirmed: BTreeSet<Replica> = connected
         .iter()
         .filter(|(_, standby)| standby.flush >= *marker_lsn)
@@ -133,7 +139,8 @@ fn desired_rule(
     current: &SyncRule,
 ) -> (SyncRule, Option<MonoTime>) {
     let settings = &view.state.settings;
-    let base = SyncRule {
+    // Start from a rule that waits for no standby, and keeps only the ID of the primary's own data directory.
+    let without_standbys = SyncRule {
         epoch: view.state.epoch,
         primary: view.me,
         k: 0,
@@ -146,8 +153,9 @@ fn desired_rule(
             .collect(),
     };
     if settings.sync_mode == SyncMode::Async {
-        return (base, None);
+        return (without_standbys, None);
     }
+    // List the connected standbys. One that is already a member stays regardless of its lag.
     let is_caught_up = |replica: &Replica, standby: &StandbyConnection| {
         current.lists(*replica) || primary.position.lsn.bytes_since(standby.flush) <= MAX_JOIN_LAG
     };
@@ -158,20 +166,22 @@ fn desired_rule(
         .collect();
     let k = view.state.required_standbys();
     let has_enough_standbys = listed.len() >= k as usize;
-    // If removing an absent member would leave too few standbys, a different timeout applies. A new primary, which has
-    // not accepted writes in its epoch (its numbered term) yet, waits at least `MIN_FOLLOW_WAIT_MS`.
+    // If removing an absent member would leave too few standbys, a different timeout applies. A new primary waits at
+    // least `MIN_FOLLOW_WAIT_MS`. It is new while no `promotion` is recorded for the current epoch (its numbered
+    // term), which means that it has not accepted writes yet.
     let timeout = Duration::from_millis(if has_enough_standbys {
         settings.sync_remove_after_ms
     } else if view
         .state
         .promotion
         .as_ref()
-        .is_none_or(|it| it.epoch != view.state.epoch)
+        .is_none_or(|promotion| promotion.epoch != view.state.epoch)
     {
         settings.sync_degrade_after_ms.max(MIN_FOLLOW_WAIT_MS)
     } else {
         settings.sync_degrade_after_ms
     });
+    // Keep each absent member until its timeout expires. Strict mode keeps it for as long as too few others remain.
     let mut wake_at: Option<MonoTime> = None;
     let absent: Vec<Replica> = current
         .quorum()
@@ -182,23 +192,28 @@ fn desired_rule(
     for Replica { node, data } in absent {
         let must_leave = is_excluded(view, node) || !view.state.members.contains_key(&node);
         let gone_since = view.memory.absent_since.get(&node).copied().unwrap_or(view.now);
-        let lost = must_leave || view.now.since(gone_since) >= timeout;
-        if !lost || (settings.sync_mode == SyncMode::Strict && !has_enough_standbys) {
+        let is_dropped = must_leave || view.now.since(gone_since) >= timeout;
+        if !is_dropped || (settings.sync_mode == SyncMode::Strict && !has_enough_standbys) {
             listed.insert(node, data);
         }
-        if !lost {
+        if !is_dropped {
             let at = gone_since.plus(timeout);
             wake_at = Some(wake_at.map_or(at, |earlier| earlier.min(at)));
         }
     }
+    // Narrow the list to the preferred standbys, by site and by eligibility for promotion.
     let mut members: BTreeSet<NodeId> = listed.keys().copied().collect();
     view.state.prefer_standbys(view.me, &mut members);
     listed.retain(|node, _| members.contains(node));
+    // Only strict mode requires more standbys than are listed.
     let k = match settings.sync_mode {
         SyncMode::Strict => k,
         _ => k.min(u32::try_from(listed.len()).unwrap_or(u32::MAX)),
     };
-    let mut rule = SyncRule { k, ..base };
+    let mut rule = SyncRule {
+        k,
+        ..without_standbys
+    };
     rule.members = members;
     rule.data
         .extend(listed.iter().filter_map(|(node, data)| Some((*node, (*data)?))));

@@ -38,8 +38,9 @@ struct Slot {
 }
 
 impl BlockMap {
-    /// Loads the blocks of the last backup in `chain`, and then those of `interrupted`. Page LSNs are kept only for the
-    /// backups that `trusts_lsns` accepts.
+    /// Loads the blocks of the last backup in `chain`, and then those of `interrupted`, an unfinished backup that is
+    /// being resumed. Page LSNs are kept only for the backups that `trusts_lsns` accepts. `incarnation` locates the
+    /// cluster's objects in the repository, and `directory` holds the temporary file.
     pub(crate) async fn load(
         repository: &Repository,
         incarnation: &IncarnationKey,
@@ -48,38 +49,40 @@ impl BlockMap {
         trusts_lsns: impl Fn(&BackupMetadata) -> bool,
         directory: &Path,
     ) -> Result<BlockMap, Error> {
-        let failed = |error| Error::file("write a temporary file in", directory)(error);
+        let temp_file_error = |error| Error::file("write a temporary file in", directory)(error);
         let mut map = BlockMap {
             slots: HashMap::new(),
-            table: temporary_file(directory).map_err(failed)?,
+            table: temporary_file(directory).map_err(temp_file_error)?,
             end: 0,
         };
         if let Some(parent) = chain.last() {
             for (path, blocks) in BlockMap::block_counts(repository, parent).await? {
                 map.allocate(path, blocks);
             }
-            map.table.set_len(map.end).map_err(failed)?;
+            map.table.set_len(map.end).map_err(temp_file_error)?;
         }
         // The chain starts with the full backup, so newer digests overwrite older ones.
         for backup in chain {
-            // A page that was modified during a backup can be torn in that backup.
-            let stable_below = if trusts_lsns(backup) { backup.start.0 } else { 0 };
+            // A page that was modified during a backup can be torn in that backup, so only an LSN from before its start
+            // identifies the content. A limit of 0 keeps no LSN.
+            let keep_lsns_below = if trusts_lsns(backup) { backup.start.0 } else { 0 };
             let part_numbers = (0..backup.parts.len()).collect();
             let mut indexes =
                 index::read_all(repository, incarnation, &backup.id, &backup.parts, part_numbers);
             while let Some((_, runs)) = indexes.try_next().await? {
                 for run in runs {
-                    map.insert(&run, stable_below).map_err(failed)?;
+                    map.insert(&run, keep_lsns_below).map_err(temp_file_error)?;
                 }
             }
         }
+        // The files may have grown or been created since the last backup. None of these pages' LSNs is kept.
         if let Some(InterruptedBackup { id, parts, .. }) = interrupted {
             let mut indexes = index::read_all(repository, incarnation, id, parts, (0..parts.len()).collect());
             while let Some((_, runs)) = indexes.try_next().await? {
                 for run in runs {
                     map.grow(&run)
                         .and_then(|()| map.insert(&run, 0))
-                        .map_err(failed)?;
+                        .map_err(temp_file_error)?;
                 }
             }
         }
@@ -139,14 +142,16 @@ impl BlockMap {
         self.table.write_all_at(&existing, offset)
     }
 
-    /// Stores the digests of `run`. A page's LSN is kept only if it is below `stable_below`.
-    fn insert(&self, run: &Run, stable_below: u64) -> io::Result<()> {
+    /// Stores the digests of `run`, a range of consecutive blocks of one file. Blocks outside the file's slot are
+    /// ignored. A page's LSN (the digest's `version`) is kept only if it is below `keep_lsns_below`, and otherwise
+    /// becomes 0, which means unknown.
+    fn insert(&self, run: &Run, keep_lsns_below: u64) -> io::Result<()> {
         let Some(slot) = self.slots.get(&*run.path) else {
             return Ok(());
         };
         let mut encoded = Vec::new();
         for (_, digest) in (run.blocks().start..slot.blocks).zip(&run.digests) {
-            let version = if digest.version < stable_below {
+            let version = if digest.version < keep_lsns_below {
                 digest.version
             } else {
                 0

@@ -44,6 +44,7 @@ pub struct Seed {
 }
 
 impl Seed {
+    /// Returns where the seed has the file that is at `path` in the backup.
     fn path_of(&self, path: &str) -> PathBuf {
         match tablespaces::split_path(path).and_then(|(oid, rest)| Some((oid, rest.split_once('/')?))) {
             Some((oid, (version, rest))) => {
@@ -63,6 +64,7 @@ pub(crate) async fn restore(
     destination: &Destination<'_>,
     progress: &mut impl FnMut(u64),
 ) -> Result<RestoreStats, Error> {
+    // The last backup determines which files are restored.
     let Some(last) = chain.last() else {
         return Ok(RestoreStats::default());
     };
@@ -78,13 +80,15 @@ pub(crate) async fn restore(
         is_canceled: RwLock::new(false),
     });
     let _cancel = CancelOnDrop(&disk);
-    let combined = items
+    // The server's manifest has no valid checksums for files that are combined from several backups.
+    let combined_files = items
         .iter()
         .filter(|item| matches!(item.kind, ItemKind::File { combined: true, .. }));
-    let combined: BTreeSet<String> = combined.map(|item| item.path.clone()).collect();
+    let combined_files: BTreeSet<String> = combined_files.map(|item| item.path.clone()).collect();
     disk.run(move |disk| disk.create_layout(&items)).await?;
 
     let mut stats = RestoreStats {
+        // The extra file is the manifest.
         files: disk.files.len() as u64 + 1,
         ..RestoreStats::default()
     };
@@ -93,18 +97,18 @@ pub(crate) async fn restore(
     for backup in chain.iter().rev() {
         let mut part_numbers: Vec<usize> = (0..backup.parts.len()).collect();
         if backup.is_packed() {
-            // A resumed backup has the newer content in later parts.
+            // A packed backup is stored as bare blocks. If it was resumed, later parts have the newer content.
             part_numbers.reverse();
         }
-        let per_part = backup.stored_bytes / backup.parts.len().max(1) as u64;
-        let streams = (FETCH_BYTES / per_part.max(1)).clamp(STREAMS.start, STREAMS.end);
+        let average_part_bytes = backup.stored_bytes / backup.parts.len().max(1) as u64;
+        let concurrent_fetches = (FETCH_BYTES / average_part_bytes.max(1)).clamp(STREAMS.start, STREAMS.end);
         let disk = &disk;
         let mut parts = index::read_all(repository, incarnation, &backup.id, &backup.parts, part_numbers)
             .map_ok(|(number, runs)| {
                 let runs = claims.claim(&disk.files, &runs);
                 restore_part(repository, incarnation, backup, number, runs, disk)
             })
-            .try_buffer_unordered(streams as usize)
+            .try_buffer_unordered(concurrent_fetches as usize)
             .boxed();
         while let Some((bytes, kept)) = parts.try_next().await? {
             (stats.bytes, stats.kept_bytes) = (stats.bytes + bytes, stats.kept_bytes + kept);
@@ -116,9 +120,10 @@ pub(crate) async fn restore(
         return Err(repository.damaged(&incarnation.files(&last.id), why));
     }
 
+    // Finally write the manifest, and make the result look like a full backup, so that PostgreSQL can start from it.
     let manifest = manifest_of(repository, last).await?;
     stats.bytes += manifest.len() as u64;
-    // An incremental backup that is not packed (stored as bare blocks) is in PostgreSQL's own incremental format.
+    // An incremental backup that is not packed is in PostgreSQL's own incremental format.
     let is_server_incremental = last.parent.is_some() && !last.is_packed();
     let parent = chain
         .iter()
@@ -131,8 +136,8 @@ pub(crate) async fn restore(
         if let Some(parent) = &parent {
             incremental::check_parent(&disk.target_dir, parent).map_err(io::Error::other)?;
         }
-        if parent.is_some() || !combined.is_empty() {
-            incremental::convert_to_full(&disk.target_dir, &combined).map_err(io::Error::other)?;
+        if parent.is_some() || !combined_files.is_empty() {
+            incremental::convert_to_full(&disk.target_dir, &combined_files).map_err(io::Error::other)?;
         }
         Ok(())
     })
@@ -149,12 +154,12 @@ async fn restore_part(
     mut runs: Vec<Run>,
     disk: &Arc<RestoreDisk>,
 ) -> Result<(u64, u64), Error> {
-    let bytes = |runs: &[Run]| runs.iter().map(Run::bytes).sum::<u64>();
-    let total = bytes(&runs);
+    let size_of_runs = |runs: &[Run]| runs.iter().map(Run::bytes).sum::<u64>();
+    let total = size_of_runs(&runs);
     if total > 0 && (disk.is_delta || disk.seed.is_some()) {
         runs = disk.run(move |disk| disk.reuse_local_blocks(&runs)).await?;
     }
-    let missing = bytes(&runs);
+    let missing = size_of_runs(&runs);
     if missing > 0 {
         let key = incarnation.part(&backup.id, number);
         let ranges: Vec<Range<u64>> = runs.iter().filter_map(Run::part_range).collect();
@@ -180,6 +185,8 @@ struct TargetFile {
 
 type Files = HashMap<Box<str>, TargetFile>;
 
+/// Returns the regular files among `items`. Each gets a range of bits in `ClaimedBlocks`, and only its owner's
+/// permissions.
 fn target_files(items: &[Item]) -> Files {
     let mut next_bit = 0;
     let files = items.iter().filter_map(|item| {
@@ -357,6 +364,7 @@ impl RestoreDisk {
                 .as_ref()
                 .and_then(|seed| os_account::open(seed.path_of(path)).ok());
             for run in runs {
+                // First keep what the destination already has, and then look for the remaining blocks in the seed.
                 let mut differing = vec![run.clone()];
                 if self.is_delta {
                     differing = differences(run, &file, &mut buffer).0;
@@ -367,7 +375,7 @@ impl RestoreDisk {
                         continue;
                     };
                     let (rest, content) = differences(&run, seed, &mut buffer);
-                    // The blocks that differ are overwritten later.
+                    // Copy the seed's whole range. The blocks that differ are fetched and overwritten later.
                     file.write_all_at(content, run.file_range().start)
                         .map_err(with_path(path))?;
                     missing.extend(rest);
@@ -383,6 +391,7 @@ impl RestoreDisk {
             let path = &runs[0].path;
             let file = self.open(path).map_err(with_path(path))?;
             for run in runs {
+                // All-zero blocks are not stored in the part.
                 let zeros;
                 let content = match run.part_range() {
                     Some(range) => reader.read(range),
@@ -413,6 +422,7 @@ impl RestoreDisk {
 fn differences<'a>(run: &Run, file: &File, buffer: &'a mut [u8]) -> (Vec<Run>, &'a [u8]) {
     let length = file.read_at(&mut buffer[..run.bytes() as usize], run.file_range().start);
     let content = &buffer[..length.unwrap_or(0)];
+    // `select` asks about each block in order. A block beyond the end of `content` counts as differing.
     let mut pairs = run.digests.iter().zip(content.chunks(BLOCK as usize));
     let differs = |_| !pairs.next().is_some_and(|(digest, block)| digest.matches(block));
     (run.select(WINDOW_BLOCKS, differs), content)

@@ -1,4 +1,7 @@
 //! Tests the mapping and checking of tablespace locations.
+//!
+//! A mapping is written `OLD=NEW`, where `OLD` is a tablespace's path or OID. A *set-aside* directory is an old
+//! `PG_...` directory that pgctl renamed with a suffix such as `.diverged-x`. It does not make a location occupied.
 
 use super::*;
 
@@ -40,6 +43,7 @@ fn maps_tablespaces_by_path_or_oid() {
         ["/srv/fast", "/new"],
         "a tablespace can be selected by its OID"
     );
+    // A backslash escapes an equals sign in a path.
     assert_eq!(locations(&[r"/srv/a\=b=/c\=d"]), ["/srv/fast", "/c=d"]);
     for text in ["", "=", "/a", "/a=", "=/a", "/a=/b=/c"] {
         assert!(text.parse::<TablespaceRemap>().is_err(), "{text:?}");
@@ -84,6 +88,7 @@ fn rejects_occupied_or_overlapping_locations() {
         fs::create_dir_all(at(name)).expect("create a subdirectory");
     }
     std::os::unix::fs::symlink(at("data"), at("link")).expect("create the symbolic link");
+    // Checks these directories as the locations of tablespaces with consecutive OIDs, starting at 16384.
     let check_places = |mappings: &[&str]| {
         let mappings: Vec<TablespaceMapping> = mappings
             .iter()
@@ -126,6 +131,7 @@ fn rejects_occupied_or_overlapping_locations() {
 
 #[test]
 fn restored_size_is_maximum_over_chain() {
+    // A backup's `bytes` include its tablespaces. The fixture's ID, timeline, LSNs and time do not matter here.
     let backup = |bytes, tablespaces: &[Tablespace]| BackupMetadata {
         bytes,
         tablespaces: tablespaces.to_vec(),
@@ -137,6 +143,7 @@ fn restored_size_is_maximum_over_chain() {
     };
     let full = backup(1000, &[sized(1, 300), sized(2, 200)]);
     let incremental = backup(90, &[sized(1, 20), sized(3, 30)]);
+    // The data directory has 1000 - 300 - 200 bytes in the full backup. Tablespace 2 is gone in the last backup.
     let (data, tablespaces) = restored_sizes(&[&full, &incremental]);
     assert_eq!((data, tablespaces), (500, vec![sized(1, 300), sized(3, 30)]));
     assert_eq!(restored_sizes(&[]), (0, Vec::new()));
@@ -148,29 +155,31 @@ fn replay_cannot_create_tablespace_over_another_server() {
     let at = |name: &str| temp_dir.path().join(name);
     let (data, location) = (at("data"), at("fast"));
     fs::create_dir_all(data.join(PG_TBLSPC)).expect("create pg_tblspc");
+    // Checks whether recovery may replay `CREATE TABLESPACE` at `location`, for a permanent or a temporary server.
     let check_creation = |is_temporary| check_replayed_creation(&data, 16_384, &location, is_temporary);
-    check_creation(false).expect("a missing directory is left for the server to report");
+    let (permanent, temporary) = (false, true);
+    check_creation(permanent).expect("a missing directory is left for the server to report");
     fs::create_dir_all(location.join("PG_15_1.before-restore-x")).expect("create the set-aside directory");
-    check_creation(false).expect("a set-aside directory should be ignored");
+    check_creation(permanent).expect("a set-aside directory should be ignored");
     assert!(matches!(
-        check_creation(true),
+        check_creation(temporary),
         Err(TablespaceError::ReplayOutsideTemporary { .. })
     ));
     fs::create_dir(location.join("PG_15_1")).expect("create the other server's directory");
     assert!(matches!(
-        check_creation(false),
+        check_creation(permanent),
         Err(TablespaceError::ReplayOverwrites { .. })
     ));
     let link = data.join(PG_TBLSPC).join("16384");
     std::os::unix::fs::symlink(&location, &link).expect("create the symbolic link");
     assert!(
-        check_creation(false).is_ok() && check_creation(true).is_ok(),
+        check_creation(permanent).is_ok() && check_creation(temporary).is_ok(),
         "the server's own tablespace must be accepted"
     );
     fs::remove_file(&link).expect("remove the symbolic link");
     std::os::unix::fs::symlink(at("elsewhere"), &link).expect("create the symbolic link");
     assert!(matches!(
-        check_creation(false),
+        check_creation(permanent),
         Err(TablespaceError::ReplayRemapped { .. })
     ));
 }
@@ -184,6 +193,7 @@ fn counts_space_once_per_file_system() {
         to,
         bytes: 5,
     };
+    // The data directory needs 7 bytes and the tablespace 5, on the same file system.
     let file_systems = required_space(
         &temp_dir.path().join("data"),
         7,
@@ -221,6 +231,7 @@ fn only_links_to_tablespaces_are_followed() {
             ..tablespace_at(16_384, "/srv/fast")
         }]
     );
+    // A second link for the same tablespace is rejected, as is any link that is not `pg_tblspc/OID`.
     for path in [
         "pg_tblspc/16384",
         "pg_wal",

@@ -82,7 +82,8 @@ impl<'a> ProcedureEvaluator<'a> {
         }
     }
 
-    /// Decides whether new work may start now.
+    /// Decides whether new work may start now. Scheduled work fails once its window has passed, unless it continues a
+    /// procedure that started in time and nothing holds it back.
     fn claim(&self, procedure: Procedure<'_>, start: Start) -> Step {
         let now = self.view.wall;
         if start.due.is_some_and(|due| now < due) {
@@ -93,6 +94,7 @@ impl<'a> ProcedureEvaluator<'a> {
             .due
             .is_some_and(|due| now.0 > due.0.saturating_add(START_WINDOW_MS));
         if is_late && (hold_reason.is_some() || !start.continues) {
+            // Name what held the work back: a pause or conflict, or else the error that its command was waiting on.
             let obstacle = hold_reason.or_else(|| Some(start.command.err()?.error?.message));
             let obstacle = obstacle.map(|why| format!(": {why}")).unwrap_or_default();
             return Step::Fail(format!("the scheduled time window has passed{obstacle}"));
@@ -119,13 +121,16 @@ impl<'a> ProcedureEvaluator<'a> {
         }
     }
 
+    /// Fails the procedure if a node that it needs is lost or its time limit has passed. Otherwise updates its recorded
+    /// error and returns the decision to wait.
     fn wait(&mut self, procedure: Procedure<'_>, wait: Wait) -> Decision<ClusterAction> {
         let view = self.view;
-        let lost = wait.needs.iter().find(|node| view.is_lost(**node));
-        let lost = lost.map(|node| format!("node \"{}\" stopped reporting", view.name(*node)));
-        let expired = wait.limit.clone().filter(|(at, _)| view.now >= *at);
+        let lost_node_message = wait.needs.iter().find(|node| view.is_lost(**node));
+        let lost_node_message =
+            lost_node_message.map(|node| format!("node \"{}\" stopped reporting", view.name(*node)));
+        let expired_limit = wait.limit.clone().filter(|(at, _)| view.now >= *at);
         let mut decision = wait.decision;
-        if let Some(why) = lost.or(expired.map(|(_, why)| why)) {
+        if let Some(why) = lost_node_message.or(expired_limit.map(|(_, why)| why)) {
             let reasons = decision.reasons;
             return Decision {
                 reasons,
@@ -139,6 +144,8 @@ impl<'a> ProcedureEvaluator<'a> {
         decision
     }
 
+    /// Proposes the command that ends the procedure as failed. If only an operator may end it, records a fatal error
+    /// instead.
     fn fail(&mut self, procedure: Procedure<'_>, why: String) -> Decision<ClusterAction> {
         let Some((rule, command)) = procedure.failure(why.clone(), self.view.wall) else {
             self.update_error(procedure, Some(StepError::fatal(why)), None);
@@ -147,7 +154,9 @@ impl<'a> ProcedureEvaluator<'a> {
         Decision::execute(rule, ClusterAction::Propose(command))
     }
 
-    /// Queues an update of the procedure's record to `error`, following the policy of [`Retry`].
+    /// Queues an update of the procedure's record to `error`, following the policy of [`Retry`]. `None` clears the
+    /// recorded error. `deadline` is how long the error may last before it needs an operator. One pass queues at most
+    /// one update.
     fn update_error(
         &mut self,
         procedure: Procedure<'_>,
@@ -158,14 +167,17 @@ impl<'a> ProcedureEvaluator<'a> {
         let Some(record) = procedure.key().and_then(|key| procedures.find(&key)) else {
             return;
         };
-        let at = self.view.wall;
-        let since = |time: WallTime| Duration::from_millis(at.0.saturating_sub(time.0));
+        let now = self.view.wall;
+        let since = |time: WallTime| Duration::from_millis(now.0.saturating_sub(time.0));
+        // When the recorded error first and last occurred, if there is one.
         let error_times = record.error.as_ref().and(record.error_times);
         let error = match error {
             None => None,
             Some(error) => {
                 let failing_for = error_times.map_or(Duration::ZERO, |times| since(times.first));
                 let class = Retry::after(error.class, failing_for, deadline).class;
+                // A recorded error is refreshed only periodically. A new one is not recorded while it may be brief and
+                // transient.
                 let is_due = match error_times {
                     Some(times) => since(times.latest) >= RECORD_ERROR_EVERY,
                     None => Retry::after(error.class, since(record.step_since), None).record,
@@ -179,7 +191,7 @@ impl<'a> ProcedureEvaluator<'a> {
         };
         if error != record.error && self.report.is_none() {
             let key = record.key.clone();
-            self.report = Some(command(ProcedureCommand::Report { key, error }, at));
+            self.report = Some(command(ProcedureCommand::Report { key, error }, now));
         }
     }
 }
