@@ -95,7 +95,9 @@ fn identity(config: &config::NodeConfig) -> String {
     )
 }
 
-/// Reloads the server's configuration on each SIGHUP. Returns when the agent should restart to apply a changed node file.
+/// Reloads the server's configuration on each SIGHUP. Returns when the agent should restart to apply a changed node
+/// file. `loaded_text` is the file at `path` as the agent first read it, and `fixed_settings` is the result of
+/// `identity` for it.
 async fn reload_on(
     mut hangups: Signal,
     targets: &StopTargets,
@@ -116,6 +118,7 @@ async fn reload_on(
             Ok(_) if limits::read_to_string(path).ok() == loaded_text => {
                 tracing::info!("reloaded the configuration")
             }
+            // Restart only if a supervisor will start the agent again, and the new file will let it start.
             Ok(new)
                 if container::is_supervised()
                     && identity(&new.config) == fixed_settings
@@ -142,6 +145,7 @@ pub fn on_signal(
     let (path, loaded_text) = (file.path.clone(), limits::read_to_string(&file.path).ok());
     let fixed_settings = identity(&file.config);
     tokio::spawn(async move {
+        // Wait for a reason to exit. `None` means that only the agent exits, and the server keeps running.
         let mut server_stop_reason = tokio::select! {
             _ = terminate.recv() => None,
             _ = interrupt.recv() => None,

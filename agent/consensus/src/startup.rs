@@ -1,4 +1,8 @@
 //! Starts the consensus layer: opens the store, serves peers, obtains an identity, and starts Raft.
+//!
+//! The caller uses the methods of `ConsensusStartup` in this order: `open`, `rpc`, `reject_if_clone` and
+//! `join_or_bootstrap`. An identity consists of the IDs of the cluster and of this node. The founder is the node that
+//! bootstraps a new cluster, and assigns the other initial members their identities.
 
 use super::bootstrap;
 use super::clone_check::{self, CloneError};
@@ -58,6 +62,7 @@ impl ConsensusStartup {
         directory: Box<dyn Directory>,
     ) -> Result<ConsensusStartup, OpenError> {
         let state_dir = config.state_dir.clone();
+        // If this agent is too old for the data, the error names the version that last used the directory.
         let startup = ConsensusStartup::load(config, directory).map_err(|error| match error {
             OpenError::TooOld { path, what } => OpenError::TooOld {
                 path,
@@ -77,7 +82,7 @@ impl ConsensusStartup {
         let identity_store = IdentityStore::open(&config.state_dir, &config.member.name)?;
         let identity = identity_store.get();
         // The log is created before a node can get an identity. With an identity, a missing log was therefore lost.
-        let (store, worker, snapshot) = LogStore::open(directory, identity.is_none())?;
+        let (store, writer_thread, snapshot) = LogStore::open(directory, identity.is_none())?;
         let fresh = snapshot.is_none() && store.content().is_fresh();
         identity::check_against_log(&config.state_dir, identity.as_deref(), fresh)?;
         let (machine, view) = StateMachine::new(snapshot, store.jobs()).map_err(|error| {
@@ -91,7 +96,7 @@ impl ConsensusStartup {
                 },
             }
         })?;
-        worker.spawn().map_err(|source| OpenError::Io {
+        writer_thread.spawn().map_err(|source| OpenError::Io {
             what: "could not start the writer thread for",
             path: config.state_dir.display().to_string(),
             source,
@@ -146,17 +151,20 @@ impl ConsensusStartup {
         // configuration.
         let stored = raft_timing::stored_state(&self.view, &self.store.content());
         let lease_timing = stored.map(|state| state.settings.timing);
-        let implied = RaftTiming::for_lease(&lease_timing.unwrap_or(self.context.config.settings.timing));
-        let timing = self.context.config.timing.unwrap_or(implied);
+        let timing_from_lease =
+            RaftTiming::for_lease(&lease_timing.unwrap_or(self.context.config.settings.timing));
+        let timing = self.context.config.timing.unwrap_or(timing_from_lease);
         // The initial membership is the very first write, so an empty log means that the bootstrap is unfinished.
         let must_bootstrap =
             identity.founder && self.store.content().is_fresh() && self.view.applied_index() == 0;
         if must_bootstrap {
+            // This assigns the other initial members their identities.
             bootstrap::adopt_others(&self.context, &identity).await;
         }
         self.context.set_wait_reasons(Vec::new());
 
-        let (jobs, disk) = (self.store.jobs(), self.store.health());
+        // Start Raft, and assemble the node around it.
+        let (store_jobs, disk) = (self.store.jobs(), self.store.health());
         let channels = self.context.channels.clone();
         let network = Network::new(
             identity.cluster_id.clone(),
@@ -194,12 +202,13 @@ impl ConsensusStartup {
         if must_bootstrap {
             initialize(&node, &identity).await?;
         }
+        // Start the background tasks.
         let (health, watch) = watch::channel(RaftHealth::Running);
         tokio::spawn(membership::reconcile_loop(Arc::clone(&node)));
         let state_dir = self.context.config.state_dir.clone();
         tokio::spawn(removal::watch_own_membership(Arc::clone(&node), state_dir));
         tokio::spawn(supervisor::supervise(Arc::clone(&node), timing, health));
-        Ok(ConsensusHandle::new(self.context, node, jobs, watch))
+        Ok(ConsensusHandle::new(self.context, node, store_jobs, watch))
     }
 }
 

@@ -1,14 +1,14 @@
-//! The handle through which the rest of the agent reads and controls the lease.
+//! The handle through which the rest of the agent reads and controls the lease (see "The lease" in `docs/safety.md`).
 //!
-//! Terms used here (see "The lease" in `docs/safety.md`):
+//! The lease is the time-limited permission of one node, the holder, to be primary during a numbered epoch. The holder
+//! renews it with the voters. With each renewal, a voter promises to support no new primary for a fixed time.
 //!
-//! * The *lease* is the time-limited permission of one node, the *holder*, to be primary during a numbered *epoch*.
-//! * With each renewal, a voter *promises* to support no new primary for a fixed time, and is *bound* until then.
-//! * To *fence* a server is to stop it. A *fence receipt* confirms that for the old primary, and ends the promise
-//!   early.
-//! * A voter that is no longer bound *releases* the old epoch by *pledging*, on disk, never to support it again.
-//! * The *guard* is a separate process that kills the server at the deadline, or freezes it (*suspension*).
-//! * The *kernel lease* is a packet filter that blocks the server's clients before the deadline.
+//! If the renewals stop, the holder's server is fenced (stopped). A packet filter, the kernel lease, blocks its clients
+//! before the deadline. At the deadline, a separate process, the guard, kills the server or suspends (freezes) it.
+//!
+//! A new primary needs the voters to release the old epoch. A voter does so by pledging, on disk, never to support that
+//! epoch again. It is bound by its promise until that expires, or until a fence receipt confirms that the old primary
+//! has stopped.
 
 use super::addresses::Addresses;
 use super::clock;
@@ -47,8 +47,9 @@ pub enum PacketFilterError {
     Failed(KernelLeaseError),
 }
 
-/// How often a member's name is resolved again. The second interval applies while the member is silent.
+/// How often a member's name is resolved again.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
+/// Replaces `RESOLVE_INTERVAL` while the member is silent.
 const SILENT_RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a replaced datagram key is still accepted.
@@ -83,6 +84,7 @@ pub struct Lease {
     pub(super) shared: Arc<Shared>,
 }
 
+/// The state that the `Lease` handles share with the lease thread, which sends and receives the datagrams.
 pub(super) struct Shared {
     pub(super) lease_state: Mutex<LeaseState>,
     pub(super) socket: UdpSocket,
@@ -106,21 +108,24 @@ impl Shared {
     /// Publishes the lease's status to watchers, and passes a changed deadline or kill time on to the packet filter.
     pub(super) fn publish(&self, lease_state: &LeaseState) {
         let status = lease_state.status();
-        let mut before = status;
+        let mut previous_status = status;
         self.status.send_if_modified(|old| {
-            before = std::mem::replace(old, status);
-            !before.differs_only_by_renewal(&status)
+            previous_status = std::mem::replace(old, status);
+            !previous_status.differs_only_by_renewal(&status)
         });
         if let Some(kernel) = &self.kernel
-            && before.deadline != status.deadline
+            && previous_status.deadline != status.deadline
         {
             let filter_state = status
                 .deadline
                 .map_or(FilterState::Closed, FilterState::OpenUntil);
             kernel.request_state(status.epoch, filter_state);
         }
+        // While the server may be suspended (until `kill_at`), the filter drops packets instead of resetting
+        // connections. Tell it whenever that time changes or a lease begins.
         if let Some(kernel) = self.kernel.as_ref().filter(|_| {
-            before.kill_at != status.kill_at || (before.deadline.is_none() && status.deadline.is_some())
+            previous_status.kill_at != status.kill_at
+                || (previous_status.deadline.is_none() && status.deadline.is_some())
         }) {
             kernel.keep_connections(status.kill_at.map(keep_until).unwrap_or_default());
         }
@@ -190,6 +195,7 @@ impl Lease {
         let resolved: Vec<_> = resolved.collect();
         let mut lease_state = self.shared.lock();
         lease_state.me = me;
+        // Update the key that authenticates the datagrams. A replaced key stays valid for a while.
         let key = Key::derive(&state.cluster_id, state.secrets.replication_password.expose());
         if let Some(former) = lease_state
             .key
@@ -221,11 +227,13 @@ impl Lease {
         // Start, keep or drop the role of lease holder, as the cluster state says.
         let held_epoch = lease_state.holder.as_ref().map(Holder::epoch);
         match (state.holder == Some(me), held_epoch) {
+            // This node remains the holder of the same epoch.
             (true, Some(epoch)) if epoch == state.epoch => {
                 if let Some(holder) = lease_state.holder.as_mut() {
                     holder.set_lease(lease);
                 }
             }
+            // This node has been granted a new epoch, which it has neither fenced nor pledged to reject.
             (true, _) if state.epoch > lease_state.fenced && state.epoch >= lease_state.voter.pledge() => {
                 lease_state.previous_holder = lease_state.holder.take();
                 lease_state.holder = Some(Holder::new(state.epoch, lease));
@@ -311,18 +319,18 @@ impl Lease {
         Ok(())
     }
 
-    /// Returns the longest delay of a lease datagram from each node since both agents started. `agents` has the start
-    /// counter of each peer's agent.
+    /// Returns the longest delay of a lease datagram from each node since both agents started. `incarnations` has the
+    /// start counter of each peer's agent.
     #[must_use]
-    pub fn longest_silences_ms(&self, agents: &[(NodeId, u64)]) -> Vec<(NodeId, u64)> {
+    pub fn longest_silences_ms(&self, incarnations: &[(NodeId, u64)]) -> Vec<(NodeId, u64)> {
         let mut lease_state = self.shared.lock();
-        for (node, incarnation) in agents {
+        for (node, incarnation) in incarnations {
             lease_state.peers.set_incarnation(*node, *incarnation);
         }
         lease_state.peers.longest_silences_ms()
     }
 
-    /// Returns the voter's report for the coordinator.
+    /// Returns the voter's report for the coordinator. `next` is the epoch that would follow the current one.
     #[must_use]
     pub fn voter_report(&self, next: Epoch) -> VoterReport {
         self.shared.lock().voter.report(next, clock::read())
@@ -400,6 +408,7 @@ impl Lease {
         self.wake();
     }
 
+    /// Wakes the lease thread.
     pub(super) fn wake(&self) {
         // An empty datagram to our own socket wakes the thread. If it is lost, the thread's wait times out soon.
         if let Ok(address) = self.shared.socket.local_addr() {
@@ -407,6 +416,7 @@ impl Lease {
         }
     }
 
+    /// Creates the handle from the stored `pledge`. `incarnation` is this agent's start counter.
     pub(super) fn new(
         socket: UdpSocket,
         fences: Fences,

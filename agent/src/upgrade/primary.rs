@@ -31,7 +31,8 @@ const SESSION_OPTIONS: &str = "-c statement_timeout=0 -c lock_timeout=5000 -c de
 /// Sessions with this name are not terminated with those of clients; see `postgres::clients`.
 const APPLICATION_NAME: &str = "pgctl-upgrade";
 
-/// The current primary of one of the two clusters, and the other servers that may replace it.
+/// The current primary of one of the two clusters, and the other servers that may replace it. `standbys` and `on_node`
+/// return copies whose `address` is another server's, so that sessions go there instead.
 #[derive(Clone)]
 pub(super) struct Primary {
     pub address: HostPort,
@@ -55,6 +56,7 @@ impl Primary {
         let holder = holder.ok_or(UpgradeError::NoOldPrimary)?;
         let address = |member: &Member| {
             let advertised = HostPort::parse(&member.postgres)?;
+            // Use the port on which the upgrade reaches the old server, which can differ from the advertised one.
             let port = upgrade.internal_port(advertised.port)?;
             Some(HostPort { port, ..advertised })
         };
@@ -187,6 +189,7 @@ impl Primary {
             .text("identify a backend", "SELECT pg_backend_pid()", STALL_TIMEOUT)
             .await?;
         let pid = pid.ok_or(UpgradeError::NoBackendPid)?;
+        // The backend makes progress if it or one of its parallel workers is running or waiting for I/O.
         let is_working_sql = format!(
             "SELECT 1 FROM pg_stat_activity WHERE {pid} IN (pid, leader_pid) \
              AND (wait_event_type IS NULL OR wait_event_type = 'IO')"
@@ -270,8 +273,10 @@ pub(super) async fn fetch_new_cluster(
 ) -> Result<Cluster, AgentError> {
     let is_witness = |kind: MemberKind| kind == MemberKind::Witness;
     let mut members: Vec<_> = state.members.values().collect();
+    // Put the witnesses last.
     members.sort_by_key(|member| is_witness(member.kind));
     let requests = members.into_iter().map(|member| async move {
+        // Each new agent runs on the same machine as an old one, with its ports shifted by `port_offset`.
         let agent = with_port_offset(&member.peer, upgrade.port_offset)?;
         let channel = connect(upgrades, &agent).await?;
         let mut client = ControlClient::new(channel);

@@ -20,6 +20,8 @@ use trust::{Caller, Role};
 
 type Client = ControlClient<Authorized<ControlServer<ControlService>>>;
 
+/// Returns an in-process client, the service's revocation and audit state, and the directory that holds that state's
+/// files.
 fn connect() -> (Client, Arc<RequestState>, TempDir) {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let request_state = Arc::new(RequestState::new(directory.path(), None));
@@ -39,6 +41,7 @@ fn ann(not_before_ms: Option<u64>) -> Caller {
     }
 }
 
+/// Wraps `message` in a request that is authenticated as Ann.
 fn by_ann<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.extensions_mut().insert(ClientIdentity {
@@ -104,13 +107,16 @@ fn an_impossible_name_is_refused() {
         name: name.to_owned(),
         ..Default::default()
     };
+    // With a cluster secret, pgctl's own rules for names apply. Without one, an external CA issues the certificates,
+    // and any DNS name is valid.
+    let (with_secret, without_secret) = (true, false);
     assert_rejected(
-        access::change(&revoke("Ann"), true),
+        access::change(&revoke("Ann"), with_secret),
         Code::InvalidArgument,
         "no-such-access",
     );
-    assert!(access::change(&revoke("a\nb"), false).is_err());
-    assert!(access::change(&revoke(&format!("Ann.{}", "b".repeat(60))), false).is_ok());
+    assert!(access::change(&revoke("a\nb"), without_secret).is_err());
+    assert!(access::change(&revoke(&format!("Ann.{}", "b".repeat(60))), without_secret).is_ok());
 }
 
 #[tokio::test]
@@ -197,11 +203,11 @@ async fn a_check_of_a_long_commented_file_is_accepted_and_recorded() {
     let mut check = by_ann(wire::CheckSettingsRequest {
         assignments: vec![assignment("postgres.hba", &hba)],
     });
-    let visitor = check
+    let identity = check
         .extensions_mut()
         .get_mut::<ClientIdentity>()
         .expect("the request has a client identity");
-    visitor.caller.role = Role::Admin;
+    identity.caller.role = Role::Admin;
     let record = tokio::select! {
         result = client.check_settings(check) => panic!("{result:?}"),
         record = first_record(&request_state) => record,

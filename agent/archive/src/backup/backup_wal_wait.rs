@@ -41,6 +41,7 @@ pub(crate) async fn check_wal(
 ) -> Result<BackupWalStatus, Error> {
     let mut status = BackupWalStatus::Archived;
     for repository in repositories {
+        // `inventory_for` lists only the WAL that the backup needs, and `inventory` lists all of it.
         let mut wal = inventory_for(repository, incarnation, backup).await?;
         let waited_ms = i64::try_from(now.0)
             .unwrap_or(i64::MAX)
@@ -84,6 +85,8 @@ fn permanent_loss_reason(
     now: WallTime,
 ) -> Option<String> {
     let gaps = backup.missing_wal(wal);
+    // The WAL is lost if the cluster has left the backup's timeline, if a node has discarded it, or if later WAL was
+    // archived long ago.
     let history = |timeline| wal.histories.get(&timeline).cloned();
     if !gaps.is_empty()
         && classify_segment(backup.timeline, backup.stop, view, history) == TimelineStatus::Diverged
@@ -107,9 +110,9 @@ fn permanent_loss_reason(
             .written_ms
             .iter()
             .filter(|((timeline, number), _)| *timeline >= gap.timeline && *number > last);
-        let since = later.map(|(_, written)| *written).min()?;
+        let later_wal_archived_ms = later.map(|(_, written)| *written).min()?;
         let now = i64::try_from(now.0).unwrap_or(i64::MAX);
-        (now.saturating_sub(since) >= MISSING_WAL_TIMEOUT_MS).then(|| {
+        (now.saturating_sub(later_wal_archived_ms) >= MISSING_WAL_TIMEOUT_MS).then(|| {
             let minutes = MISSING_WAL_TIMEOUT_MS / 60_000;
             format!(
                 "later WAL was archived more than {minutes} minutes ago, so no node still has these segments"
@@ -223,6 +226,7 @@ mod tests {
             ..ArchiveView::default()
         };
         for (case, wal, expected) in cases {
+            // The current time is minute 60.
             let found = permanent_loss_reason(&backup, &wal, &view, WallTime(3_600_000));
             match expected {
                 None => assert_eq!(found, None, "{case}"),

@@ -17,6 +17,7 @@ pub use agent_core::view::SLOT_PREFIX;
 pub const UPGRADE_SLOT_PREFIX: &str = "upgrade_";
 /// PostgreSQL's limit on the length of a name, in bytes.
 const NAME_MAX: usize = 63;
+/// Describes the operation in error messages.
 const ACTION: &str = "synchronize the replication slots";
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -40,8 +41,8 @@ impl Slots<'_> {
         self.maintain_slots(wanted, None).await
     }
 
-    /// Like [`Slots::ensure_slots`]. On a standby, it also copies `external`, the primary's slots for external
-    /// receivers, if they are known.
+    /// Like `ensure_slots`. On a standby, it also copies `external`, if known: the primary's slots for receivers that
+    /// are not cluster members, each with its position.
     pub async fn maintain_slots(
         self,
         wanted: &BTreeMap<String, Option<Lsn>>,
@@ -52,6 +53,7 @@ impl Slots<'_> {
         }
         let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
         // Read the end of this server's WAL: `replayed` is set on a standby, and `written` on a primary.
+        // Read the end of this server's WAL: `replayed` is set on a standby, and `flushed` on a primary.
         let positions = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() END, \
                     CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() END";
         let positions = session.rows(ACTION, positions, SQL_TIMEOUT).await?;
@@ -59,9 +61,10 @@ impl Slots<'_> {
             .into_iter()
             .flatten()
             .map(|end| end?.parse::<Lsn>().ok());
-        let (replayed, written) = (positions.next().flatten(), positions.next().flatten());
+        let (replayed, flushed) = (positions.next().flatten(), positions.next().flatten());
         // Drop the agent's unused slots that are invalidated or no longer wanted.
         let mut local_slots = read_physical_slots(&session).await?;
+        // Only a primary passes its slots.
         self.record_external_slots(replayed.is_none().then_some(&local_slots))?;
         for slot in local_slots
             .iter()
@@ -79,9 +82,12 @@ impl Slots<'_> {
                     call_function(&session, "pg_create_physical_replication_slot", &[name], ", true").await?
                 }
                 Some(slot) => {
+                    // Advance at most to the end of this server's WAL, and only forward. `None` compares as less than
+                    // any LSN, so an unknown position yields no target.
                     let target = (*position)
-                        .min(replayed.or(written))
+                        .min(replayed.or(flushed))
                         .filter(|target| slot.restart_lsn < Some(*target));
+                    // PostgreSQL cannot advance a slot that is in use, or that has never reserved WAL.
                     if let Some(target) = target.filter(|_| !slot.active && slot.restart_lsn.is_some()) {
                         call_function(
                             &session,
@@ -122,6 +128,7 @@ impl Slots<'_> {
             &credentials.replication_user,
             credentials.replication_password.expose(),
         );
+        // SQL cannot clear an `xmin`, so connect to this server as a standby would, and report none for the slot.
         let feedback = async {
             let target = pg_client::Target::tcp(host, config.port, user);
             let server = Walsender::connect(target, password).await?;

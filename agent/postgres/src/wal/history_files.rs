@@ -33,8 +33,12 @@ fn is_unreachable(data_dir: &Path, timeline: TimelineId) -> bool {
         return false;
     };
     let current = control.file.newest_timeline();
-    let reached = control.file.checkpoint.max(control.file.min_recovery);
-    timeline > current && history.end_of(current) < Some(reached) && !data_dir.join("backup_label").exists()
+    let reached_lsn = control.file.checkpoint.max(control.file.min_recovery);
+    // `end_of` is `None`, and thus compares as less, if `current` is not an ancestor at all. With a `backup_label`, the
+    // control file does not tell where recovery starts.
+    timeline > current
+        && history.end_of(current) < Some(reached_lsn)
+        && !data_dir.join("backup_label").exists()
 }
 
 /// Returns the timeline that a starting server considers the latest: the last one before a missing history file.
@@ -51,6 +55,7 @@ fn latest_by_search(data_dir: &Path, current: TimelineId) -> Option<TimelineId> 
 /// Also renames trailing history files of unreachable timelines, which a server may have fetched from a shared archive.
 pub(crate) fn remove_trailing_placeholders(data_dir: &Path, current: TimelineId) -> Result<(), PgError> {
     let is_useless = |last: &TimelineId| is_placeholder(data_dir, *last) || is_unreachable(data_dir, *last);
+    // Check both the highest history file and the one that the server's search ends at. They differ after a gap.
     while let Some(last) = data_id::newest_timeline(data_dir)
         .filter(is_useless)
         .or_else(|| latest_by_search(data_dir, current).filter(is_useless))
@@ -87,11 +92,13 @@ impl WalFiles<'_> {
             .config_files()
             .settings(conf)
             .remove("restore_command")?;
+        // `outside` means that the upstream belongs to another cluster.
         let filter = match &conf.upstream {
             Some(upstream) if upstream.outside => "",
             _ => "case %f in *.history) exit 1;; esac; ",
         };
         (conf.recovery.is_none() && !command.trim().is_empty()).then(|| {
+            // A shell reports a death by SIGKILL as status 137 (128 + 9).
             let command = pg_quote::shell_word(&command);
             format!("{filter}/bin/sh -c {command}; status=$?; [ $status = 137 ] && exit 1; exit $status")
         })
@@ -102,6 +109,7 @@ impl WalFiles<'_> {
         self,
         timelines: impl Iterator<Item = TimelineId>,
     ) -> Result<(), PgError> {
+        // `wal_commands` is set if pgctl archives the WAL, and `None` if that is left to the operator.
         let content = match self.config.wal_commands {
             // Agents of earlier releases recognize only this form as a placeholder, and keep it out of their
             // repositories.

@@ -1,5 +1,9 @@
 //! Copies roles, databases and schemas to the new cluster of a major upgrade with the new version's `pg_dump`,
 //! `pg_dumpall` and `psql`. Also creates the upgrade's own objects in each database.
+//!
+//! `prepare` creates those objects on the old cluster, and thereby blocks schema changes. `ClientPrograms::copy_schema`
+//! then dumps the schema, edits the dump's text with the functions further down, and loads it into the new cluster.
+//! `old` and `new` always refer to the two clusters.
 
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::plan::check_queries::CHECKS;
@@ -30,27 +34,27 @@ const EXCLUDE_HEARTBEAT: &str = "--exclude-table=pgctl.(epoch|epoch_unix_us|puls
 pub(in crate::upgrade) async fn databases(old: &Session) -> Result<Vec<Database>, UpgradeError> {
     let sql = "SELECT datname, oid FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY oid";
     let rows = old.rows("list the databases", sql, SQL_TIMEOUT).await?;
-    let read = |row: Vec<Option<String>>| {
+    let parse_row = |row: Vec<Option<String>>| {
         let [name, oid] = <[Option<String>; 2]>::try_from(row).ok()?;
         Some(Database {
             name: name?,
             oid: oid?,
         })
     };
-    Ok(rows.into_iter().filter_map(read).collect())
+    Ok(rows.into_iter().filter_map(parse_row).collect())
 }
 
 /// Creates the upgrade's objects in a database of the old cluster: a marker table or sequence, which is written to
 /// measure the subscriber's progress, and event triggers that reject schema changes, which logical replication does not
-/// copy.
+/// copy. Does nothing if they exist.
 ///
-/// `system_id` is the new cluster's system identifier, which is stored in the view `other_side`. `to` is the new major
-/// version, and `level` the protocol version that all agents understand.
+/// `system_id` is the new cluster's system identifier, which is stored in the view `other_side`. `feature_level` is the
+/// protocol version that all agents understand.
 pub(in crate::upgrade) async fn prepare(
     session: &Session,
     system_id: &str,
-    to: u32,
-    level: u64,
+    new_major: u32,
+    feature_level: u64,
 ) -> Result<(), UpgradeError> {
     let exists = format!(
         "SELECT 1 FROM pg_namespace WHERE nspname = {}",
@@ -61,11 +65,13 @@ pub(in crate::upgrade) async fn prepare(
     if found.is_some() {
         return Ok(());
     }
-    require_replica_identities(session, to).await?;
+    require_replica_identities(session, new_major).await?;
     // The event triggers prevent new publications from here on.
-    let published = query_text(session, action, "SELECT 1 FROM pg_publication WHERE puballtables").await?;
-    let marker = match published {
-        Some(_) if level >= wal_marker::MIN_FEATURE_LEVEL => MARKER_SEQUENCE.to_owned(),
+    let all_tables_publication =
+        query_text(session, action, "SELECT 1 FROM pg_publication WHERE puballtables").await?;
+    // A `FOR ALL TABLES` publication would include a marker table, so use a sequence if all agents support that.
+    let marker = match all_tables_publication {
+        Some(_) if feature_level >= wal_marker::MIN_FEATURE_LEVEL => MARKER_SEQUENCE.to_owned(),
         _ => format!("{MARKER_TABLE} INSERT INTO {UPGRADE_SCHEMA}.mark VALUES (1, 0), (2, 0);"),
     };
     let sql = format!(
@@ -79,13 +85,13 @@ pub(in crate::upgrade) async fn prepare(
 /// Fails if publishing a table would make its updates fail. Tables and databases can be newer than the plan.
 pub(in crate::upgrade) async fn require_replica_identities(
     session: &Session,
-    to: u32,
+    new_major: u32,
 ) -> Result<(), UpgradeError> {
     let checks = CHECKS.iter();
     for check in checks.filter(|check| ["replica-identity", "generated-identity"].contains(&check.id)) {
         let sql = format!(
             "SELECT format('%s in database %I', found, current_database()) FROM ({}) checked (found) LIMIT 1",
-            check.sql.replace("$TO", &to.to_string())
+            check.sql.replace("$TO", &new_major.to_string())
         );
         if let Some(table) = query_text(session, "check the replica identities", &sql).await? {
             return Err(UpgradeError::NoReplicaIdentity {
@@ -97,6 +103,7 @@ pub(in crate::upgrade) async fn require_replica_identities(
     Ok(())
 }
 
+/// Creates the marker that is written to measure the subscriber's progress.
 const MARKER_TABLE: &str = "CREATE TABLE pgctl_upgrade.mark (id int PRIMARY KEY, turn bigint NOT NULL);";
 /// Replaces the table where a `FOR ALL TABLES` publication would include it.
 const MARKER_SEQUENCE: &str = "CREATE SEQUENCE pgctl_upgrade.mark;";
@@ -145,7 +152,7 @@ impl ClientPrograms<'_> {
         let dump = self
             .run("pg_dumpall", &["--globals-only"], old, "postgres", None)
             .await?;
-        let kept: String = dump
+        let script: String = dump
             .stdout
             .lines()
             .filter(|line| !defines_agent_role(line))
@@ -157,9 +164,10 @@ impl ClientPrograms<'_> {
                 &["-X", "-q", "-v", "VERBOSITY=verbose"],
                 new,
                 "postgres",
-                Some(kept),
+                Some(script),
             )
             .await?;
+        // `psql` continues after errors, and in verbose mode starts each with its SQLSTATE. Duplicates are harmless.
         let unexpected_error = output.stderr.lines().find(|line| {
             line.split_once("ERROR:  ")
                 .is_some_and(|(_, message)| !DUPLICATE_SQLSTATES.iter().any(|code| message.starts_with(code)))
@@ -183,6 +191,7 @@ impl ClientPrograms<'_> {
         let admin_session = new.open("postgres").await?;
         let action = "check for a database on the new cluster";
         let name = sql_literal(&database.name);
+        // Stop if an earlier attempt has already copied this database.
         let exists = format!("SELECT 1 FROM pg_database WHERE datname = {name}");
         let exists = admin_session.text(action, &exists, SQL_TIMEOUT).await?;
         if exists.is_some() {
@@ -196,6 +205,7 @@ impl ClientPrograms<'_> {
                 return Ok(());
             }
         }
+        // Copy the roles and tablespaces, dump the schema, and create the database if it is missing.
         self.copy_globals(old, new).await?;
         let exclude = format!("--exclude-schema={UPGRADE_SCHEMA}");
         let arguments = [
@@ -206,14 +216,15 @@ impl ClientPrograms<'_> {
             &exclude,
         ];
         let dump = self.run("pg_dump", &arguments, old, &database.name, None).await?;
-        let (create, schema) = split_at_connect(&dump.stdout).ok_or(UpgradeError::DumpWithoutConnect)?;
+        let (create_database_sql, schema) =
+            split_at_connect(&dump.stdout).ok_or(UpgradeError::DumpWithoutConnect)?;
         if exists.is_none() {
             self.run(
                 "psql",
                 &["-X", "-q", "-v", "ON_ERROR_STOP=1"],
                 new,
                 "postgres",
-                Some(create.to_owned()),
+                Some(create_database_sql.to_owned()),
             )
             .await?;
         }
@@ -248,6 +259,7 @@ impl ClientPrograms<'_> {
         Ok(self.run("pg_dump", &arguments, server, name, None).await?.stdout)
     }
 
+    /// Runs a script from `dump_database` on `server`, and stops at the first error.
     pub async fn load(&self, server: &Primary, script: String) -> Result<(), UpgradeError> {
         let arguments = ["-X", "-q", "-v", "ON_ERROR_STOP=1"];
         self.run("psql", &arguments, server, "postgres", Some(script))
@@ -323,8 +335,8 @@ struct ProgramOutput {
     stderr: String,
 }
 
-/// Returns whether `line` creates or alters one of the agents' roles. The new cluster has its own, with other
-/// passwords.
+/// Returns whether `line` creates or alters one of the agents' roles, whose name may be quoted. The new cluster has its
+/// own, with other passwords.
 fn defines_agent_role(line: &str) -> bool {
     let roles = ["pgctl_replication", "pgctl_rewind", UPGRADE_ROLE];
     let verbs = ["CREATE ROLE ", "ALTER ROLE "];
@@ -348,6 +360,7 @@ fn defines_agent_role(line: &str) -> bool {
 fn split_at_connect(dump: &str) -> Option<(&str, String)> {
     let (create, rest) = dump.split_at(dump.find("\n\\connect ")? + 1);
     let (connect, schema) = rest.split_once('\n')?;
+    // Search for the second `\connect` only from the database's properties onward.
     let (before, after) = schema.split_at(
         schema
             .find("; Type: DATABASE PROPERTIES;")
@@ -391,14 +404,15 @@ fn omit_fixed_extension_schemas(schema: &str, fixed_schema: &[String]) -> String
 /// Makes `GRANT` and `REVOKE` on missing functions succeed, because a newer version of an extension can lack a
 /// function. The comparison before the cutover reports such a privilege.
 fn tolerate_missing_functions(schema: &str) -> String {
-    let mut is_acl = false;
+    // `pg_dump` starts each entry with a `-- Name:` comment, which shows whether it holds a function's privileges.
+    let mut in_function_acl = false;
     let lines = schema.split_inclusive('\n').map(|line| {
         if line.starts_with("-- Name: ") {
-            is_acl = line.starts_with("-- Name: FUNCTION ") && line.contains("; Type: ACL; ");
+            in_function_acl = line.starts_with("-- Name: FUNCTION ") && line.contains("; Type: ACL; ");
         }
         let is_statement =
             (line.starts_with("GRANT ") || line.starts_with("REVOKE ")) && line.ends_with(";\n");
-        match is_acl && is_statement {
+        match in_function_acl && is_statement {
             true => format!("DO $pgctl$ BEGIN {line}EXCEPTION WHEN undefined_function THEN END $pgctl$;\n"),
             false => line.to_owned(),
         }

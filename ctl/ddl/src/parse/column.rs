@@ -6,8 +6,8 @@
 use super::cursor::Cursor;
 use crate::model::{Column, Generated, TypeName};
 
-/// Keywords that end a DEFAULT expression. The expression cannot contain a bare NOT, so the next clause is recognized
-/// by its first word.
+/// Keywords that start a clause, and thus end a DEFAULT expression. The expression cannot contain a bare NOT, so the
+/// next clause is recognized by its first word.
 const AFTER_DEFAULT: &[&str] = &[
     "constraint",
     "not null",
@@ -31,12 +31,13 @@ impl Cursor<'_, '_> {
     /// Parses a column's name, type and clauses, consuming all remaining tokens.
     pub fn column(&mut self) -> Option<Column> {
         let name = self.ident()?;
-        let typed = !self.done()
+        // The type is omitted if the name is followed by nothing or directly by a clause. See `untyped`.
+        let has_type = !self.done()
             && !AFTER_DEFAULT
                 .iter()
                 .chain(&["with options"])
                 .any(|word| self.at(word));
-        let ty = if typed { self.type_name()? } else { untyped() };
+        let ty = if has_type { self.type_name()? } else { untyped() };
         let mut column = Column {
             name,
             ty,
@@ -51,6 +52,7 @@ impl Cursor<'_, '_> {
         Some(column)
     }
 
+    /// Parses one clause, such as a constraint or DEFAULT, into `column`. Skips what it does not recognize.
     fn column_clause(&mut self, column: &mut Column) {
         let name = if self.eat("constraint") {
             self.ident()
@@ -71,13 +73,16 @@ impl Cursor<'_, '_> {
             );
             // A bare `NULL` ends the default expression, unless it is the expression's first word.
             // A `NULL` after `IS`, `NOT` or a comma is part of the expression.
+            // A bare `NULL` ends the default expression, unless it is the expression's first word. A `NULL` after `IS`,
+            // `NOT` or a comma is part of the expression. The search skips the first token, so in `from_start` the
+            // position found is that of the token before the `NULL`.
             let expr_tokens = match from_start[1..consumed].iter().position(|word| word.is("null")) {
-                Some(at)
-                    if !from_start[at].is("is")
-                        && !from_start[at].is("not")
-                        && from_start[at].text != "," =>
+                Some(before_null)
+                    if !from_start[before_null].is("is")
+                        && !from_start[before_null].is("not")
+                        && from_start[before_null].text != "," =>
                 {
-                    &from_start[..=at]
+                    &from_start[..=before_null]
                 }
                 _ => &from_start[..consumed],
             };

@@ -1,4 +1,8 @@
 //! Splits statements into text fragments, from which the planner and the fixes build new statements.
+//!
+//! The functions use a `Cursor` over the statement's tokens. `at` tests for keywords at the current token, and `eat`
+//! also consumes them. `until` consumes the tokens before a keyword, and `parens` consumes a parenthesized group.
+//! `rest` returns the remaining tokens, and `text` returns the SQL of some tokens.
 
 use super::cursor::Cursor;
 use super::syntax;
@@ -76,6 +80,7 @@ pub fn key_parts(body: &str) -> Option<KeyParts> {
     if cursor.eat("using index tablespace") {
         definition.push_str(&format!(" TABLESPACE {}", quote(&cursor.ident()?)));
     }
+    // The remaining tokens are the attributes. Consume the known ones, and fail if anything is left.
     let attributes = cursor.rest();
     while cursor.eat_any(&[
         "not deferrable",
@@ -165,17 +170,18 @@ pub fn update_parts(sql: &str) -> Option<UpdateParts> {
     if !cursor.eat("update") {
         return None;
     }
-    let begin = cursor;
+    let at_table = cursor;
     cursor.eat("only");
     let name = cursor.name()?;
-    let table_sql = cursor.text(&begin.rest()[..begin.rest().len() - cursor.rest().len()]);
+    // The table reference consists of the tokens that were consumed since `UPDATE`.
+    let table_sql = cursor.text(&at_table.rest()[..at_table.rest().len() - cursor.rest().len()]);
     if !cursor.eat("set") {
         return None;
     }
-    let uses_cursor = tokens
+    let has_where_current_of = tokens
         .windows(2)
         .any(|pair| pair[0].is("current") && pair[1].is("of"));
-    if uses_cursor || tokens.iter().any(|word| word.is("returning")) {
+    if has_where_current_of || tokens.iter().any(|word| word.is("returning")) {
         return None;
     }
     let clauses = cursor.rest();
@@ -209,16 +215,17 @@ fn subqueries(mut cursor: Cursor, table: &str) -> Vec<Subquery> {
             continue;
         }
         let inner = cursor.parens();
-        let query = ["select", "table", "with", "values"];
+        let query_keywords = ["select", "table", "with", "values"];
         if !inner
             .first()
-            .is_some_and(|word| query.iter().any(|begin| word.is(begin)))
+            .is_some_and(|word| query_keywords.iter().any(|keyword| word.is(keyword)))
         {
             found.extend(subqueries(cursor.subcursor(inner), table));
             continue;
         }
         let inside = cursor.subcursor(inner);
         let mut reads = inside.reads();
+        // Add the tables that are read with `TABLE name`.
         for (at, word) in inner.iter().enumerate() {
             if word.is("table") {
                 reads.extend(cursor.subcursor(&inner[at + 1..]).name());
@@ -248,7 +255,8 @@ const CURRENT_TIME_FUNCTIONS: [(&str, &str); 8] = [
     ("localtime", "::time"),
 ];
 
-/// Replaces every reference to the current time in a fragment of an UPDATE with the expression `start_time`.
+/// Replaces every reference to the current time in a fragment of an UPDATE with the expression `start_time`. For
+/// example, `now()` becomes `(start_time)`, and `current_date` becomes `(start_time::date)`.
 #[must_use]
 pub fn pin_current_time(part: &str, start_time: &str) -> String {
     let prefix = "SELECT ";
@@ -258,16 +266,19 @@ pub fn pin_current_time(part: &str, start_time: &str) -> String {
         return part.to_owned();
     };
     let mut out = String::new();
+    // The byte offset in `sql` up to which the text has been handled. The text between references is copied.
     let mut copied_to = prefix.len();
     for (index, word) in tokens.iter().enumerate() {
         let time_function = CURRENT_TIME_FUNCTIONS.iter().find(|(name, _)| word.is(name));
-        let follows = |ahead: usize, what: &str| tokens.get(index + ahead).is_some_and(|next| next.is(what));
-        let called = follows(1, "(");
+        let token_ahead_is =
+            |ahead: usize, what: &str| tokens.get(index + ahead).is_some_and(|next| next.is(what));
+        let has_parentheses = token_ahead_is(1, "(");
         // The first three entries are functions and need parentheses. The others are keywords.
         let is_function = CURRENT_TIME_FUNCTIONS[..3].iter().any(|(name, _)| word.is(name));
-        let Some((_, cast)) = time_function.filter(|_| called || !is_function) else {
+        let Some((_, cast)) = time_function.filter(|_| has_parentheses || !is_function) else {
             continue;
         };
+        // A `pg_catalog.` qualifier is replaced too. With any other qualifier, the name means something else.
         let has_schema = index >= 2 && tokens[index - 1].is(".");
         if has_schema && !tokens[index - 2].is("pg_catalog") {
             continue;
@@ -278,7 +289,8 @@ pub fn pin_current_time(part: &str, start_time: &str) -> String {
             word.start
         };
         // Find the end of the reference. A precision, as in `current_timestamp(3)`, moves into the cast.
-        let (end, precision) = match (called, tokens.get(index + 2), tokens.get(index + 3)) {
+        let (end, cast_with_precision) = match (has_parentheses, tokens.get(index + 2), tokens.get(index + 3))
+        {
             (true, Some(paren), _) if paren.is(")") => (paren.end(), String::new()),
             (true, Some(digits), Some(paren)) if paren.is(")") => {
                 let kind = if cast.is_empty() { "::timestamptz" } else { cast };
@@ -286,10 +298,10 @@ pub fn pin_current_time(part: &str, start_time: &str) -> String {
             }
             _ => (word.end(), String::new()),
         };
-        let cast = if precision.is_empty() {
+        let cast = if cast_with_precision.is_empty() {
             cast
         } else {
-            precision.as_str()
+            cast_with_precision.as_str()
         };
         out.push_str(sql.get(copied_to..start).unwrap_or_default());
         out.push_str(&format!("({start_time}{cast})"));

@@ -44,6 +44,8 @@ pub(super) async fn run(format: Format, args: &Args, parent_dir: &Path) -> Resul
     if tables.is_empty() {
         output::warn_unlogged("the restore");
     }
+    // Load into `--dbname` or write to `--dump`. Without `tables`, the whole database is extracted. The result is the
+    // path of the written file, or empty.
     let file = match (&args.dbname, file) {
         (Some(target), _) if tables.is_empty() => {
             load(&temp_server, source.custom_dump(&[]), target, args)?;
@@ -102,6 +104,7 @@ impl<'a> Source<'a> {
         Source { temp_server, psql }
     }
 
+    /// Returns a `pg_dump` command for `relations`, or for the whole database if the list is empty.
     fn pg_dump(&self, relations: &[&Entry]) -> Command {
         let mut command = pg_tools::command(&self.temp_server.program("pg_dump"));
         command
@@ -114,12 +117,14 @@ impl<'a> Source<'a> {
         command
     }
 
+    /// Like `pg_dump`, with output in the custom format.
     fn custom_dump(&self, relations: &[&Entry]) -> Command {
         let mut command = self.pg_dump(relations);
         command.arg("--format=custom");
         command
     }
 
+    /// Reads the table of contents of a dump file.
     fn open(&self, file: std::io::Result<File>) -> Result<Archive, Failure> {
         let file = file.map_err(|error| Failure::local(format!("could not open the dump: {error}")))?;
         Archive::in_file(
@@ -147,20 +152,20 @@ impl<'a> Source<'a> {
     /// Selects the relations in `schema_dump` that match `patterns`, with their related objects. Each pattern is
     /// resolved by running `pg_dump` with it.
     fn select<'b>(&self, schema_dump: &'b Archive, patterns: &[String]) -> Result<Selection<'b>, Failure> {
-        let mut roots = Vec::new();
+        let mut matched_relations = Vec::new();
         for pattern in patterns {
             let matched = self.definitions("matched.dump", std::slice::from_ref(pattern))?;
             let relations = matched.toc.entries.iter().filter(|entry| entry.is_relation());
             let keys: BTreeSet<_> = relations.map(Entry::key).collect();
-            let before = roots.len();
-            roots.extend(
+            let count_before = matched_relations.len();
+            matched_relations.extend(
                 schema_dump
                     .toc
                     .entries
                     .iter()
                     .filter(|entry| keys.contains(&entry.key())),
             );
-            if roots.len() == before {
+            if matched_relations.len() == count_before {
                 return Err(Failure::Refused {
                     id: "no-such-table".to_owned(),
                     message: format!(
@@ -170,9 +175,11 @@ impl<'a> Source<'a> {
                 });
             }
         }
-        Ok(Selection::of(&schema_dump.toc, roots))
+        Ok(Selection::of(&schema_dump.toc, matched_relations))
     }
 
+    /// Loads the tables that match `patterns` into the database with the connection string `target`. `clean` is
+    /// `--clean`.
     fn load_tables(&self, patterns: &[String], target: &str, clean: bool) -> Result<Report, Failure> {
         let schema_dump = self.definitions("definitions.dump", &[])?;
         let target = Psql {
@@ -199,6 +206,7 @@ impl<'a> Source<'a> {
         let selection = self.select(&schema_dump, patterns)?;
         let mut command = self.custom_dump(&selection.relations());
         succeeded("pg_dump", command.stdout(file.output()?).status())?;
+        // Warn about everything that the dump lacks.
         let written = self.open(File::open(path))?;
 
         let mut report = Report::default();
@@ -308,6 +316,7 @@ fn database_of(table: &str) -> Option<(String, &str)> {
     loop {
         let (part, after) = remainder.split_once('"')?;
         name.push_str(part);
+        // A doubled quote stands for one quote in the name. A single one ends the name.
         match after.strip_prefix('"') {
             Some(more) => {
                 name.push('"');

@@ -30,6 +30,7 @@ pub(super) async fn check_ports(
         };
         setup_error(format!("could not listen on {address}: {error}"), hint)
     };
+    // First occupy the node's ports. PostgreSQL's is skipped if the node adopts a running server, which uses it.
     let postgres = file.postgres_address().filter(|_| !file.adopts_running_server());
     let mut listeners = Vec::new();
     for address in [
@@ -68,6 +69,7 @@ pub(super) async fn check_ports(
             }
         }
     };
+    // Then run the probes. `own_ports.udp` is the peer address, and `tcp` has that address and PostgreSQL's, if any.
     let own_ports = CheckReachabilityRequest {
         tcp: [Some(peer), postgres]
             .into_iter()
@@ -113,6 +115,7 @@ async fn reachability_failures(
             udp: member.peer.clone(),
         })
         .await?;
+        // If the member is reachable, ask it to probe this node.
         if outbound.is_empty() {
             let rpc = async |mut client: Client| client.check_reachability(own_ports.clone()).await;
             let inbound = session
@@ -131,6 +134,7 @@ async fn reachability_failures(
     Ok(failures)
 }
 
+/// Probes `ports` from this machine, and describes each failure.
 async fn check_outbound(ports: CheckReachabilityRequest) -> Result<Vec<String>, Failure> {
     let failures = tokio::task::spawn_blocking(move || reachability::check(&ports.tcp, &ports.udp)).await;
     let failures = failures.map_err(|error| Failure::local(error.to_string()))?;

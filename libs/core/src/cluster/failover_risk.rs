@@ -46,7 +46,7 @@ pub fn failover_risk(
 ) -> FailoverRisk {
     let report = |node: NodeId| view.reports.get(&node).map(|(_, report)| report);
     let position = |node: NodeId| report(node)?.pg.as_ref()?.position();
-    let fresh = |node: NodeId| age(node).is_some_and(|age| age <= MAX_REPORT_AGE);
+    let has_fresh_report = |node: NodeId| age(node).is_some_and(|age| age <= MAX_REPORT_AGE);
     let target_position = position(target);
     let primary_age = state.holder.and_then(&age);
     // A standby may have received WAL beyond the primary's last report.
@@ -55,10 +55,12 @@ pub fn failover_risk(
         .zip(primary_position)
         .and_then(|(position_of_target, end)| state.missing_bytes(position_of_target, end));
     let data_directory_id = |node: NodeId| report(node)?.pg.as_ref()?.data;
+    // Treat the responding data nodes as if they took part in a failover. `Pledged` maps each such node to the ID of
+    // its data directory.
     let responding: Pledged = state
         .data_members()
         .map(|(node, _)| node)
-        .filter(|node| fresh(*node) && position(*node).is_some())
+        .filter(|node| has_fresh_report(*node) && position(*node).is_some())
         .map(|node| (node, data_directory_id(node)))
         .collect();
     let most_advanced = responding.keys().filter_map(|node| position(*node)).max();
@@ -69,10 +71,13 @@ pub fn failover_risk(
         && state.settings.sync_mode != SyncMode::Async
         && !state.sync.is_empty()
         && state.sync.iter().all(|rule| {
+            // Ignore a node that has lost WAL since it was last chosen as primary: its position proves nothing.
             let mut intact = responding.clone();
             intact.retain(|node, _| {
                 position(*node).is_some_and(|at| !state.is_behind_its_grant(*node, at, rule.epoch))
             });
+            // Either enough of the rule's nodes respond, or (from feature level 1) the most advanced node has reached
+            // the position at which a later primary was chosen, which includes all of this rule's commits.
             rule.quorum().covered_by(&intact)
                 || most_advanced.is_some_and(|at| state.level > 0 && state.has_all_commits_of(rule.epoch, at))
         });
@@ -83,12 +88,13 @@ pub fn failover_risk(
     let loss_window = match bytes {
         // The target has all known WAL, so only commits since the primary's last report can be missing.
         Some(0) => primary_age,
+        // Otherwise, the window reaches back at least to the last commit that the target has replayed.
         _ => replay_age
             .zip(age(target))
             .map(|(replay_lag, report_age)| replay_lag + report_age)
             .max(primary_age),
     };
-    let target_ready = fresh(target)
+    let target_ready = has_fresh_report(target)
         && report(target)
             .and_then(|report| report.pg.as_ref())
             .is_some_and(|pg| matches!(pg.server, Server::Standby(_)));

@@ -47,10 +47,7 @@ pub enum Msg {
         receipt: Option<FenceReceipt>,
     },
     /// The reply to `AskBound`.
-    Bound {
-        next: Epoch,
-        bound: Duration,
-    },
+    Bound { next: Epoch, bound: Duration },
     /// The coordinator asks a node to commit durably to `epoch` and report its WAL position.
     AskRelease {
         epoch: Epoch,
@@ -58,19 +55,11 @@ pub enum Msg {
         wait_for: Option<Lsn>,
     },
     /// The reply to `AskRelease`. `release` is `None` if the node refuses.
-    Released {
-        epoch: Epoch,
-        release: Option<Release>,
-    },
+    Released { epoch: Epoch, release: Option<Release> },
     /// A command for the Raft leader. `ticket` matches the reply to the request.
-    Propose {
-        ticket: u64,
-        command: Box<Command>,
-    },
-    Proposed {
-        ticket: u64,
-        accepted: bool,
-    },
+    Propose { ticket: u64, command: Box<Command> },
+    /// The reply to `Propose`.
+    Proposed { ticket: u64, accepted: bool },
 }
 
 /// A `Msg::AskRelease` that a node is processing.
@@ -93,22 +82,20 @@ pub enum Timer {
     Tick,
     /// Runs one iteration of the node loop, in which the agent observes its server, decides and executes.
     NodeLoop,
+    /// Runs one iteration of the coordinator.
     Coordinate,
+    /// Periodically sends the node's status.
     Report,
     /// Runs the agent's background tasks.
     Tasks,
-    Renew {
-        epoch: Epoch,
-    },
+    /// The lease holder sends its next renewal.
+    Renew { epoch: Epoch },
     /// The lease may have expired.
     Deadline,
     /// Fencing kills the server.
-    Kill {
-        epoch: Epoch,
-    },
-    JobDone {
-        token: u64,
-    },
+    Kill { epoch: Epoch },
+    /// A long action of the agent, such as a start or a rewind, finishes. `token` identifies it.
+    JobDone { token: u64 },
     /// Retries a release request that is waiting for WAL.
     Release(ReleaseRequest),
     /// Second step of a release: the commitment to the new epoch is on disk.
@@ -116,22 +103,19 @@ pub enum Timer {
     /// Last step of a release: the standby receives no more WAL, and the node replies.
     UpstreamDisconnected(ReleaseRequest),
     /// A proposal times out.
-    ProposalLost {
-        ticket: u64,
-    },
-    /// Writes the WAL marker for a new synchronous rule. `from_zero` means that the old rule waited for no standby.
+    ProposalLost { ticket: u64 },
+    /// Writes the WAL marker for a new synchronous rule (which standbys must confirm a commit). A standby that has the
+    /// marker also has all earlier commits. `from_zero` means that the old rule waited for no standby, and `generation`
+    /// is the server's count of starts and exits.
     SyncMarker {
         rule: SyncRule,
         from_zero: bool,
         generation: u64,
     },
-    FirstCommitAcknowledged {
-        epoch: Epoch,
-        place: WalPoint,
-    },
-    CheckpointDone {
-        request: RequestId,
-    },
+    /// The first commit of the new primary, at the WAL position `place`, has been acknowledged.
+    FirstCommitAcknowledged { epoch: Epoch, place: WalPoint },
+    /// The checkpoint that prepares the switchover `request` has completed.
+    CheckpointDone { request: RequestId },
 }
 
 /// Anything that happens at a point in simulated time.
@@ -184,7 +168,9 @@ pub enum Event {
     },
     /// A client commits on every writable server.
     Client,
+    /// A step of the fault injection.
     Fault(FaultEvent),
+    /// Checks whether the cluster has recovered from the faults.
     CheckConvergence,
     /// Polls the procedure test in progress.
     Scenario,

@@ -1,16 +1,14 @@
 //! Mutants: variants of the protocol that each break one safety rule. The simulator must catch each within a bounded
-//! number of runs.
+//! number of runs. `docs/safety.md`, sections 2 to 4, describes the rules. In short:
 //!
-//! `docs/safety.md`, sections 2 to 4, describes the rules. Their terms are:
+//! A primary, the lease holder, may write only while a majority of the voters keeps renewing its lease. With each
+//! renewal, a voter promises to support no later epoch (term of a primary) for a fixed time. When the lease ends, the
+//! agent fences (kills) its server, and confirms that with a receipt.
 //!
-//! * Lease: a node's time-limited permission to be primary, which a majority of the voters keeps renewing.
-//! * Epoch: one term of a primary, the lease holder. A grant is the Raft log entry that starts an epoch.
-//! * Promotion gate: the checks that must pass before a grant. The coordinator, a part of the Raft leader, runs them.
-//! * Fence: to kill a server, so that it acknowledges no more writes.
-//! * Promise: after a lease renewal, a voter supports no later epoch for a fixed time.
-//! * Pledge, release: a node's durable commitment never to support an earlier epoch, and the reply that confirms it.
-//! * Receipt: an agent's confirmation that its server has stopped.
-//! * Synchronous rule: which standbys, and how many (`k`), must confirm a commit.
+//! To fail over, the coordinator, a part of the Raft leader, asks each node for a release: a reply that the node has
+//! pledged, durably, never to support an earlier epoch. It then runs the checks of the promotion gate against the
+//! synchronous rules, which say which standbys, and how many (`k`), must confirm a commit. If they pass, it proposes a
+//! grant, the Raft log entry that starts the new epoch.
 
 use crate::plan::Fault;
 use crate::world::World;
@@ -211,6 +209,7 @@ impl Mutant {
     pub fn coordinators_state(mutant: Option<Mutant>, state: &ClusterState) -> Option<ClusterState> {
         let mut state = match mutant? {
             Mutant::GateWithoutQuorum | Mutant::DegradedCountsAsCovered => state.clone(),
+            // Without its WAL position, a past grant proves nothing.
             Mutant::GrantsProveNothing => {
                 let mut state = state.clone();
                 for record in &mut state.history {
@@ -232,7 +231,8 @@ impl Mutant {
         Some(state)
     }
 
-    /// Alters the state after `apply`, for the mutants of `apply`.
+    /// Alters the state `after` a command was applied, for the mutants of `ClusterState::apply`. `World::mutated` is
+    /// the counterpart that runs first. `Command::ChangeEpoch` is a grant.
     pub fn after_apply(
         mutant: Option<Mutant>,
         before: &ClusterState,
@@ -248,33 +248,35 @@ impl Mutant {
         let Command::ChangeEpoch(change) = command else {
             return;
         };
+        // `World::mutated` hid rules from this rejected grant. Put them back.
         if !accepted {
             if mutates_promotion_gate(mutant) {
                 after.sync.clone_from(&before.sync);
             }
             return;
         }
-        // The value of this `match` is unused.
         match mutant {
-            Some(Mutant::OldRulesDroppedAtGrant) => after.sync.drain(..after.sync.len() - 1).count(),
+            Some(Mutant::OldRulesDroppedAtGrant) => {
+                let old_rule_count = after.sync.len() - 1;
+                after.sync.drain(..old_rule_count);
+            }
             Some(Mutant::TimelineNotReserved) => {
-                let own = change
+                let new_primary_position = change
                     .released
                     .get(&change.to)
                     .and_then(|release| release.position);
-                if let Some(own) = own {
-                    after.timeline = TimelineId(own.timeline.0 + 1);
+                if let Some(position) = new_primary_position {
+                    after.timeline = TimelineId(position.timeline.0 + 1);
                 }
-                0
             }
+            // Put back the rules that `World::mutated` hid, followed by the rule of the new epoch.
             Some(Mutant::GateWithoutQuorum | Mutant::DegradedCountsAsCovered) => {
                 let newest = after.sync.last().cloned();
                 after.sync.clone_from(&before.sync);
                 after.sync.extend(newest);
-                0
             }
-            _ => 0,
-        };
+            _ => {}
+        }
     }
 }
 
@@ -291,7 +293,8 @@ fn forget_rules(mutant: Option<Mutant>, rules: &mut Vec<SyncRule>) {
 }
 
 impl World {
-    /// Returns `command` as altered by the mutants of `ClusterState::apply`, some of which also alter `state`.
+    /// Returns `command` as altered by the mutants of `ClusterState::apply`. The mutants of the promotion gate instead
+    /// hide synchronous rules in `state`, which `Mutant::after_apply` puts back.
     pub fn mutated(&self, command: &Command, state: &mut ClusterState) -> Command {
         let mut command = command.clone();
         if let Command::ChangeEpoch(change) = &mut command {

@@ -24,6 +24,7 @@ fn with_creator() -> ClusterState {
 #[test]
 fn keeps_running_server_only_if_configured() {
     let state = with_creator();
+    // n1 runs a primary on timeline 5 that has no epoch yet. By default, the agent stops it.
     let mut view = node_view(N1, &state, primary(at(5, 300), 100, 0, &[]));
     let stops = decide(&view).actions;
     assert!(matches!(stops[..], [NodeAction::Shutdown { .. }]), "{stops:?}");
@@ -73,6 +74,7 @@ fn adoption_grants_epoch_on_current_timeline() {
 #[test]
 fn a_standby_of_an_external_primary_is_neither_started_nor_promoted() {
     let state = with_creator();
+    // The server is either marked as a standby that pgctl did not set up (`external`), or is streaming.
     for (mut pg, external) in [
         (down(), true),
         (standby(at(1, 300), false), true),

@@ -11,6 +11,8 @@ use agent_core::rollout::{
 
 #[test]
 fn classifies_errors_and_bounds_lock_waits() {
+    // The SQLSTATEs are, in order: lock_not_available, deadlock_detected, none, admin_shutdown, connection_failure,
+    // undefined_table and query_canceled.
     assert_eq!(classify_sqlstate(Some("55P03")), SqlErrorClass::LockUnavailable);
     assert_eq!(classify_sqlstate(Some("40P01")), SqlErrorClass::LockUnavailable);
     assert_eq!(classify_sqlstate(None), SqlErrorClass::ConnectionLost);
@@ -27,6 +29,7 @@ fn classifies_errors_and_bounds_lock_waits() {
             (100..1000).contains(&lock_timeout_ms(attempt)),
             "below deadlock_timeout"
         );
+        // The second argument is the random jitter, from 0 to 999.
         assert!(retry_delay_ms(attempt, 999) <= 10_000);
         assert!(retry_delay_ms(attempt, 0) >= 10);
     }
@@ -39,6 +42,8 @@ fn classifies_errors_and_bounds_lock_waits() {
 #[test]
 fn cancel_filter_matches_roles_or_applications() {
     let names = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect();
+    // Each case is a filter, and whether it allows canceling a session of the role "reporting" with the application
+    // name "metabase". An empty filter allows all.
     for (roles, applications, expected) in [
         (&[][..], &[][..], true),
         (&["reporting"], &[], true),
@@ -47,11 +52,15 @@ fn cancel_filter_matches_roles_or_applications() {
         (&["shop"], &["metabase"], true),
         (&["shop"], &["reporting"], false),
     ] {
-        let only = CancelFilter {
+        let filter_for_case = CancelFilter {
             roles: names(roles),
             applications: names(applications),
         };
-        assert_eq!(only.allows("reporting", "metabase"), expected, "{only:?}");
+        assert_eq!(
+            filter_for_case.allows("reporting", "metabase"),
+            expected,
+            "{filter_for_case:?}"
+        );
     }
 }
 
@@ -60,6 +69,7 @@ fn backfill_throttles_on_load_and_adapts_batch_size() {
     let limits = RolloutLimits::default();
     assert_eq!(throttle_reason(&ServerLoad::default(), &limits), None);
     let behind = limits.lag_bytes + 1;
+    // Each load exceeds one limit, and the reason for throttling must contain the given text.
     for (load, word) in [
         (
             ServerLoad {
@@ -164,6 +174,7 @@ fn backfill_throttles_on_load_and_adapts_batch_size() {
         250,
         "at least a quarter"
     );
+    // The size never falls below the minimum of 10 rows.
     assert_eq!(next_batch_size(10, 60_000, 0, &limits), 10);
     assert_eq!(
         next_batch_size(10, 900, 850, &limits),

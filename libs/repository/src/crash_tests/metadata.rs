@@ -1,11 +1,10 @@
 //! Crash tests for rewrapping data keys, repairing objects, and writing pins, owners and records of discarded WAL.
 //!
-//! `crash_at_each_call` aborts an operation at one store call after another, and checks the state after each crash. The
-//! fixture has two repositories: `near` (index 0) and the encrypted `far` (index 1).
+//! `crash_at_each_call` aborts an `operation` at one store call after another, and runs `check` on the state after each
+//! crash. It returns the number of crashes, for which each test sets a minimum so that it cannot pass vacuously. The
+//! fixture has two repositories: `near` (index 0) and the encrypted `far` (index 1). `fork` copies both.
 //!
-//! Data keys encrypt the objects, and are themselves encrypted (wrapped) with the repository key. A pin exempts a
-//! backup from retention. An owner is the one cluster that may write to an incarnation (the backups and WAL of one
-//! cluster name and system identifier).
+//! An incarnation is the backups and WAL of one cluster name and system identifier.
 
 use super::*;
 use crate::format::cipher::Secret;
@@ -21,6 +20,8 @@ use object_store::{ObjectStoreExt, PutPayload};
 use std::sync::Mutex;
 
 const CONTENT: &[u8] = b"a database";
+/// The stride for `crash_at_each_call` that skips no store call.
+const EVERY_CALL: usize = 1;
 
 async fn with_a_backup() -> Fixture {
     let fixture = Fixture::new().await;
@@ -30,6 +31,8 @@ async fn with_a_backup() -> Fixture {
     fixture
 }
 
+/// Data keys encrypt the objects, and are themselves encrypted (wrapped) with the repository key. A rekey wraps them
+/// with a new repository key.
 #[tokio::test]
 async fn data_keys_stay_readable_during_rekey() {
     let base = with_a_backup().await;
@@ -40,6 +43,7 @@ async fn data_keys_stay_readable_during_rekey() {
         key_file: Some(file),
         ..base.configs[1].clone()
     };
+    // Returns a copy of the fixture in which `far` is configured with the new key.
     let rekeyed = |fixture: &Fixture| Fixture {
         configs: vec![fixture.configs[0].clone(), new.clone()],
         ..fixture.fork()
@@ -59,6 +63,7 @@ async fn data_keys_stay_readable_during_rekey() {
             is_readable[0], is_readable[1],
             "{case}: exactly one key must work"
         );
+        // Repeating the interrupted rekey must complete it.
         let rekeyed = rekeyed(fixture);
         let store = Store::from_object_store(
             "far",
@@ -70,7 +75,7 @@ async fn data_keys_stay_readable_during_rekey() {
         let far = rekeyed.open().await.remove(1);
         assert_eq!(assert_intact(case, &far, CONTENT).await, ["b1"], "{case}");
     };
-    let crashes = base.crash_at_each_call(1, operation, check).await;
+    let crashes = base.crash_at_each_call(EVERY_CALL, operation, check).await;
     assert!(crashes > 8, "only {crashes} crash points");
 }
 
@@ -95,6 +100,7 @@ async fn repair_never_deletes_without_replacing() {
                 .expect("the object should exist");
             let object: Bytes = got.bytes().await.expect("read the object");
             let mut object = object.to_vec();
+            // Flip one bit in this repository's copy. The other repository keeps an intact one.
             let at = object.len() - 2;
             object[at] ^= 1;
             let put = base.stores[index].put(&key, PutPayload::from(object));
@@ -123,7 +129,7 @@ async fn repair_never_deletes_without_replacing() {
             );
         };
         let crashes = base
-            .crash_at_each_call(1, propagate_crash(&run_repair), check)
+            .crash_at_each_call(EVERY_CALL, propagate_crash(&run_repair), check)
             .await;
         assert!(crashes > 30, "only {crashes} crash points");
     }
@@ -141,6 +147,7 @@ where
     }
 }
 
+/// A pin exempts a backup from retention.
 #[tokio::test]
 async fn acknowledged_pins_survive_and_leftovers_are_removable() {
     let base = with_a_backup().await;
@@ -151,6 +158,7 @@ async fn acknowledged_pins_survive_and_leftovers_are_removable() {
         reason: String::new(),
         at_ms: 1,
     };
+    // Counts the repositories, in order, in which `pin` succeeded before the crash.
     let acknowledged = Mutex::new(0);
     let operation = async |repositories: &[Repository]| {
         for repository in repositories {
@@ -168,11 +176,12 @@ async fn acknowledged_pins_survive_and_leftovers_are_removable() {
                 .await
                 .expect("list the pins")
                 .len();
-            assert!(present >= usize::from(index < acknowledged), "{case}");
+            let was_acknowledged = index < acknowledged;
+            assert!(present >= usize::from(was_acknowledged), "{case}");
             pin(repository, &incarnation(), &new_pin)
                 .await
                 .expect("pinning again should succeed");
-            unpin(repository, &incarnation(), "b1", false)
+            unpin(repository, &incarnation(), "b1", new_pin.hold)
                 .await
                 .expect("remove the pins");
             assert_eq!(
@@ -182,10 +191,11 @@ async fn acknowledged_pins_survive_and_leftovers_are_removable() {
             );
         }
     };
-    let crashes = base.crash_at_each_call(1, operation, check).await;
+    let crashes = base.crash_at_each_call(EVERY_CALL, operation, check).await;
     assert!(crashes > 12, "only {crashes} crash points");
 }
 
+/// An owner is the one cluster that may write to an incarnation.
 #[tokio::test]
 async fn incarnation_has_one_owner_after_any_crash() {
     let base = Fixture::new().await;
@@ -202,6 +212,7 @@ async fn incarnation_has_one_owner_after_any_crash() {
     let check = async |case: &str, fixture: &Fixture| {
         let near = fixture.open().await.remove(0);
         let found = owner(&near, &incarnation()).await.expect("read the owner");
+        // Whichever cluster owns it after the crash, the other is refused until it takes over.
         let current = found.map_or("a".to_owned(), |(_, owner)| owner.cluster_id);
         let other = if current == "a" { "b" } else { "a" };
         claim(&near, &incarnation(), &owner_of(&current))
@@ -221,7 +232,7 @@ async fn incarnation_has_one_owner_after_any_crash() {
             .await
             .expect("the new owner's claim should succeed");
     };
-    let crashes = base.crash_at_each_call(1, operation, check).await;
+    let crashes = base.crash_at_each_call(EVERY_CALL, operation, check).await;
     assert!(crashes > 8, "only {crashes} crash points");
 }
 
@@ -252,7 +263,7 @@ async fn discarded_wal_is_recorded_once_despite_retries() {
             assert!(damaged.is_empty(), "{case}: {damaged:?}");
         }
     };
-    let crashes = base.crash_at_each_call(1, operation, check).await;
+    let crashes = base.crash_at_each_call(EVERY_CALL, operation, check).await;
     assert!(crashes >= 6, "only {crashes} crash points");
 }
 
@@ -264,6 +275,7 @@ async fn writer_recreates_deleted_data_key_and_detects_emptied_repository() {
         .with_wal_data_key(&incarnation())
         .await
         .expect("create the WAL data key");
+    // The writer keeps its data key in memory, so it can still archive after the stored key is deleted.
     for listed in writer
         .list(&incarnation().keys())
         .await
@@ -304,6 +316,7 @@ async fn writer_recreates_deleted_data_key_and_detects_emptied_repository() {
         .delete(crate::format::layout::MARKER)
         .await
         .expect("delete the repository marker");
+    // Without its marker, the repository looks emptied, which the writer must report.
     let emptied = writer.ensure_data_key(&incarnation()).await;
     assert!(
         matches!(emptied, Err(Error::WrongRepository { .. })),

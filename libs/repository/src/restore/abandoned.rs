@@ -1,6 +1,9 @@
 //! Determines whether a recovery target is in abandoned WAL: WAL that is no longer in the cluster's timeline history
 //! after a restore or a failover.
 //!
+//! For example, if timeline 2 forks from timeline 1, then whatever timeline 1 wrote after the fork is abandoned.
+//! Throughout, `current` is the timeline whose history a recovery would follow. The entry point is `check_timeline`.
+//!
 //! A target time identifies one timeline, the one that the cluster was on at that time. LSNs and transaction IDs are
 //! reused after a timeline fork, so pgctl does not guess which timeline is meant.
 
@@ -82,7 +85,8 @@ impl Inventory {
 }
 
 /// Checks that the target is in the timeline history that the operator has chosen, or else in the default one. Returns
-/// a warning for the operator, if there is one.
+/// a warning for the operator, if there is one. `TimelineNote::Abandoned` also means that the recovery must follow the
+/// abandoned timeline. Fails if the target is ambiguous, so that the operator must choose a timeline.
 pub(crate) async fn check_timeline(
     read: &ReadSegment<'_>,
     backups: &[BackupMetadata],
@@ -101,7 +105,7 @@ pub(crate) async fn check_timeline(
     else {
         return Ok(None);
     };
-    let branches = Branches {
+    let search = Branches {
         read,
         inventory,
         current,
@@ -109,22 +113,24 @@ pub(crate) async fn check_timeline(
     let unreadable = |error: Error| PlanError::TimelineUnread(error.to_string());
     // The second element is the timeline that the operator has chosen, if any.
     match (request.target, request.timeline) {
-        (RecoveryTarget::Time(time), None) => match branches.locate_time(*time).await.map_err(unreadable)? {
+        (RecoveryTarget::Time(time), None) => match search.locate_time(*time).await.map_err(unreadable)? {
             TimeLocation::InHistory(note) => Ok(note),
             TimeLocation::Abandoned(timeline) => Ok(Some(TimelineNote::Abandoned { timeline })),
             TimeLocation::Unknown(_, ambiguous) => Err(ambiguous.into()),
         },
         // Unreadable WAL of another timeline must not prevent this restore.
-        (RecoveryTarget::Time(time), Some(_)) => Ok(match branches.locate_time(*time).await {
+        (RecoveryTarget::Time(time), Some(_)) => Ok(match search.locate_time(*time).await {
             Ok(TimeLocation::InHistory(note)) => note,
             Ok(TimeLocation::Abandoned(timeline) | TimeLocation::Unknown(timeline, _)) => {
                 Some(TimelineNote::Bypassed { timeline })
             }
             Err(_) => None,
         }),
+        // These targets fit any history, and for the others, an explicit timeline leaves no doubt.
         (RecoveryTarget::Latest | RecoveryTarget::Immediate, _) | (_, Some(_)) => Ok(None),
+        // An LSN, a transaction ID or a restore point, without a chosen timeline.
         (target, None) => {
-            let mut abandoned = branches.containing(target).await.map_err(unreadable)?;
+            let mut abandoned = search.containing(target).await.map_err(unreadable)?;
             abandoned.retain(|timeline| {
                 requested_backup.is_none_or(|backup| backup.can_reach(inventory, *timeline))
             });
@@ -139,6 +145,7 @@ pub(crate) async fn check_timeline(
                 let found = locate(read, backups, inventory, &in_history, progress)
                     .await
                     .map_err(unreadable)?;
+                // If the name was not found in the current history too, it can only mean the abandoned timeline.
                 if found.is_none_or(|found| found.at.is_none()) {
                     return Ok(Some(TimelineNote::Abandoned { timeline }));
                 }
@@ -175,6 +182,7 @@ impl Branches<'_, '_> {
     async fn last_commit(&self, branch: Branch) -> Result<Option<(Lsn, i64)>, Error> {
         let segments = self.inventory.segments_of(branch);
         let mut last: Option<(Lsn, i64)> = None;
+        // Search backward, and stop at the first segment that has a commit. `visit` returns `None` to see all records.
         for first in (0..segments.len()).rev() {
             // A record can end in the next segment.
             let pair = segments[first..].iter().take(2).copied().collect();
@@ -194,6 +202,7 @@ impl Branches<'_, '_> {
     /// The timeline that the cluster was on at `time`: the highest one with a commit up to then.
     async fn timeline_at(&self, time: i64) -> Result<Option<TimelineId>, Error> {
         let inventory = self.inventory;
+        // Go from the highest timeline to the lowest.
         let mut timelines = inventory.segments.iter().rev().peekable();
         while let Some((timeline, numbers)) = timelines.next() {
             // No WAL needs reading for the oldest timeline, or if the first segment was archived well before `time`.
@@ -222,15 +231,17 @@ impl Branches<'_, '_> {
         else {
             return Ok(TimeLocation::InHistory(None));
         };
-        let own = inventory.own_branch(timeline);
+        let branch = inventory.own_branch(timeline);
         let fork = inventory.fork_from(timeline, current);
-        let mut last = self.last_commit(own).await?;
+        // The cluster was on another timeline. Whether that matters depends on its last commit (an LSN and a time).
+        let mut last = self.last_commit(branch).await?;
+        // If the timeline is an ancestor of `current`, its WAL up to the fork is still in the history.
         if let Some(fork) = fork {
             // The next timeline begins with a copy of the segment that contains the fork. That copy may be the only one
             // archived.
             let number = inventory.segment_number(fork);
-            if let Some((copy, _)) = inventory.fork_segment_copy(timeline, number) {
-                let segments = vec![Segment::numbered(copy, number, inventory.segment_bytes)];
+            if let Some((child_timeline, _)) = inventory.fork_segment_copy(timeline, number) {
+                let segments = vec![Segment::numbered(child_timeline, number, inventory.segment_bytes)];
                 let visit = |at: Lsn, record: &[u8]| {
                     let time = commit_time(record).filter(|_| at < fork)?;
                     last = last.max(Some((at, time)));
@@ -248,8 +259,9 @@ impl Branches<'_, '_> {
                 return Ok(TimeLocation::InHistory(note));
             }
             // The target is also in the history if it precedes the first abandoned commit.
-            let first_lost = self.find(Branch { timeline, from: fork }, |_, record| commit_time(record));
-            if first_lost.await?.is_some_and(|first| first > time) {
+            let first_abandoned_commit =
+                self.find(Branch { timeline, from: fork }, |_, record| commit_time(record));
+            if first_abandoned_commit.await?.is_some_and(|first| first > time) {
                 return Ok(TimeLocation::InHistory(None));
             }
         }
@@ -274,6 +286,7 @@ impl Branches<'_, '_> {
         let mut found = Vec::new();
         for mut branch in self.inventory.branches_outside(self.current) {
             if let RecoveryTarget::Lsn(lsn) = target {
+                // An LSN up to the branch's start is not on it. Otherwise, search from that LSN.
                 if *lsn <= branch.from {
                     continue;
                 }

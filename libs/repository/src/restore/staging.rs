@@ -27,38 +27,46 @@ const MARGIN_SEGMENTS: usize = 2;
 
 impl RecoveryPlan {
     /// Copies all timeline histories, and the segments up to `target`, into the empty directory of `destination`.
-    /// `consistent` is the end of the base backup. Returns the number of segments.
+    /// `consistent_lsn` is the end of the base backup. Returns the number of segments.
     ///
     /// # Errors
+    ///
     /// Fails if a required file is missing or damaged, or cannot be written.
     pub(crate) async fn stage(
         &self,
         source: &Repository,
         inventory: &Inventory,
         target: &RecoveryTarget,
-        consistent: Lsn,
+        consistent_lsn: Lsn,
         destination: &RepositoryConfig,
     ) -> Result<u64, Error> {
+        // Create the local repository with the source's marker, the object that holds the repository ID.
         let marker = source.store.get(MARKER).await?;
         let marker = marker.ok_or_else(|| source.damaged(MARKER, "the file was removed"))?;
         let directory = destination.path.clone().unwrap_or_default();
         let destination = destination.clone();
-        let local = joined(spawn_as_account(&directory, async move {
+        let local_repository = joined(spawn_as_account(&directory, async move {
             Store::connect(&destination).await?.create(MARKER, marker).await?;
             Repository::open(&destination).await
         }))
         .await?;
         let incarnation = IncarnationKey::from_parts(&self.cluster, &self.incarnation);
 
-        let newest = inventory
+        // Copy the history files. Timeline 1 has none.
+        let newest_timeline = inventory
             .histories
             .keys()
             .next_back()
             .map_or(1, |timeline| timeline.0);
-        for timeline in (2..=newest).map(TimelineId) {
+        for timeline in (2..=newest_timeline).map(TimelineId) {
             let name = WalName::History(timeline);
             if let Some(file) = self.fetch(source, name).await? {
-                let storing = store_file(local.clone(), incarnation.history(timeline), name, file);
+                let storing = store_file(
+                    local_repository.clone(),
+                    incarnation.history(timeline),
+                    name,
+                    file,
+                );
                 joined(spawn_as_account(&directory, storing)).await?;
             }
         }
@@ -83,10 +91,12 @@ impl RecoveryPlan {
             let start = segment.start(self.segment_bytes.max(1));
             remaining = match remaining {
                 Some(count) => Some(count - 1),
-                None => contains_target(&file.content, start, target, consistent).then_some(MARGIN_SEGMENTS),
+                None => {
+                    contains_target(&file.content, start, target, consistent_lsn).then_some(MARGIN_SEGMENTS)
+                }
             };
             let work = store_file(
-                local.clone(),
+                local_repository.clone(),
                 incarnation.segment(segment),
                 WalName::Segment(segment),
                 file,
@@ -105,10 +115,11 @@ impl RecoveryPlan {
         Ok(copied)
     }
 
-    /// Returns every segment of the plan, in replay order. This includes a last segment that must be taken from the
-    /// next timeline (`copy`), unless a gap follows.
+    /// Returns every segment of the plan, in replay order.
     fn segments(&self) -> Vec<Segment> {
         let size = self.segment_bytes.max(1);
+        // `reach` is the timeline and number of the last segment before any gap. The segment after it is included if
+        // the next timeline has a copy of it (`copy`), unless there is a gap with more WAL behind it (`hole_beyond`).
         let last = self
             .copy
             .filter(|_| !self.hole_beyond)
@@ -144,6 +155,7 @@ fn as_account<T: Send>(
         .map_err(Error::file("write to", directory))?
 }
 
+/// Starts `as_account` on a blocking thread.
 fn spawn_as_account<T: Send + 'static>(
     directory: &std::path::Path,
     work: impl Future<Output = Result<T, Error>> + Send + 'static,
@@ -167,8 +179,9 @@ async fn store_file(local: Repository, key: String, name: WalName, file: Fetched
 }
 
 /// Whether the recovery is certain to stop by the end of the segment that begins at `start`.
-fn contains_target(content: &[u8], start: Lsn, target: &RecoveryTarget, consistent: Lsn) -> bool {
-    if start.0 + (content.len() as u64) < consistent.0 {
+fn contains_target(content: &[u8], start: Lsn, target: &RecoveryTarget, consistent_lsn: Lsn) -> bool {
+    // The recovery cannot stop before the end of the base backup (`consistent_lsn`).
+    if start.0 + (content.len() as u64) < consistent_lsn.0 {
         return false;
     }
     match target {
@@ -181,6 +194,8 @@ fn contains_target(content: &[u8], start: Lsn, target: &RecoveryTarget, consiste
     reader.leading_continuation();
     std::iter::from_fn(|| reader.next_record()).any(|record| {
         let at = Lsn(start.0 + record.offset as u64);
-        at >= consistent && !record.is_truncated && stops_at_record(target, at, &record.bytes) == Some(true)
+        at >= consistent_lsn
+            && !record.is_truncated
+            && stops_at_record(target, at, &record.bytes) == Some(true)
     })
 }

@@ -1,5 +1,8 @@
 //! Property tests with random cluster histories and policies. Everything that a policy guarantees must remain
 //! restorable, and so must every reported restore window.
+//!
+//! WAL segments have 1 MiB, so `number * MIB` is the LSN at which segment `number` starts. Within a segment, a backup
+//! starts at byte 40 and stops at byte 400, and a timeline forks at byte 500. An `entry` is a backup's metadata.
 
 use super::*;
 use crate::backup::backup_metadata::tests::entry;
@@ -50,6 +53,7 @@ impl SimulatedCluster {
         }
     }
 
+    /// Runs 40 to 159 random events, each up to 9 hours after the previous one.
     fn run_random_history(&mut self) {
         for _ in 0..40 + self.rng.below(120) {
             self.now_ms += i64::try_from(self.rng.below(10)).expect("the number should fit") * HOUR;
@@ -84,6 +88,7 @@ impl SimulatedCluster {
         self.now_ms += HOUR / 2;
     }
 
+    /// Takes a backup that spans up to three segments. It is usually incremental if an earlier one can be its parent.
     fn back_up(&mut self) {
         let begun_ms = self.now_ms;
         let start = self.number * MIB + 40;
@@ -118,6 +123,8 @@ impl SimulatedCluster {
         if !completed.is_empty() {
             let (timeline, number) = completed[self.rng.below(completed.len() as u64) as usize];
             // The recovery may have targeted a timeline that begins after its end.
+            // The recovery may have targeted a descendant timeline that forks only after the recovery's end. The new
+            // timeline's parent is then that descendant. Choose among those and the segment's own timeline.
             let later = self.inventory.histories.values();
             let later = later.filter(|later| {
                 later
@@ -177,7 +184,7 @@ impl SimulatedCluster {
         }
     }
 
-    /// Returns a random policy.
+    /// Returns a random policy. Each of its rules is off at least half of the time.
     fn policy(&mut self) -> RetentionPolicy {
         let mut count_or_zero = |most: u64| {
             let count = u32::try_from(self.rng.below(most)).expect("the number should fit");
@@ -249,6 +256,7 @@ fn replayable(
         return found;
     }
     let history = inventory.histories.get(&timeline);
+    // A segment that contains a fork is read from the new timeline.
     let timeline_of = |number: u64| {
         let switches = history
             .map(|history| history.switches.as_slice())
@@ -298,22 +306,22 @@ fn check_seed(seed: u64) {
     let message = |problem: String| format!("seed {seed}: {problem}; {policy:?}");
 
     // A kept backup that was restorable is still restorable.
-    let before = complete_backups(&cluster.backups, &cluster.inventory);
-    let after: BTreeSet<&str> = complete_backups(&kept, &remaining_wal)
+    let complete_before = complete_backups(&cluster.backups, &cluster.inventory);
+    let complete_ids_after: BTreeSet<&str> = complete_backups(&kept, &remaining_wal)
         .iter()
         .map(|it| it.id.as_str())
         .collect();
-    for entry in &before {
+    for entry in &complete_before {
         let is_kept = kept.iter().any(|it| it.id == entry.id);
         assert!(
-            !is_kept || after.contains(entry.id.as_str()),
+            !is_kept || complete_ids_after.contains(entry.id.as_str()),
             "{}",
             message(format!("{} is kept and broken", entry.id))
         );
     }
     assert_eq!(
-        before.is_empty(),
-        after.is_empty(),
+        complete_before.is_empty(),
+        complete_ids_after.is_empty(),
         "{}",
         message("no complete backup is left".to_owned())
     );
@@ -325,17 +333,19 @@ fn check_seed(seed: u64) {
     }
     let proven = |id: &str| cluster.proofs.iter().any(|proof| proof.backup == id);
     assert_eq!(
-        before.iter().any(|entry| proven(&entry.id)),
-        after.iter().any(|id| proven(id)),
+        complete_before.iter().any(|entry| proven(&entry.id)),
+        complete_ids_after.iter().any(|id| proven(id)),
         "{}",
         message("no proven backup is left".to_owned())
     );
 
     // Every point in the `within` period that was restorable still is.
+    // Every point that was restorable still is, if it lies in the policy's `within` period, or after the oldest of the
+    // newest `last` full backups in the current timeline history.
     let period_start_ms = policy.within.map(|within| cluster.now_ms - within.ms);
-    // So is every point since the oldest of the `last` full backups in the current timeline history.
+
     let current = cluster.inventory.current_timeline();
-    let current_fulls: Vec<&&BackupMetadata> = before
+    let current_fulls: Vec<&&BackupMetadata> = complete_before
         .iter()
         .filter(|entry| {
             entry.parent.is_none() && current.is_some_and(|it| entry.can_reach(&cluster.inventory, it))
@@ -346,20 +356,20 @@ fn check_seed(seed: u64) {
     for timeline in cluster.inventory.timelines() {
         let paths_before = recovery_paths(&cluster.backups, &cluster.inventory, timeline);
         let paths_after = recovery_paths(&kept, &remaining_wal, timeline);
-        for (at, completed_ms) in &cluster.completed_ms {
-            let backups_before = restorable(&paths_before, *at);
-            let inside = !backups_before.is_empty()
+        for (segment, completed_ms) in &cluster.completed_ms {
+            let backups_before = restorable(&paths_before, *segment);
+            let is_within_period = !backups_before.is_empty()
                 && period_start_ms.is_some_and(|period_start_ms| *completed_ms > period_start_ms);
             let is_kept_by_last = policy.last.is_some()
                 && oldest_kept_full.is_some_and(|oldest_kept_full| {
                     backups_before.iter().any(|entry| entry.id == oldest_kept_full.id)
                 });
-            if inside || is_kept_by_last {
+            if is_within_period || is_kept_by_last {
                 assert!(
-                    !restorable(&paths_after, *at).is_empty(),
+                    !restorable(&paths_after, *segment).is_empty(),
                     "{}",
                     message(format!(
-                        "segment {at:?} is no longer restorable along timeline {timeline}"
+                        "segment {segment:?} is no longer restorable along timeline {timeline}"
                     ))
                 );
             }
@@ -393,7 +403,7 @@ fn check_seed(seed: u64) {
     }
 
     // A second run expires nothing more, and retention creates no gaps.
-    let again = decide(
+    let second_decision = decide(
         &policy,
         &RetentionInput {
             successors: &[],
@@ -406,9 +416,9 @@ fn check_seed(seed: u64) {
         },
     );
     assert!(
-        again.expired.is_empty(),
+        second_decision.expired.is_empty(),
         "{}",
-        message(format!("{:?}", again.expired))
+        message(format!("{:?}", second_decision.expired))
     );
     let missing_segments =
         |inventory: &Inventory| -> u64 { inventory.wal_gaps().iter().map(|gap| gap.segments).sum() };

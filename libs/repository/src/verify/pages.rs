@@ -18,6 +18,7 @@ pub(super) struct PageChecker {
     backup_start: Lsn,
     /// The bytes of a page that has not arrived completely yet.
     page: Vec<u8>,
+    /// The number of the next page within its relation, on which its checksum depends.
     next_block: u32,
     /// The content of `pg_control`. It may come last in the archive, so `finish` decides whether checksums are enabled.
     control: Vec<u8>,
@@ -39,6 +40,7 @@ pub(super) enum PageCheckResult {
 }
 
 impl PageChecker {
+    /// Creates a checker for a backup that started at `backup_start`.
     pub(super) fn since(backup_start: Lsn) -> PageChecker {
         PageChecker {
             backup_start,
@@ -46,11 +48,13 @@ impl PageChecker {
         }
     }
 
+    /// Starts a file. A large relation spans several files, and `first_page` is the block number at which one starts.
     pub(super) fn begin(&mut self, entry: &Entry) {
         self.page.clear();
         self.next_block = first_page(&entry.path).unwrap_or(0);
     }
 
+    /// Checks the next piece of the current file. Pieces need not be aligned to pages.
     pub(super) fn content(&mut self, entry: &Entry, mut piece: &[u8]) {
         if entry.path == "global/pg_control" {
             self.control.extend_from_slice(piece);
@@ -60,6 +64,7 @@ impl PageChecker {
             return;
         }
         while !piece.is_empty() {
+            // Check a whole page in place. Otherwise, collect its bytes until it is complete.
             if self.page.is_empty() && piece.len() >= PAGE_SIZE {
                 let (page, rest) = piece.split_at(PAGE_SIZE);
                 self.check_page(&entry.path, page);
@@ -92,9 +97,10 @@ impl PageChecker {
     }
 
     fn check_page(&mut self, path: &str, page: &[u8]) {
-        let number = self.next_block;
+        let block_number = self.next_block;
         self.next_block = self.next_block.wrapping_add(1);
-        let Some(is_intact) = is_intact(page, number, self.backup_start) else {
+        // There is no verdict for a page that is new or was changed during the backup.
+        let Some(is_intact) = is_intact(page, block_number, self.backup_start) else {
             return;
         };
         self.checked_pages += 1;
@@ -102,7 +108,7 @@ impl PageChecker {
             self.bad_count += 1;
             if self.bad.len() < MAX_REPORTED_PAGES {
                 self.bad
-                    .push(format!("page {} of {path}", number % PAGES_PER_FILE));
+                    .push(format!("page {} of {path}", block_number % PAGES_PER_FILE));
             }
         }
     }
@@ -154,6 +160,7 @@ mod tests {
     /// Returns a page with the given LSN and a valid checksum.
     fn page(number: u32, lsn: u32) -> Vec<u8> {
         let mut page: Vec<u8> = (0..PAGE_SIZE).map(|at| (at % 251) as u8).collect();
+        // The page header starts with the high and the low half of the LSN, followed by the checksum.
         page[0..4].fill(0);
         page[4..8].copy_from_slice(&lsn.to_le_bytes());
         let sum = checksum(&page, number);
@@ -161,11 +168,12 @@ mod tests {
         page
     }
 
-    fn check_files(files: &[(&str, Vec<u8>)], step: usize) -> PageCheckResult {
+    /// Checks `files`, in pieces of `piece_bytes`, as a backup that started at LSN 1000.
+    fn check_files(files: &[(&str, Vec<u8>)], piece_bytes: usize) -> PageCheckResult {
         let mut pages = PageChecker::since(Lsn(1000));
         for (path, content) in files {
             pages.begin(&entry(path));
-            for piece in content.chunks(step) {
+            for piece in content.chunks(piece_bytes) {
                 pages.content(&entry(path), piece);
             }
         }
@@ -194,6 +202,7 @@ mod tests {
 
     #[test]
     fn finds_bad_page_with_any_chunk_size() {
+        // The all-zero page is new, and is not counted. `torn` was changed at the backup's start.
         let good = [page(0, 10), page(1, 999), vec![0; PAGE_SIZE]].concat();
         let mut bad = good.clone();
         bad[PAGE_SIZE + 5000] ^= 1;

@@ -1,4 +1,7 @@
 //! Tests authentication and authorization on the agents' port, and enabling them on a running cluster.
+//!
+//! The cluster secret gives full access. A credential gives one user a role: viewer, operator or admin. An invitation
+//! lets a new node fetch the secret. `pgctl` exits with 1 if a request is refused, and with 4 if it cannot connect.
 
 use crate::access::check_role_permissions;
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
@@ -28,6 +31,7 @@ async fn pgctl_as(cluster: &mut Cluster, secret: Option<&Path>, args: &[&str]) -
     ))
 }
 
+/// Grants `role` to the user "ann" for an hour, and returns the file that holds the credential.
 async fn grant_credential(cluster: &Cluster, role: &str) -> Result<PathBuf> {
     let file = cluster.lab().dir().join(format!("{role}.access"));
     let credential = cluster
@@ -51,7 +55,8 @@ async fn wait_for_open_ports_warning(cluster: &Cluster, expected: bool) -> Resul
     .await
 }
 
-/// Checks that the audit log names who made each request, and that a revocation takes effect on every node.
+/// Checks that the audit log names who made each request, and that a revocation takes effect on every node. Also runs
+/// `check_invitation`. Ann must already have requested a switchover as a viewer and as an operator.
 async fn check_audit_log_and_revocation(cluster: &mut Cluster, viewer: &Path) -> Result<()> {
     cluster
         .pgctl_ok(&["config", "set", "failover_pause_ms=29000"])
@@ -65,6 +70,7 @@ async fn check_audit_log_and_revocation(cluster: &mut Cluster, viewer: &Path) ->
     ] {
         ensure!(log.contains(expected), "{expected:?} is not in {log}");
     }
+    // After the revocation, Ann's role is no longer listed, and every node rejects her credential.
     cluster.pgctl_ok(&["access", "revoke", "ann"]).await?;
     let list = cluster.pgctl_ok(&["access", "list"]).await?;
     ensure!(list.contains("ann") && !list.contains("operator"), "{list}");
@@ -84,10 +90,12 @@ async fn check_audit_log_and_revocation(cluster: &mut Cluster, viewer: &Path) ->
         })
         .await?;
     }
+    // Revoking a name that has no credential succeeds with a notice.
     let secret = cluster.secret.clone();
     let (code, output) = pgctl_as(cluster, secret.as_deref(), &["access", "revoke", "bert"]).await?;
     ensure!(code == 0 && output.contains("no current credential"), "{output}");
     check_invitation(cluster).await?;
+    // A credential that is granted after the revocation works.
     let again = grant_credential(cluster, "viewer").await?;
     let (code, output) = pgctl_as(cluster, Some(&again), &["list"]).await?;
     ensure!(code == 0, "{output}");
@@ -105,10 +113,13 @@ async fn check_server_certificates(cluster: &Cluster) -> Result<()> {
         Ok(())
     })
     .await?;
-    let file = cluster.lab().dir().join("servers.crt");
-    let name = file.to_str().context("a path")?;
+    // `pgctl dsn --tls` writes the CA certificate to this file, and prints a connection string that refers to it.
+    let ca_file = cluster.lab().dir().join("servers.crt");
+    let ca_path = ca_file.to_str().context("a path")?;
     let dsn = cluster
-        .pgctl_ok(&["dsn", "--tls", name, "--user", "postgres", "--dbname", "postgres"])
+        .pgctl_ok(&[
+            "dsn", "--tls", ca_path, "--user", "postgres", "--dbname", "postgres",
+        ])
         .await?;
     ensure!(dsn.contains("sslmode=verify-full"), "{dsn}");
     let psql = binaries::newest_postgres()?.join("psql");
@@ -142,8 +153,9 @@ async fn check_server_certificates(cluster: &Cluster) -> Result<()> {
     ] {
         ensure!(audit.matches(id).count() == count, "{id}: {audit}");
     }
+    // Replace the CA certificate with that of another cluster.
     let other = new_secret(cluster.lab(), "stranger")?;
-    std::fs::write(&file, trust::server_ca_pem(&other)?)?;
+    std::fs::write(&ca_file, trust::server_ca_pem(&other)?)?;
     let output = run_psql(&dsn)?;
     ensure!(output.contains("certificate verify failed"), "psql: {output}");
     let refused = cluster
@@ -202,7 +214,7 @@ async fn secured_cluster_fails_over_and_enforces_roles() -> Result<()> {
     let mut fixture = Fixture::start(&lab, "closed", |cluster| cluster.timing("default")).await?;
 
     let cluster = &mut fixture.cluster;
-    let other = new_secret(&lab, "other")?;
+    let foreign_secret = new_secret(&lab, "other")?;
     let (viewer, operator) = (
         grant_credential(cluster, "viewer").await?,
         grant_credential(cluster, "operator").await?,
@@ -218,13 +230,18 @@ async fn secured_cluster_fails_over_and_enforces_roles() -> Result<()> {
         std::fs::write(untrusted.join(program), "")?;
     }
     let bin_dir = untrusted.to_str().context("a path")?;
-    let plan = ["upgrade", "plan", "--to", "18", "--bin-dir", bin_dir];
-    let check = ["config", "check", "postgres.hba=host all @users all reject"];
+    let plan_with_untrusted_programs = ["upgrade", "plan", "--to", "18", "--bin-dir", bin_dir];
+    let check_hba_with_included_file = ["config", "check", "postgres.hba=host all @users all reject"];
     // Each case has a credential, a command, the exit code (4: no connection, 1: refused) and a text in the output.
     for (credential, args, code, expected) in [
         (None, &["list"][..], 4, "--secret-file"),
         (None, &switchover[..], 4, "--secret-file"),
-        (Some(&other), &["list"][..], 4, "different cluster secret"),
+        (
+            Some(&foreign_secret),
+            &["list"][..],
+            4,
+            "different cluster secret",
+        ),
         (Some(&viewer), &["list"][..], 0, first_primary.as_str()),
         (Some(&viewer), &switchover[..], 1, "requires role \"operator\""),
         (
@@ -233,8 +250,18 @@ async fn secured_cluster_fails_over_and_enforces_roles() -> Result<()> {
             1,
             "requires role \"admin\"",
         ),
-        (Some(&operator), &plan[..], 1, "that an operator may run"),
-        (Some(&viewer), &check[..], 1, "includes a file requires role"),
+        (
+            Some(&operator),
+            &plan_with_untrusted_programs[..],
+            1,
+            "that an operator may run",
+        ),
+        (
+            Some(&viewer),
+            &check_hba_with_included_file[..],
+            1,
+            "includes a file requires role",
+        ),
         (Some(&operator), &switchover[..], 0, new_primary.as_str()),
     ] {
         let (exit_code, output) = pgctl_as(cluster, credential.map(PathBuf::as_path), args).await?;
@@ -264,6 +291,7 @@ async fn secured_cluster_fails_over_and_enforces_roles() -> Result<()> {
     fixture.cluster.node_mut(&primary).start().await?;
 
     let cluster = &fixture.cluster;
+    // Finally, check what each role may do.
     let agent = cluster.node(&first_primary).peer_address();
     let mut credentials = Vec::new();
     for role in ["viewer", "operator", "admin"] {
@@ -315,6 +343,7 @@ async fn authentication_is_enabled_and_disabled_under_load() -> Result<()> {
     let (code, output) = pgctl_as(&mut fixture.cluster, None, &["list"]).await?;
     ensure!(code == 4, "{output}");
 
+    // Disable authentication again, through the same transition.
     restart_with(&mut fixture, &transitional).await?;
     fixture.cluster.secret = None;
     restart_with(&mut fixture, &toml::Table::new()).await?;

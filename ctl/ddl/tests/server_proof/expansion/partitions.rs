@@ -46,10 +46,11 @@ async fn row(fixture: &Fixture, id: u32) -> String {
 fn expands_partitioned_table_with_row_movement() {
     on_each_version(async |server| {
         let fixture = Fixture::new(&server, SETUP).await;
+        // Record the indexes for the final comparison, and expand.
         let indexes = "SELECT string_agg(format('%s %s %s', c.relname, i.indisvalid, pg_get_indexdef(c.oid) LIKE '%ONLY%'), ', ' \
                        ORDER BY c.relname) FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid WHERE i.indrelid IN \
                        (SELECT relid FROM pg_partition_tree('parts'))";
-        let before = fixture.query_value(indexes).await;
+        let indexes_before = fixture.query_value(indexes).await;
         let plan = fixture.plan(CHANGE).await;
         fixture
             .run(&plan)
@@ -66,6 +67,7 @@ fn expands_partitioned_table_with_row_movement() {
         app.batch_execute("SET ROLE program")
             .await
             .expect("SET ROLE should succeed");
+        // Each case has a row's ID, a statement, and the row's day, old amount and new amount afterward.
         for (id, sql, expected) in [
             (3, "UPDATE parts SET amount = 5.4 WHERE id = 3", "1 5.40 5"),
             (3, "UPDATE parts SET day = 3 WHERE id = 3", "3 5.40 5"),
@@ -162,6 +164,9 @@ fn expands_partitioned_table_with_row_movement() {
             .run(&contraction)
             .await
             .unwrap_or_else(|error| panic!("{}", error_message(&error)));
+        // After the contraction, every partition has only the new columns, and no helper trigger or index remains.
+        // Of the 300 original rows, all but row 3 are unchanged. The constraint exists on the table and on its 6
+        // partitions.
         for (sql, expected) in [
             (
                 "SELECT string_agg(DISTINCT format('%s %s %s', attname, format_type(atttypid, atttypmod), attnotnull), ', ') \
@@ -192,7 +197,7 @@ fn expands_partitioned_table_with_row_movement() {
             .expect("the partition should be dropped");
         assert_eq!(
             fixture.query_value(indexes).await,
-            before,
+            indexes_before,
             "the indexes must match those before the expansion"
         );
         let amount = query_value(&app, "SELECT amount FROM app_v2.parts WHERE id = 900").await;

@@ -45,6 +45,7 @@ pub(super) enum Assessment<'a> {
 /// no longer bound to it.
 pub(super) struct EndedEpoch<'a> {
     pub holder: NodeId,
+    /// The release round for the next epoch, if it has begun.
     pub round: Option<&'a ReleaseRound>,
     next: Epoch,
     receipt: Option<FenceReceipt>,
@@ -119,6 +120,7 @@ pub(super) fn replace_primary(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>
         return decision;
     }
     let name = view.name(ended.holder);
+    // A receipt has a `clean_end`, the server's end of WAL, only after a clean shutdown.
     let why = match ended.receipt.map(|receipt| receipt.clean_end) {
         Some(Some(end)) => format!("{name} {} at {end}", EpochRecord::CLEAN_SHUTDOWN_MARKER),
         Some(None) => format!("PostgreSQL on node \"{name}\" was stopped"),
@@ -133,15 +135,18 @@ pub(super) fn replace_primary(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>
 
 /// Proposes the best grant that the pledges of `round` allow, or waits for more pledges. `request_pledges` repeats the
 /// request under the given rule name, the released label of the decision.
+///
+/// `round.started` is the time of the first request and `round.asked` that of the latest. `round.released` holds the
+/// pledges so far, and `round.pending` the nodes that have not replied.
 fn grant_or_wait(
     view: &CoordinatorView<'_>,
     round: &ReleaseRound,
     why: &str,
     request_pledges: impl Fn(&str) -> Decision<ClusterAction>,
 ) -> Decision<ClusterAction> {
-    let waited = view.now.since(round.asked);
+    let since_last_request = view.now.since(round.asked);
     // Do not wait for a lease holder whose lease expired without a receipt. Its failure caused this round.
-    let responsive: BTreeSet<NodeId> = round
+    let responsive_pending_nodes: BTreeSet<NodeId> = round
         .pending
         .iter()
         .copied()
@@ -149,6 +154,7 @@ fn grant_or_wait(
         .filter(|node| view.memory.receipt.is_some() || view.state.holder != Some(*node))
         .collect();
     let retry_at = round.asked.plus(PLEDGE_RETRY_INTERVAL);
+    // The grant needs a candidate, which must pass the promotion gate and be able to arm any required watchdog.
     let Some(change) = candidate::best_grant(view, round, why) else {
         let reason = Reason::blocked(
             "target-is-furthest",
@@ -156,14 +162,14 @@ fn grant_or_wait(
             "Agents start PostgreSQL and report automatically. If this persists, check the agent logs \
              on the data nodes.",
         );
-        if waited >= PLEDGE_RETRY_INTERVAL {
+        if since_last_request >= PLEDGE_RETRY_INTERVAL {
             return request_pledges("ask-release-again").with_reason(reason);
         }
         return Decision::wait("wait-for-pledges", reason).recheck_at(retry_at, "ask for pledges again");
     };
     let checks = promotion_gate::check(&view.state, &change);
     if !promotion_gate::all_passed(&checks) {
-        let decision = if waited >= PLEDGE_RETRY_INTERVAL {
+        let decision = if since_last_request >= PLEDGE_RETRY_INTERVAL {
             request_pledges("ask-release-again")
         } else {
             Decision::idle("wait-for-the-gate")
@@ -197,17 +203,17 @@ fn grant_or_wait(
         && candidate::awaited_slot_owner(view, round, change.to).is_some();
     if awaits_slots || candidate::primary_after_aborted_restore(view).is_some_and(|node| !has_position(&node))
     {
-        let decision = if waited >= PLEDGE_RETRY_INTERVAL {
+        let decision = if since_last_request >= PLEDGE_RETRY_INTERVAL {
             request_pledges("ask-release-again")
         } else {
             Decision::idle("wait-for-the-logical-slots")
         };
         return decision.recheck_at(retry_at, "ask for pledges again");
     }
-    if let Some(decision) = wait_for_target(view, round, &change, waited, &request_pledges) {
+    if let Some(decision) = wait_for_target(view, round, &change, since_last_request, &request_pledges) {
         return decision;
     }
-    if !responsive.is_empty() && view.now.since(round.started) < WAIT_FOR_ANSWERS {
+    if !responsive_pending_nodes.is_empty() && view.now.since(round.started) < WAIT_FOR_ANSWERS {
         // Wait briefly for the responsive nodes: they may have more WAL, and they would enlarge the next synchronous
         // set.
         let until = round.started.plus(WAIT_FOR_ANSWERS);
@@ -229,7 +235,7 @@ fn wait_for_target(
     view: &CoordinatorView<'_>,
     round: &ReleaseRound,
     change: &EpochChange,
-    waited: Duration,
+    since_last_request: Duration,
     request_pledges: impl Fn(&str) -> Decision<ClusterAction>,
 ) -> Option<Decision<ClusterAction>> {
     let target = view
@@ -258,13 +264,14 @@ fn wait_for_target(
             WAIT_FOR_TARGET.as_secs()
         ),
     );
-    if waited >= PLEDGE_RETRY_INTERVAL {
+    if since_last_request >= PLEDGE_RETRY_INTERVAL {
         return Some(request_pledges("ask-the-target-again").with_reason(reason));
     }
     let retry_at = round.asked.plus(PLEDGE_RETRY_INTERVAL);
     Some(Decision::wait("wait-for-the-target", reason).recheck_at(retry_at, "ask the target again"))
 }
 
+/// Returns whether the coordinator has known the current epoch for less than the duration of a promise.
 fn epoch_just_started(view: &CoordinatorView<'_>) -> bool {
     view.memory
         .epoch_since
@@ -287,6 +294,8 @@ pub(super) fn holder_is_healthy(view: &CoordinatorView<'_>, holder: NodeId) -> b
 
 /// Returns whether a majority of the voters has recently replied that no promise binds it.
 fn majority_is_unbound(view: &CoordinatorView<'_>) -> bool {
+    // `memory.bound` holds each voter's last reply: its time, and how much longer the voter was bound. Replies from
+    // just after a network outage (`reconnected`) do not count. See `RESUME_GRACE`.
     let unbound: BTreeSet<NodeId> = view
         .memory
         .bound
@@ -350,6 +359,8 @@ fn delay_failover(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Option<
         );
         return Some(Decision::wait("paused", reason));
     }
+    // Do not delay if an operator asked for the change, if the primary is known to have stopped, or if its promotion
+    // never completed.
     if is_manual || ended.receipt.is_some() || view.state.promotion.is_none() {
         return None;
     }
@@ -378,6 +389,7 @@ fn delay_failover(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Option<
 /// and doubles with each consecutive short one, up to `longest_ms`. A single second failure is therefore handled
 /// immediately, but an unstable network cannot keep moving the primary.
 fn failover_delay(short_epochs: u32, longest_ms: u64) -> Duration {
+    // The delay is 2 s after one short epoch. The limit on the shift prevents an overflow.
     let doubled = if short_epochs == 0 {
         0
     } else {

@@ -1,5 +1,7 @@
 //! Raises the feature level, the protocol version that the cluster uses, once every member's agent supports a higher
 //! one. Also enables the features that need a migration.
+//!
+//! `FEATURE_LEVEL` is the highest level that this agent supports, and `state.level` is the cluster's current one.
 
 use super::failover::{holder_is_healthy, regrant_to_holder};
 use super::{ClusterAction, CoordinatorView};
@@ -19,22 +21,26 @@ pub(super) fn raise(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction
     }
     let mut level = FEATURE_LEVEL;
     // The time from which all members have supported a higher level. Each must have reported since then.
-    let mut all_since = MonoTime(0);
+    let mut supported_by_all_since = MonoTime(0);
     for node in view.state.members.keys() {
         level = level.min(view.fresh_report(*node)?.level);
-        all_since = all_since.max(*view.memory.higher_level_since.get(node)?);
+        supported_by_all_since = supported_by_all_since.max(*view.memory.higher_level_since.get(node)?);
     }
     let latest_reports = view
         .state
         .members
         .keys()
         .map(|node| view.reports.reports.get(node));
-    let all_confirmed = latest_reports.flatten().all(|(at, _)| *at >= all_since);
+    let all_confirmed = latest_reports
+        .flatten()
+        .all(|(at, _)| *at >= supported_by_all_since);
     (all_confirmed && level > view.state.level).then(|| {
         let command = Command::RaiseLevel {
             level,
             at: view.wall,
             // Do not switch to `auto` if an operator has changed the settings since bootstrap.
+            // A cluster that was bootstrapped with `sync_standbys = auto` may have had to wait until all agents support
+            // that. Do not switch to `auto` if an operator has changed the settings since bootstrap (version 0).
             auto_standbys: view.state.auto_standbys && view.state.settings.version == 0,
         };
         Decision::execute("raise-feature-level", ClusterAction::Propose(command))
@@ -48,15 +54,17 @@ pub(super) fn add_data_ids_to_rule(
     view: &CoordinatorView<'_>,
     holder: NodeId,
 ) -> Option<Decision<ClusterAction>> {
-    let by_name = view.state.sync_rule().filter(|rule| !rule.has_data_ids())?;
+    let name_based_rule = view.state.sync_rule().filter(|rule| !rule.has_data_ids())?;
+    // The rule is not being changed, the primary's promotion is complete (`promotion` is set), and it is healthy.
     let is_stable = !view.state.has_multiple_sync_rules()
         && view.state.promotion.is_some()
         && holder_is_healthy(view, holder);
-    let all_ids_known = by_name
+    let all_ids_known = name_based_rule
         .members
         .iter()
         .chain([&holder])
         .all(|node| view.data_id_of(*node).is_some());
+    // Data directory IDs in a rule need at least feature level 1.
     if view.state.level == 0 || !is_stable || !all_ids_known {
         return None;
     }

@@ -16,13 +16,17 @@ use crate::units::HumanDuration;
 use crate::view::{PrimaryView, Server, StandbyView, WatchdogState};
 use std::time::Duration;
 
+/// Chooses the next action from the server's state. The normal path starts the server as a standby, promotes it
+/// (`promote`), and then keeps it running (`maintain_primary`).
 pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
+    // `lease.fenced` is the last epoch in which this node fenced its server.
     let fenced = view.lease.fenced >= epoch;
     if !fenced && let Some(fence) = fence_if_powered_off(view) {
         return fence;
     }
     match &view.pg.server {
+        // The lease has expired, but the server was frozen instead of killed, and can still resume.
         Server::Primary(_) | Server::Unresponsive { .. } if view.lease.suspended && !fenced => {
             let reason = Reason::blocked(
                 "lease-valid",
@@ -31,6 +35,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
             );
             yield_to_manual_failover(view).unwrap_or_else(|| Decision::wait("suspended", reason))
         }
+        // The next four cases end the epoch, because this node cannot serve in it.
         Server::NoData if !fenced => Decision::execute(
             "holder-lost-its-data",
             NodeAction::Fence {
@@ -66,6 +71,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
                 ),
             },
         ),
+        // From here on, a stopped server is either fenced already or still waiting for its promotion.
         Server::Down if is_damaged(view) => Decision::wait(
             "data-broken",
             Reason::blocked(
@@ -156,7 +162,8 @@ pub(super) fn yield_to_manual_failover(view: &NodeView<'_>) -> Option<Decision<N
     ))
 }
 
-/// Returns whether this node's server may have written in the current epoch.
+/// Returns whether this node's server may have written in the current epoch: the epoch's first write was confirmed, the
+/// client gate was opened, or the control file shows the epoch's timeline.
 fn was_writable(view: &NodeView<'_>) -> bool {
     view.state.promotion.is_some()
         || view.memory.client_gate_epoch == Some(view.state.epoch)
@@ -240,6 +247,9 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
     }
     // Until the agent requests the promotion, the server keeps an unsatisfiable synchronous rule. If it is promoted
     // manually, it acknowledges nothing, whatever the state of its agent.
+    // Until the agent requests the promotion, the server keeps an unsatisfiable synchronous rule (`standby_conf`). If
+    // it is promoted manually, it acknowledges nothing, whatever the state of its agent. The writable `conf` is
+    // accepted too, because the promotion may already have been requested.
     let (standby_conf, conf) = (view.without_upstream(), writable_conf(view));
     if !view
         .conf
@@ -336,6 +346,7 @@ fn maintain_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Node
     if view.conf.as_ref() != Some(&conf) || !is_applied {
         return Decision::execute("configure-primary", NodeAction::Configure { conf, lineage: None });
     }
+    // Open the client gate if that has not happened in this epoch.
     let sync_decision = sync::decide(view, primary);
     if view.memory.client_gate_epoch != Some(epoch) {
         let mut decision = Decision::execute("open-the-gate", NodeAction::OpenClientGate { epoch });
@@ -345,6 +356,7 @@ fn maintain_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Node
         decision.wake_at = sync_decision.wake_at;
         return decision;
     }
+    // A switchover away from this node begins with a checkpoint, unless that has already completed.
     if let Some(switchover) = view
         .state
         .switchover
@@ -404,6 +416,7 @@ fn adopt(view: &NodeView<'_>) -> Decision<NodeAction> {
             }),
         )
         .recheck_at(
+            // The extra millisecond ensures that the timeout has been exceeded by then.
             since.plus(timeout + Duration::from_millis(1)),
             "abort the adoption",
         ),

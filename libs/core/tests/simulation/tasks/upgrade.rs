@@ -1,9 +1,15 @@
 //! Models the executor of a major upgrade, the task on the primary that drives it (`upgrade/executor.rs`, `cutover.rs`,
 //! `pg_upgrade.rs` and `new_agent.rs`).
 //!
-//! The only modeled property of the new cluster is whether it accepts clients. Logical replication is not modeled, and
-//! `pg_upgrade` copies the files. An upgrade with `transfer` set uses `pg_upgrade`, and any other uses logical
-//! replication. An epoch is one term of a primary.
+//! The upgrade's `UpgradePhase` is replicated through Raft. The executor proposes the next phase, and keeps its
+//! progress toward that phase in a local `Stage`. There are two methods:
+//!
+//! * With logical replication (`transfer` is `None`), the phases are `Building`, `Copying`, `Following`, `CuttingOver`
+//!   and `Switched`. The replication itself is not modeled.
+//! * With `pg_upgrade` (`transfer` is set), they are `Building`, `Ready`, `Stopping`, `Converting` and `Switched`. The
+//!   modeled `pg_upgrade` copies the files.
+//!
+//! The only modeled property of the new cluster is whether it accepts clients. An epoch is one term of a primary.
 
 use super::pooler::{Owner, Pause};
 use crate::clock::{MS, Time};
@@ -29,8 +35,10 @@ pub enum Conversion {
     Complete,
 }
 
+/// The cluster that runs the new PostgreSQL version.
 #[derive(Debug, Default)]
 pub struct NewCluster {
+    /// The upgrade that created this cluster.
     upgrade: RequestId,
     /// The number of the last accepted change of client access.
     sequence: u64,
@@ -43,10 +51,12 @@ pub struct NewCluster {
 #[derive(Debug, Default)]
 pub struct Executor {
     stage: Stage,
+    /// When this node began to stop the new cluster's agent, in a rollback after `pg_upgrade`.
     stopping_since: Option<Time>,
 }
 
-/// The epoch and the number of the last change of client access that a step has seen.
+/// The cluster state on which a proposal is based: the epoch, and the number of the last change to whether clients are
+/// accepted.
 type Basis = (Epoch, u64);
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -92,6 +102,7 @@ impl World {
         );
     }
 
+    /// Gives up the operator's pending request for a cutover or rollback.
     fn drop_upgrade_request(&mut self, node: usize, upgrade: &Upgrade, why: &str) {
         let upgrade_command = UpgradeCommand::Note {
             id: upgrade.id.clone(),
@@ -102,6 +113,7 @@ impl World {
         self.propose_upgrade(node, upgrade_command);
     }
 
+    /// Runs the node's executor once, or resets it if there is no upgrade.
     pub(super) fn run_upgrade(&mut self, node: usize, state: &ClusterState) {
         let Some(upgrade) = &state.upgrade else {
             self.tasks(node).upgrade = Executor::default();
@@ -140,13 +152,16 @@ impl World {
                     self.drop_upgrade_request(node, upgrade, "could not pause a connection pooler")
                 }
             },
+            // The phase was applied. With logical replication, this executor now moves the clients.
             Stage::Entering(phase, epoch, since) if upgrade.phase == phase && upgrade.transfer.is_none() => {
                 self.release_pooler(node, Owner::Upgrade);
                 return Stage::MovingClients(phase, (epoch, state.clients.sequence), since);
             }
+            // The phase has not been applied yet.
             Stage::Entering(phase, _, since) if upgrade.phase != phase && now - since < CUTOVER_WITHIN => {
                 return stage;
             }
+            // A rollback closes the new cluster to clients. A cutover waits until the old primary refuses them.
             Stage::MovingClients(phase, basis, since)
                 if upgrade.phase == phase && now - since < CUTOVER_WITHIN =>
             {
@@ -164,6 +179,7 @@ impl World {
                 self.check_has_every_commit(node, "pg_upgrade");
                 self.nodes[node].disk.conversion = Conversion::Complete;
             }
+            // The step is complete or has timed out, or the phase has changed.
             Stage::Entering(..) | Stage::MovingClients(..) => {}
         }
         self.release_pooler(node, Owner::Upgrade);
@@ -176,14 +192,15 @@ impl World {
             Aborting, Building, Converting, Copying, CuttingOver, Following, Ready, RollingBack, Stopping,
             Switched,
         };
-        let converts = state.stopped_by_upgrade().is_some() && state.holder == Some(id(node));
-        if !converts && self.writable_epoch(node) != Some(state.epoch) {
+        // While the upgrade has stopped the cluster, nothing is writable, so the last primary (`holder`) acts.
+        let is_stopped_primary = state.stopped_by_upgrade().is_some() && state.holder == Some(id(node));
+        if !is_stopped_primary && self.writable_epoch(node) != Some(state.epoch) {
             return Stage::Idle;
         }
         let basis = (state.epoch, state.clients.sequence);
         let (uses_pg_upgrade, conversion) = (upgrade.transfer.is_some(), self.nodes[node].disk.conversion);
         let rollout = state.rollouts.current.as_ref();
-        let next = match (upgrade.phase, upgrade.pending_request) {
+        let next_phase = match (upgrade.phase, upgrade.pending_request) {
             (Building | Copying | Following, Some(UpgradeRequest::Abort)) => Aborting,
             (Building, _) if uses_pg_upgrade => {
                 self.nodes[node].disk.conversion = Conversion::Empty;
@@ -192,8 +209,10 @@ impl World {
             (Building, _) => Copying,
             // An idle executor that finds `CuttingOver` has lost that cutover, so it returns to `Following`.
             (Copying | CuttingOver, _) => Following,
+            // This node has no empty data directory for `pg_upgrade`, so one must be built again.
             (Ready, _) if conversion != Conversion::Empty => Building,
             (Ready | Following, Some(UpgradeRequest::Cutover)) => {
+                // A schema change (rollout) in progress prevents the cutover.
                 if rollout.is_none_or(|rollout| rollout.phase.has_ended()) {
                     return Stage::Pausing(if uses_pg_upgrade { Stopping } else { CuttingOver }, basis);
                 }
@@ -216,6 +235,7 @@ impl World {
                     _ => Stage::Idle,
                 };
             }
+            // Likewise, an idle executor that finds `RollingBack` has lost that rollback.
             (RollingBack, _) if !uses_pg_upgrade => Switched,
             (Aborting, _) => {
                 let (id, epoch) = (upgrade.id.clone(), state.epoch);
@@ -224,10 +244,11 @@ impl World {
             }
             _ => return Stage::Idle,
         };
-        self.propose_phase(node, upgrade, basis, next);
+        self.propose_phase(node, upgrade, basis, next_phase);
         Stage::Idle
     }
 
+    /// Returns the new cluster of `upgrade`, discarding that of an earlier upgrade.
     fn new_cluster(&mut self, upgrade: &Upgrade) -> &mut NewCluster {
         let cluster = &mut self.effects.new_cluster;
         if cluster.upgrade != upgrade.id {
@@ -261,6 +282,7 @@ impl World {
         }
     }
 
+    /// Returns whether the new cluster accepts clients. It cannot once a majority of its agents has stopped.
     pub fn new_cluster_serves(&self) -> bool {
         let cluster = &self.effects.new_cluster;
         cluster.serves && !self.raft.newest().voters.is_majority(&cluster.stopped)

@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, HashMap};
 /// The reason why one transaction precedes another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Dependency {
-    /// The first appended the element before the second's.
+    /// Write-write: the first appended the element before the second's.
     Ww,
-    /// The first appended the last element that the second read.
+    /// Write-read: the first appended the last element that the second read.
     Wr,
-    /// The first read a list before the second appended to it.
+    /// Read-write: the first read a list before the second appended to it.
     Rw,
     /// The first finished before the second began. Also used between time nodes.
     RealTime,
@@ -54,6 +54,8 @@ impl Graph {
         }
     }
 
+    /// Adds the edges between the writers of adjacent elements. Also places each committed reader after the writer of
+    /// the last element that it saw, and before the writer of the next one.
     fn add_list_edges(&mut self, history: &History) {
         let writer = |list: u32, element: Option<&u64>| {
             element.and_then(|element| history.appended.get(&(list, *element)).copied())
