@@ -1,7 +1,11 @@
 //! Runs the scheduled jobs that are assigned to this node, and reports their results.
 //!
 //! The coordinator, the decision-making part of the Raft leader, assigns each job (a backup, restore drill, dump,
-//! retention run or verification) to one node. That assignment is the node's claim. Logs call a job a `duty`.
+//! retention run or verification) to one node. That assignment is called the node's claim. Each kind of job has a
+//! `JobExecutor`. A `Runner` watches the cluster state, asks the executor's `next` whether there is work, and calls its
+//! `execute`, which runs the job and commits the result through Raft.
+//!
+//! Logs call a job a `duty`.
 
 use super::backup::backups::{self, ScheduledBackup};
 use super::backup::error::BackupError;
@@ -76,8 +80,8 @@ pub(super) struct JobExecutor {
     pub incarnation: u64,
     /// Receives the progress of a running job.
     pub meters: Meters,
-    /// The ID and result of the last job that was started. A job runs once; the coordinator (the decision-making part
-    /// of the Raft leader) schedules any retry.
+    /// The ID and result of the last job that was started. It keeps a job from running twice if `execute` is repeated
+    /// because the result could not be reported.
     pub last: Mutex<Option<(String, Outcome)>>,
 }
 
@@ -99,8 +103,9 @@ impl JobExecutor {
         job: &JobRun,
         step: JobStep,
     ) -> Outcome {
-        let stored = self.last().clone().filter(|(id, _)| *id == job.id);
-        match (stored, step) {
+        let stored_result = self.last().clone().filter(|(id, _)| *id == job.id);
+        // A stored success is reported even if the job is now to be abandoned.
+        match (stored_result, step) {
             (Some((_, Ok(done))), _) => Ok(done),
             (_, JobStep::Abandon(why)) => Err(Arc::new(JobError::Abandoned(why))),
             (Some((_, failed)), JobStep::Run { .. }) => failed,
@@ -159,7 +164,7 @@ impl Executor for JobExecutor {
     }
 }
 
-/// Lists a job in this node's reports until dropped. The coordinator reassigns a job that is not listed.
+/// Lists a job ID in this node's reports until dropped. The coordinator reassigns a job that is not listed.
 struct ReportedJob<'a>(&'a Archive, &'a str);
 
 impl<'a> ReportedJob<'a> {
@@ -179,6 +184,7 @@ impl Drop for ReportedJob<'_> {
     }
 }
 
+/// Returns a future that performs `job` with the settings in `state`.
 fn start_job(
     archive: &Arc<Archive>,
     consensus: &Arc<dyn Consensus>,
@@ -189,8 +195,11 @@ fn start_job(
     let archive = Arc::clone(archive);
     match job.kind {
         JobKind::Backup => {
-            let rate = (state.settings.backup_rate_mb > 0)
+            // The setting is in MB per second, and 0 means unlimited.
+            let max_rate_kb = (state.settings.backup_rate_mb > 0)
                 .then(|| state.settings.backup_rate_mb.saturating_mul(1024));
+            // The scope is full or incremental. A backup that was explicitly requested for this due time is full, as is
+            // one whose earlier attempt failed.
             let attempts = || state.jobs.attempts_for(job.kind, job.due);
             let request = state.jobs.requested.get(&job.kind);
             let scope = incremental::scheduled_scope(
@@ -198,10 +207,10 @@ fn start_job(
                 request.is_some_and(|request| request.at == job.due),
                 attempts().any(|record| record.outcome == JobOutcome::Failed),
             );
-            let earlier = attempts().map(|record| record.id.clone()).collect();
+            let earlier_attempt_ids = attempts().map(|record| record.id.clone()).collect();
             let (claim_consensus, claimed_job) = (Arc::clone(consensus), job.clone());
             let scheduled = ScheduledBackup {
-                earlier_attempts: earlier,
+                earlier_attempts: earlier_attempt_ids,
                 extent: scope,
                 meters: meters.clone(),
                 check_claim: Box::new(move || {
@@ -209,21 +218,22 @@ fn start_job(
                 }),
             };
             // Agents understand the `resumed` field only from feature level 3 (the cluster's protocol version).
-            let records_id = state.level >= 3;
+            let can_record_resumed_id = state.level >= 3;
             async move {
-                let (id, text) = backups::run_scheduled(archive, job.id.clone(), rate, scheduled).await?;
+                let (id, text) =
+                    backups::run_scheduled(archive, job.id.clone(), max_rate_kb, scheduled).await?;
                 Ok(JobResult {
                     text,
-                    resumed: Some(id).filter(|id| records_id && *id != job.id),
+                    resumed: Some(id).filter(|id| can_record_resumed_id && *id != job.id),
                     ..JobResult::default()
                 })
             }
             .boxed()
         }
         JobKind::Drill => {
-            let rotation = drill::repository_rotation(&archive, state);
+            let repository_order = drill::repository_rotation(&archive, state);
             async move {
-                let (text, drilled) = drill::run_scheduled(&archive, &job.id, rotation).await?;
+                let (text, drilled) = drill::run_scheduled(&archive, &job.id, repository_order).await?;
                 Ok(JobResult {
                     text,
                     drilled,
@@ -233,22 +243,27 @@ fn start_job(
             .boxed()
         }
         JobKind::Dump => {
-            let names = state.settings.dump_databases.split(',');
-            let names = names.filter(|name| !name.is_empty()).map(str::to_owned).collect();
-            let keep = state.settings.dump_keep as usize;
+            let databases = state.settings.dump_databases.split(',');
+            let databases = databases
+                .filter(|name| !name.is_empty())
+                .map(str::to_owned)
+                .collect();
+            let runs_to_keep = state.settings.dump_keep as usize;
             let jobs = state.settings.dump_jobs;
             async move {
-                Ok(dumps::run_scheduled(archive, job.id, names, keep, jobs)
-                    .await?
-                    .into())
+                Ok(
+                    dumps::run_scheduled(archive, job.id, databases, runs_to_keep, jobs)
+                        .await?
+                        .into(),
+                )
             }
             .boxed()
         }
         JobKind::Expire => async move { Ok(maintenance::expire_all(archive).await?.into()) }.boxed(),
         JobKind::Verify => {
-            let percent = state.settings.verify_share_percent;
+            let sample_percent = state.settings.verify_share_percent;
             async move {
-                Ok(match maintenance::verify_sample(archive, percent).await? {
+                Ok(match maintenance::verify_sample(archive, sample_percent).await? {
                     VerifyOutcome::Intact(text) => text.into(),
                     VerifyOutcome::Damaged(text) => JobResult {
                         text,
@@ -265,6 +280,7 @@ fn start_job(
 /// Confirms through Raft that the job is still assigned to this node. From then on, the cluster accepts the job's
 /// result.
 async fn confirm_claim(consensus: Arc<dyn Consensus>, job: JobRun) -> Result<(), Rejected> {
+    // `Seal` is rejected unless the job is still assigned to this node.
     let command = Command::Job(Box::new(JobCommand::Seal {
         kind: job.kind,
         id: job.id.clone(),

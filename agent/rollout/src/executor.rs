@@ -45,12 +45,13 @@ impl Executor for MoveExecutor<'_> {
             RolloutPhase::Done => rollout.verified == state.epoch,
             phase => phase.has_ended(),
         };
+        // No move may be possible yet although the rollout is not settled. The runner then asks again later.
         match next_move(state, self.0.consensus.node_id(), (self.0.writable_epoch)()) {
             RolloutAction::Idle if settled => Next::Idle,
             RolloutAction::Idle => Next::Poll,
-            next => Next::Run(Claim {
+            action => Next::Run(Claim {
                 key: ProcedureKey::new(ProcedureKind::Rollout, &rollout.id),
-                step: (state.epoch, next),
+                step: (state.epoch, action),
                 deadline: Some(DEADLINE),
                 // A move must cancel its own statement, which would otherwise keep its locks.
                 interruptible: false,
@@ -61,7 +62,7 @@ impl Executor for MoveExecutor<'_> {
     fn execute<'a>(
         &'a self,
         state: &'a ClusterState,
-        (epoch, next): Self::Step,
+        (epoch, action): Self::Step,
     ) -> BoxFuture<'a, Result<Then, StepError>> {
         Box::pin(async move {
             let (Some(rollout), Some(server)) = (state.rollouts.current.clone(), self.0.server.clone())
@@ -74,9 +75,9 @@ impl Executor for MoveExecutor<'_> {
                 rollout,
                 epoch,
             };
-            match execute_move(&job, next).await {
+            match execute_move(&job, action).await {
                 Ok(()) => Ok(Then::RepeatAfter(Duration::ZERO)),
-                Err(failure) => handle_failure(&job, next, failure).await,
+                Err(failure) => handle_failure(&job, action, failure).await,
             }
         })
     }
@@ -90,6 +91,7 @@ async fn execute_move(job: &Job, action: RolloutAction) -> Result<(), StepFailur
         RolloutAction::Verify => {
             job.update_status(|status| status.activity = "verifying");
             let completed_steps = ledger::completed(&job.agent_session().await?, job).await?;
+            // Verification can only lower the replicated progress, never raise it.
             let completed_steps = completed_steps.min(job.rollout.next_index());
             record_verified_steps(job, completed_steps, false).await
         }
@@ -113,13 +115,14 @@ async fn execute_move(job: &Job, action: RolloutAction) -> Result<(), StepFailur
             });
             let report = execute_step(job, step).await?;
             job.update_status(|status| status.activity = "committing");
+            // Wait until the synchronous standbys have the step's effect, before it is reported as done.
             ledger::confirm(&mut job.agent_session().await?, job, step).await?;
             tracing::info!(rollout = %id, step, took_ms = report.took_ms, "rollout step completed");
             job.record_done(step, report).await
         }
         RolloutAction::Finish => {
-            let agent = job.agent_session().await?;
-            let fingerprint = fingerprint::compute(&agent).await?;
+            let agent_session = job.agent_session().await?;
+            let fingerprint = fingerprint::compute(&agent_session).await?;
             job.propose(RolloutCommand::Finished {
                 id,
                 epoch,
@@ -132,6 +135,7 @@ async fn execute_move(job: &Job, action: RolloutAction) -> Result<(), StepFailur
         RolloutAction::FinishAbort => {
             let done = agent_core::units::counted(job.rollout.next_index(), "step");
             let mut message = format!("aborted by an operator; {done} still applied");
+            // `left` describes what the abort leaves behind.
             if !job.rollout.left.is_empty() {
                 message.push_str("; ");
                 message.push_str(&job.rollout.left);
@@ -141,13 +145,13 @@ async fn execute_move(job: &Job, action: RolloutAction) -> Result<(), StepFailur
     }
 }
 
-/// Checks the ledger for the step's progress, then executes the step.
+/// Executes step `number`, unless the ledger shows that it is already complete.
 async fn execute_step(job: &Job, number: u32) -> Result<StepReport, StepFailure> {
-    let agent = job.agent_session().await?;
-    job.terminate_stale_sessions(&agent).await?;
+    let agent_session = job.agent_session().await?;
+    job.terminate_stale_sessions(&agent_session).await?;
     let role = job.server.rollout_role().unwrap_or_default().to_owned();
-    ledger::prepare(&agent, &role).await?;
-    let ledger_entry = ledger::entry(&agent, job, number).await?;
+    ledger::prepare(&agent_session, &role).await?;
+    let ledger_entry = ledger::entry(&agent_session, job, number).await?;
     if let Some(entry) = ledger_entry.as_ref().filter(|entry| entry.complete) {
         return Ok(StepReport {
             epoch: job.epoch,
@@ -160,7 +164,7 @@ async fn execute_step(job: &Job, number: u32) -> Result<StepReport, StepFailure>
     // This step continues a statement that was split into several steps. If the ledger lacks the earlier ones, go back
     // and repeat them.
     if step.parts_before > 0 {
-        let completed_steps = ledger::completed(&agent, job).await?;
+        let completed_steps = ledger::completed(&agent_session, job).await?;
         if completed_steps < number {
             record_verified_steps(job, completed_steps, true).await?;
             return Err(StepFailure::Indeterminate(
@@ -169,12 +173,13 @@ async fn execute_step(job: &Job, number: u32) -> Result<StepReport, StepFailure>
         }
     }
     match &step.class {
-        StepClass::Transaction => transaction::execute(job, number, step, &agent).await,
+        StepClass::Transaction => transaction::execute(job, number, step, &agent_session).await,
         StepClass::Backfill { table, set, filter } => {
             let work = backfill::BackfillSpec { table, set, filter };
-            backfill::execute(job, number, step, work, &agent, ledger_entry).await
+            backfill::execute(job, number, step, work, &agent_session, ledger_entry).await
         }
-        _ => concurrent::execute(job, number, step, &agent, ledger_entry.is_some()).await,
+        // The step cannot run in a transaction. A ledger entry means that an earlier attempt has begun it.
+        _ => concurrent::execute(job, number, step, &agent_session, ledger_entry.is_some()).await,
     }
 }
 
@@ -193,6 +198,7 @@ async fn record_verified_steps(job: &Job, completed_steps: u32, reverted: bool) 
 /// Handles a failed action. A step that the server rejected is recorded as failed, and the rollout then waits for an
 /// operator. The runner retries other failures.
 async fn handle_failure(job: &Job, action: RolloutAction, failure: StepFailure) -> Result<Then, StepError> {
+    // First revert what a rejected statement has done so far. That can move the failure to an earlier step.
     let (action, failure) = match (action, failure) {
         (RolloutAction::Execute(step), StepFailure::Rejected(reason)) => {
             revert_rejected_statement(job, step, reason).await
@@ -229,11 +235,15 @@ async fn handle_failure(job: &Job, action: RolloutAction, failure: StepFailure) 
 /// split into steps, it would have left nothing behind. Returns the step at which the rollout stops, and the failure.
 async fn revert_rejected_statement(job: &Job, step: u32, reason: String) -> (RolloutAction, StepFailure) {
     match cleanup::revert_statement(job, step).await {
+        // There was nothing to revert.
         Ok(None) => (RolloutAction::Execute(step), StepFailure::Rejected(reason)),
-        Ok(Some(first)) => match record_verified_steps(job, first, true).await {
+        Ok(Some(first_reverted_step)) => match record_verified_steps(job, first_reverted_step, true).await {
             Ok(()) => {
                 let reason = format!("{reason}; the statement was fully reverted");
-                (RolloutAction::Execute(first), StepFailure::Rejected(reason))
+                (
+                    RolloutAction::Execute(first_reverted_step),
+                    StepFailure::Rejected(reason),
+                )
             }
             Err(failure) => (
                 RolloutAction::Execute(step),
@@ -253,7 +263,9 @@ async fn revert_rejected_statement(job: &Job, step: u32, reason: String) -> (Rol
 /// Returns whether a rejected step may have had a partial effect.
 async fn may_have_effect(job: &Job, step: u32) -> bool {
     match job.agent_session().await {
-        Ok(agent) => ledger::may_have_effect(&agent, job, step).await.unwrap_or(true),
+        Ok(agent_session) => ledger::may_have_effect(&agent_session, job, step)
+            .await
+            .unwrap_or(true),
         // For example, the database does not exist.
         Err(StepFailure::Rejected(_)) => false,
         Err(_) => true,

@@ -1,10 +1,12 @@
-//! The loop that drives one kind of *procedure*, a long cluster operation whose progress is stored in the
-//! Raft-replicated state.
+//! The loop that drives one kind of procedure, a long cluster operation whose progress is stored in the Raft-replicated
+//! state.
 //!
-//! The loop asks the step function (`Executor::next`) for this node's next step, and executes, retries and interrupts
-//! it. The answer is a *claim*, which is *lost* as soon as the step function returns anything else. Errors are stored
-//! in the procedure's replicated *record*, where an operator can see them. Tests can interrupt the agent at the
-//! failpoints.
+//! The loop asks the step function (`Executor::next`) for this node's next step. The answer is called a claim. The loop
+//! executes the step, and repeats it after a delay for as long as the step function returns the same claim. Once it
+//! returns anything else, the claim is lost, and a running step is interrupted if it allows that.
+//!
+//! Errors are stored in the procedure's replicated record, where an operator can see them. Tests can interrupt the
+//! agent at the failpoints before and after each step.
 
 use crate::{Claim, Executor, Meters, Next, Then};
 use agent_core::cluster::{
@@ -79,6 +81,7 @@ impl<E: Executor> Runner<'_, E> {
             }
             failpoint::reach(&format!("{kind}-before-step"));
             let started = Instant::now();
+            // Execute the step. `clear_error_later` runs alongside it and never finishes.
             let result = tokio::select! {
                 biased;
                 result = self.executor.execute(&state, claim.step) => result,
@@ -89,6 +92,8 @@ impl<E: Executor> Runner<'_, E> {
                 }
             };
             failpoint::reach(&format!("{kind}-after-step"));
+            // Choose the delay before the step is repeated. `None` waits until the claim is lost or an operator asks
+            // for a retry.
             let delay = match result {
                 Ok(then) => {
                     failures = Failures::default();
@@ -130,7 +135,7 @@ impl<E: Executor> Runner<'_, E> {
             class: retry.class,
             message: redact::status_message(&error.message),
         };
-        let new_class = failures
+        let is_new_class = failures
             .logged
             .as_ref()
             .is_none_or(|last| last.class != error.class);
@@ -139,8 +144,9 @@ impl<E: Executor> Runner<'_, E> {
             tracing::info!(kind, ?step, class = ?error.class, %error, "procedure step failed");
             failures.logged = Some(error.clone());
         }
+        // Record an error of a new class immediately, and others at most once per `RECORD_ERROR_EVERY`.
         if retry.record
-            && (new_class
+            && (is_new_class
                 || failures
                     .recorded_at
                     .is_none_or(|at| at.elapsed() >= RECORD_ERROR_EVERY))
@@ -151,11 +157,13 @@ impl<E: Executor> Runner<'_, E> {
                 return Some(retry.after.unwrap_or(RECORD_ERROR_EVERY));
             }
         }
+        // The delay counts toward the deadline too.
         failures.duration += retry.after.unwrap_or_default();
         retry.after
     }
 
-    /// Stores `error` in the procedure's record. Returns false if that could not be committed.
+    /// Stores `error` in the procedure's record, or clears the stored error if it is `None`. Returns false if that
+    /// could not be committed.
     async fn record(&self, key: &ProcedureKey, error: Option<StepError>) -> bool {
         // There are no records while some agents are too old for them.
         if self
@@ -188,8 +196,8 @@ impl<E: Executor> Runner<'_, E> {
                 .find(&claim.key)
                 .is_some_and(|record| record.error.is_some());
             // An operator asks for a retry by clearing the recorded error.
-            let resumed = std::mem::replace(&mut had_error, has_error) && !has_error;
-            resumed || self.is_lost(claim, state)
+            let retry_requested = std::mem::replace(&mut had_error, has_error) && !has_error;
+            retry_requested || self.is_lost(claim, state)
         });
         timeout(delay.unwrap_or(Duration::MAX), interrupted).await.is_ok()
     }
@@ -198,6 +206,7 @@ impl<E: Executor> Runner<'_, E> {
         !matches!(self.executor.next(state), Next::Run(current) if current == *claim)
     }
 
+    /// Returns once `condition` holds. It is checked at each state change, and at least every `POLL_INTERVAL`.
     async fn wait_for_state(&self, mut condition: impl FnMut(&ClusterState) -> bool) {
         let mut states = self.consensus.watch();
         loop {
@@ -205,6 +214,7 @@ impl<E: Executor> Runner<'_, E> {
             if condition(&state) {
                 return;
             }
+            // A closed channel returns immediately, so sleep to avoid spinning.
             if let Ok(Err(_closed)) = timeout(POLL_INTERVAL, states.changed()).await {
                 sleep(POLL_INTERVAL).await;
             }

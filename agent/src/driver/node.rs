@@ -1,16 +1,10 @@
-//! The state of the local node that the driver's tasks share. The *driver* is the part of the agent that observes the
+//! The state of the local node that the driver's tasks share. The driver is the part of the agent that observes the
 //! node and executes decisions on it.
 //!
-//! Terms used here (see `docs/safety.md`):
-//!
-//! * An *epoch* is a numbered period in which at most one node may be primary. The *lease* is that node's time-limited
-//!   permission to accept writes.
-//! * The *write gate* is open while the node accepts writes as the primary.
-//! * A *grant* is the Raft log entry that starts an epoch and names its primary.
-//! * A *pledge* is a node's durable commitment, before a grant, never to support an earlier epoch again.
-//! * To *fence* a server is to stop it from accepting writes. The *fencer* is the thread that kills it, and a *fence
-//!   receipt* confirms that it has stopped.
-//! * A *witness* is a node without PostgreSQL.
+//! At most one node may be primary in each epoch, a numbered period. A Raft log entry, the grant, starts the epoch and
+//! names that node. The node accepts writes while it holds the lease, a time-limited permission, and its write gate is
+//! open for that epoch. To fence a server is to stop it from accepting writes, and a fence receipt confirms that it has
+//! stopped. Before the next grant, nodes pledge durably never to support an earlier epoch again. See `docs/safety.md`.
 
 use super::data_state::{DataState, DataStateFile};
 use super::restore_marker::RestoreMarkerFile;
@@ -39,7 +33,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// The local node: its Raft handle, its lease and, unless it is a witness, its server.
+/// The local node: its Raft handle, its lease and its PostgreSQL server.
 pub struct Node {
     pub clock: Clock,
     /// The number of this start of the agent.
@@ -52,6 +46,7 @@ pub struct Node {
     pub reports: Reports,
     /// The progress of the procedures that this node is executing.
     pub meters: agent_runner::Meters,
+    /// `None` on a witness, which is a node without PostgreSQL.
     pub server: Option<ManagedServer>,
     /// The packet filter that blocks clients when the lease expires.
     pub kernel_lease: KernelLeaseSetup,
@@ -81,7 +76,7 @@ pub struct Node {
     pub wake_loop: Notify,
     /// Never held during disk I/O, because the node loop locks it in every iteration.
     pub(super) driver_state: Mutex<DriverState>,
-    /// Locked while the file is being written.
+    /// The file that records the condition of the data directory. Locked while it is being written.
     data_state_file: tokio::sync::Mutex<DataStateFile>,
     /// The file that records an in-place restore. It is written without holding `driver_state`.
     pub(super) marker_file: RestoreMarkerFile,
@@ -107,12 +102,14 @@ pub struct FencingLayers {
 /// The local server and its fencer.
 pub struct ManagedServer {
     pub instance: Instance,
+    /// The thread that kills the server when it must be fenced.
     pub fencer: Fencer,
     /// The latest results of the health probes.
     pub probe_results: watch::Sender<ProbeResults>,
     /// Held during each operation on the server. It protects the record of the applied configuration.
     pub(super) operation_lock: tokio::sync::Mutex<AppliedConf>,
-    /// Lets concurrent requests for the same pledge share one disconnection of the standby from its upstream.
+    /// Lets concurrent requests for the same pledge share one disconnection of the standby from its upstream, and its
+    /// result.
     pub(super) pledging: SingleFlight<Epoch, Release>,
     /// Held while the agent archives or removes WAL for the server.
     pub(super) wal_backlog: tokio::sync::Mutex<()>,
@@ -250,16 +247,17 @@ impl Node {
         self.gate_changed.notify_one();
     }
 
-    /// Raises or clears the alert for `effect`, a side task such as running hooks or setting the virtual IP.
+    /// Raises the alert for `effect`, a side task such as running hooks or setting the virtual IP, or clears it if
+    /// `error` is `None`. Only the first error of a series is logged.
     pub fn report_effect(&self, effect: Effect, error: Option<String>) {
-        let before = match error.clone() {
+        let previous_error = match error.clone() {
             Some(error) => self.lock_state().memory.failing_effects.insert(effect, error),
             None => self.lock_state().memory.failing_effects.remove(&effect),
         };
-        if let (None, Some(error)) = (&before, &error) {
+        if let (None, Some(error)) = (&previous_error, &error) {
             tracing::warn!("{error}");
         }
-        if before != error {
+        if previous_error != error {
             self.wake_loop.notify_one();
         }
     }
@@ -271,12 +269,12 @@ impl Node {
     }
 
     /// Returns the other nodes' reports that are no older than `age`.
-    pub(super) fn peers(&self, now: MonoTime, age: Duration) -> Vec<Shared<NodeReport>> {
+    pub(super) fn peers(&self, now: MonoTime, max_age: Duration) -> Vec<Shared<NodeReport>> {
         let view = self.reports.view();
         let fresh = view
             .reports
             .values()
-            .filter(|(at, report)| report.node != self.id() && now.since(*at) <= age);
+            .filter(|(at, report)| report.node != self.id() && now.since(*at) <= max_age);
         fresh.map(|(_, report)| report.clone()).collect()
     }
 

@@ -16,25 +16,29 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Runs the demotion hooks when this primary starts to reject clients, and the promotion hooks when it accepts them
 /// again. Its role does not change in a cutover, so nothing else would run them.
 pub async fn run_hooks_when_clients_move(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
+    // Without a server or hooks, there is nothing to do until shutdown.
     let (Some(server), Some(hooks)) = (&node.server, node.hooks.get()) else {
         return drop(stop.wait_for(|stop| *stop).await);
     };
     let mut states = node.consensus.watch();
-    let mut admitted_before = states.borrow_and_update().clients.refused.is_none();
+    let mut admitted_clients_before = states.borrow_and_update().clients.refused.is_none();
     loop {
         tokio::select! {
             changed = states.changed() => if changed.is_err() { return },
             _ = stop.wait_for(|stop| *stop) => return,
         }
-        let admits = states.borrow_and_update().clients.refused.is_none();
-        let has_changed = std::mem::replace(&mut admitted_before, admits) != admits;
+        let admits_clients_now = states.borrow_and_update().clients.refused.is_none();
+        let has_changed =
+            std::mem::replace(&mut admitted_clients_before, admits_clients_now) != admits_clients_now;
+        // Only the primary runs the hooks, and only when the admission of clients has changed.
         let Some(epoch) = node.writable().filter(|_| has_changed) else {
             continue;
         };
-        if !admits {
+        if !admits_clients_now {
             hooks.notify(HookEvent::Demotion, epoch).await;
             continue;
         }
+        // Run the promotion hooks only once the server really accepts clients.
         let in_effect = async {
             while server.instance.clients().admits_clients() != Some(true) {
                 tokio::time::sleep(Duration::from_millis(2)).await;
@@ -65,6 +69,7 @@ pub async fn follow_old_configuration(node: Arc<Node>, mut stop: watch::Receiver
         let Ok(applied) = server.operation_lock.try_lock() else {
             continue;
         };
+        // Reconfigure a running server with the settings that it already has, which imports the changed files too.
         if let Some(conf) = applied
             .conf
             .as_ref()

@@ -31,6 +31,7 @@ pub enum StartError {
         address: SocketAddr,
         source: std::io::Error,
     },
+    /// The file with this voter's durable state could not be read or written.
     #[error(transparent)]
     Pledge(#[from] PledgeError),
     /// The thread could not be spawned.
@@ -41,7 +42,7 @@ pub enum StartError {
 /// The longest wait for a datagram. It bounds how late the thread notices changes made by other threads.
 const MAX_WAIT: Duration = Duration::from_millis(50);
 /// The longest wait while the server is suspended. It is short, so that a guard that fails to freeze the server is
-/// noticed well within `fence_ms`.
+/// noticed well within `Timing::fence_ms`, the time allowed for silencing a server whose lease has expired.
 const SUSPENDED_WAIT: Duration = Duration::from_millis(5);
 
 /// Starts the lease thread. The node votes immediately, and renews once [`Lease::apply_cluster_state`] shows that it
@@ -67,7 +68,7 @@ pub fn start(
 }
 
 fn start_with_resolver(
-    names: AddressCache,
+    address_cache: AddressCache,
     address: SocketAddr,
     state_dir: &Path,
     promise: Duration,
@@ -77,9 +78,10 @@ fn start_with_resolver(
     let socket = UdpSocket::bind(address)
         .and_then(|socket| socket.set_nonblocking(true).map(|()| socket))
         .map_err(|source| StartError::Socket { address, source })?;
-    let file = PledgeFile::new(state_dir);
-    let pledge = file.load()?;
-    let lease = Lease::new(socket, fences, file, pledge, incarnation, names);
+    // The pledge is this voter's durable commitment never to support an earlier epoch again.
+    let pledge_file = PledgeFile::new(state_dir);
+    let pledge = pledge_file.load()?;
+    let lease = Lease::new(socket, fences, pledge_file, pledge, incarnation, address_cache);
     lease.allow_promises(promise)?;
     let shared = lease.shared.clone();
     std::thread::Builder::new()
@@ -94,18 +96,22 @@ const NOTABLE_STALL: Duration = Duration::from_millis(50);
 
 fn run(shared: &Arc<Shared>) {
     agent_ports::hardening::set_realtime_priority();
+    // The extra byte keeps an oversized datagram from being truncated to the valid length.
     let mut buffer = [0; LENGTH + 1];
     loop {
         shared.iterations.fetch_add(1, Ordering::Relaxed);
+        // Do the work that is due, then wait for input or the next deadline.
         let (wait, guard) = step(shared);
-        let due = clock::read().plus(wait.min(MAX_WAIT));
+        let wake_up_at = clock::read().plus(wait.min(MAX_WAIT));
         wait_for(&shared.socket, guard.as_deref(), wait.min(MAX_WAIT));
-        let late = clock::read().since_longest(due);
-        if late >= NOTABLE_STALL {
+        // Record a late wake-up as a stall of this node.
+        let lateness = clock::read().since_longest(wake_up_at);
+        if lateness >= NOTABLE_STALL {
             let mut lease_state = shared.lock();
             let me = lease_state.me;
-            lease_state.peers.record_stall(me, late);
+            lease_state.peers.record_stall(me, lateness);
         }
+        // Handle one datagram, if any has arrived.
         let Ok((length, from)) = shared.socket.recv_from(&mut buffer) else {
             continue;
         };
@@ -145,12 +151,15 @@ fn wait_for(socket: &UdpSocket, guard: Option<&Socket>, wait: Duration) {
 fn step(shared: &Shared) -> (Duration, Option<Arc<Socket>>) {
     let now = clock::read();
     let mut lease_state = shared.lock();
-    let fenced_epoch = lease_state.synchronize_guard(now);
-    if let Some(epoch) = lease_state.expired_epoch(now).max(fenced_epoch)
+    // If the lease has expired, or the guard has already killed the server, have the fencer kill the server's
+    // processes.
+    let epoch_killed_by_guard = lease_state.synchronize_guard(now);
+    if let Some(epoch) = lease_state.expired_epoch(now).max(epoch_killed_by_guard)
         && let Some(fencer) = &shared.fencer
     {
         fencer.on_lease_end(epoch);
     }
+    // If a renewal is due, encode its datagrams. They are sent after the lock is released.
     let mut wait = now.until_any(lease_state.next_renewal);
     let mut outgoing = Vec::new();
     if wait.is_zero() {
@@ -181,12 +190,12 @@ fn step(shared: &Shared) -> (Duration, Option<Arc<Socket>>) {
         wait = wait.min(SUSPENDED_WAIT);
     }
     shared.publish(&lease_state);
-    let guard = lease_state.guard_link.as_ref().and_then(GuardLink::socket);
+    let guard_socket = lease_state.guard_link.as_ref().and_then(GuardLink::socket);
     drop(lease_state);
     for (to, bytes) in outgoing {
         send(shared, to, &bytes);
     }
-    (wait, guard)
+    (wait, guard_socket)
 }
 
 fn send(shared: &Shared, to: SocketAddr, bytes: &[u8]) {

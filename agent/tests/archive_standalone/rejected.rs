@@ -1,7 +1,11 @@
 //! Tests WAL files whose content does not match their name: which of them block the archiver, and that no WAL is lost.
 //!
-//! The node has two repositories, `near` and `far`. A damaged file is saved in their quarantine area. `content(n, 0)`
-//! is the valid content of segment `n`, so writing it under another number imitates a recycled segment.
+//! An invalid segment of timeline 1 blocks the archiver if recovery needs it. It does not if it lies past the fork, the
+//! point where timeline 2 begins.
+//!
+//! The node has two repositories, `near` and `far`. A damaged file is saved in their quarantine area. Segments are 1
+//! MiB long. `content(n, 0)` is the valid content of segment `n`, so writing it under another number imitates a
+//! recycled segment.
 
 use crate::requests::{block_on, is_archived, node, primary_view, put};
 use crate::server::{MIB, SYSTEM, TestNode, content, name};
@@ -28,6 +32,7 @@ fn quarantined(test_node: &TestNode) -> [usize; 2] {
 /// Returns a segment whose first page header is zeroed, but whose second page has the correct WAL address.
 fn headless(number: u64) -> Vec<u8> {
     let mut content = content(number, 0);
+    // The first page header has 40 bytes. A page has 8192 bytes, and its WAL address is at offset 8.
     content[..40].fill(0);
     content[8192 + 8..][..8].copy_from_slice(&(number * MIB + 8192).to_le_bytes());
     content
@@ -77,6 +82,7 @@ fn a_needed_segment_blocks_with_an_alert_until_another_node_archives_it() {
     fork(&test_node);
     test_node.write(1, &content(1, 0));
     wait_until("the repositories are initialized", || test_node.push(1) == "ok\n");
+    // Segments 2 to 4 precede the fork, so they are needed. They are recycled, without a header, and truncated.
     let truncated = content(4, 0)[..9000].to_vec();
     for (earlier_cases, (number, invalid)) in
         (0..).zip([(2, content(1, 0)), (3, headless(3)), (4, truncated)])
@@ -86,6 +92,8 @@ fn a_needed_segment_blocks_with_an_alert_until_another_node_archives_it() {
             let answer = test_node.push(number);
             assert!(answer.contains("Rejected WAL files"), "{answer}");
         }
+        // Each earlier case was reported twice: once when it blocked the archiver, and once when its file was
+        // quarantined.
         wait_until("the file is reported once", || {
             archive.damage_found() == 2 * earlier_cases + 1
         });

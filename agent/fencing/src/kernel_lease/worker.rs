@@ -1,8 +1,11 @@
-//! The worker thread that opens and closes the kernel lease, the packet filter that blocks PostgreSQL's traffic before
-//! the primary's lease (its time-limited permission to accept writes) expires.
+//! The worker thread that opens and closes the kernel lease. The kernel lease is a packet filter (an nftables table)
+//! that blocks PostgreSQL's traffic before the primary's lease, its time-limited permission to accept writes, expires.
 //!
-//! An unarmed filter passes all traffic, and an armed one only until a deadline. An epoch is a numbered period with at
-//! most one primary.
+//! An unarmed filter passes all traffic, and an armed one only until a deadline. Callers store the state that they want
+//! through a `KernelLease` handle. The thread applies the newest request, retries it after a failure, and publishes the
+//! result as a `FilterStatus`.
+//!
+//! An epoch is a numbered period with at most one primary.
 
 use super::error::KernelLeaseError;
 use super::filter::{PacketFilter, PacketFilterState};
@@ -58,14 +61,17 @@ pub struct KernelLease {
     shared: Arc<Shared>,
 }
 
+/// The state that the handles share with the worker thread.
 struct Shared {
     request: Mutex<FilterRequest>,
     wake: Condvar,
     status: watch::Sender<FilterStatus>,
 }
 
+/// Everything that callers currently want from the filter.
 #[derive(Clone, Copy)]
 struct FilterRequest {
+    /// Increases with each change, so that the worker notices it and callers can wait for it.
     number: u64,
     epoch: Epoch,
     desired: FilterState,
@@ -159,12 +165,14 @@ impl KernelLease {
     /// Stops holding back packets. Call it before killing the server: the held replies then become resets when its
     /// sockets close, instead of reaching clients after a failover. Blocks briefly.
     pub fn reset_connections(&self) {
-        let never = ClockReading::default();
+        // A deadline of zero has always passed, so it withdraws any earlier `keep_connections`.
+        let already_past = ClockReading::default();
         let latest = *self.shared.lock();
-        if latest.keep_until == Some(never) && self.status().request == latest.number {
+        // There is nothing to do if the worker has already applied that.
+        if latest.keep_until == Some(already_past) && self.status().request == latest.number {
             return;
         }
-        let (request, began) = (self.keep_connections(never), Instant::now());
+        let (request, began) = (self.keep_connections(already_past), Instant::now());
         while self.status().request < request && began.elapsed() < RETRY_DELAY {
             std::thread::sleep(Duration::from_micros(200));
         }
@@ -200,16 +208,18 @@ impl Shared {
         self.request.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The main loop of the worker thread, which never returns.
     fn run(&self, mut filter: PacketFilter) {
         agent_ports::hardening::set_realtime_priority();
-        let (mut applied, mut kept_until) = (0, None);
+        let (mut applied_number, mut last_keep_until) = (0, None);
         loop {
-            let request = self.next_filter_request(applied);
+            let request = self.next_filter_request(applied_number);
             let began = Instant::now();
             let outcome = apply_with_repair(&mut filter, request.desired);
             let took = began.elapsed();
-            if std::mem::replace(&mut kept_until, request.keep_until) != request.keep_until
-                && let Some(until) = kept_until
+            // Pass `keep_until` to the filter only when it has changed.
+            if std::mem::replace(&mut last_keep_until, request.keep_until) != request.keep_until
+                && let Some(until) = last_keep_until
                 && let Err(error) = filter.keep_connections(until)
             {
                 tracing::warn!(%error, "could not protect client connections during a suspension");
@@ -221,7 +231,7 @@ impl Shared {
             }
             // A deadline that is too close has closed the filter, which completes the request. Other errors are
             // retried.
-            let failed = !matches!(outcome, Ok(()) | Err(KernelLeaseError::TooLate));
+            let must_retry = !matches!(outcome, Ok(()) | Err(KernelLeaseError::TooLate));
             self.status.send_modify(|status| {
                 let last_error = outcome.err();
                 if last_error != status.last_error
@@ -230,8 +240,9 @@ impl Shared {
                     tracing::warn!(%error, "could not update the kernel lease");
                 }
                 status.protected = filter.is_protected();
-                if !failed {
+                if !must_retry {
                     status.request = request.number;
+                    // The only possible error here is `TooLate`.
                     status.state = if last_error.is_some() {
                         FilterState::Closed
                     } else {
@@ -244,10 +255,10 @@ impl Shared {
                 }
                 status.last_error = last_error;
             });
-            if failed {
+            if must_retry {
                 std::thread::sleep(RETRY_DELAY);
             } else {
-                applied = request.number;
+                applied_number = request.number;
             }
         }
     }
@@ -274,6 +285,7 @@ fn apply_with_repair(filter: &mut PacketFilter, desired: FilterState) -> Result<
     }
 }
 
+/// Applies a state. If its deadline is too close to open the filter, closes the filter and returns `TooLate`.
 fn apply(filter: &mut PacketFilter, desired: FilterState) -> Result<(), KernelLeaseError> {
     match desired {
         FilterState::Unarmed => filter.disarm(),
@@ -351,6 +363,7 @@ mod tests {
                 is_exiting: false,
             };
             request.update(Epoch(new_epoch), new_desired);
+            // An accepted request increases the number from 7 to 8.
             assert_eq!(request.number == 8, is_accepted, "{situation}");
             assert_eq!(request.desired == new_desired, is_accepted, "{situation}");
         }
@@ -387,6 +400,8 @@ mod tests {
                 flush();
                 apply_with_repair(&mut filter, then)
                     .expect("the second state is applied to a recreated table");
+                // The recreated table must let port 5432 pass only if the state is open, and be armed unless the state
+                // is unarmed.
                 let listed = Command::new("nft")
                     .args(["list", "ruleset"])
                     .output()

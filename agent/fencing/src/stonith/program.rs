@@ -58,16 +58,19 @@ fn failed(device: &FenceDevice, action: &'static str, status: ExitStatus, output
     }
 }
 
+/// Runs the device's program for `action`, and kills it after `deadline`. Returns its exit status and an excerpt of its
+/// output, with secrets redacted.
 async fn run(
     device: &FenceDevice,
     action: &'static str,
     deadline: Duration,
 ) -> Result<(ExitStatus, String), DeviceError> {
-    let none = BTreeMap::new();
+    let no_options = BTreeMap::new();
     let (program, arguments, options): (&Path, &[String], _) = match &device.method {
         FenceMethod::Agent { program, options } => (program, &[], options),
-        FenceMethod::Command { program, arguments } => (program, arguments, &none),
-        FenceMethod::Http(_) => (Path::new(""), &[], &none),
+        FenceMethod::Command { program, arguments } => (program, arguments, &no_options),
+        // An HTTP device has no program, so starting one would fail.
+        FenceMethod::Http(_) => (Path::new(""), &[], &no_options),
     };
     let not_started = |error: std::io::Error| DeviceError::NotStarted {
         program: device.display_name(),
@@ -91,19 +94,20 @@ async fn run(
         .stderr(Stdio::piped())
         .kill_on_drop(true);
     let mut child = command.spawn().map_err(not_started)?;
-    let group = child.id().and_then(|id| i32::try_from(id).ok());
-    let mut lines = String::new();
+    let process_group = child.id().and_then(|id| i32::try_from(id).ok());
+    // A fence agent gets its options on standard input, and a custom command gets no input.
+    let mut stdin_text = String::new();
     if matches!(device.method, FenceMethod::Agent { .. }) {
         for (name, value) in options {
-            lines.push_str(&format!("{name}={value}\n"));
+            stdin_text.push_str(&format!("{name}={value}\n"));
         }
-        lines.push_str(&format!("nodename={}\naction={action}\n", device.node));
+        stdin_text.push_str(&format!("nodename={}\naction={action}\n", device.node));
     }
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
     let work = async {
         if let Some(mut stdin) = stdin {
             // A program that does not read its input may still do its work.
-            let _ = stdin.write_all(lines.as_bytes()).await;
+            let _ = stdin.write_all(stdin_text.as_bytes()).await;
         }
         let (stdout_bytes, stderr_bytes) = tokio::join!(read_limited(stdout), read_limited(stderr));
         let status = child.wait().await.map_err(not_started)?;
@@ -112,7 +116,7 @@ async fn run(
     };
     let finished = tokio::time::timeout(deadline, work).await;
     let Ok(finished) = finished else {
-        kill_group(group);
+        kill_group(process_group);
         return Err(DeviceError::Timeout {
             device: device.display_name(),
             action,
@@ -120,6 +124,7 @@ async fn run(
         });
     };
     let (status, output) = finished?;
+    // The program may have repeated secret options or its arguments, so redact both.
     let secrets = options
         .iter()
         .filter(|(name, _)| is_secret(name))
@@ -131,6 +136,7 @@ async fn run(
     ))
 }
 
+/// Reads to the end, so that the program never blocks on a full pipe, but keeps only about `MAX_OUTPUT_BYTES`.
 async fn read_limited(from: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
     let mut kept = Vec::new();
     let Some(mut from) = from else { return kept };

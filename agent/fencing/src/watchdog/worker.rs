@@ -1,8 +1,9 @@
-//! The logic of the watchdog thread. `agent_core::watchdog` decides when to arm the device, send a keepalive or disarm
-//! it. This module executes those decisions and handles device failures.
+//! The logic of the watchdog thread. An armed watchdog device resets the machine unless it receives a keepalive within
+//! its timeout. `agent_core::watchdog` decides when to arm the device, send a keepalive or disarm it. This module
+//! executes those decisions and handles device failures.
 //!
 //! The device must reset a hung primary's machine before the other agents (the voters) allow a failover. Keepalives are
-//! therefore sent only within a window after each renewal of the primary's lease.
+//! therefore sent only for a limited time, the keepalive window, after each renewal of the primary's lease.
 
 use super::{Device, WatchdogLeaseView};
 use agent_core::ids::Epoch;
@@ -21,8 +22,9 @@ pub(super) struct WatchdogWorker {
     timeout_s: u64,
     /// Whether `fencing.watchdog` is `required`.
     required: bool,
-    /// The epoch for which the device is armed, if it is.
+    /// The epoch (the numbered tenure of a primary) for which the device is armed, if it is.
     armed: Option<Epoch>,
+    /// Computed by the next step if `None`, which it is at the start and after `timeout_s` has changed.
     limits: Option<KeepaliveLimits>,
     /// The last device error, and the time before which the device is not retried.
     failure: Option<(String, ClockReading)>,
@@ -42,7 +44,8 @@ struct KeepaliveLimits {
 
 impl WatchdogWorker {
     pub(super) fn new(device: Box<dyn Device>, timeout_s: u64, required: bool) -> WatchdogWorker {
-        // The device may appear later, so each attempt to arm it tries again.
+        // A missing device is recorded with a retry time of zero, because it may appear before the first attempt to arm
+        // it.
         let missing = device.check_available().err();
         let failure = missing.map(|error| {
             (
@@ -60,6 +63,7 @@ impl WatchdogWorker {
         }
     }
 
+    /// Arms the device, sends a keepalive or disarms it, as the current state of the lease requires.
     pub(super) fn step(&mut self, lease: &WatchdogLeaseView) {
         let keepalive_window = self.keepalive_window(lease);
         let observation = LeaseObservation {
@@ -88,13 +92,15 @@ impl WatchdogWorker {
         }
     }
 
+    /// Describes the watchdog for status output. A device that has failed, or whose timeout does not fit the lease
+    /// timing, is reported as absent.
     pub(super) fn report(&self) -> WatchdogReport {
         let name = self.device.name();
-        let mismatch = self
+        let timing_mismatch = self
             .limits
             .filter(|limits| limits.keepalive_window.is_none())
             .map(|limits| describe_timing_mismatch(&limits.timing, self.timeout_s));
-        let (state, detail) = match (self.armed, &self.failure, mismatch) {
+        let (state, detail) = match (self.armed, &self.failure, timing_mismatch) {
             (Some(_), ..) => (WatchdogState::Armed, name),
             (None, Some((failure, _)), _) => (WatchdogState::Absent, failure.clone()),
             (None, None, Some(why)) => (WatchdogState::Absent, why),
@@ -117,6 +123,7 @@ impl WatchdogWorker {
             keepalive_window: lease.timing.watchdog_keepalive_window(timeout_s),
             previous: None,
         });
+        // The timing has changed, so remember the window that applied until now.
         if limits.timing != lease.timing {
             let previous = limits.effective();
             *limits = KeepaliveLimits {
@@ -125,8 +132,13 @@ impl WatchdogWorker {
                 previous: Some((lease.now, previous)),
             };
         }
-        let sent_since = |since: ClockReading| lease.renewed.is_some_and(|sent| sent.all_reached(since));
-        if limits.previous.is_some_and(|(since, _)| sent_since(since)) {
+        // Forget the old window once a renewal that was sent after the change is confirmed.
+        let renewed_since =
+            |changed_at: ClockReading| lease.renewed.is_some_and(|sent| sent.all_reached(changed_at));
+        if limits
+            .previous
+            .is_some_and(|(changed_at, _)| renewed_since(changed_at))
+        {
             limits.previous = None;
         }
         limits.effective()
@@ -147,6 +159,8 @@ impl WatchdogWorker {
             Err(error) => describe_device_error(&name, &error),
             Ok(effective_s) => {
                 self.armed = Some(epoch);
+                // The device chose another timeout than the requested one. Adopt it, and disarm if it leaves no
+                // keepalive window.
                 if effective_s != self.timeout_s {
                     self.timeout_s = effective_s;
                     self.limits = None;
@@ -166,6 +180,7 @@ impl WatchdogWorker {
         self.failure = Some((failed, lease.now.plus(RETRY_DELAY)));
     }
 
+    /// Disarms the device by closing it. If that fails, the device stays armed.
     fn close(&mut self, why: &str) {
         match self.device.close() {
             Ok(()) => {
@@ -180,6 +195,8 @@ impl WatchdogWorker {
 }
 
 impl KeepaliveLimits {
+    /// Returns the shorter of the current and the previous window, or `None` if the device's timeout does not fit one
+    /// of the two timings.
     fn effective(&self) -> Option<Duration> {
         match self.previous {
             Some((_, previous)) => self

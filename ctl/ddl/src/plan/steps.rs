@@ -1,5 +1,8 @@
-//! Splits scripts into the steps of a rollout, which is a schema change that can be resumed after an interruption. By
-//! default, dangerous statements are first replaced with their safer forms.
+//! Splits scripts into the steps of a rollout, which is a schema change that can be resumed after an interruption.
+//!
+//! By default, `FixedScript` first replaces each dangerous statement with the safer form that the linter suggests (its
+//! fix), which may consist of several statements. `StepBuilder` then makes one step of each explicit transaction, and
+//! one of each statement outside a transaction.
 
 use super::classify::{self, Classification};
 use super::unsupported::Unsupported;
@@ -25,9 +28,11 @@ pub struct PlanError {
     pub reason: String,
 }
 
-/// Returns the steps that run the scripts in the given order.
+/// Returns the steps that run the scripts in the given order. `files` holds the path and text of each script, and
+/// `catalog` describes the existing schema.
 ///
 /// # Errors
+///
 /// Returns one error for each statement that cannot be part of a rollout.
 pub fn plan(
     files: &[(String, String)],
@@ -41,7 +46,7 @@ pub fn plan(
         .zip(&analyzed)
         .map(|((_, text), file)| FixedScript::new(text, file, options.as_written))
         .collect();
-    let texts: Vec<(String, String)> = files
+    let fixed_files: Vec<(String, String)> = files
         .iter()
         .zip(&fixed_scripts)
         .map(|((path, _), fixed_script)| (path.clone(), fixed_script.text.clone()))
@@ -50,8 +55,9 @@ pub fn plan(
     let mut errors = Vec::new();
     // The schema as it will be when the current statement runs.
     let mut evolving_catalog = catalog.clone();
+    // File number 0 stands for the existing schema, so this marks the objects created from here on as new.
     evolving_catalog.file = 1;
-    for (file, fixed_script) in lint(&texts, catalog.clone(), &options.lint)
+    for (file, fixed_script) in lint(&fixed_files, catalog.clone(), &options.lint)
         .iter()
         .zip(&fixed_scripts)
     {
@@ -73,11 +79,12 @@ impl FixedScript {
             text: String::new(),
             spans: Vec::new(),
         };
-        let mut at = 0;
+        // Copy the text between statements unchanged, and each statement either unchanged or as its fix.
+        let mut copied_up_to = 0;
         for AnalyzedStatement { statement, verdict } in &file.statements {
             fixed_script
                 .text
-                .push_str(script.get(at..statement.start).unwrap_or_default());
+                .push_str(script.get(copied_up_to..statement.start).unwrap_or_default());
             let begin = fixed_script.text.len();
             let fix = verdict
                 .fix
@@ -92,20 +99,23 @@ impl FixedScript {
             fixed_script
                 .spans
                 .push((begin, fixed_script.text.len(), statement.line, fix.is_some()));
-            at = statement.end;
+            copied_up_to = statement.end;
         }
-        fixed_script.text.push_str(script.get(at..).unwrap_or_default());
+        fixed_script
+            .text
+            .push_str(script.get(copied_up_to..).unwrap_or_default());
         fixed_script
     }
 
+    /// Finds the original statement whose span in `text` contains `statement`.
     fn position(&self, statement: &Statement) -> SourcePosition {
-        let at = self.spans.partition_point(|(_, end, ..)| *end <= statement.start);
-        let (line, replaced) = match self.spans.get(at) {
+        let span_index = self.spans.partition_point(|(_, end, ..)| *end <= statement.start);
+        let (line, replaced) = match self.spans.get(span_index) {
             Some((begin, _, line, replaced)) if *begin <= statement.start => (*line, *replaced),
             _ => (statement.line, false),
         };
         SourcePosition {
-            index: at,
+            index: span_index,
             line,
             replaced,
         }
@@ -115,13 +125,15 @@ impl FixedScript {
 /// Identifies the original statement from which a statement of the fixed script comes.
 #[derive(Debug, Clone, Copy)]
 struct SourcePosition {
+    /// The index of the original statement in its script.
     index: usize,
     line: usize,
     replaced: bool,
 }
 
-/// Returns whether every part of a fix can be reverted, up to the last part that existing rows can make fail. The
-/// original statement would have failed without changing anything.
+/// Returns whether a fix can be rolled back if existing rows make it fail, because the original statement would have
+/// failed without changing anything. Rows can fail a constraint validation or a unique index, so every part before the
+/// last of those must be revertible.
 fn is_revertible(fix: &[String]) -> bool {
     let parts = script(&fix.join("\n")).statements;
     let last_fallible = parts.iter().rposition(|part| match &part.kind {
@@ -169,6 +181,8 @@ impl<'a> StepBuilder<'a> {
         }
     }
 
+    /// Appends the script's steps to `steps` and its errors to `errors`, and applies its statements to `catalog`. With
+    /// `lint.transaction`, the whole script is one transaction.
     fn build(mut self, catalog: &mut Catalog, steps: &mut Vec<Step>, errors: &mut Vec<PlanError>) {
         if self.options.lint.transaction {
             self.open = Some(self.empty_step(1));
@@ -258,6 +272,7 @@ impl<'a> StepBuilder<'a> {
                 return Ok(());
             }
             StatementKind::Query { .. } if statement.sql.contains("set_config(") => {
+                // Treat `set_config` as a session-wide `SET` of an unknown parameter.
                 self.apply_setting(&statement.sql, "", false);
                 return Ok(());
             }
@@ -266,6 +281,7 @@ impl<'a> StepBuilder<'a> {
         self.add_statement(analyzed, catalog, position, steps)
     }
 
+    /// Adds a `SET` statement to the open transaction, if any, and to all later steps unless it is `local`.
     fn apply_setting(&mut self, sql: &str, name: &str, local: bool) {
         // The rollout controls lock and statement timeouts itself.
         if matches!(name, "lock_timeout" | "statement_timeout" | "transaction_timeout") {
@@ -326,6 +342,8 @@ impl<'a> StepBuilder<'a> {
             .extend(verdict.rewrites.iter().map(Name::display_name));
         step.scans.extend(verdict.scans.iter().map(Name::display_name));
         if in_transaction {
+            // Undo statements run in reverse order. One irreversible statement makes the whole transaction
+            // irreversible.
             match undo_sql {
                 Some(undo) if self.open_undoable => step.undo.insert(0, undo),
                 _ => {
@@ -336,8 +354,9 @@ impl<'a> StepBuilder<'a> {
             self.open = Some(step);
         } else {
             step.undo.extend(undo_sql);
+            // Count the preceding steps that come from the same original statement.
             self.parts = match self.parts {
-                (at, count) if at == position.index => (at, count + 1),
+                (statement_index, count) if statement_index == position.index => (statement_index, count + 1),
                 _ => (position.index, 0),
             };
             step.parts_before = self.parts.1;

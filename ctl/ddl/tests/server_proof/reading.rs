@@ -26,6 +26,8 @@ fn check(sql: &str) -> AnalyzedFile {
 fn identifiers_match_the_system_catalog() {
     on_each_version(async |server| {
         let client = server.connect().await.expect("a connection should be available");
+        // The linter must derive the same table, index and sequence names as the server, from names that are too long,
+        // quoted, not ASCII, or written with Unicode escapes.
         for name in [
             &"N".repeat(64),
             &"é".repeat(40),
@@ -82,6 +84,7 @@ fn identifiers_match_the_system_catalog() {
             let analyzed = analyzed(server.version, &setup, &sql);
             let failures = differences(&analyzed, &trace, false);
             assert!(failures.is_empty(), "{sql}: {failures:?}");
+            // The safer SQL that the findings suggest must run too.
             for step in analyzed
                 .verdict
                 .findings
@@ -123,6 +126,7 @@ fn pasted_characters_are_named_and_rejected_as_by_the_server() {
                     .iter()
                     .any(|analyzed| report::parse_failure(analyzed).is_some());
                 let text = report::text(&[file]);
+                // The linter must reject exactly what the server rejects, and name the character where required.
                 if rejected != server.trace(&client, &sql).await.is_err()
                     || named != text.contains(&format!("U+{:04X}", u32::from(c)))
                 {
@@ -140,6 +144,8 @@ fn a_foreign_key_on_a_new_table_scans_only_if_it_has_rows() {
     on_each_version(async |server| {
         let client = server.connect().await.expect("a connection should be available");
         server.prepare(&client, SETUP).await.expect("the SQL should run");
+        // Each case creates the table `n`, with or without rows, and then changes it. The linter must predict whether
+        // the change scans a table.
         for (definition, change) in [
             ("(a int)", ADD),
             ("(a int); INSERT INTO t VALUES (1)", ADD),
@@ -180,10 +186,11 @@ fn portable_fixes_run_on_every_version_and_create_the_same_constraints() {
             ("ALTER TABLE m ADD FOREIGN KEY (a) REFERENCES p;", 0),
             ("ALTER TABLE m DETACH PARTITION m1;", 0),
         ] {
-            let (new, count) = apply_fixes(sql, &check(sql));
-            assert_eq!(count, fixes, "{new}");
+            let (fixed_sql, count) = apply_fixes(sql, &check(sql));
+            assert_eq!(count, fixes, "{fixed_sql}");
+            // Run the original and the fixed script from the same setup, and compare the resulting constraints.
             let mut results = Vec::new();
-            for script in [sql, &new] {
+            for script in [sql, &fixed_sql] {
                 server.prepare(&client, SETUP).await.expect("the SQL should run");
                 for step in split(script) {
                     client.batch_execute(step.text).await.expect(step.text);
@@ -192,7 +199,7 @@ fn portable_fixes_run_on_every_version_and_create_the_same_constraints() {
                     WHERE connamespace = 'public'::regnamespace ORDER BY 1, 2";
                 results.push(rows(&client, query).await.expect("the query should succeed"));
             }
-            assert_eq!(results[0], results[1], "{new}");
+            assert_eq!(results[0], results[1], "{fixed_sql}");
         }
     });
 }

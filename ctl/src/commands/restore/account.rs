@@ -14,21 +14,21 @@ impl Account {
     /// Chooses `--os-user`, then `postgres.os_user`, then `postgres`. Returns `None` if the caller is not root and
     /// therefore runs the server.
     pub(super) fn resolve(
-        option: Option<&str>,
+        os_user_option: Option<&str>,
         configured: Option<&str>,
     ) -> Result<Option<Account>, Failure> {
-        let name = option.or(configured).unwrap_or("postgres");
+        let name = os_user_option.or(configured).unwrap_or("postgres");
         let user = User::from_name(name).ok().flatten();
         let caller = Uid::effective();
         if !caller.is_root() {
-            if option.is_some() && user.is_none_or(|user| user.uid != caller) {
+            if os_user_option.is_some() && user.is_none_or(|user| user.uid != caller) {
                 return Err(Failure::usage(format!(
                     "must be root to restore for user \"{name}\""
                 )));
             }
             return Ok(None);
         }
-        let message = match user {
+        let refusal = match user {
             Some(user) if !user.uid.is_root() => match os_account::register(&user) {
                 Ok(()) => return Ok(Some(Account(user))),
                 Err(error) => error.to_string(),
@@ -38,7 +38,7 @@ impl Account {
         };
         Err(Failure::Refused {
             id: "no-os-user".to_owned(),
-            message,
+            message: refusal,
             hint: "Specify the server's account with --os-user.".to_owned(),
         })
     }
@@ -57,19 +57,21 @@ impl Account {
     /// Creates a directory for this account, or makes it the owner of an existing empty one. `from_backup` means that
     /// the path comes from the backup and not from the user, so it is untrusted.
     pub(super) fn provide_dir(&self, path: &Path, from_backup: bool) -> Result<(), Failure> {
-        let failed = |error: io::Error| {
+        let to_failure = |error: io::Error| {
             Failure::local(format!(
                 "could not create directory \"{}\": {error}",
                 path.display()
             ))
         };
-        let full = path
+        let resolved_path = path
             .canonicalize()
             .or_else(|_| std::path::absolute(path))
-            .map_err(failed)?;
-        let existing = full.ancestors().skip(1).find(|parent| parent.exists());
+            .map_err(to_failure)?;
+        // The account must be able to enter the nearest existing parent. `os_account::scope` tests that with the
+        // account's permissions.
+        let existing_parent = resolved_path.ancestors().skip(1).find(|parent| parent.exists());
         if let Some(parent) =
-            existing.filter(|parent| os_account::scope(|| parent.join(".").metadata()).is_err())
+            existing_parent.filter(|parent| os_account::scope(|| parent.join(".").metadata()).is_err())
         {
             return Err(Failure::Refused {
                 id: "no-place".to_owned(),
@@ -82,13 +84,13 @@ impl Account {
             });
         }
         // Do not resolve symbolic links in the path, because their owners determine whether root may follow them.
-        let absolute = std::path::absolute(path).map_err(failed)?;
+        let absolute = std::path::absolute(path).map_err(to_failure)?;
         let provide = || managed::provide_dir(&absolute);
         let provided = if from_backup {
             managed::at_untrusted_location(&absolute, provide)
         } else {
             provide()
         };
-        provided.map_err(failed)
+        provided.map_err(to_failure)
     }
 }

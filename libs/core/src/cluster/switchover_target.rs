@@ -125,14 +125,16 @@ pub fn check_switchover_target<'a>(
 /// A standby that has just started has not queried the primary yet. Until it has, every slot in the primary's data
 /// directory counts unless it is known to be physical.
 fn missing_slots<'a>(state: &ClusterState, view: &'a ClusterView, node: NodeId) -> Vec<&'a str> {
-    let server = |node| view.reports.get(&node)?.1.pg.as_ref();
-    let Some(standby) = server(node) else {
+    let observation_of = |node| view.reports.get(&node)?.1.pg.as_ref();
+    let Some(standby) = observation_of(node) else {
         return Vec::new();
     };
-    let primary = state.holder.and_then(server);
+    let primary = state.holder.and_then(observation_of);
+    // Use the standby's own list, unless it is still unchecked and the primary's report is available.
     let Some(primary) = primary.filter(|_| standby.missing_slots.unchecked) else {
         return standby.missing_slots.names.iter().map(String::as_str).collect();
     };
+    // The agents' own slots have `SLOT_PREFIX`, and `external_slots` lists other physical slots.
     let is_physical = |name: &String| {
         let external = primary.external_slots.as_ref();
         name.starts_with(SLOT_PREFIX) || external.is_some_and(|slots| slots.contains_key(name))
@@ -190,6 +192,7 @@ pub fn choose_target(
         .data_members()
         .filter(|(node, _)| state.holder != Some(*node))
     {
+        // `rule.k` is the number of standbys that must confirm a commit.
         let is_synchronous = rule.is_some_and(|rule| rule.k > 0 && rule.members.contains(&node))
             || state.replaces_synchronous_target(node);
         if let Some(why) = state.no_failover_reason(node) {
@@ -202,6 +205,7 @@ pub fn choose_target(
             rejections.push(format!("node \"{}\" is not in the synchronous set", member.name));
         } else {
             match check_switchover_target(state, view, &age, node) {
+                // The tuple is the ranking, and the greatest wins. The lowest node ID breaks a tie.
                 Ok(standby) => eligible.push((
                     missing_slots(state, view, node).is_empty(),
                     state.priority(node),

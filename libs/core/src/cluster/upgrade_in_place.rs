@@ -1,6 +1,10 @@
 //! A major upgrade with `pg_upgrade`: clients wait while one node converts this cluster's data directory to the new
 //! version.
 //!
+//! The phases are `Building`, `Ready` once the checks have passed, and then `Stopping`, `Converting` and `Switched`
+//! during the cutover. From there the upgrade is `Finished`, or goes through `RollingBack` to `Aborting`.
+//! `Upgrade::transfer` is set only for this kind of upgrade.
+//!
 //! Only this cluster can serve clients until [`UpgradePhase::Switched`] is in the log, and only the new one afterward.
 //! During the conversion, neither accepts writes. All other nodes keep their old data unchanged, for a rollback.
 
@@ -64,6 +68,7 @@ impl ClusterState {
     #[must_use]
     pub fn stopped_by_upgrade(&self) -> Option<UpgradePhase> {
         use UpgradePhase::{Converting, Finished, RollingBack, Stopping, Switched};
+        // An upgrade without `pg_upgrade` stops this cluster only once it is finished and the new cluster replaces it.
         let is_replaced = |upgrade: &Upgrade| upgrade.options.replaces && upgrade.phase == Finished;
         let upgrade = self
             .upgrade
@@ -112,7 +117,8 @@ impl ClusterState {
             ));
         }
         let needs_backup = upgrade.options.backs_up && !upgrade.accepts(NO_BACKUP);
-        let next = match (request, phase) {
+        let next_phase = match (request, phase) {
+            // These requests are left for the primary's agent to execute.
             (UpgradeRequest::Cutover, Ready) | (UpgradeRequest::Finish, Switched)
                 if request == UpgradeRequest::Cutover || needs_backup =>
             {
@@ -142,7 +148,7 @@ impl ClusterState {
                 return Err(wrong_phase_error("after a cutover", phase));
             }
         };
-        self.enter_upgrade_phase(&id, next, at)
+        self.enter_upgrade_phase(&id, next_phase, at)
     }
 
     /// Starts the conversion once the voters in `released`, a majority, have durably withdrawn their support for the
@@ -173,8 +179,8 @@ impl ClusterState {
         if upgrade.phase != UpgradePhase::RollingBack || !upgrade.ended.insert(node) {
             return Ok(Applied::Unchanged);
         }
-        let ended = upgrade.ended.clone();
-        match self.voters.is_majority(&ended) {
+        let stopped_nodes = upgrade.ended.clone();
+        match self.voters.is_majority(&stopped_nodes) {
             true => self.enter_upgrade_phase(id, UpgradePhase::Aborting, at),
             false => Ok(Applied::Done),
         }

@@ -93,6 +93,7 @@ impl World {
                 if self.new_cluster_serves() {
                     self.violation("the old and the new cluster of an upgrade both accept writes");
                 }
+                // Most commits are small, and two percent are large. The size is in bytes.
                 let size = if self.rng.chance(20) {
                     self.rng.between(1_000, 200_000)
                 } else {
@@ -105,11 +106,11 @@ impl World {
 
     pub fn on_fault_event(&mut self, event: FaultEvent) {
         // Recovery events of earlier faults must not undo the final check's fault.
-        let allowed = matches!(
+        let is_allowed_during_final_check = matches!(
             event,
             FaultEvent::FinalCheckEnds | FaultEvent::TurnedOff { .. } | FaultEvent::PoweredOn { .. }
         );
-        if matches!(self.final_check, FinalCheck::Running { .. }) && !allowed {
+        if matches!(self.final_check, FinalCheck::Running { .. }) && !is_allowed_during_final_check {
             return;
         }
         match event {
@@ -151,6 +152,7 @@ impl World {
                 });
             }
             FaultEvent::Upgrade { node } => self.upgrade(node),
+            // No new fault is injected once the fault phase has ended.
             FaultEvent::Next
             | FaultEvent::Extra
             | FaultEvent::PromoteManually { .. }
@@ -213,11 +215,13 @@ impl World {
                 }
             }
             Fault::Isolate | Fault::OneWay | Fault::CutLink | Fault::Split => self.cut(fault, node, duration),
+            // The loss rate is in thousandths.
             Fault::Lossy => {
                 self.net.loss = self.rng.between(50, 500);
                 self.net.max_delay = self.rng.between(100, 3_000) * MS;
                 self.after(duration, Event::Fault(FaultEvent::HealNet));
             }
+            // Change the rate of the node's clock by up to 8.3 percent. `ppm` is parts per million.
             Fault::Slew => {
                 let ppm = *self.rng.pick(&[-83_000, -20_000, 0, 20_000, 83_000]);
                 let now = self.now;
@@ -242,6 +246,7 @@ impl World {
                 }
                 server.hung_until = self.now + duration;
             }
+            // Restart the agents other than the primary's, but usually spare the Raft leader.
             Fault::RestartOthers => {
                 let holder = self.raft.newest().holder.map(index);
                 for other in (0..self.nodes.len()).filter(|other| Some(*other) != holder) {
@@ -256,8 +261,10 @@ impl World {
             }
             Fault::DiskLoss => self.lose_disk(node),
             Fault::ManualPromotion => self.schedule_manual_promotion(duration),
+            // The next primary will crash. The flag decides whether the other data nodes also lose their disks.
             Fault::NewHolderCrash => self.pending_holder_crash = Some(self.rng.chance(400)),
             Fault::PrimaryHostDown => self.kill_primary_host(),
+            // Keep the primary's server from exiting, and add a fault that leads to stopping it.
             Fault::Unkillable => {
                 if let Some(holder) = self.raft.newest().holder.map(index) {
                     self.nodes[holder].unkillable_until = self.now + 200 * MS + duration;
@@ -278,6 +285,7 @@ impl World {
                 let command = self.new_rollout();
                 self.submit_as_operator(command);
             }
+            // Write 20 MiB in one commit.
             Fault::BulkLoad => {
                 self.commit(node, 20 << 20, CommitOrigin::Client);
             }
@@ -285,6 +293,7 @@ impl World {
             Fault::WalStarvation => self.nodes[node].starved_until = self.now + duration,
             Fault::Misroute => self.misrouted_until = self.now + duration,
             Fault::Datagrams => self.disturb_datagrams(node, duration),
+            // Make three random nodes the voters, sometimes while one node applies the Raft log late.
             Fault::Voters => {
                 if self.rng.chance(500) {
                     self.nodes[node].lag_until = self.now + duration;
@@ -334,10 +343,12 @@ impl World {
         if !sim_node.frozen {
             return;
         }
+        // Remember the time if the whole machine was frozen.
         sim_node.resumed = sim_node.host_frozen.then_some(self.now).or(sim_node.resumed);
         sim_node.frozen = false;
         sim_node.host_frozen = false;
         sim_node.agent_since = self.now;
+        // The server counts as protected again if its lease is still valid.
         if sim_node
             .agent
             .as_ref()
@@ -345,6 +356,7 @@ impl World {
         {
             sim_node.unguarded = false;
         }
+        // Let the guard check the lease before the agent handles its deferred events.
         let deferred = std::mem::take(&mut sim_node.deferred_events);
         self.poll_guard(node);
         self.trace(|| format!("n{} resumes", node + 1));
@@ -385,10 +397,10 @@ impl World {
             1 | 2 => DatagramPolicy::Drop,
             _ => DatagramPolicy::Delay(self.rng.between(20, 700) * MS),
         };
-        let (out, back) = (pick_policy(), pick_policy());
+        let (outgoing, incoming) = (pick_policy(), pick_policy());
         for other in 0..self.nodes.len() {
-            self.net.set_datagram_policy(node, other, out);
-            self.net.set_datagram_policy(other, node, back);
+            self.net.set_datagram_policy(node, other, outgoing);
+            self.net.set_datagram_policy(other, node, incoming);
         }
         if self.rng.chance(500) {
             self.after(duration, Event::Fault(FaultEvent::HealNet));
@@ -406,9 +418,9 @@ impl World {
                 }
             }
             Fault::OneWay => {
-                let out = self.rng.chance(500);
+                let cuts_outgoing = self.rng.chance(500);
                 for other in 0..count {
-                    if out {
+                    if cuts_outgoing {
                         self.net.cut(node, other);
                     } else {
                         self.net.cut(other, node);
@@ -422,6 +434,7 @@ impl World {
                     self.net.cut(other, node);
                 }
             }
+            // `Fault::Split` divides the nodes into two random groups.
             _ => {
                 let partition: Vec<bool> = (0..count).map(|_| self.rng.chance(500)).collect();
                 for a in 0..count {

@@ -1,6 +1,10 @@
 //! A model of PostgreSQL that tracks only WAL positions. It starts, streams, promotes, commits, waits for synchronous
 //! standbys and crashes like a real server.
 //!
+//! Each node has a `Server`. Whatever takes time is a `Step`, which `server_after` schedules and `on_server` executes.
+//! The agent writes its settings to an include file, and they take effect only when the server starts or reloads. A
+//! `node` is an index into `World::nodes`; `id` and `index` convert between that and a `NodeId`.
+//!
 //! An epoch is one term of a primary. A `Mutant` or a `Defect` is a deliberate bug that the simulator must detect.
 
 use crate::clock::{MS, Time};
@@ -42,6 +46,7 @@ pub struct SyncNames {
 }
 
 impl SyncNames {
+    /// Parses text such as `ANY 1 ("n2_e5", "n3_e5")`. Empty text requires no standby.
     pub fn parse(text: &str) -> SyncNames {
         let names = text.split('"').skip(1).step_by(2).map(str::to_owned).collect();
         let k = text.strip_prefix("ANY ").and_then(|rest| rest.split(' ').next());
@@ -82,6 +87,7 @@ pub struct Sender {
     pub sent: u64,
     /// When the last WAL message arrives at the standby. Later messages cannot overtake it.
     pub last_arrival: Time,
+    /// The `synchronous_standby_names` that this WAL sender has loaded.
     pub conf: Rc<SyncNames>,
     /// A configuration reload that was signaled but not yet processed.
     pub pending: Option<(Time, Rc<SyncNames>)>,
@@ -140,12 +146,17 @@ pub struct Server {
     pub generation: u64,
     pub run: RunState,
     pub data: Option<Data>,
+    /// The upstream in effect, with its node index.
     pub upstream: Option<(usize, Upstream)>,
+    /// The `synchronous_standby_names` that the postmaster has loaded.
     pub names: Rc<SyncNames>,
     /// The contents of the include file.
     file: Option<IncludeFile>,
+    /// The other settings in the include file, which a reload copies to `options`.
     file_options: Options,
+    /// The settings in effect.
     pub options: Options,
+    /// The WAL that was received but not replayed yet.
     pub backlog: Backlog,
     /// The server streams from another cluster, which this one follows as a standby cluster.
     pub streams_from_source: bool,
@@ -163,6 +174,7 @@ pub struct Server {
     pub manually_promoted_at: Option<Time>,
     /// The server was killed but keeps serving, at most until this clock reading.
     pub serves_until: Option<ClockReading>,
+    /// The server does not respond from this time until `hung_until`.
     pub hung_since: Time,
     pub hung_until: Time,
     /// Only the postmaster is dead. The sessions continue until this time.
@@ -249,6 +261,7 @@ impl Server {
 }
 
 impl World {
+    /// Returns the upstream in `conf` with its node index, or `None` unless it is a node of this cluster.
     fn upstream_of(&self, conf: &Conf) -> Option<(usize, Upstream)> {
         let mut upstream = conf.upstream.clone()?;
         if self.mutant == Some(Mutant::NameWithoutEpoch) {
@@ -258,6 +271,7 @@ impl World {
         Some((index(NodeId(number)), upstream))
     }
 
+    /// Returns the settings in `conf`. With `Defect::PromotionAdmitsClients`, only a primary refuses clients.
     fn options_of(&self, node: usize, conf: &Conf) -> Options {
         Options {
             apply_delay: conf.apply_delay_ms * MS,
@@ -269,6 +283,7 @@ impl World {
         }
     }
 
+    /// Returns the `synchronous_standby_names` in `conf`, as altered by any mutant.
     fn names_of(&self, conf: &Conf) -> SyncNames {
         let mut names = SyncNames::parse(&conf.synchronous_standby_names);
         match self.mutant {
@@ -287,6 +302,7 @@ impl World {
         names
     }
 
+    /// Starts the server as a standby after a random delay. Does nothing if it has no data or still has processes.
     pub fn start_server(&mut self, node: usize, conf: &Conf) {
         if self.nodes[node].disk.broken {
             self.violation(&format!(
@@ -363,6 +379,7 @@ impl World {
         self.server_after(node, 8_000 * MS, Step::OrphansExit);
     }
 
+    /// Executes a scheduled event of the node's server.
     pub fn on_server(&mut self, node: usize, step: Step) {
         match step {
             Step::Started => {
@@ -407,6 +424,7 @@ impl World {
         }
     }
 
+    /// Completes a promotion: the standby begins `timeline` as a new branch of the WAL, and becomes writable.
     fn promoted(&mut self, node: usize, epoch: Epoch, timeline: TimelineId) {
         let server = &self.nodes[node].server;
         let (RunState::Standby, Some(data)) = (server.run, server.data) else {
@@ -455,6 +473,7 @@ impl World {
             server.receiver = None;
             server.upstream = upstream;
         }
+        // The rest applies a change of `synchronous_standby_names`.
         if server.names == names {
             return;
         }

@@ -50,6 +50,7 @@ fn archiving(mut report: NodeReport) -> NodeReport {
     report
 }
 
+/// Returns the reports of a healthy cluster. The standby n2 is caught up, and n3 is slightly behind.
 fn reports() -> Vec<NodeReport> {
     vec![
         archiving(healthy_holder(
@@ -62,6 +63,7 @@ fn reports() -> Vec<NodeReport> {
     ]
 }
 
+/// Returns what the coordinator sees at the wall-clock time `wall`.
 fn view_at<'a>(state: &'a ClusterState, reports: Vec<NodeReport>, wall: WallTime) -> CoordinatorView<'a> {
     let mut view = coordinator_view(N1, state, reports);
     view.wall = wall;
@@ -78,6 +80,7 @@ fn changes(view: &CoordinatorView<'_>) -> Vec<JobCommand> {
     changes.collect()
 }
 
+/// Returns the job that the coordinator proposes to assign. Panics if it proposes anything else.
 #[track_caller]
 fn claim(view: &CoordinatorView<'_>) -> JobRun {
     match changes(view).as_slice() {
@@ -90,6 +93,7 @@ fn apply(state: &mut ClusterState, change: JobCommand) -> Result<Applied, Reject
     state.apply(&Command::Job(Box::new(change)))
 }
 
+/// Returns the command that reports the end of `job`.
 fn ended(job: &JobRun, outcome: JobOutcome, at: WallTime) -> JobCommand {
     JobCommand::End {
         record: JobRecord {
@@ -179,15 +183,20 @@ fn reassigns_job_of_lost_node() {
             .filter(|report| report.node != N2)
             .collect::<Vec<_>>()
     };
-    let silent = |since: u64| {
+    // Returns a view in which n2 has not reported its job for this many milliseconds. After 30 seconds, the job is
+    // lost.
+    let view_after_silence = |silent_ms: u64| {
         let mut view = view_at(&state, without_n2(), after(2 * MINUTE));
         view.memory
             .job_unreported_since
-            .insert(JobKind::Backup, MonoTime(NOW.0 - since));
+            .insert(JobKind::Backup, MonoTime(NOW.0 - silent_ms));
         view
     };
-    assert!(changes(&silent(29_000)).is_empty(), "the node may still return");
-    let lost = changes(&silent(30_000));
+    assert!(
+        changes(&view_after_silence(29_000)).is_empty(),
+        "the node may still return"
+    );
+    let lost = changes(&view_after_silence(30_000));
     assert!(
         matches!(&lost[..], [JobCommand::End { record }] if record.outcome == JobOutcome::Lost && record.id == job.id),
         "{lost:?}"
@@ -199,6 +208,7 @@ fn reassigns_job_of_lost_node() {
         changes(&view_at(&state, without_n2(), after(2 * MINUTE + 1))).is_empty(),
         "the retry must be delayed"
     );
+    // After the delay, the other standby gets the job.
     let second = claim(&view_at(&state, without_n2(), after(4 * MINUTE)));
     assert_eq!((second.node, second.attempt, second.due), (N3, 2, DUE));
     assert_ne!(second.id, job.id);
@@ -225,6 +235,7 @@ fn sealed_claim_has_longer_timeout() {
     let (kind, id, node) = (job.kind, job.id.clone(), job.node);
     apply(&mut state, JobCommand::Claim { job }).expect("claimed");
     apply(&mut state, JobCommand::Seal { kind, id, node }).expect("sealed");
+    // A minute without a report would end a claim that is not sealed.
     let mut view = view_at(&state, reports(), after(2 * MINUTE));
     view.memory
         .job_unreported_since
@@ -236,6 +247,7 @@ fn sealed_claim_has_longer_timeout() {
 fn failed_job_retries_elsewhere_up_to_limit() {
     let mut state = scheduled(|_| ());
     let mut wall = after(MINUTE);
+    // Five attempts fail, after which the run is skipped.
     let mut nodes = Vec::new();
     for _ in 0..5 {
         let job = claim(&view_at(&state, reports(), wall));
@@ -259,7 +271,7 @@ fn failed_job_retries_elsewhere_up_to_limit() {
 #[test]
 fn backup_uses_primary_only_if_allowed() {
     // Returns reports in which the standby `node` is unsuitable for the reason `why`. `N1` stands for both standbys.
-    let bad = |node: NodeId, why: &str| -> Vec<NodeReport> {
+    let with_unsuitable = |node: NodeId, why: &str| -> Vec<NodeReport> {
         let mut all = reports();
         for report in all.iter_mut().filter(|report| {
             if node == N1 {
@@ -278,17 +290,32 @@ fn backup_uses_primary_only_if_allowed() {
         }
         all
     };
+    // If one standby is unsuitable, the other takes the backup.
     let state = scheduled(|settings| settings.backup_lag_bytes = 100);
     assert_eq!(
-        claim(&view_at(&state, bad(N2, "no repository"), after(MINUTE))).node,
+        claim(&view_at(
+            &state,
+            with_unsuitable(N2, "no repository"),
+            after(MINUTE)
+        ))
+        .node,
         N3
     );
     assert_eq!(
-        claim(&view_at(&state, bad(N2, "does not stream"), after(MINUTE))).node,
+        claim(&view_at(
+            &state,
+            with_unsuitable(N2, "does not stream"),
+            after(MINUTE)
+        ))
+        .node,
         N3
     );
-    assert_eq!(claim(&view_at(&state, bad(N2, "behind"), after(MINUTE))).node, N3);
-    let early = view_at(&state, bad(N1, "behind"), after(MINUTE));
+    assert_eq!(
+        claim(&view_at(&state, with_unsuitable(N2, "behind"), after(MINUTE))).node,
+        N3
+    );
+    // If both are behind, the backup waits at first, and has moved to the primary by the eleventh minute.
+    let early = view_at(&state, with_unsuitable(N1, "behind"), after(MINUTE));
     assert!(changes(&early).is_empty());
     let reason = decide(&early).reasons.pop().expect("the decision has a reason");
     assert!(
@@ -297,20 +324,34 @@ fn backup_uses_primary_only_if_allowed() {
         reason.found
     );
     assert_eq!(
-        claim(&view_at(&state, bad(N1, "behind"), after(11 * MINUTE))).node,
+        claim(&view_at(
+            &state,
+            with_unsuitable(N1, "behind"),
+            after(11 * MINUTE)
+        ))
+        .node,
         N1
     );
+    // With `standby-only`, the primary is not used even then.
     let standby_only = scheduled(|settings| {
         settings.backup_lag_bytes = 100;
         assert!(settings.assign("backup_from", "standby-only").is_ok());
     });
-    assert!(changes(&view_at(&standby_only, bad(N1, "behind"), after(11 * MINUTE))).is_empty());
+    assert!(
+        changes(&view_at(
+            &standby_only,
+            with_unsuitable(N1, "behind"),
+            after(11 * MINUTE)
+        ))
+        .is_empty()
+    );
+    // With `any`, the primary is used without waiting.
     let any_node = scheduled(|settings| {
         settings.backup_lag_bytes = 100;
         assert!(settings.assign("backup_from", "any").is_ok());
     });
     assert_eq!(
-        claim(&view_at(&any_node, bad(N1, "behind"), after(MINUTE))).node,
+        claim(&view_at(&any_node, with_unsuitable(N1, "behind"), after(MINUTE))).node,
         N1
     );
 }
@@ -473,6 +514,7 @@ fn requested_job_retries_until_it_succeeds() {
         "a second request must change nothing"
     );
     let mut wall = after(MINUTE);
+    // Unlike a scheduled run, a request is not given up after five failures.
     for attempt in 1..=8 {
         let job = claim(&view_at(&state, reports(), wall));
         assert_eq!((job.due, job.attempt), (after(0), attempt));

@@ -1,5 +1,8 @@
 //! Tests that the new cluster of a major upgrade inherits the operator's changes to the old one, and the reverse in a
 //! rollback.
+//!
+//! The two clusters run side by side, each with its own replicated state. The old one sends its settings, tags and
+//! credentials to the new one in a `Predecessor` message. The cutover moves the clients to the new cluster.
 
 use crate::fixtures::{N2, N3, request, serving};
 use agent_core::cluster::{
@@ -10,6 +13,7 @@ use agent_core::time::WallTime;
 
 const AT: WallTime = WallTime(5);
 
+/// Applies a command that must be accepted. Past requests are forgotten first, so that request IDs can be reused.
 fn apply(state: &mut ClusterState, command: &Command) {
     state.requests.clear();
     state.apply(command).expect("accepted");
@@ -132,6 +136,7 @@ fn inherits_changes_in_order_and_keeps_local_ones() {
     assert!(new.tags.is_empty() && new.credentials.revoked.contains_key("ann"));
 }
 
+/// STONITH is the setting that lets a cluster power off a failed primary's machine.
 #[test]
 fn only_the_cluster_with_the_clients_inherits_stonith() {
     let (mut old, mut new) = clusters();
@@ -164,6 +169,7 @@ fn a_rollback_keeps_what_was_changed_on_the_new_cluster() {
         &mut old,
         UpgradeUpdate::Adopt(inherited, Box::new(new.inheritance(true))),
     );
+    // The old cluster now has the changed setting, and both revocations.
     assert_eq!((old.settings.dump_keep, old.credentials.revoked.len()), (3, 2));
 }
 
@@ -175,7 +181,9 @@ fn old_standbys_bypass_forwarded_ports_until_replaced() {
     update(&mut old, UpgradeUpdate::ForwardPorts(true));
     assert_eq!(port(&old), base_port);
     cut_over(&mut old);
-    // The old port now forwards to the new cluster, so the old servers replicate on another one.
+
+    // The old port now forwards to the new cluster, so the old servers replicate on another one: the old port plus
+    // twice the `port_offset` of 1.
     assert_eq!((port(&old), old.stopped_by_upgrade()), (base_port + 2, None));
     reach(
         &mut old,
@@ -188,6 +196,7 @@ fn old_standbys_bypass_forwarded_ports_until_replaced() {
 #[test]
 fn upgrade_from_older_release_keeps_new_settings() {
     let (mut old, mut new) = clusters();
+    // An upgrade that an older release started has no options.
     old.upgrade.as_mut().expect("an upgrade").options = UpgradeOptions::default();
     set(&mut new, "dump_keep", "3");
     revoke(&mut old, "ann");

@@ -1,5 +1,9 @@
 //! Compresses the parts of a backup (the numbered objects that hold its content) and uploads them in parallel to every
 //! repository, in bounded memory.
+//!
+//! Each part gets a task, which first encodes it (compresses and encrypts it) and then uploads it.
+//! `MAX_UNCOMPRESSED_PARTS` limits the memory of the first stage, and `UPLOAD_BYTES` that of the second. Results are
+//! collected in the order of the parts.
 
 use crate::backup::backup_metadata::Part;
 use crate::backup::blocks::FinishedPart;
@@ -48,8 +52,8 @@ impl UploadTargets {
         name: &str,
         content: Bytes,
     ) -> Result<EncodedObject, Error> {
-        let hashed = content.clone();
-        let hash = tokio::task::spawn_blocking(move || hash(&hashed)).await;
+        let content_to_hash = content.clone();
+        let hash = tokio::task::spawn_blocking(move || hash(&content_to_hash)).await;
         let hash = hash.map_err(|error| self.refused(error))?;
         let mut objects = Vec::new();
         for repository in self.repositories.iter() {
@@ -81,6 +85,7 @@ impl UploadTargets {
         Ok(encoded.hash)
     }
 
+    /// Creates an error that names this backup.
     pub(crate) fn refused(&self, why: impl Into<Refusal>) -> Error {
         Error::refused(format!("backup \"{}\"", self.id), why)
     }
@@ -148,6 +153,7 @@ impl Uploads {
         targets: &UploadTargets,
         finished: FinishedPart,
     ) -> Result<Option<Vec<u8>>, Error> {
+        // Collect the uploads that have finished, and wait for the oldest while the queue is full.
         while self.in_flight.len() >= MAX_UPLOADS
             || self.in_flight.front().is_some_and(JoinHandle::is_finished)
         {
@@ -210,7 +216,7 @@ async fn store_part(
     shared: Arc<Shared>,
     number: usize,
     finished: FinishedPart,
-    compressing: Option<OwnedSemaphorePermit>,
+    compressing_permit: Option<OwnedSemaphorePermit>,
 ) -> Result<(Part, u64), Error> {
     let UploadTargets { incarnation, id, .. } = &targets;
     let (bytes, content) = (finished.content.len() as u64, Bytes::from(finished.content));
@@ -227,11 +233,12 @@ async fn store_part(
             finished.index.into(),
         )
         .await?;
-    // Reserve memory for the upload before releasing the `compressing` permit, so that the part always counts against
-    // one of the limits.
-    let size: usize = part.objects.iter().map(Bytes::len).sum();
-    let size = u32::try_from(size).unwrap_or(u32::MAX).min(UPLOAD_BYTES);
-    let _memory = shared.upload_bytes.acquire_many(size).await;
+    // Reserve memory for the upload before releasing `compressing_permit`, so that the part always counts against one
+    // of the limits.
+    let encoded_bytes: usize = part.objects.iter().map(Bytes::len).sum();
+    let encoded_bytes = u32::try_from(encoded_bytes).unwrap_or(u32::MAX).min(UPLOAD_BYTES);
+    let _memory = shared.upload_bytes.acquire_many(encoded_bytes).await;
+    // Recycle the uncompressed buffer if nothing else refers to it.
     if let Ok(buffer) = content.try_into_mut() {
         shared
             .spare_buffers
@@ -239,7 +246,7 @@ async fn store_part(
             .unwrap_or_else(PoisonError::into_inner)
             .push(buffer.into());
     }
-    drop(compressing);
+    drop(compressing_permit);
     // The index is written second, so an index always describes the part of the same number.
     let stored = targets.upload(&part).await? + targets.upload(&index).await?;
     let (hash, index) = (part.hash, Some(index.hash));

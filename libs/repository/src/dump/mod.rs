@@ -170,6 +170,7 @@ impl DumpWriter {
             let bytes = repository
                 .create_unique(key.clone(), Kind::Part, &name, content, content_hash.clone())
                 .await?;
+            // The stored size is that of one copy, so only the first repository counts.
             if index == 0 {
                 self.dump.stored_bytes += bytes;
             }
@@ -210,10 +211,13 @@ pub async fn dumps(repository: &Repository, incarnation: &IncarnationKey) -> Res
     Ok(found)
 }
 
-/// Deletes the dumps whose IDs begin with `prefix`, except those of the newest `keep` runs. Also deletes such dumps if
-/// they are unfinished and were last written before `abandoned_before_ms`. Returns the number deleted.
+/// Deletes old dumps among those whose IDs begin with `prefix`, and returns the number deleted.
+///
+/// A run is one execution of the dump schedule, which writes one dump per database. The finished dumps of the newest
+/// `keep` runs are kept. An unfinished dump is deleted if it was last written before `abandoned_before_ms`.
 ///
 /// # Errors
+///
 /// Fails if listing or deleting fails. The next call resumes.
 pub async fn expire_dumps(
     repository: &Repository,
@@ -222,7 +226,7 @@ pub async fn expire_dumps(
     keep: usize,
     abandoned_before_ms: i64,
 ) -> Result<u64, Error> {
-    // The IDs of one run share three components: the prefix, the due time and the attempt number.
+    // An ID such as `dump-3-2-shop-0` belongs to the run `dump-3-2`: the prefix, the due time and the attempt number.
     let run = |id: &str| id.splitn(4, '-').take(3).collect::<Vec<_>>().join("-");
     let finished = dumps(repository, incarnation).await?;
     let mut kept_runs: Vec<String> = Vec::new();
@@ -245,6 +249,7 @@ pub async fn expire_dumps(
             *written_ms = (*written_ms).max(object.modified_ms);
         }
     }
+    // Choose the expired dumps, and delete their metadata and data keys.
     let keys = repository.list(&incarnation.keys()).await?;
     for (id, written_ms) in last_written {
         let is_expired = match is_finished(&id) {
@@ -261,6 +266,7 @@ pub async fn expire_dumps(
             deleted.insert(id);
         }
     }
+    // Finally, delete the parts of the expired dumps.
     for object in &listed {
         if id_of(&object.key).is_some_and(|id| deleted.contains(&id)) {
             repository.delete(&object.key).await?;
@@ -328,6 +334,7 @@ mod tests {
                 writer.finish(ended_ms).await.expect("finish the dump");
             }
         };
+        // Write three scheduled runs and a manual dump, oldest first, and then an unfinished dump.
         for (number, id) in [
             "dump-1-1-shop-0",
             "dump-1-1-globals-1",
@@ -357,6 +364,7 @@ mod tests {
             let creation = repository.store.create(&key, object);
             creation.await.expect("create the data key");
         }
+        // Keep two runs, and treat no unfinished dump as abandoned. Both dumps of the run `dump-1-1` are deleted.
         let deleted = expire_dumps(&repository, &incarnation, "dump-", 2, 0)
             .await
             .expect("expire the dumps");
@@ -374,6 +382,7 @@ mod tests {
             remaining().await,
             ["by-hand", "dump-2-1-shop-0", "dump-3-2-a-b-0"]
         );
+        // Keep one run, and treat every unfinished dump as abandoned.
         let deleted = expire_dumps(&repository, &incarnation, "dump-", 1, i64::MAX)
             .await
             .expect("expire the dumps");
@@ -383,6 +392,7 @@ mod tests {
             .list(&incarnation.dumps())
             .await
             .expect("list the dump objects");
+        // Each of the two remaining dumps has one part and its metadata.
         assert_eq!(objects.len(), 4, "{objects:?}");
     }
 }

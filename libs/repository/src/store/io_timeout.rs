@@ -42,8 +42,8 @@ impl CallLimiter {
         }
     }
 
-    /// Runs `work` and waits for it for at most `deadline`. After a timeout, the work continues in the background and
-    /// keeps its permit.
+    /// Runs `work`. Waits for at most `deadline` for a permit, and then for at most `deadline` again for the result.
+    /// After a timeout, work that has started continues in the background and keeps its permit.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         deadline: Duration,
@@ -52,26 +52,29 @@ impl CallLimiter {
         self.check_not_hung()?;
         // The spawned task acquires the permit. A caller that is not being polled, as in a buffered stream, would hold
         // it without using it.
-        let (mut started, has_started) = oneshot::channel();
+        // The task signals on this channel once it has a permit, and gives up if the caller has stopped waiting.
+        let (mut start_sender, start_receiver) = oneshot::channel();
         let limiter = self.clone();
         let mut task = tokio::spawn(async move {
             // Hold the permit for as long as the call occupies a thread.
             let _permit = tokio::select! {
                 permit = limiter.permits.acquire() => permit,
-                () = started.closed() => return None,
+                () = start_sender.closed() => return None,
             };
             // Another call may have become overdue while this one waited for a permit.
             limiter.check_not_hung().ok()?;
-            started.send(()).ok()?;
+            start_sender.send(()).ok()?;
             Some(work.await)
         });
-        if !matches!(tokio::time::timeout(deadline, has_started).await, Ok(Ok(()))) {
+        // If the work does not start in time, report the blocked calls if there are any, or else a timeout.
+        if !matches!(tokio::time::timeout(deadline, start_receiver).await, Ok(Ok(()))) {
             self.check_not_hung()?;
             return Err(IoTimeoutError::TimedOut);
         }
         match tokio::time::timeout(deadline, &mut task).await {
             Ok(result) => result.ok().flatten().ok_or(IoTimeoutError::TimedOut),
             Err(_) => {
+                // Count the call as overdue until it returns.
                 let overdue = Arc::clone(&self.overdue);
                 overdue.fetch_add(1, Ordering::Relaxed);
                 tokio::spawn(async move {
@@ -102,6 +105,7 @@ pub(crate) async fn probe_directory<T: Send + 'static>(
     if overdue().contains(path) {
         return Err(IoTimeoutError::Unresponsive(1));
     }
+    // The flag is accessed under the lock of `OVERDUE`, so a probe that ends just after its timeout is not left listed.
     let is_done = Arc::new(AtomicBool::new(false));
     let (done_flag, probed_path) = (Arc::clone(&is_done), path.to_owned());
     let task = tokio::task::spawn_blocking(move || {
@@ -113,6 +117,7 @@ pub(crate) async fn probe_directory<T: Send + 'static>(
     });
     match tokio::time::timeout(deadline, task).await {
         Ok(Ok(found)) => Ok(found),
+        // The probe panicked or was canceled.
         Ok(Err(_)) => Err(IoTimeoutError::TimedOut),
         Err(_) => {
             let mut overdue = overdue();

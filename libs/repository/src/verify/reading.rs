@@ -1,8 +1,11 @@
 //! Reads objects for verification, and parses the archives of base backups.
 //!
 //! A backup is stored in numbered objects, called parts. They form a tar archive, unless the backup is packed: its
-//! parts then hold only changed blocks. The defect `Unsound` means that an object is stored as written, but is not
-//! valid.
+//! parts then hold only changed blocks. A part may have a block index, a separate object with the hashes of its blocks.
+//!
+//! `Verifier::run` first checks each object that can be checked alone, such as a WAL segment. It then reads the parts
+//! of each selected backup in order, and checks the backup as a whole. The defect `Unsound` means that an object is
+//! stored as written, but is not valid.
 
 use super::files::ManifestChecker;
 use super::pages::{PageCheckResult, PageChecker};
@@ -34,8 +37,10 @@ pub(super) struct Verifier<'a, P> {
     pub incarnation: &'a IncarnationKey,
     /// The total number of stored bytes to read.
     pub total_bytes: u64,
+    /// Called after each object with the stored bytes read so far and `total_bytes`.
     pub progress: P,
     pub report: VerifyReport,
+    /// The defects found so far, which become part of `report` at the end.
     pub found: Findings,
     /// Used to recognize the last segment of a timeline, which is incomplete.
     pub histories: Vec<TimelineHistory>,
@@ -44,19 +49,21 @@ pub(super) struct Verifier<'a, P> {
 }
 
 impl<P: FnMut(u64, u64)> Verifier<'_, P> {
-    /// Verifies the objects `chosen`, and parses the archives of the backups `archives`.
+    /// Verifies `chosen_objects`. Those that are parts of `backups` are verified together with the rest of their
+    /// backup.
     pub(super) async fn run(
         mut self,
-        chosen: &[&ListedObject],
-        archives: &[&BackupMetadata],
+        chosen_objects: &[&ListedObject],
+        backups: &[&BackupMetadata],
     ) -> VerifyReport {
-        let mut in_archives = BTreeSet::new();
-        for entry in archives {
-            in_archives.extend((0..entry.parts.len()).map(|number| self.incarnation.part(&entry.id, number)));
+        // Separate the parts of those backups from the objects that are checked alone.
+        let mut part_keys = BTreeSet::new();
+        for backup in backups {
+            part_keys.extend((0..backup.parts.len()).map(|number| self.incarnation.part(&backup.id, number)));
         }
-        let (parts, standalone): (Vec<&&ListedObject>, Vec<&&ListedObject>) = chosen
+        let (parts, standalone): (Vec<&&ListedObject>, Vec<&&ListedObject>) = chosen_objects
             .iter()
-            .partition(|listed| in_archives.contains(&listed.key));
+            .partition(|listed| part_keys.contains(&listed.key));
         let (repository, incarnation) = (self.repository, self.incarnation);
         let standalone: Vec<(String, u64)> = standalone
             .into_iter()
@@ -84,36 +91,37 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
             .iter()
             .map(|listed| (listed.key.as_str(), listed.bytes))
             .collect();
-        for entry in archives {
-            self.verify_archive(entry, &sizes).await;
+        for backup in backups {
+            self.verify_archive(backup, &sizes).await;
         }
         self.report.findings = self.found.found.into_values().collect();
         self.report
     }
 
-    /// Checks the records of a segment. `before` is the record that continues from the previous segment. Returns the
-    /// record that continues in the next segment, if any.
+    /// Checks the records of a segment. `continued_record` is the record that continues from the previous segment.
+    /// Returns the record that continues in the next segment, if any.
     fn check_wal(
         &mut self,
         key: &str,
         segment: Segment,
         content: &[u8],
-        before: Option<(TimelineId, OpenRecord)>,
+        continued_record: Option<(TimelineId, OpenRecord)>,
     ) -> Option<(TimelineId, OpenRecord)> {
-        let before = before.filter(|(timeline, _)| *timeline == segment.timeline);
+        let continued_record = continued_record.filter(|(timeline, _)| *timeline == segment.timeline);
         match check_records(
             segment.start(content.len() as u64),
             content,
-            before.map(|(_, open)| open),
+            continued_record.map(|(_, open)| open),
         ) {
             Ok(open) => Some((segment.timeline, open?)),
             Err(damage) => {
                 // A timeline's last segment is expected to be invalid after the point where the timeline ended.
-                let mut ends = self.histories.iter().flat_map(|history| &history.switches);
-                let is_last =
+                let mut timeline_switches = self.histories.iter().flat_map(|history| &history.switches);
+                let is_last_segment =
                     self.last_segments.get(&segment.timeline) <= Some(&segment.number(content.len() as u64));
-                if !(is_last
-                    && ends.any(|switch| switch.timeline == segment.timeline && switch.end <= damage.at))
+                if !(is_last_segment
+                    && timeline_switches
+                        .any(|switch| switch.timeline == segment.timeline && switch.end <= damage.at))
                 {
                     self.found.add(key, DefectKind::Unsound, damage.to_string());
                 }
@@ -130,19 +138,20 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
 
     /// Reads the parts of one backup in order, and checks their blocks, files and pages. `sizes` has the stored size of
     /// each part, for progress reporting.
-    async fn verify_archive(&mut self, entry: &BackupMetadata, sizes: &BTreeMap<&str, u64>) {
+    async fn verify_archive(&mut self, backup: &BackupMetadata, sizes: &BTreeMap<&str, u64>) {
         let (repository, incarnation) = (self.repository, self.incarnation);
-        let numbers: Vec<usize> = (0..entry.parts.len())
-            .filter(|number| entry.parts[*number].exists())
+        // Read each part together with its block index, if the backup has indexes.
+        let part_numbers: Vec<usize> = (0..backup.parts.len())
+            .filter(|number| backup.parts[*number].exists())
             .collect();
-        let reads = numbers.into_iter().map(|number| {
-            let key = incarnation.part(&entry.id, number);
+        let reads = part_numbers.into_iter().map(|number| {
+            let key = incarnation.part(&backup.id, number);
             async move {
-                let part = &entry.parts[number];
-                let index = entry
+                let part = &backup.parts[number];
+                let index = backup
                     .blocks
                     .as_ref()
-                    .map(|_| read_index(repository, incarnation, &entry.id, number, part));
+                    .map(|_| read_index(repository, incarnation, &backup.id, number, part));
                 let (read, index) = tokio::join!(repository.read(&key), OptionFuture::from(index));
                 (number, key, read, index)
             }
@@ -151,28 +160,33 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
         let mut parser = TarParser::default();
         let mut checker = ArchiveChecker {
             files: ManifestChecker::default(),
-            pages: PageChecker::since(entry.start),
+            pages: PageChecker::since(backup.start),
             tablespaces: TablespaceCollector::default(),
         };
+        // The first error in the content, after which no more content is checked.
         let mut parse_error = None;
+        // Whether a part or a required index was lost, so that the backup cannot be checked as a whole.
         let mut is_incomplete = false;
-        let resumed_parts = entry.blocks.as_ref().map_or(0, |blocks| blocks.resumed_parts);
+        // The number of leading parts that were written by interrupted attempts at this backup.
+        let resumed_parts = backup.blocks.as_ref().map_or(0, |blocks| blocks.resumed_parts);
         // Check each part against the metadata and its block index. After a lost part, only hashes are checked.
         while let Some((number, key, read, index)) = reads.next().await {
-            let stored = sizes.get(key.as_str()).copied();
-            let runs = match index.transpose() {
-                Ok(runs) => runs.unwrap_or_default(),
+            let stored_bytes = sizes.get(key.as_str()).copied();
+            // The index lists the part's runs of consecutive blocks. A packed backup cannot be checked without it.
+            let block_runs = match index.transpose() {
+                Ok(block_runs) => block_runs.unwrap_or_default(),
                 Err(error) => {
-                    let key = incarnation.index(&entry.id, number);
+                    let key = incarnation.index(&backup.id, number);
                     if let Some((defect, why)) = classify_error(repository, incarnation, &key, error).await {
                         self.found.add(&key, defect, why);
                     }
-                    is_incomplete |= entry.is_packed();
+                    is_incomplete |= backup.is_packed();
                     Vec::new()
                 }
             };
+            // Check that the object is the part that the metadata describes.
             let read = match read {
-                Ok((header, piece)) if header.hash == entry.parts[number].hash => Ok(piece),
+                Ok((header, piece)) if header.hash == backup.parts[number].hash => Ok(piece),
                 Ok(_) => Err((
                     DefectKind::Misnamed,
                     "part does not match the backup metadata".to_owned(),
@@ -186,17 +200,18 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
                     }
                 },
             };
-            self.report_progress(stored.unwrap_or(0));
+            self.report_progress(stored_bytes.unwrap_or(0));
             match read {
                 Ok(piece) if !is_incomplete && parse_error.is_none() => {
                     // An interrupted attempt can have torn pages, which later parts replace.
-                    let has_pages = entry.is_packed() && number >= resumed_parts;
-                    let checked = check_part(&runs, &piece, |path, first, blocks| {
-                        if has_pages {
+                    let should_check_pages = backup.is_packed() && number >= resumed_parts;
+                    let checked = check_part(&block_runs, &piece, |path, first, blocks| {
+                        if should_check_pages {
                             checker.pages.blocks(path, first, blocks);
                         }
                     });
-                    let parsed = match entry.is_packed() {
+                    // The pages of a tar archive are checked by `checker` during parsing instead.
+                    let parsed = match backup.is_packed() {
                         true => Ok(()),
                         false => parser.feed(&piece, &mut checker),
                     };
@@ -218,19 +233,19 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
         // All parts were read, so check the backup as a whole.
         self.report.backups += 1;
         let mut problems = Vec::new();
-        let is_archive = !entry.is_packed();
-        let unfinished = parser.finish().err().filter(|_| is_archive);
-        problems.extend(parse_error.or(unfinished.map(|error| error.to_string())));
+        let is_tar_archive = !backup.is_packed();
+        let truncation_error = parser.finish().err().filter(|_| is_tar_archive);
+        problems.extend(parse_error.or(truncation_error.map(|error| error.to_string())));
         if problems.is_empty() {
-            if combined_hash(&entry.parts) != entry.hash {
+            if combined_hash(&backup.parts) != backup.hash {
                 problems.push("part list does not match the hash of the backup".to_owned());
             }
-            self.report.tablespaces += entry.tablespaces.len() as u64;
-            if is_archive {
-                if checker.files.manifest_hash() != entry.manifest_hash {
+            self.report.tablespaces += backup.tablespaces.len() as u64;
+            if is_tar_archive {
+                if checker.files.manifest_hash() != backup.manifest_hash {
                     problems.push("manifest does not match the backup metadata".to_owned());
                 }
-                if checker.tablespaces.all() != entry.tablespaces {
+                if checker.tablespaces.all() != backup.tablespaces {
                     problems.push("tablespaces do not match the backup metadata".to_owned());
                 }
                 problems.extend(checker.files.differences().into_iter().take(MAX_REPORTED_FILES));
@@ -250,7 +265,7 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
             }
         }
         if !problems.is_empty() {
-            let key = incarnation.backup(&entry.id);
+            let key = incarnation.backup(&backup.id);
             self.found.add(&key, DefectKind::Unsound, problems.join("; "));
         }
     }
@@ -275,11 +290,12 @@ pub(super) async fn classify_error(
 
 /// Returns whether the backup or dump that an object belongs to has no metadata.
 async fn is_orphaned(repository: &Repository, incarnation: &IncarnationKey, key: &str) -> bool {
-    let id = |dir: &str| key.strip_prefix(dir)?.strip_prefix('/')?.split('/').next();
-    let backup_key = id(&incarnation.backups()).map(|id| incarnation.backup(id));
-    let entry = backup_key.or_else(|| id(&incarnation.dumps()).map(|id| incarnation.dump(id)));
-    match entry {
-        Some(entry) => matches!(repository.exists(&entry).await, Ok(false)),
+    let id_under = |dir: &str| key.strip_prefix(dir)?.strip_prefix('/')?.split('/').next();
+    let backup_key = id_under(&incarnation.backups()).map(|id_under| incarnation.backup(id_under));
+    let metadata_key =
+        backup_key.or_else(|| id_under(&incarnation.dumps()).map(|id_under| incarnation.dump(id_under)));
+    match metadata_key {
+        Some(metadata_key) => matches!(repository.exists(&metadata_key).await, Ok(false)),
         None => false,
     }
 }
@@ -307,6 +323,7 @@ async fn check_object(
             format!("object contains \"{}\" instead", header.name),
         ));
     }
+    // A WAL segment's headers must match its name and the system identifier, which is the incarnation's name.
     if let (true, Some(segment), Ok(system_id)) = (
         is_wal,
         Segment::parse(name),

@@ -16,7 +16,7 @@ use std::process::Command;
 const DAY: i64 = 86_400_000;
 
 /// Takes a backup that needs WAL segment `first` and the next one.
-async fn back_up(repositories: &[Repository], id: &str, first: u64) -> Result<BackupMetadata, Error> {
+async fn back_up(repositories: &[Repository], id: &str, first_segment: u64) -> Result<BackupMetadata, Error> {
     let identity = BackupIdentity {
         id: id.to_owned(),
         incarnation: incarnation(),
@@ -29,7 +29,7 @@ async fn back_up(repositories: &[Repository], id: &str, first: u64) -> Result<Ba
         parent: None,
     };
     let mut writer = BackupWriter::begin(repositories, identity).await?;
-    writer.write(&archive(id, first)).await?;
+    writer.write(&archive(id, first_segment)).await?;
     writer.finish(now_ms()).await
 }
 
@@ -46,6 +46,7 @@ async fn dump(repositories: &[Repository], id: &str) -> Result<Dump, Error> {
     writer.finish(now_ms()).await
 }
 
+/// Returns a policy that keeps only the newest backup, and deletes the others without a grace period.
 fn newest_only() -> RetentionPolicy {
     RetentionPolicy {
         last: Some(1),
@@ -117,6 +118,7 @@ async fn disk_full_during_backup_does_not_block_the_next() {
         .map(|n| format!("bs-{n}"))
         .find(|id| (base(id).len() as u64) < MIB)
         .expect("some ID should give a small backup");
+    // Fail the large backup repeatedly. A dump may succeed, or fail for lack of space.
     for iteration in 1..4 {
         let failed = back_up(&repositories, &large_id, 3).await;
         assert!(matches!(failed, Err(Error::Store { .. })), "{failed:?}");
@@ -131,6 +133,7 @@ async fn disk_full_during_backup_does_not_block_the_next() {
             .expect("list the backups"),
         []
     );
+    // A small backup must still succeed, and survive the retention run that removes the leftovers.
     let backup = back_up(&repositories, &small_id, 3)
         .await
         .expect("the small backup should fit on the disk");
@@ -267,18 +270,20 @@ mod bucket {
         let far = Repository::open_to_write(&config(&store), None)
             .await
             .expect("open the repository");
-        let both = [near, far];
+        let repositories = [near, far];
         store.script(move |call| {
+            // Each call gets its own reproducible generator. The multiplication spreads neighboring seeds apart.
             let mut rng = Rng::new(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ call.number);
             // Truncate only parts. Truncated metadata would be damage at rest, which is tested elsewhere.
-            let content = call.key.contains("/parts/");
+            let is_part = call.key.contains("/parts/");
+            // The width of each range is the fault's probability in 64ths.
             match (rng.below(64), call.operation) {
                 (0..=2, _) => Behavior::Refuse(503),
                 (3, _) => Behavior::Refuse(500),
                 (4..=5, _) => Behavior::LoseResponse,
                 (6..=8, Operation::Put) => Behavior::DropWrite,
                 (9..=11, Operation::Put) => Behavior::ClaimExists,
-                (12..=17, Operation::Put) if content => Behavior::KeepHalf,
+                (12..=17, Operation::Put) if is_part => Behavior::KeepHalf,
                 (18..=20, Operation::Get) => Behavior::Corrupt,
                 (21..=22, _) => Behavior::Delay(Duration::from_millis(3)),
                 _ => Behavior::Serve,
@@ -286,9 +291,11 @@ mod bucket {
         });
         let case = format!("seed {seed}");
         let (mut finished_backups, mut dumped) = (Vec::new(), Vec::new());
+        // Each iteration archives the next two segments, starting at 3, and takes a backup that needs them. It then
+        // takes a dump, and runs retention on the faulty store.
         for iteration in 0..4_u64 {
             for number in [2 * iteration + 3, 2 * iteration + 4] {
-                for repository in &both {
+                for repository in &repositories {
                     retry_until_done(&case, async |_| {
                         repository.put_wal(&segment(number), &source()).await.map(drop)
                     })
@@ -299,7 +306,7 @@ mod bucket {
                 // Backups that end in the same millisecond would have no order.
                 tokio::time::sleep(Duration::from_millis(2)).await;
                 back_up(
-                    &both,
+                    &repositories,
                     &format!("bk-{seed}-{iteration}-{attempt}"),
                     2 * iteration + 3,
                 )
@@ -307,17 +314,26 @@ mod bucket {
             });
             finished_backups.push(entry.await);
             let entry = retry_until_done(&case, async |attempt| {
-                dump(&both, &format!("dump-{iteration}-{attempt}-shop")).await
+                dump(&repositories, &format!("dump-{iteration}-{attempt}-shop")).await
             });
             dumped.push(entry.await.id);
             // The run may fail; the next one resumes it.
             let now_ms = now_ms() + 3 * DAY;
-            let _ = expire(&both[1], &incarnation(), &newest_only(), now_ms, &[], false).await;
+            let _ = expire(
+                &repositories[1],
+                &incarnation(),
+                &newest_only(),
+                now_ms,
+                &[],
+                false,
+            )
+            .await;
         }
+        // Turn the faults off. Every listed backup must restore, and every acknowledged dump must be intact.
         store.reset_script();
         let newest = finished_backups.last().expect("backups should have been taken");
-        for repository in &both {
-            let all = backups(repository, &incarnation())
+        for repository in &repositories {
+            let stored_backups = backups(repository, &incarnation())
                 .await
                 .expect("all backup metadata should be intact");
             let archived = inventory(repository, &incarnation())
@@ -325,11 +341,11 @@ mod bucket {
                 .expect("list the archived WAL");
             assert_eq!(archived.wal_gaps(), [], "{case}, {}", repository.name());
             assert!(
-                all.contains(newest),
+                stored_backups.contains(newest),
                 "{case}, {}: the newest backup is missing",
                 repository.name()
             );
-            for entry in &all {
+            for entry in &stored_backups {
                 assert_eq!(
                     entry.missing_wal(&archived),
                     [],

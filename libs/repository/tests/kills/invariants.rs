@@ -13,9 +13,11 @@ use repository::{
 use std::collections::BTreeSet;
 use std::fs;
 
-/// Checks the workspace after a kill. With `deep`, also reads every object and restores each backup.
+/// Checks the workspace after a kill. With `deep`, also reads every object and restores each backup. `records` tells
+/// whether the WAL segments hold valid records, and `case` labels failure messages.
 pub async fn check_invariants(workspace: &Workspace, records: Records, deep: bool, case: &str) {
-    // `is_startable` asserts that a restored directory with a control file is complete.
+    // Check both directories into which the workers restore. `is_startable` asserts that a restored directory with a
+    // control file is complete.
     for number in 0..2 {
         let into = workspace.restored(number);
         let id = fs::read_to_string(workspace.restored_from(number)).unwrap_or_default();
@@ -25,27 +27,27 @@ pub async fn check_invariants(workspace: &Workspace, records: Records, deep: boo
     }
     let journal = workspace.read_journal();
     // Finish an interrupted key rotation, so that one key can read the encrypted repository.
-    let (key, unfinished) = key_state(&journal);
-    if unfinished {
-        let old = Secret::parse(&secret(key - 1)).expect("the key should parse");
-        let changed = rekey(&workspace.far(key), &old, |_| {}).await;
+    let (key_number, is_rekey_unfinished) = key_state(&journal);
+    if is_rekey_unfinished {
+        let old = Secret::parse(&secret(key_number - 1)).expect("the key should parse");
+        let changed = rekey(&workspace.far(key_number), &old, |_| {}).await;
         assert!(changed.is_ok(), "{case}: could not resume the rekey: {changed:?}");
-        workspace.record(&format!("rekeyed {key}"));
+        workspace.record(&format!("rekeyed {key_number}"));
     }
     if entries_for::<String>(&journal, "far").is_empty() {
         // The worker was killed before it had opened both repositories. The next one opens them.
         return;
     }
-    for config in [workspace.near(), workspace.far(key)] {
+    for config in [workspace.near(), workspace.far(key_number)] {
         let repository = Repository::open(&config).await.expect("open the repository");
         let case = format!("{case}, {}", config.name);
-        let all = backups(&repository, &incarnation())
+        let stored_backups = backups(&repository, &incarnation())
             .await
             .expect("all backup metadata should be intact");
-        check_acknowledged_writes(&repository, &journal, &all, records, deep, &case).await;
+        check_acknowledged_writes(&repository, &journal, &stored_backups, records, deep, &case).await;
         check_dumps(&repository, &journal, &case).await;
         if deep {
-            verify_and_restore_all(&repository, &all, records, &case).await;
+            verify_and_restore_all(&repository, &stored_backups, records, &case).await;
         }
     }
 }
@@ -54,7 +56,7 @@ pub async fn check_invariants(workspace: &Workspace, records: Records, deep: boo
 async fn check_acknowledged_writes(
     repository: &Repository,
     journal: &[String],
-    all: &[BackupMetadata],
+    stored_backups: &[BackupMetadata],
     records: Records,
     deep: bool,
     case: &str,
@@ -63,7 +65,7 @@ async fn check_acknowledged_writes(
         .await
         .expect("list the archived WAL");
     assert_eq!(archived.wal_gaps(), [], "{case}: the WAL archive has a gap");
-    let ids: BTreeSet<&str> = all.iter().map(|entry| entry.id.as_str()).collect();
+    let ids: BTreeSet<&str> = stored_backups.iter().map(|entry| entry.id.as_str()).collect();
     let finished = entries_for::<String>(journal, "made");
     for id in finished.iter().rev().take(BACKUPS_KEPT) {
         assert!(
@@ -71,6 +73,7 @@ async fn check_acknowledged_writes(
             "{case}: backup {id} was finished and must be retained, but is missing"
         );
     }
+    // A backup that is still pinned must exist, whatever its age.
     let mut pinned = BTreeSet::new();
     for journal_entry in journal {
         if let Some(id) = journal_entry.strip_prefix("pinned ") {
@@ -82,18 +85,18 @@ async fn check_acknowledged_writes(
     for id in pinned {
         assert!(ids.contains(id), "{case}: backup {id} is pinned but missing");
     }
-    for entry in all {
+    for entry in stored_backups {
         assert_eq!(entry.missing_wal(&archived), [], "{case}: {} lacks WAL", entry.id);
     }
     // All WAL since the oldest retained backup must exist. Earlier WAL may be missing if retention recorded its
     // deletion.
     let kept = finished.iter().rev().take(BACKUPS_KEPT);
-    let oldest = kept
-        .filter_map(|id| all.iter().find(|entry| entry.id == *id))
+    let oldest_backup_start = kept
+        .filter_map(|id| stored_backups.iter().find(|entry| entry.id == *id))
         .map(|entry| entry.start)
         .min();
     for number in entries_for::<u64>(journal, "archived") {
-        let needed = oldest.is_none_or(|start| number >= archived.segment_number(start));
+        let needed = oldest_backup_start.is_none_or(|start| number >= archived.segment_number(start));
         let is_expired = archived
             .expired
             .iter()
@@ -115,11 +118,13 @@ async fn check_acknowledged_writes(
     }
 }
 
+/// Checks that every listed dump is readable and contains its own ID, as the workers write it, and that the newest
+/// acknowledged dumps exist.
 async fn check_dumps(repository: &Repository, journal: &[String], case: &str) {
-    let all = dumps(repository, &incarnation())
+    let stored_dumps = dumps(repository, &incarnation())
         .await
         .expect("all dump metadata should be intact");
-    for dump in &all {
+    for dump in &stored_dumps {
         let mut content = Vec::new();
         let read = read_dump(repository, dump, |piece| {
             content.extend_from_slice(piece);
@@ -132,18 +137,22 @@ async fn check_dumps(repository: &Repository, journal: &[String], case: &str) {
             dump.id
         );
     }
+    // One of the retained dumps may have been finished just before a kill, without reaching the journal.
     for id in entries_for::<String>(journal, "dumped")
         .iter()
         .rev()
         .take(DUMPS_KEPT - 1)
     {
-        assert!(all.iter().any(|dump| dump.id == *id), "{case}: {id} is gone");
+        assert!(
+            stored_dumps.iter().any(|dump| dump.id == *id),
+            "{case}: {id} is gone"
+        );
     }
 }
 
 async fn verify_and_restore_all(
     repository: &Repository,
-    all: &[BackupMetadata],
+    stored_backups: &[BackupMetadata],
     records: Records,
     case: &str,
 ) {
@@ -161,7 +170,7 @@ async fn verify_and_restore_all(
         records == Records::Valid,
         "{case}: {wal_findings:?}"
     );
-    for entry in all {
+    for entry in stored_backups {
         let dir = crate::fast_temp_dir();
         let into = dir.path().join("data");
         fs::create_dir(&into).expect("create the destination");

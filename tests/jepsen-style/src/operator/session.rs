@@ -128,6 +128,7 @@ impl Drop for Overdue<'_> {
 /// The commands of one action.
 pub struct Session {
     shared: Arc<Shared>,
+    /// The name of the action, which labels its log entries.
     kind: &'static str,
 }
 
@@ -152,17 +153,18 @@ impl Session {
             == CommandOutcome::Succeeded
     }
 
-    /// Runs and logs a command. If `interrupt` is set, the command is deliberately killed after that time, which does
-    /// not count as a hang.
+    /// Runs and logs a command. If `interrupt_after` is set, the command is deliberately killed after that time, which
+    /// does not count as a hang.
     pub async fn call(
         &self,
         pgctl: &Pgctl,
         purpose: Purpose,
         args: &[&str],
-        interrupt: Option<Duration>,
+        interrupt_after: Option<Duration>,
     ) -> CommandOutcome {
-        let at = Mono::now().nanos();
-        let output = match interrupt {
+        let started_at = Mono::now().nanos();
+        // Run the command. The outer error says why it did not finish, and the inner one why it could not be run.
+        let output = match interrupt_after {
             Some(limit) => timeout(limit, pgctl.output(args))
                 .await
                 .map_err(|_| CommandOutcome::Interrupted),
@@ -185,13 +187,14 @@ impl Session {
             Err(CommandOutcome::Hung) => (CommandOutcome::Hung, self.explain().await),
             Err(end) => (end, String::new()),
         };
-        let since = |at: Nanos| at.saturating_sub(self.setup().run_from) as f64 / 1e9;
+        // Converts a time to seconds since the start of the run.
+        let seconds_into_run = |time: Nanos| time.saturating_sub(self.setup().run_from) as f64 / 1e9;
         let call = Call {
             kind: self.kind,
             purpose,
             command: args.join(" "),
-            at_s: since(at),
-            ended_s: since(Mono::now().nanos()),
+            at_s: seconds_into_run(started_at),
+            ended_s: seconds_into_run(Mono::now().nanos()),
             end,
             message,
         };
@@ -200,7 +203,7 @@ impl Session {
         end
     }
 
-    /// Repeats an idempotent command until it succeeds. Not succeeding in time is a violation.
+    /// Reverts an action by repeating an idempotent command until it succeeds. Not succeeding in time is a violation.
     pub async fn undo(&self, args: &[&str]) {
         let what = format!("\"pgctl {}\" succeeds", args.join(" "));
         self.retry_until_ok(&what, || async {
@@ -268,6 +271,7 @@ impl Session {
         if let Ok(result) = timeout(budget, &mut work).await {
             return Some(result);
         }
+        // The nemesis injects no new fault while a command is overdue.
         self.shared.overdue.fetch_add(1, Ordering::Relaxed);
         let _overdue = Overdue(&self.shared.overdue);
         timeout(2 * budget, work).await.ok()

@@ -13,10 +13,11 @@ use std::fs;
 /// Creates a table of about 100 MB that is never modified afterward.
 const FILLER: &str = "CREATE TABLE filler WITH (autovacuum_enabled = off) AS \
                       SELECT g AS id, repeat(md5(g::text), 30) AS content FROM generate_series(1, 90000) g";
+/// A hash of the filler table's content.
 const DIGEST: &str = "SELECT md5(string_agg(md5(id || content), '' ORDER BY id)) FROM filler";
 
-async fn start_with_filler(lab: &Lab, name: &str) -> Result<Fixture> {
-    let fixture = Fixture::start(lab, name, |cluster| cluster.data_nodes(2).witnesses(1)).await?;
+async fn start_with_filler(lab: &Lab, cluster_name: &str) -> Result<Fixture> {
+    let fixture = Fixture::start(lab, cluster_name, |cluster| cluster.data_nodes(2).witnesses(1)).await?;
     let primary = fixture.cluster.node(&fixture.first_primary);
     primary.sql(FILLER).await?;
     // Replayed rows differ from the primary's in their command IDs, until a full-page image replaces them.
@@ -28,8 +29,8 @@ async fn start_with_filler(lab: &Lab, name: &str) -> Result<Fixture> {
 }
 
 /// Returns the bytes that the node's last copy did not have to transfer.
-fn reused_bytes(fixture: &Fixture, name: &str) -> Result<u64> {
-    let node = fixture.cluster.node(name);
+fn reused_bytes(fixture: &Fixture, standby_name: &str) -> Result<u64> {
+    let node = fixture.cluster.node(standby_name);
     let log = fs::read_to_string(node.log_path())?;
     let line = log.lines().rfind(|line| line.contains("copied the differences"));
     let line = line.with_context(|| format!("the copy started over:\n{}", node.log_tail(30)))?;
@@ -42,19 +43,21 @@ fn reused_bytes(fixture: &Fixture, name: &str) -> Result<u64> {
 }
 
 /// Promotes `name`, which must have the filler and every acknowledged row.
-async fn promote_and_check(fixture: Fixture, name: &str) -> Result<()> {
+async fn promote_and_check(fixture: Fixture, standby_name: &str) -> Result<()> {
     let cluster = &fixture.cluster;
     let expected = sql::value(cluster.node(&fixture.first_primary).pg_address()?, DIGEST).await?;
-    cluster.pgctl_ok(&["switchover", "--to", name, "--yes"]).await?;
+    cluster
+        .pgctl_ok(&["switchover", "--to", standby_name, "--yes"])
+        .await?;
     assert_eq!(
-        sql::value(cluster.node(name).pg_address()?, DIGEST).await?,
+        sql::value(cluster.node(standby_name).pg_address()?, DIGEST).await?,
         expected
     );
     fixture.finish().await.map(drop)
 }
 
-fn lose_data(fixture: &mut Fixture, name: &str) -> Result<()> {
-    let node = fixture.cluster.node_mut(name);
+fn lose_data(fixture: &mut Fixture, standby_name: &str) -> Result<()> {
+    let node = fixture.cluster.node_mut(standby_name);
     node.power_off()?;
     Ok(fs::remove_dir_all(node.data_dir()?)?)
 }
@@ -63,33 +66,37 @@ fn lose_data(fixture: &mut Fixture, name: &str) -> Result<()> {
 async fn a_copy_resumes_after_a_power_loss() -> Result<()> {
     let lab = Lab::new()?;
     let mut fixture = start_with_filler(&lab, "resumed").await?;
-    let name = fixture.standbys[0].clone();
-    lose_data(&mut fixture, &name)?;
-    let node = fixture.cluster.node_mut(&name);
+    let standby_name = fixture.standbys[0].clone();
+    lose_data(&mut fixture, &standby_name)?;
+    let node = fixture.cluster.node_mut(&standby_name);
     node.arm_failpoint("standby-copy-half-done")?;
     node.start().await?;
     node.wait_for_failpoint("standby-copy-half-done").await?;
     node.power_off()?;
     node.start().await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    let reused = reused_bytes(&fixture, &name)?;
+    let reused = reused_bytes(&fixture, &standby_name)?;
     ensure!(reused > 30_000_000, "{reused}");
-    promote_and_check(fixture, &name).await
+    promote_and_check(fixture, &standby_name).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reinit_transfers_only_what_differs() -> Result<()> {
     let lab = Lab::new()?;
     let fixture = start_with_filler(&lab, "delta").await?;
-    let name = fixture.standbys[0].clone();
-    let standby = fixture.cluster.node(&name).pg_address()?;
+    let standby_name = fixture.standbys[0].clone();
+    let standby = fixture.cluster.node(&standby_name).pg_address()?;
+    // Wait until the standby has replayed the `VACUUM FREEZE`.
     let frozen = "SELECT relallvisible > 0 FROM pg_class WHERE relname = 'filler'";
     wait_for_value(standby, frozen, "t").await?;
-    fixture.cluster.pgctl_ok(&["reinit", &name, "--yes"]).await?;
+    fixture
+        .cluster
+        .pgctl_ok(&["reinit", &standby_name, "--yes"])
+        .await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    let reused = reused_bytes(&fixture, &name)?;
+    let reused = reused_bytes(&fixture, &standby_name)?;
     ensure!(reused > 80_000_000, "{reused}");
-    promote_and_check(fixture, &name).await
+    promote_and_check(fixture, &standby_name).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -98,9 +105,9 @@ async fn a_restored_standby_starts_although_the_primary_has_changed() -> Result<
     let repository = create_repository_dir(&lab)?;
     let mut fixture = Fixture::start(&lab, "restored", |cluster| cluster.repository(&repository)).await?;
     fixture.cluster.pgctl_ok(&["backup", "create"]).await?;
-    let (target, name) = (fixture.standbys[0].clone(), fixture.standbys[1].clone());
-    lose_data(&mut fixture, &name)?;
-    let node = fixture.cluster.node_mut(&name);
+    let (target, standby_name) = (fixture.standbys[0].clone(), fixture.standbys[1].clone());
+    lose_data(&mut fixture, &standby_name)?;
+    let node = fixture.cluster.node_mut(&standby_name);
     node.arm_failpoint("standby-restored")?;
     node.start().await?;
     node.wait_for_failpoint("standby-restored").await?;
@@ -108,19 +115,21 @@ async fn a_restored_standby_starts_although_the_primary_has_changed() -> Result<
         .cluster
         .pgctl_ok(&["switchover", "--to", &target, "--yes"])
         .await?;
-    fixture.cluster.node_mut(&name).start().await?;
+    fixture.cluster.node_mut(&standby_name).start().await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    let log = fs::read_to_string(fixture.cluster.node(&name).log_path())?;
+    let log = fs::read_to_string(fixture.cluster.node(&standby_name).log_path())?;
     assert_eq!(log.matches("restored backup").count(), 1);
     fixture.finish().await.map(drop)
 }
 
-/// Returns a standby that was started without an upstream, and lacks the WAL to become consistent.
+/// Returns a cluster and the name of a standby that was started without an upstream, and lacks the WAL to become
+/// consistent.
 async fn with_inconsistent_standby(lab: &Lab) -> Result<(Fixture, String)> {
     let fixture = Fixture::start(lab, "incomplete", |cluster| cluster).await?;
-    let (target, name) = (fixture.standbys[0].clone(), fixture.standbys[1].clone());
+    let (target, standby_name) = (fixture.standbys[0].clone(), fixture.standbys[1].clone());
     let cluster = &fixture.cluster;
     let primary = cluster.node(&fixture.first_primary);
+    // Make a change in a new WAL segment, and wait until the standby has replayed it.
     primary.sql("SELECT pg_switch_wal()").await?;
     primary.sql("CREATE TABLE late AS SELECT 1 AS id").await?;
     let segment = sql::value(
@@ -128,45 +137,51 @@ async fn with_inconsistent_standby(lab: &Lab) -> Result<(Fixture, String)> {
         "SELECT pg_walfile_name(pg_current_wal_lsn())",
     )
     .await?;
-    let node = cluster.node(&name);
+    let node = cluster.node(&standby_name);
     wait_for_value(node.pg_address()?, "SELECT id FROM late", "1").await?;
-    // The shutdown writes the pages that the last segment has changed.
-    cluster.pgctl_ok(&["fence", &name, "--yes"]).await?;
+
+    // `pgctl fence` shuts the server down, which writes the pages that the last segment has changed.
+    cluster.pgctl_ok(&["fence", &standby_name, "--yes"]).await?;
     wait_until("the standby has shut down", RECOVERY_TIMEOUT, || async {
         ensure!(node.postmaster_pid().is_none());
         Ok(())
     })
     .await?;
+    // Delete that segment, change the primary, and let the standby start again.
     fs::remove_file(node.data_dir()?.join("pg_wal").join(segment))?;
     cluster
         .pgctl_ok(&["switchover", "--to", &target, "--yes"])
         .await?;
-    cluster.pgctl_ok(&["unfence", &name]).await?;
+    cluster.pgctl_ok(&["unfence", &standby_name]).await?;
     wait_until("explain names the remedy", RECOVERY_TIMEOUT, || async {
         let explanation = cluster.pgctl_ok(&["explain", "--shut"]).await?;
         ensure!(
-            explanation.contains(&format!("pgctl reinit {name}")),
+            explanation.contains(&format!("pgctl reinit {standby_name}")),
             "{explanation}"
         );
         Ok(())
     })
     .await?;
-    Ok((fixture, name))
+    Ok((fixture, standby_name))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_that_never_becomes_consistent_is_explained_and_reinitialized() -> Result<()> {
     let lab = Lab::new()?;
-    let (fixture, name) = with_inconsistent_standby(&lab).await?;
-    fixture.cluster.pgctl_ok(&["reinit", &name, "--yes"]).await?;
+    let (fixture, standby_name) = with_inconsistent_standby(&lab).await?;
+    fixture
+        .cluster
+        .pgctl_ok(&["reinit", &standby_name, "--yes"])
+        .await?;
     fixture.finish().await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_that_lacks_wal_to_become_consistent_gets_it_from_the_primary() -> Result<()> {
     let lab = Lab::new()?;
-    let (fixture, name) = with_inconsistent_standby(&lab).await?;
-    let marker = fixture.cluster.node(&name).data_dir()?.join("original");
+    let (fixture, standby_name) = with_inconsistent_standby(&lab).await?;
+    // The marker would disappear if the data directory were replaced.
+    let marker = fixture.cluster.node(&standby_name).data_dir()?.join("original");
     fs::write(&marker, "")?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT * 2).await?;
     ensure!(marker.exists(), "the data directory was replaced");
@@ -179,23 +194,24 @@ async fn data_that_still_needs_wal_starts_after_an_aborted_in_place_restore() ->
     let repository = create_repository_dir(&lab)?;
     let mut fixture = Fixture::start(&lab, "putback", |cluster| cluster.repository(&repository)).await?;
     fixture.cluster.pgctl_ok(&["backup", "create"]).await?;
-    let name = fixture.standbys[1].clone();
-    lose_data(&mut fixture, &name)?;
+    let standby_name = fixture.standbys[1].clone();
+    lose_data(&mut fixture, &standby_name)?;
     let cluster = &mut fixture.cluster;
-    let node = cluster.node_mut(&name);
+    let node = cluster.node_mut(&standby_name);
     node.arm_failpoint("standby-restored")?;
     node.start().await?;
     node.wait_for_failpoint("standby-restored").await?;
     // During a pause the agent does not start the server.
     cluster.pgctl_ok(&["pause"]).await?;
-    cluster.node_mut(&name).start().await?;
+    cluster.node_mut(&standby_name).start().await?;
+    // Restore in place on that node, which sets its unfinished copy aside. The abort then moves the copy back.
     let restore = [
         "restore",
         "--in-place",
         "--yes",
         "--to-immediate",
         "--node",
-        &name,
+        &standby_name,
     ];
     wait_until("the node accepts the restore", RECOVERY_TIMEOUT, || {
         cluster.pgctl_ok(&restore)
@@ -210,16 +226,18 @@ async fn data_that_still_needs_wal_starts_after_an_aborted_in_place_restore() ->
 async fn a_restarted_delayed_standby_catches_up_when_its_tag_is_removed() -> Result<()> {
     let lab = Lab::new()?;
     let mut fixture = Fixture::start(&lab, "delayed", |cluster| cluster.timing("default")).await?;
-    let (cluster, name) = (&mut fixture.cluster, fixture.standbys[1].clone());
-    let standby = cluster.node(&name).pg_address()?;
-    cluster.pgctl_ok(&["member", "tag", &name, "delay=1h"]).await?;
+    let (cluster, standby_name) = (&mut fixture.cluster, fixture.standbys[1].clone());
+    let standby = cluster.node(&standby_name).pg_address()?;
+    cluster
+        .pgctl_ok(&["member", "tag", &standby_name, "delay=1h"])
+        .await?;
     let waits = "SELECT wait_event FROM pg_stat_activity WHERE backend_type = 'startup'";
     wait_for_value(standby, waits, "RecoveryApplyDelay").await?;
-    cluster.node_mut(&name).power_off()?;
-    cluster.node_mut(&name).start().await?;
+    cluster.node_mut(&standby_name).power_off()?;
+    cluster.node_mut(&standby_name).start().await?;
     wait_for_value(standby, waits, "RecoveryApplyDelay").await?;
     cluster
-        .pgctl_ok(&["member", "tag", &name, "--unset", "delay"])
+        .pgctl_ok(&["member", "tag", &standby_name, "--unset", "delay"])
         .await?;
     wait_for_value(standby, "SHOW recovery_min_apply_delay", "0").await?;
     fixture.finish().await.map(drop)

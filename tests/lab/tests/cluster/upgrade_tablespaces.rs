@@ -1,5 +1,9 @@
 //! Tests major upgrades of a database with a tablespace on a separate file system, which holds the files of both
 //! versions.
+//!
+//! Each test creates the tablespace `fast` with the table `goods`, and upgrades by one of three methods: copying rows
+//! (the default), `--pg-upgrade` or `--copy-files`. The table must then be complete and in its tablespace on every
+//! server.
 
 use crate::disks::run_on_host;
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
@@ -13,6 +17,7 @@ use lab::{Cluster, Lab, Mono, binaries, sql, verify, wait_until};
 use std::net::SocketAddr;
 use std::path::Path;
 
+/// Returns the row count and the tablespace of the table `goods`, for example `1000 in fast`.
 const TABLE_LOCATION: &str = "SELECT count(*) || ' in ' || (SELECT spcname FROM pg_tablespace t JOIN pg_class c ON c.reltablespace = t.oid
     WHERE c.relname = 'goods') FROM goods";
 
@@ -32,11 +37,11 @@ async fn files_of_a_tablespace_are_copied_and_converted() -> Result<()> {
     cutover_and_rollback("copied", &["--copy-files"], "following", &["rollback", "--yes"]).await
 }
 
-/// The temporary server of `--copy-files` would replay `CREATE TABLESPACE` and take over the running server's
-/// directory.
+/// The upgrade must notice a tablespace that is created while `--copy-files` copies the data. Otherwise its temporary
+/// server would replay `CREATE TABLESPACE` and take over the running server's directory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tablespace_created_during_copy_keeps_its_files() -> Result<()> {
-    let (old, new) = &two_versions()?;
+    let (old_bin_dir, new_bin_dir) = &two_versions()?;
     let lab = Lab::with_hosts()?;
     let tablespace_dir = lab.dir().join("fast");
     let script_path = lab.dir().join("made.sql");
@@ -46,17 +51,17 @@ async fn tablespace_created_during_copy_keeps_its_files() -> Result<()> {
     let wrapper_script = format!(
         "for word; do case $word in --host=*|--port=*|--username=*) at=\"$at $word\" ;; esac; done\n\
          {}/psql $at -d postgres -Xv ON_ERROR_STOP=1 -f {} || true",
-        old.display(),
+        old_bin_dir.display(),
         script_path.display()
     );
-    let wrapped_dir = bin_dir_with_wrapper(lab.dir(), old, "pg_basebackup", &wrapper_script)?;
+    let wrapped_dir = bin_dir_with_wrapper(lab.dir(), old_bin_dir, "pg_basebackup", &wrapper_script)?;
     let Some(cluster) = cluster_with_tablespace_fs(&lab, "late", &wrapped_dir, &tablespace_dir).await? else {
         return Ok(());
     };
     let fixture = Fixture::from_cluster(cluster).await?;
     let old_primary = fixture.cluster.node(&fixture.first_primary).pg_address()?;
     sql::query(old_primary, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
-    start_upgrade(&fixture, new, &["--copy-files"]).await?;
+    start_upgrade(&fixture, new_bin_dir, &["--copy-files"]).await?;
     wait_for_phase(&fixture, "following").await?;
     let log = std::fs::read_to_string(fixture.cluster.node(&fixture.first_primary).log_path())?;
     ensure!(log.contains("was created during the copy"), "{log}");
@@ -71,11 +76,11 @@ async fn tablespace_created_during_copy_keeps_its_files() -> Result<()> {
 pub async fn cluster_with_tablespace_fs(
     lab: &Lab,
     name: &str,
-    old: &Path,
+    old_bin_dir: &Path,
     tablespace_dir: &Path,
 ) -> Result<Option<Cluster>> {
     lab.servers_run_as().make_dir(tablespace_dir)?;
-    let mut cluster = upgradable_cluster(Cluster::builder(lab, name), old).build()?;
+    let mut cluster = upgradable_cluster(Cluster::builder(lab, name), old_bin_dir).build()?;
     for name in ["n1", "n2"] {
         cluster.node_mut(name).power_on().await?;
         if !mount_tablespace_fs(cluster.node(name), tablespace_dir)? {
@@ -102,30 +107,31 @@ fn tablespace_statements(tablespace_dir: &Path) -> [String; 2] {
     ]
 }
 
-/// Starts an upgrade with the options `method_args`, and waits for the phase named by `ready`. Then switches the
-/// clients to the new version (the cutover), rolls back, and checks the tablespace after each step.
+/// Starts an upgrade with the options `method_args`, and waits for `phase_before_cutover`. Then switches the clients to
+/// the new version (the cutover), rolls back, and checks the tablespace after each step.
 async fn cutover_and_rollback(
     name: &str,
     method_args: &[&str],
-    ready: &str,
+    phase_before_cutover: &str,
     rollback_args: &[&str],
 ) -> Result<()> {
-    let (old, new) = &two_versions()?;
+    let (old_bin_dir, new_bin_dir) = &two_versions()?;
     let lab = Lab::with_hosts()?;
     let tablespace_dir = lab.dir().join("fast");
-    let Some(cluster) = cluster_with_tablespace_fs(&lab, name, old, &tablespace_dir).await? else {
+    let Some(cluster) = cluster_with_tablespace_fs(&lab, name, old_bin_dir, &tablespace_dir).await? else {
         return Ok(());
     };
     let mut fixture = Fixture::from_cluster(cluster).await?;
     let old_servers = fixture.cluster.pg_addresses();
     let new_addresses = new_servers(&old_servers);
-    let all = [old_servers.clone(), new_addresses.clone()].concat();
+    let all_servers = [old_servers.clone(), new_addresses.clone()].concat();
     let old_primary = fixture.cluster.node(&fixture.first_primary).pg_address()?;
     create_tablespace_and_table(old_primary, &tablespace_dir).await?;
     sql::query(old_primary, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
+    // The plan must mention the tablespace's file system.
     let (to, bin_dir) = (
-        binaries::major_version(new).to_string(),
-        new.display().to_string(),
+        binaries::major_version(new_bin_dir).to_string(),
+        new_bin_dir.display().to_string(),
     );
     let plan = ["upgrade", "plan", "--to", &to, "--bin-dir", &bin_dir];
     let plan = fixture.cluster.pgctl_ok(&plan).await?;
@@ -134,9 +140,10 @@ async fn cutover_and_rollback(
         "the plan does not name the tablespace's volume: {plan}"
     );
 
-    start_upgrade(&fixture, new, method_args).await?;
-    wait_for_phase(&fixture, ready).await?;
-    let early_history = switch_writer(&mut fixture, &all).await?;
+    // Upgrade and cut over. The new writer knows the servers of both versions, so it can follow the cutover.
+    start_upgrade(&fixture, new_bin_dir, method_args).await?;
+    wait_for_phase(&fixture, phase_before_cutover).await?;
+    let writes_before_cutover = switch_writer(&mut fixture, &all_servers).await?;
     switch_clusters(&fixture, "cutover", "switched")
         .await
         .with_context(|| logs(&fixture))?;
@@ -144,20 +151,22 @@ async fn cutover_and_rollback(
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await?;
-    let new_primary = writable_server(&all).await?;
+    // The new version must have every earlier write and the table. The files of both versions exist side by side.
+    let new_primary = writable_server(&all_servers).await?;
     ensure!(
         new_addresses.contains(&new_primary),
         "clients are still at {new_primary}"
     );
-    let verdict = verify(new_primary, &early_history).await?;
+    let verdict = verify(new_primary, &writes_before_cutover).await?;
     ensure!(
         verdict.lost.is_empty() && verdict.duplicates.is_empty(),
         "{verdict:?}"
     );
     wait_for_table_on(&fixture, &new_addresses).await?;
-    let versions = [old, new].map(|dir| binaries::major_version(dir));
+    let versions = [old_bin_dir, new_bin_dir].map(|dir| binaries::major_version(dir));
     wait_for_version_dirs(&fixture, &tablespace_dir, &versions).await?;
 
+    // Roll back. The clients must return to the old servers, which still have the table.
     fixture
         .cluster
         .pgctl_ok(&[&["upgrade"], rollback_args].concat())
@@ -168,20 +177,22 @@ async fn cutover_and_rollback(
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
         .await
         .with_context(|| logs(&fixture))?;
-    let primary_after_rollback = writable_server(&all).await?;
+    let primary_after_rollback = writable_server(&all_servers).await?;
     ensure!(
         old_servers.contains(&primary_after_rollback),
         "clients are still at {primary_after_rollback}"
     );
     wait_for_table_on(&fixture, &old_servers).await?;
-    if ready == "following" {
+    // An upgrade that replicates outlives its rollback, so abort it. Only the old version's files may then remain.
+    if phase_before_cutover == "following" {
         fixture.cluster.pgctl_ok(&["upgrade", "abort", "--yes"]).await?;
     }
     wait_for_version_dirs(&fixture, &tablespace_dir, &versions[..1]).await
 }
 
+/// Waits until each of `servers` has all rows of `goods` in the tablespace `fast`.
 pub async fn wait_for_table_on(fixture: &Fixture, servers: &[SocketAddr]) -> Result<()> {
-    let all = wait_until(
+    let waiting = wait_until(
         "every server has the table in its tablespace",
         RECOVERY_TIMEOUT,
         || async {
@@ -192,7 +203,7 @@ pub async fn wait_for_table_on(fixture: &Fixture, servers: &[SocketAddr]) -> Res
             Ok(())
         },
     );
-    all.await.with_context(|| logs(fixture))
+    waiting.await.with_context(|| logs(fixture))
 }
 
 /// Waits until the tablespace directory on every node has files of exactly these versions, ignoring those that were set
@@ -200,13 +211,14 @@ pub async fn wait_for_table_on(fixture: &Fixture, servers: &[SocketAddr]) -> Res
 async fn wait_for_version_dirs(fixture: &Fixture, tablespace_dir: &Path, versions: &[u32]) -> Result<()> {
     let dir = tablespace_dir.to_str().context("the path is not UTF-8")?;
     let expected: Vec<String> = versions.iter().map(u32::to_string).collect();
-    let clean = wait_until(
+    let waiting = wait_until(
         "the tablespace has files of exactly the expected versions",
         RECOVERY_TIMEOUT,
         || async {
             for node in fixture.cluster.data_nodes() {
                 let listing = run_on_host(node, "ls", &["-A", dir])?;
                 // The entries have names like `PG_15_202209061`. Any other name is kept as is, and fails the check.
+                // A name with a dot is a directory that was set aside.
                 let present = listing.lines().filter(|name| !name.contains('.'));
                 let present: Vec<&str> = present
                     .map(|name| name.split('_').nth(1).unwrap_or(name))
@@ -216,5 +228,5 @@ async fn wait_for_version_dirs(fixture: &Fixture, tablespace_dir: &Path, version
             Ok(())
         },
     );
-    clean.await.with_context(|| logs(fixture))
+    waiting.await.with_context(|| logs(fixture))
 }

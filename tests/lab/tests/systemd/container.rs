@@ -6,7 +6,8 @@ use super::testbed::Testbed;
 use anyhow::{Context, Result, ensure};
 use lab::wait_until;
 
-/// Starts the agent of node `$1` in new namespaces, with the image's variables and those that the manual shows.
+/// A script that imitates a container runtime. It starts the agent of node `$1` as `postgres` in new namespaces, with
+/// the image's variables and those that the manual shows. `/volumes/$1` is the container's persistent volume.
 const RUN: &str = r#"#!/bin/sh -e
 exec unshare --pid --mount --ipc --fork --kill-child --mount-proc sh -ec '
   mount -t tmpfs -o ro none /sys/fs/cgroup; mount -t tmpfs -o mode=755 none /run; mount -t tmpfs none /tmp
@@ -28,6 +29,8 @@ fn node_variables(number: usize) -> Result<String> {
     let page = std::fs::read_to_string(repository().join("docs/containers.md"))?;
     let block = page.split("```").find_map(|block| block.strip_prefix("ini\n"));
     let lines = block.context("the manual shows no variables")?.lines();
+    // Only the node's name and its advertised addresses change. For any other variable, `replacen` makes zero
+    // replacements.
     let assignments = lines
         .filter_map(|line| line.split_once('='))
         .map(|(name, value)| {
@@ -83,9 +86,10 @@ async fn stop_and_crash(machines: &[Machine<'_>]) -> Result<()> {
     );
 
     // This shell fragment sets `$first` to the container's PID 1, as seen from outside.
-    let first = "first=$(pgrep -P $(systemctl show -P MainPID container))";
+    let find_pid_1 = "first=$(pgrep -P $(systemctl show -P MainPID container))";
+    // Send SIGTERM to PID 1, wait for it to exit, and read the server's final state from its control file.
     let state = primary.run(&format!(
-        "{first}; kill $first; timeout 100 tail --pid $first -f /dev/null
+        "{find_pid_1}; kill $first; timeout 100 tail --pid $first -f /dev/null
          /usr/lib/postgresql/$(cat /volumes/*/data/PG_VERSION)/bin/pg_controldata /volumes/*/data | grep state:"
     ))?;
     ensure!(state.contains("shut down"), "{state}");
@@ -96,7 +100,7 @@ async fn stop_and_crash(machines: &[Machine<'_>]) -> Result<()> {
 
     // The container outlives its agent, and reaps the children of a crashed server.
     primary.run(&format!(
-        "{first}; pkill -9 -P $first -x postgres || true; pkill -9 -P $first -xf '.*pgctl-agent'"
+        "{find_pid_1}; pkill -9 -P $first -x postgres || true; pkill -9 -P $first -xf '.*pgctl-agent'"
     ))?;
     wait_until(
         "the server runs again without zombies",
@@ -127,6 +131,7 @@ async fn a_container_switches_over_when_it_is_stopped() -> Result<()> {
         start(machine)?;
     }
     let result = stop_and_crash(&machines).await;
+    // Show the containers' logs if the test has failed.
     for machine in machines.iter().filter(|_| result.is_err()) {
         eprintln!(
             "{}",

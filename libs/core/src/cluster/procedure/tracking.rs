@@ -31,6 +31,7 @@ enum Ending {
     Outcome(ProcedureState, String),
 }
 
+/// Creates the record of a procedure that has become active at `at`.
 fn new_record(id: u64, status: &ProcedureStatus, at: WallTime) -> ProcedureRecord {
     ProcedureRecord {
         id,
@@ -130,11 +131,11 @@ impl ClusterState {
     fn update_record(&mut self, status: &ProcedureStatus, at: WallTime) {
         let procedures = &mut self.procedures;
         // A completed rollout continues if a failover has lost some of its steps.
-        let reopens = status.key.kind == ProcedureKind::Rollout;
+        let may_reopen_ended_record = status.key.kind == ProcedureKind::Rollout;
         let mut records = procedures.records.iter_mut();
         let matches_status = |record: &&mut ProcedureRecord| {
             record.key == status.key
-                && (reopens || (record.outcome.is_none() && record.awaited_epoch.is_none()))
+                && (may_reopen_ended_record || (record.outcome.is_none() && record.awaited_epoch.is_none()))
         };
         if let Some(record) = records.rfind(matches_status) {
             record.outcome = None;
@@ -149,6 +150,7 @@ impl ClusterState {
         }
     }
 
+    /// Keeps at most `MAX_ENDED_RECORDS` ended records of scheduled jobs, and as many of other procedures.
     fn discard_old_records(&mut self) {
         for is_job in [false, true] {
             let is_counted = |record: &ProcedureRecord| {
@@ -169,7 +171,8 @@ impl ClusterState {
         }
     }
 
-    /// Determines how a procedure ended. Returns `None` while it waits for its promotion.
+    /// Determines how a procedure that is no longer active ended. Returns `None` while it waits for its promotion.
+    /// `event` is the text of the latest cluster event, which is the message unless the procedure has its own.
     fn ending(
         &self,
         record: &ProcedureRecord,
@@ -190,6 +193,7 @@ impl ClusterState {
                     .rfind(|past| past.epoch == epoch)
                     .map(|past| past.holder)
             };
+            // `self.promotion` is set once the current epoch's primary has been promoted.
             return match self.promotion {
                 _ if self.holder.is_none() || holder_of(epoch) != self.holder => {
                     Some(ended(ProcedureState::Failed, event))
@@ -199,10 +203,11 @@ impl ClusterState {
             };
         }
         // An operator's request that ends a procedure early has canceled or replaced it.
-        let unsuccessful = match command.request() {
+        let canceled_or_failed = match command.request() {
             Some(_) => ProcedureState::Canceled,
             None => ProcedureState::Failed,
         };
+        // Each kind of procedure leaves its result in another part of the state.
         let request = record.key.request.as_str();
         Some(match record.key.kind {
             ProcedureKind::Switchover => match self
@@ -211,12 +216,12 @@ impl ClusterState {
                 .filter(|last| last.request.0 == request)
             {
                 Some(last) if last.succeeded => Ending::Promotion,
-                Some(last) => ended(unsuccessful, &last.message),
-                None => ended(unsuccessful, event),
+                Some(last) => ended(canceled_or_failed, &last.message),
+                None => ended(canceled_or_failed, event),
             },
             ProcedureKind::ManualFailover => match epoch_change {
                 Some(change) if failover_target == Some(change.to) => Ending::Promotion,
-                _ => ended(unsuccessful, event),
+                _ => ended(canceled_or_failed, event),
             },
             ProcedureKind::Restart => match self
                 .last_restart
@@ -224,41 +229,44 @@ impl ClusterState {
                 .filter(|last| last.request.0 == request)
             {
                 Some(last) if last.succeeded => ended(ProcedureState::Succeeded, &last.message),
-                Some(last) => ended(unsuccessful, &last.message),
-                None => ended(unsuccessful, event),
+                Some(last) => ended(canceled_or_failed, &last.message),
+                None => ended(canceled_or_failed, event),
             },
             ProcedureKind::Restore if epoch_change.is_some_and(|change| change.cause == Cause::Restore) => {
                 Ending::Promotion
             }
             ProcedureKind::SitePromote if epoch_change.is_some() => Ending::Promotion,
-            ProcedureKind::Restore | ProcedureKind::SitePromote => ended(unsuccessful, event),
+            ProcedureKind::Restore | ProcedureKind::SitePromote => ended(canceled_or_failed, event),
             ProcedureKind::SiteFollow if self.is_standby_cluster() => ended(ProcedureState::Succeeded, event),
-            ProcedureKind::SiteFollow => ended(unsuccessful, event),
+            ProcedureKind::SiteFollow => ended(canceled_or_failed, event),
             ProcedureKind::Rollout => match &self.rollouts.current {
                 Some(rollout) if rollout.phase == RolloutPhase::Done => {
                     ended(ProcedureState::Succeeded, &rollout.message)
                 }
                 Some(rollout) => ended(ProcedureState::Canceled, &rollout.message),
-                None => ended(unsuccessful, event),
+                None => ended(canceled_or_failed, event),
             },
+            // A finished upgrade remains in the state.
             ProcedureKind::Upgrade if self.upgrade.is_some() => {
                 ended(ProcedureState::Succeeded, "the upgrade was finished")
             }
             ProcedureKind::Upgrade => ended(ProcedureState::Canceled, event),
             ProcedureKind::Job(_) => match self.jobs.records.iter().rfind(|job| job.id == request) {
                 Some(job) if job.outcome == JobOutcome::Done => ended(ProcedureState::Succeeded, &job.text),
-                Some(job) => ended(unsuccessful, &job.text),
-                None => ended(unsuccessful, event),
+                Some(job) => ended(canceled_or_failed, &job.text),
+                None => ended(canceled_or_failed, event),
             },
             ProcedureKind::Reinit | ProcedureKind::PasswordRotation => {
+                // These succeed only through an `End` command without a failure.
                 let ended_by_success = matches!(command, Command::Procedure { action, .. }
                     if matches!(&**action, ProcedureCommand::End { key, failure: None } if *key == record.key));
+                // `end_obsolete_reinits` may have recorded a newer event than `event`.
                 let latest = self.events.back().map_or(event, |event| &event.text);
                 ended(
                     if ended_by_success {
                         ProcedureState::Succeeded
                     } else {
-                        unsuccessful
+                        canceled_or_failed
                     },
                     latest,
                 )

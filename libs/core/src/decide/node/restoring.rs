@@ -1,11 +1,16 @@
 //! Node decisions during an in-place restore (point-in-time recovery of the running cluster).
 //!
-//! Every server except the restored one is down, and this module never promotes that one. After the operator commits
-//! the restore, its node becomes the primary (`holder`) of a new epoch, a numbered period with at most one primary. The
-//! `primary` module then promotes it like any standby.
+//! A restore proceeds as follows:
 //!
-//! `view.memory.restored` is set while this node's data directory belongs to a restore. A `round` is the number of the
-//! recovery target, which increases whenever the operator changes the target.
+//! * The primary stops, and then every other server.
+//! * One node sets its data directory aside, restores a backup, and replays WAL up to the recovery target. The operator
+//!   may change the target, and each change starts a new `round`.
+//! * If the operator aborts, that node moves its old data directory back.
+//! * If the operator commits, that node becomes the primary (`holder`) of a new epoch, a numbered period with at most
+//!   one primary. The `primary` module then promotes it like any standby; this module never promotes.
+//!
+//! `view.memory.restored` is set while this node's data directory belongs to a restore. `view.lease.fenced` is the
+//! latest epoch whose server this agent has stopped.
 
 use super::{Decision, NodeAction, NodeView, RestoredData};
 use crate::cluster::{ClusterState, Command, InPlaceRestore, RestoreCommand, RestorePhase, RestoreReached};
@@ -33,6 +38,7 @@ impl RestoredData {
 /// Returns this node's decision during a restore; `None` if the ordinary rules apply.
 pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let running = view.state.restores.running.as_ref();
+    // The data directory belongs to a restore that is not the running one, so act on how that restore ended.
     if let Some(restored) = &view.memory.restored
         && running.is_none_or(|running| running.id != restored.id)
     {
@@ -51,6 +57,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let is_holder = view.state.holder == Some(view.me);
     // Once the old data directory is set aside, no server of the old epoch can run here.
     let has_old_data = view.memory.restored.is_none();
+    // In the first phase, only the primary has something to do.
     if running.phase == RestorePhase::Stopping {
         if !has_old_data {
             return Some(wait(
@@ -60,6 +67,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
         }
         return is_holder.then(|| stop_for_restore(view));
     }
+    // The restore has moved on without this primary having confirmed its stop, so it must still stop.
     if is_holder && has_old_data && view.lease.fenced < view.state.epoch {
         return Some(stop_for_restore(view));
     }
@@ -70,6 +78,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     })
 }
 
+/// Returns a decision to do nothing, which shows `detail` and the restore's phase to the operator.
 fn wait(view: &NodeView<'_>, detail: &str) -> Decision<NodeAction> {
     let restore_state = view.state.restores.running.as_ref();
     let detail = match restore_state {
@@ -80,16 +89,17 @@ fn wait(view: &NodeView<'_>, detail: &str) -> Decision<NodeAction> {
     Decision::wait("restore-under-way", Reason::blocked(ID, detail, hint))
 }
 
-/// Stops the primary and confirms that to the other nodes, which can then proceed immediately. Once the server has
-/// stopped, `stopped` supplies the decision.
+/// Stops the primary and confirms that to the other nodes, which can then proceed immediately. A running primary is
+/// shut down cleanly, and a server in any other state is killed (`Fence`). Once the server has stopped, `once_stopped`
+/// supplies the decision.
 pub(super) fn stop_primary(
     view: &NodeView<'_>,
     why: &str,
-    stopped: impl Fn(&str) -> Decision<NodeAction>,
+    once_stopped: impl Fn(&str) -> Decision<NodeAction>,
 ) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
     match &view.pg.server {
-        _ if view.lease.fenced >= epoch => stopped(why),
+        _ if view.lease.fenced >= epoch => once_stopped(why),
         Server::Primary(_) => Decision::execute("stop-the-primary", NodeAction::Shutdown { epoch }),
         _ => {
             let why = why.to_owned();
@@ -104,6 +114,7 @@ fn stop_for_restore(view: &NodeView<'_>) -> Decision<NodeAction> {
     })
 }
 
+/// Keeps the server stopped on a node that does not perform the restore.
 fn stay_down(view: &NodeView<'_>) -> Decision<NodeAction> {
     match is_up(&view.pg.server) {
         false => wait(view, "the cluster is being restored on another node"),
@@ -123,12 +134,13 @@ pub(super) fn is_up(server: &Server) -> bool {
 /// it has reached the target.
 fn restore(view: &NodeView<'_>, running: &InPlaceRestore) -> Decision<NodeAction> {
     let restored = view.memory.restored.as_ref().filter(|restored| restored.ready);
-    let current = restored.filter(|restored| restored.round == running.round);
-    match (&view.pg.server, current) {
+    let restored_this_round = restored.filter(|restored| restored.round == running.round);
+    match (&view.pg.server, restored_this_round) {
         (Server::Busy { .. } | Server::Unusable { .. }, _) => Decision::idle("server-not-free"),
         (Server::Starting, Some(_)) => wait(view, "the restored server is in recovery"),
         (Server::Unresponsive { .. }, Some(_)) => wait(view, "the restored server is not responding"),
         (Server::Standby(standby), Some(restored)) => report_target_reached(view, running, restored, standby),
+        // The server runs on the old data or with an earlier round's target.
         (Server::Starting | Server::Standby(_) | Server::Unresponsive { .. }, None) => {
             Decision::execute("stop-to-restore", NodeAction::Stop)
         }
@@ -136,13 +148,14 @@ fn restore(view: &NodeView<'_>, running: &InPlaceRestore) -> Decision<NodeAction
         (Server::Primary(_), _) => begin_restore(running, false),
         (Server::Down | Server::NoData, _) => match view.may_retry() {
             Err(at) => Decision::idle("restore-failed").recheck_at(at, "try to restore again"),
-            Ok(()) if current.is_some() && view.pg.server == Server::Down => Decision::execute(
+            Ok(()) if restored_this_round.is_some() && view.pg.server == Server::Down => Decision::execute(
                 "start-restored",
                 NodeAction::Start {
                     conf: view.without_upstream(),
                 },
             ),
             Ok(()) => {
+                // Data from the previous round can replay on to the new target, if the restore allows that.
                 let is_previous_round =
                     restored.is_some_and(|restored| restored.round.saturating_add(1) == running.round);
                 begin_restore(running, is_previous_round && running.continues_replay())
@@ -151,6 +164,8 @@ fn restore(view: &NodeView<'_>, running: &InPlaceRestore) -> Decision<NodeAction
     }
 }
 
+/// Restores to the current target. With `continues_replay`, the previous round's data is reused instead of restoring a
+/// backup again.
 fn begin_restore(running: &InPlaceRestore, continues_replay: bool) -> Decision<NodeAction> {
     Decision::execute(
         "restore-in-place",
@@ -226,7 +241,8 @@ fn revert_to_old_data(view: &NodeView<'_>, restored: &RestoredData) -> Decision<
 /// Handles a committed restore. Until its promotion, the server is started with its recovery target. After that, or if
 /// another node has become the lease holder, it is started like any other.
 fn finish_committed_restore(view: &NodeView<'_>, restored: &RestoredData) -> Option<Decision<NodeAction>> {
-    let keep = || {
+    // `KeepRestored` removes the restore marker, which makes the data directory an ordinary one.
+    let keep_restored_data = || {
         let id = restored.id.clone();
         Some(Decision::execute(
             "keep-restored",
@@ -245,9 +261,9 @@ fn finish_committed_restore(view: &NodeView<'_>, restored: &RestoredData) -> Opt
     });
     let is_holder = view.state.holder == Some(view.me);
     match &view.pg.server {
-        Server::Primary(_) if is_holder => keep(),
-        Server::Down if promoted => keep(),
-        Server::Down | Server::NoData if !is_holder => keep(),
+        Server::Primary(_) if is_holder => keep_restored_data(),
+        Server::Down if promoted => keep_restored_data(),
+        Server::Down | Server::NoData if !is_holder => keep_restored_data(),
         // The server was started with a recovery target, which it must not keep as a standby.
         Server::Starting | Server::Standby(_) | Server::Unresponsive { .. } if !is_holder => {
             Some(Decision::execute("restart-without-target", NodeAction::Stop))

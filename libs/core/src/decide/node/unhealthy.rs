@@ -51,6 +51,7 @@ pub fn fence_if_unhealthy(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
         return None;
     }
     let epoch = view.state.epoch;
+    // `successor` succeeds only if another node can take over.
     if let Some((path, why)) = stalled_disk(view)
         && successor(view).is_ok()
     {
@@ -115,12 +116,13 @@ pub(super) fn switch_over_if_disk_full(view: &NodeView<'_>) -> Option<NodeAction
 
 /// Returns the remaining delay before a crash-looping server may be started; `None` if it may be started now.
 pub(super) fn restart_delay(probes: &ProbeResults) -> Option<Duration> {
-    let ago = Duration::from_millis(probes.crashed_ms_ago?);
+    let since_crash = Duration::from_millis(probes.crashed_ms_ago?);
     let extra_crashes = probes.crashes.checked_sub(CRASH_LOOP_THRESHOLD)?;
+    // Double the delay for each extra crash. The limit on the exponent prevents an overflow.
     let pause = INITIAL_RESTART_DELAY
         .saturating_mul(1 << extra_crashes.min(8))
         .min(MAX_RESTART_DELAY);
-    pause.checked_sub(ago).filter(|left| !left.is_zero())
+    pause.checked_sub(since_crash).filter(|left| !left.is_zero())
 }
 
 /// Returns whether a probe has been unanswered for `hang_after_ms`.
@@ -183,8 +185,9 @@ fn no_action_hint(view: &NodeView<'_>) -> Option<&'static str> {
 /// Returns a failed check for each health problem of this node's server and disks.
 pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
     let probes = &view.pg.probes;
-    let is_holder = view.state.holder == Some(view.me);
+    let is_primary = view.state.holder == Some(view.me);
     let mut reasons = Vec::new();
+    // The server responds late. The hint depends on whether this node is the primary and another can take over.
     let (probe_name, probe) = probes.slowest();
     if probe.is_late() {
         let detail = format!(
@@ -192,7 +195,7 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
             seconds(probe.silent_ms),
             probe.why
         );
-        let hint = match (no_action_hint(view), is_holder) {
+        let hint = match (no_action_hint(view), is_primary) {
             (Some(why), _) => why.to_owned(),
             (None, true) if is_waiting_for_disk(probes) => {
                 "PostgreSQL is waiting for its disk. See the check \"disk-takes-writes\".".to_owned()
@@ -215,6 +218,7 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
         };
         reasons.push(Reason::blocked("server-works", detail, hint));
     }
+    // A disk completes writes late.
     for disk in probes.disks.iter().filter(|disk| disk.write_probe.is_late()) {
         let detail = format!(
             "the disk of \"{}\" ({}) has not completed a write for {}: {}",
@@ -223,7 +227,7 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
             seconds(disk.write_probe.silent_ms),
             disk.write_probe.why
         );
-        let hint = match (no_action_hint(view), is_holder) {
+        let hint = match (no_action_hint(view), is_primary) {
             (Some(why), _) => why.to_owned(),
             (None, true) => match successor(view) {
                 Ok(to) => format!(
@@ -237,7 +241,8 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
         };
         reasons.push(Reason::blocked("disk-takes-writes", detail, hint));
     }
-    reasons.extend(full_disk_reasons(view, is_holder));
+    reasons.extend(full_disk_reasons(view, is_primary));
+    // The remaining problems have fixed hints.
     if let Some(connections) = probes
         .connections
         .filter(|connections| connections.are_exhausted())
@@ -277,7 +282,9 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
     reasons
 }
 
-fn full_disk_reasons(view: &NodeView<'_>, is_holder: bool) -> Vec<Reason> {
+/// Returns a failed check for each volume whose free space is below the reserve. A ballast file is reserved space that
+/// the agent can free in an emergency.
+fn full_disk_reasons(view: &NodeView<'_>, is_primary: bool) -> Vec<Reason> {
     let reserve = view.state.settings.disk_reserve_bytes;
     let full = view.pg.probes.disks.iter().filter(|disk| disk.is_full(reserve));
     full.map(|disk| {
@@ -296,7 +303,8 @@ fn full_disk_reasons(view: &NodeView<'_>, is_holder: bool) -> Vec<Reason> {
         );
         let free_space_hint = "Free disk space: drop or move data, and check for replication slots that \
                     retain WAL and for archiving failures.";
-        let hint = match (disk.wal && is_holder, no_action_hint(view)) {
+        // Only a full WAL volume on the primary leads to a switchover.
+        let hint = match (disk.wal && is_primary, no_action_hint(view)) {
             (true, None) => match successor(view) {
                 Ok(to) => format!(
                     "Node \"{}\" takes over. {free_space_hint}",

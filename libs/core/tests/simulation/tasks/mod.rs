@@ -38,6 +38,7 @@ pub enum Defect {
 /// The memory of one agent's tasks. A crash discards it.
 #[derive(Debug, Default)]
 pub struct Tasks {
+    /// Whether `poll_soon` has set a timer that has not fired yet.
     poll_pending: bool,
     preparer: Option<switchover::Preparer>,
     pooler: pooler::Client,
@@ -59,6 +60,7 @@ pub struct Effects {
 }
 
 impl World {
+    /// Runs each task of the node's agent once, if the simulation's plan enables tasks.
     pub fn run_tasks(&mut self, node: usize) {
         if !self.plan.tasks || self.nodes[node].runs_old_version {
             return;
@@ -85,6 +87,7 @@ impl World {
         }
     }
 
+    /// Handles the timer that `poll_soon` has set.
     pub fn poll_tasks(&mut self, node: usize) {
         self.tasks(node).poll_pending = false;
         self.run_tasks(node);
@@ -105,14 +108,15 @@ impl World {
     fn writable_epoch(&self, node: usize) -> Option<Epoch> {
         let agent = self.nodes[node].agent.as_ref()?;
         let lease = agent.holder.as_ref()?;
-        let serves = lease.is_valid(self.reading(node)) && self.nodes[node].server.run == RunState::Primary;
+        let is_primary_with_lease =
+            lease.is_valid(self.reading(node)) && self.nodes[node].server.run == RunState::Primary;
         agent
             .memory
             .client_gate_epoch
-            .filter(|epoch| serves && *epoch == lease.epoch())
+            .filter(|epoch| is_primary_with_lease && *epoch == lease.epoch())
     }
 
-    /// Runs the checks and applies the effects of a committed command.
+    /// Runs the checks and applies the effects of a committed Raft log entry, given the state before and after it.
     pub fn procedure_entry(&mut self, before: &ClusterState, after: &ClusterState) {
         self.track_source_cluster(before, after);
         self.check_rollout_entry(before, after);

@@ -1,5 +1,8 @@
 //! Tests block-level backup and restore: backs up a model of a data directory, and compares each restore with the
 //! model.
+//!
+//! The model's main file is `TABLE`, which consists of generated pages. A backup is stored in parts of 16 MiB (2048
+//! pages), each with an index of its blocks. An incremental backup stores only the blocks that differ from its parent.
 
 use super::{Seed, find_interrupted};
 use crate::backup::backup_metadata::{BackupMetadata, backups, chain};
@@ -34,13 +37,14 @@ fn page(seed: u64, lsn: u64) -> Vec<u8> {
         .update(&seed.to_le_bytes())
         .finalize_xof()
         .fill(&mut page);
+    // A page header begins with the LSN, high half first. Byte 10 holds flags, such as all-visible.
     page[..4].copy_from_slice(&((lsn >> 32) as u32).to_le_bytes());
     page[4..8].copy_from_slice(&(lsn as u32).to_le_bytes());
     page[10] = 0;
     page
 }
 
-/// Returns one page for each seed.
+/// Returns one page for each seed. Their LSNs are nonzero and precede `START`.
 fn pages(seeds: std::ops::Range<u64>) -> Vec<u8> {
     seeds
         .map(|seed| page(seed, 8 + 8 * (seed % 1000)))
@@ -68,6 +72,7 @@ fn set_page(data: &mut Data, number: usize, page: &[u8]) {
 fn archive(data: &Data) -> Vec<u8> {
     let manifest =
         br#"{"Files": [], "WAL-Ranges": [{"Timeline": 1, "Start-LSN": "0/400028", "End-LSN": "0/400100"}]}"#;
+    // Type `0` is a regular file, and 1024 zero bytes end a tar archive.
     let files = data.iter().map(|(path, content)| entry(path, b'0', content));
     let end = [entry("backup_manifest", b'0', manifest), vec![0; 1024]];
     files.chain(end).collect::<Vec<_>>().concat()
@@ -123,6 +128,7 @@ impl Fixture {
         self.directory.path().join(name)
     }
 
+    /// Begins backup `id` on `node`, with the chain of `parent` filled into `reuse`. Data checksums are off by default.
     async fn writer(&self, id: &str, node: &str, parent: Option<&str>, reuse: BlockReuse) -> BackupWriter {
         let all = backups(&self.repository, &self.incarnation)
             .await
@@ -317,17 +323,18 @@ async fn ignores_hint_bit_differences_only_when_safe() {
     fixture.assert_restores_to(&next, &expected).await;
 
     // LSNs are not trusted for the same node, for a diverged history, or if the checksum setting has changed.
-    let exact = [
+    let exact_copy_cases = [
         ("b", "n1", reuse_options(true, false)),
         ("c", "n2", reuse_options(false, false)),
         ("d", "n2", reuse_options(true, true)),
     ];
-    for (id, node, reuse) in exact {
+    for (id, node, reuse) in exact_copy_cases {
         let next = fixture.back_up(id, node, Some("full"), reuse, &other).await;
         fixture.assert_restores_to(&next, &other).await;
     }
 }
 
+/// The fixture's `TABLE` has six pages in the backup `full` and two in `short`. `next` then adds only the fifth page.
 #[tokio::test]
 async fn a_released_server_increment_restores_with_a_warning_and_revives_no_truncated_pages() {
     let directory = tempfile::tempdir().expect("create a temporary directory");

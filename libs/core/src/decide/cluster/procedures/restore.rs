@@ -1,9 +1,11 @@
-//! The coordinator's part of an in-place restore (point-in-time recovery of the running cluster). It first ends the
-//! primary's lease, the time-limited permission to be primary. Once the operator commits the restore, it makes the
-//! restored node the primary.
+//! The coordinator's part of an in-place restore (point-in-time recovery of the running cluster). The coordinator is
+//! the decision-making part of the Raft leader. It proceeds as follows:
 //!
-//! That takes a *grant*: the log entry that starts the next *epoch*, a numbered period with at most one primary. Before
-//! it, the nodes *pledge*: they durably abandon the old epoch and report their WAL positions (`released`).
+//! * It waits for the primary to shut down, which ends its lease, the time-limited permission to be primary.
+//! * It waits while one node restores the data and the operator inspects it.
+//! * Once the operator commits the restore, it asks the nodes to pledge: they durably abandon the old epoch (a numbered
+//!   period with at most one primary) and report their WAL positions. It then proposes the grant, the log entry that
+//!   starts the next epoch with the restored node as its primary.
 
 use super::shutdown::{self, Shutdown};
 use super::step::{Step, Wait};
@@ -30,11 +32,12 @@ pub(super) fn stopping(view: &CoordinatorView<'_>, holder: NodeId) -> Step {
     shutdown.wait(view, holder)
 }
 
-/// Returns the step after the lease has ended.
-pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, running: &InPlaceRestore) -> Step {
-    match running.phase {
+/// Returns the step after the lease has ended. `ended` describes that epoch: its primary, and the pledges collected so
+/// far.
+pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, restore: &InPlaceRestore) -> Step {
+    match restore.phase {
         RestorePhase::Stopping => shutdown::confirm(view, ended, |released| {
-            let id = running.id.clone();
+            let id = restore.id.clone();
             Command::Restore {
                 request: None,
                 action: Box::new(RestoreCommand::Stopped { id, released }),
@@ -46,21 +49,22 @@ pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, running: 
                 ID,
                 format!(
                     "an in-place restore is in progress on node \"{}\" ({})",
-                    view.name(running.node),
-                    running.phase.name()
+                    view.name(restore.node),
+                    restore.phase.name()
                 ),
                 "Check \"pgctl restore --status\", then use --commit, --step or --abort.",
             );
             let decision = Decision::wait("restore-under-way", reason);
             Step::Wait(Wait::on_node(
                 view,
-                running.node,
-                running.last_error.as_deref(),
+                restore.node,
+                restore.last_error.as_deref(),
                 decision,
             ))
         }
         RestorePhase::Committing => {
-            let decision = commit(view, ended, running);
+            // Also power off the old primary's machine if the cluster is configured to (STONITH).
+            let decision = commit(view, ended, restore);
             Step::Wait(Wait::blocked(stonith::add_power_off(
                 view,
                 ended.holder,
@@ -75,25 +79,27 @@ pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, running: 
 fn commit(
     view: &CoordinatorView<'_>,
     ended: &EndedEpoch<'_>,
-    running: &InPlaceRestore,
+    restore: &InPlaceRestore,
 ) -> Decision<ClusterAction> {
+    // A round is one collection of pledges. Start one if there is none.
     let Some(round) = ended.round else {
         return ended.request_pledges("begin-release");
     };
+    // `released` has each pledging node's WAL position. Only that of the restored node may count.
     let mut released = round.released.clone();
     for (node, release) in &mut released {
         // The other nodes' positions are from before the restore, however far ahead they are.
-        release.left_out = *node != running.node;
+        release.left_out = *node != restore.node;
     }
     let change = EpochChange {
         from: view.state.epoch,
-        to: running.node,
+        to: restore.node,
         cause: Cause::Restore,
         why: format!(
             "an in-place restore on node \"{}\" was committed",
-            view.name(running.node)
+            view.name(restore.node)
         ),
-        sync: candidate::initial_sync_rule(view, running.node, &released),
+        sync: candidate::initial_sync_rule(view, restore.node, &released),
         released,
         receipt: candidate::current_receipt(view),
         may_lose_bytes: None,
