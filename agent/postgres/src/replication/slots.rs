@@ -52,7 +52,6 @@ impl Slots<'_> {
             check_name(name)?;
         }
         let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
-        // Read the end of this server's WAL: `replayed` is set on a standby, and `written` on a primary.
         // Read the end of this server's WAL: `replayed` is set on a standby, and `flushed` on a primary.
         let positions = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() END, \
                     CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() END";

@@ -71,8 +71,6 @@ impl Cursor<'_, '_> {
                 consumed >= tokens_after_first,
                 "the first word is the default's in any case"
             );
-            // A bare `NULL` ends the default expression, unless it is the expression's first word.
-            // A `NULL` after `IS`, `NOT` or a comma is part of the expression.
             // A bare `NULL` ends the default expression, unless it is the expression's first word. A `NULL` after `IS`,
             // `NOT` or a comma is part of the expression. The search skips the first token, so in `from_start` the
             // position found is that of the token before the `NULL`.

@@ -122,7 +122,6 @@ impl SimulatedCluster {
         let completed: Vec<(TimelineId, u64)> = self.completed_ms.keys().copied().collect();
         if !completed.is_empty() {
             let (timeline, number) = completed[self.rng.below(completed.len() as u64) as usize];
-            // The recovery may have targeted a timeline that begins after its end.
             // The recovery may have targeted a descendant timeline that forks only after the recovery's end. The new
             // timeline's parent is then that descendant. Choose among those and the segment's own timeline.
             let later = self.inventory.histories.values();
@@ -339,7 +338,6 @@ fn check_seed(seed: u64) {
         message("no proven backup is left".to_owned())
     );
 
-    // Every point in the `within` period that was restorable still is.
     // Every point that was restorable still is, if it lies in the policy's `within` period, or after the oldest of the
     // newest `last` full backups in the current timeline history.
     let period_start_ms = policy.within.map(|within| cluster.now_ms - within.ms);

@@ -38,7 +38,6 @@ pub(super) fn raise(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction
         let command = Command::RaiseLevel {
             level,
             at: view.wall,
-            // Do not switch to `auto` if an operator has changed the settings since bootstrap.
             // A cluster that was bootstrapped with `sync_standbys = auto` may have had to wait until all agents support
             // that. Do not switch to `auto` if an operator has changed the settings since bootstrap (version 0).
             auto_standbys: view.state.auto_standbys && view.state.settings.version == 0,

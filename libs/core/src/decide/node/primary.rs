@@ -245,8 +245,6 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
     if let Some(decision) = require_watchdog(view) {
         return decision;
     }
-    // Until the agent requests the promotion, the server keeps an unsatisfiable synchronous rule. If it is promoted
-    // manually, it acknowledges nothing, whatever the state of its agent.
     // Until the agent requests the promotion, the server keeps an unsatisfiable synchronous rule (`standby_conf`). If
     // it is promoted manually, it acknowledges nothing, whatever the state of its agent. The writable `conf` is
     // accepted too, because the promotion may already have been requested.
