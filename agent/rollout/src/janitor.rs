@@ -51,7 +51,8 @@ pub(super) async fn find_leftovers(agent: &Db) -> Result<Vec<Leftover>, SqlError
                 "on {table}, {}: maintained on every write but not used by queries",
                 field(&row, 3)
             ),
-            // A user may still want an invalid index that they created, so rebuild it instead of dropping it.
+            // An index that a constraint uses is left to the operator. One that `REINDEX` left behind is dropped. A user
+            // may still want an invalid index that they created, so rebuild it instead of dropping it.
             repair: match (from_reindex, field(&row, 4) == "t") {
                 (_, true) => String::new(),
                 (true, false) => drop,
@@ -70,19 +71,20 @@ pub(super) async fn find_leftovers(agent: &Db) -> Result<Vec<Leftover>, SqlError
          JOIN pg_namespace n ON n.oid = k.connamespace WHERE NOT k.convalidated AND k.conparentid = 0 AND {USER_SCHEMAS} ORDER BY 1, 2"
     );
     for row in agent.rows(&constraints).await? {
+        // Skip constraints that are `NOT ENFORCED`.
         if field(&row, 4) == "t" {
             continue;
         }
         let kind = if field(&row, 3) == "t" { "TABLE" } else { "DOMAIN" };
-        let (on, name) = (field(&row, 0), field(&row, 1));
+        let (owner_name, name) = (field(&row, 0), field(&row, 1));
         found.push(Leftover {
             kind: "not-validated".to_owned(),
-            object: format!("{name} on {on}"),
+            object: format!("{name} on {owner_name}"),
             detail: format!(
                 "new rows are checked, but existing rows were never validated: {}",
                 field(&row, 2)
             ),
-            repair: format!("ALTER {kind} {on} VALIDATE CONSTRAINT {name}"),
+            repair: format!("ALTER {kind} {owner_name} VALIDATE CONSTRAINT {name}"),
             ..Leftover::default()
         });
     }
@@ -121,6 +123,7 @@ async fn incomplete_partitioned_indexes(agent: &Db) -> Result<Vec<Leftover>, Sql
     Ok(found.collect())
 }
 
+/// Finds partitions whose `DETACH PARTITION CONCURRENTLY` has not finished. That command exists since PostgreSQL 14.
 async fn pending_detaches(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
     if !agent
         .query_bool("SELECT current_setting('server_version_num')::int >= 140000")
@@ -154,6 +157,7 @@ async fn migration_leftovers(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
     } else {
         "false"
     };
+    // The columns are the trigger, its table, whether it is disabled, and its function.
     let triggers = format!(
         "SELECT quote_ident(t.tgname), t.tgrelid::regclass::text, t.tgenabled = 'D', p.proname FROM pg_trigger t \
          JOIN pg_class c ON c.oid = t.tgrelid JOIN pg_namespace n ON n.oid = c.relnamespace JOIN pg_proc p ON p.oid = t.tgfoid \
@@ -185,6 +189,7 @@ async fn migration_leftovers(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
             ..Leftover::default()
         });
     }
+    // Shadow columns, which a migration tool adds next to the column that it changes. Each row is a table and a column.
     let columns = format!(
         "SELECT a.attrelid::regclass::text, quote_ident(a.attname) FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid \
          JOIN pg_namespace n ON n.oid = c.relnamespace WHERE a.attnum > 0 AND NOT a.attisdropped AND c.relkind IN ('r', 'p') \
@@ -206,7 +211,7 @@ async fn migration_leftovers(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
 pub(super) async fn repair(worker: &Db, agent: &Db, found: &mut [Leftover]) -> Result<(), SqlError> {
     for leftover in found.iter_mut().filter(|leftover| !leftover.repair.is_empty()) {
         leftover.outcome = match run_repair(worker, agent, &leftover.object, &leftover.repair).await {
-            Ok(stall) => format!("repaired; other sessions waited at most {stall} ms"),
+            Ok(longest_wait_ms) => format!("repaired; other sessions waited at most {longest_wait_ms} ms"),
             Err(error) if classify_sqlstate(error.code.as_deref()) == SqlErrorClass::ConnectionLost => {
                 return Err(error);
             }
@@ -220,7 +225,7 @@ pub(super) async fn repair(worker: &Db, agent: &Db, found: &mut [Leftover]) -> R
 /// it, in milliseconds.
 async fn run_repair(worker: &Db, agent: &Db, object: &str, sql: &str) -> Result<u64, SqlError> {
     let non_blocking = sql.contains("CONCURRENTLY") || sql.contains("VALIDATE");
-    let mut longest = 0;
+    let mut longest_wait_ms = 0;
     for attempt in 0..MAX_LOCK_ATTEMPTS {
         let timeout = if non_blocking {
             STALL_MS
@@ -231,9 +236,10 @@ async fn run_repair(worker: &Db, agent: &Db, object: &str, sql: &str) -> Result<
         for session in [worker, agent] {
             session.rows(&format!("SET lock_timeout = {timeout}")).await?;
         }
-        let (result, stall) = lock_monitor::run_index_statement(agent, worker, object, sql).await;
-        longest = longest.max(stall);
+        let (result, wait_ms) = lock_monitor::run_index_statement(agent, worker, object, sql).await;
+        longest_wait_ms = longest_wait_ms.max(wait_ms);
         match result {
+            // A repair that blocks no query has already waited for `STALL_MS`, so it is not retried.
             Err(error) if non_blocking && error.code.as_deref() == Some(LOCK_NOT_AVAILABLE) => {
                 return Err(error);
             }
@@ -247,5 +253,5 @@ async fn run_repair(worker: &Db, agent: &Db, object: &str, sql: &str) -> Result<
             Ok(_) => break,
         }
     }
-    Ok(longest)
+    Ok(longest_wait_ms)
 }

@@ -41,6 +41,7 @@ pub(super) fn hooks(reader: &mut Reader) -> Vec<Hook> {
     hooks
 }
 
+/// Parses one entry of `[[hooks.run]]`.
 fn hook(entry: &Value) -> Result<Hook, EntryError> {
     let ValueKind::Table(fields) = &entry.kind else {
         return Err(EntryError::NotATable {
@@ -70,6 +71,7 @@ fn hook(entry: &Value) -> Result<Hook, EntryError> {
     let program = command
         .next()
         .ok_or_else(|| EntryError::invalid("command", "a list: a program and its arguments"))?;
+    // Reads an integer from 1 to `max`, or returns `default` if the key is absent.
     let number = |key: &'static str, default: i64, max: i64| match fields.get(key).map(|value| &value.kind) {
         None => Ok(default),
         Some(ValueKind::I64(number)) if (1..=max).contains(number) => Ok(*number),
@@ -84,6 +86,7 @@ fn hook(entry: &Value) -> Result<Hook, EntryError> {
         on: on.iter().map(parse_event).collect::<Result<_, _>>()?,
         program: absolute("command", &program)?,
         arguments: command.collect(),
+        // The timeout is 1 to 3,600 seconds, 30 by default. There are at most 100 tries, and one by default.
         timeout: Duration::from_secs(seconds(&fields, "timeout_s", 1, 3_600)?.unwrap_or(30)),
         tries: u32::try_from(number("tries", 1, 100)?).unwrap_or(1),
         wait,

@@ -37,6 +37,7 @@ struct RunningActions {
 impl ActionTask {
     /// Starts the actions that `rule` decided. Must not be called while a task is running.
     pub(super) fn begin(&mut self, node: &Arc<Node>, rule: &str, actions: Vec<NodeAction>) {
+        // Use the first action that has a description. Background actions have an empty one.
         let description = actions.iter().map(describe_action).find(|name| !name.is_empty());
         let task = run_actions(node.clone(), rule.to_owned(), actions);
         self.0 = Some(RunningActions {
@@ -88,10 +89,12 @@ fn replay_progress(node: &Node) -> String {
     }
 }
 
+/// Performs the actions in order until one fails. Returns the pause before the next decision.
 async fn run_actions(node: Arc<Node>, rule: String, actions: Vec<NodeAction>) -> Duration {
     let Ok(server) = server_of(&node) else {
         return PAUSE_AFTER_FAILURE;
     };
+    // An empty description marks an action that only starts background work.
     let in_background = actions.iter().all(|action| describe_action(action).is_empty());
     for action in actions {
         if let Err(error) = perform(&node, server, action).await {

@@ -46,10 +46,12 @@ fn is_short_enough(took: Duration, previous: Option<Duration>, limit: Duration) 
     took <= QUICK_REHEARSAL || (took <= limit && previous.is_some_and(|previous| took * 2 > previous))
 }
 
+/// The preparation of one switchover on the current primary.
 struct Preparer<'a> {
     node: &'a Node,
     server: &'a ManagedServer,
     switchover: Switchover,
+    /// How long the rehearsals may take in total, counted from the end of the first checkpoint.
     deadline: Duration,
 }
 
@@ -72,6 +74,7 @@ pub(super) async fn prepare(node: Arc<Node>, request: RequestId) -> Result<(), T
         switchover,
         deadline,
     };
+    // Rehearse, but stop with `None` if the switchover ends or changes in the meantime.
     let is_current = |current: &Option<Switchover>| current.as_ref() == Some(&preparer.switchover);
     let rehearsed = tokio::select! {
         rehearsed = preparer.rehearse() => Some(rehearsed),
@@ -82,6 +85,7 @@ pub(super) async fn prepare(node: Arc<Node>, request: RequestId) -> Result<(), T
         Some(refused) => refused,
         None => Ok(()),
     };
+    // If the preparation has failed, end the switchover and record the reason.
     let result = match outcome {
         Ok(()) => Ok(()),
         Err(refusal) => {
@@ -119,8 +123,9 @@ impl Preparer<'_> {
     async fn rehearse(&self) -> Result<(), PrepareError> {
         let instance = &self.server.instance;
         self.report(true, "the primary is performing a checkpoint");
-        let mut checkpoint = instance.checkpoints().timed_checkpoint().await?;
-        let (begun, limit, mut previous) = (Instant::now(), self.deadline / DEADLINE_PER_PAUSE, None);
+        let mut checkpoint_time = instance.checkpoints().timed_checkpoint().await?;
+        let (begun, limit, mut previous_total) = (Instant::now(), self.deadline / DEADLINE_PER_PAUSE, None);
+        // Reports the obstacle, and fails once the deadline has passed.
         let report_obstacle = |obstacle: String| {
             self.report(false, &obstacle);
             if begun.elapsed() < self.deadline {
@@ -130,29 +135,30 @@ impl Preparer<'_> {
             }
         };
         loop {
+            // Measure how long the target needs to replay everything that is flushed now.
             let (flush_lsn, flushed_at) = (instance.checkpoints().current_wal_flush().await?, Instant::now());
             while let Some(obstacle) = self.obstacle(flush_lsn).await {
                 report_obstacle(obstacle)?;
                 tokio::time::sleep(POLL).await;
             }
-            let replay = flushed_at.elapsed();
+            let replay_time = flushed_at.elapsed();
             // A restart in place is expected to take as long as its shutdown.
             let in_place = self.switchover.to == self.switchover.from;
             if in_place
                 || self.switchover.is_emergency()
-                || is_short_enough(checkpoint + replay, previous, limit)
+                || is_short_enough(checkpoint_time + replay_time, previous_total, limit)
             {
                 return Ok(());
             }
             report_obstacle(format!(
                 "writes would stop for too long: a checkpoint takes {} and the target's replay takes {} (limit: {}); \
                  reduce the write load or raise switchover_deadline_ms",
-                HumanDuration(checkpoint),
-                HumanDuration(replay),
+                HumanDuration(checkpoint_time),
+                HumanDuration(replay_time),
                 HumanDuration(limit.max(QUICK_REHEARSAL))
             ))?;
-            previous = Some(checkpoint + replay);
-            checkpoint = instance.checkpoints().timed_checkpoint().await?;
+            previous_total = Some(checkpoint_time + replay_time);
+            checkpoint_time = instance.checkpoints().timed_checkpoint().await?;
         }
     }
 
@@ -169,12 +175,14 @@ impl Preparer<'_> {
         if let Some(blocked) = checks.into_iter().find(|check| !check.open) {
             return Some(blocked.found);
         }
+        // A restart in place has no target that must catch up.
         if from == to {
             return None;
         }
         let Server::Primary(primary) = self.server.instance.observer().observe().await.server else {
             return Some("the primary is not responding".to_owned());
         };
+        // The target must stream from this server, and have replayed up to `flush_lsn`.
         let name = state.name_of(to);
         let senders = primary.standbys.iter().filter(|sender| {
             state
@@ -184,11 +192,11 @@ impl Preparer<'_> {
         let Some(replayed) = senders.map(|sender| sender.replay).max() else {
             return Some(format!("node \"{name}\" is not streaming from the primary"));
         };
-        let target = reports
+        let target_observation = reports
             .reports
             .get(&to)
             .and_then(|(_, report)| report.pg.as_ref());
-        let hint = match target.map(|pg| &pg.server) {
+        let hint = match target_observation.map(|pg| &pg.server) {
             Some(Server::Standby(standby)) if standby.replay_paused => {
                 "replay is paused, so run pg_wal_replay_resume() there"
             }
@@ -223,7 +231,8 @@ impl Preparer<'_> {
 
     /// Pauses the poolers, reports readiness, and waits for the coordinator.
     async fn pause_clients(&self) -> Result<(), PrepareError> {
-        let _hold = match self.node.poolers.get() {
+        // This guard keeps the poolers paused until the cluster state records the reason for the pause.
+        let _pause_guard = match self.node.poolers.get() {
             Some(poolers) => Some(
                 poolers
                     .pause(self.server.instance.clients().tcp_backends())
@@ -232,6 +241,7 @@ impl Preparer<'_> {
             None => None,
         };
         self.report(false, "waiting for the coordinator");
+        // This tells the coordinator, through the next status report, that the primary is ready.
         self.node.lock_state().memory.checkpoint_for = Some(self.switchover.request.clone());
         self.node.report_now.notify_one();
         let mut states = self.node.consensus.watch();
@@ -257,6 +267,7 @@ mod tests {
                 Duration::from_secs(5),
             )
         };
+        // The arguments are the seconds of this rehearsal and of the previous one. The limit is five seconds.
         assert!(proceeds(1, None));
         assert!(!proceeds(4, None));
         assert!(!proceeds(4, Some(60)));

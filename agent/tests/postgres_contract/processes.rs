@@ -20,6 +20,7 @@ fn new_cluster_is_promoted_and_commits() {
     on_each_version(|fixture| async move {
         let node = fixture.node("n1");
         assert_eq!(node.pg.observer().observe().await.server, Server::NoData);
+        // `initdb` leaves a data directory that is cleanly shut down and has checksums.
         let system_id = node.pg.data_directory().initdb().await.unwrap();
         let control = node.pg.data_directory().control_file().unwrap().unwrap();
         assert_eq!(
@@ -29,11 +30,13 @@ fn new_cluster_is_promoted_and_commits() {
         assert!(control.checksums);
         assert_eq!(node.pg.observer().observe().await.server, Server::Down);
 
+        // The server starts as a standby.
         node.pg.lifecycle().start(&conf(None)).await.unwrap();
         let standby = node.until_standby(|_| true).await;
         assert_eq!(standby.upstream, None);
         assert_eq!(standby.position.timeline, TimelineId(1));
 
+        // Promote it. The first commit and the creation of the roles run twice, because both must be repeatable.
         let position = node.pg.promotion().promote(TimelineId(2), TIMEOUT).await.unwrap();
         assert_eq!(position.timeline, TimelineId(2));
         let lsn = node
@@ -145,6 +148,7 @@ fn nothing_commits_after_the_tree_was_killed() {
             .sessions().run_sql("CREATE PROCEDURE public.busy() LANGUAGE plpgsql AS 'BEGIN FOR i IN 1..1000000000 LOOP INSERT INTO public.t VALUES (i); COMMIT; END LOOP; END'")
             .await
             .unwrap();
+        // Run a procedure that commits in a loop, and wait for its first commit.
         let pg = node.pg.clone();
         let busy = tokio::spawn(async move { pg.sessions().run_sql("CALL public.busy()").await });
         while node.value("SELECT count(*) FROM public.t").await == "0" {
@@ -165,6 +169,7 @@ fn nothing_commits_after_the_tree_was_killed() {
             .await
             .unwrap_err();
         assert!(error.to_string().contains("CALL"), "{error}");
+        // Wait until the orphaned backend has written more WAL.
         let wal = |node: &Node| wal_digest(&node.config.data_dir);
         let wal_at_postmaster_death = wal(&node);
         let started = Instant::now();
@@ -174,6 +179,7 @@ fn nothing_commits_after_the_tree_was_killed() {
                 "the orphaned backend does not commit, so this test proves nothing"
             );
         }
+        // Now kill all of the server's processes. From then on, the WAL must not change.
         let killer = node.pg.killer();
         let report = tokio::task::spawn_blocking(move || killer.kill(TIMEOUT))
             .await
@@ -209,6 +215,7 @@ fn kill_affects_only_the_servers_processes() {
             .await
             .unwrap()
             .unwrap();
+        // The kill covers the postmaster and its background processes.
         assert!(report.killed.len() >= 5, "{report:?}");
         node.until_down().await;
         assert_eq!(other.value("SELECT 1").await, "1");
@@ -229,9 +236,10 @@ fn restarted_agent_adopts_running_server() {
         let node = fixture.primary("n1", 2).await;
         let pid = node.pg.postmaster().borrow().expect("a server");
         let config = node.config.clone();
-        let second = Node::open(config.clone());
-        assert_eq!(second.pg.lifecycle().adopt().await, Some(pid));
-        assert_eq!(*second.pg.postmaster().borrow(), Some(pid));
+        // Each `Node::open` on the same configuration stands for a restarted agent.
+        let second_agent = Node::open(config.clone());
+        assert_eq!(second_agent.pg.lifecycle().adopt().await, Some(pid));
+        assert_eq!(*second_agent.pg.postmaster().borrow(), Some(pid));
         // The server is also found without `postmaster.pid`.
         std::fs::write(config.data_dir.join("postmaster.pid.saved"), "").unwrap();
         std::fs::rename(
@@ -239,21 +247,27 @@ fn restarted_agent_adopts_running_server() {
             config.data_dir.join("postmaster.pid.saved"),
         )
         .unwrap();
-        let third = Node::open(config.clone());
-        assert_eq!(third.pg.lifecycle().adopt().await, Some(pid));
+        let third_agent = Node::open(config.clone());
+        assert_eq!(third_agent.pg.lifecycle().adopt().await, Some(pid));
         std::fs::rename(
             config.data_dir.join("postmaster.pid.saved"),
             config.data_dir.join("postmaster.pid"),
         )
         .unwrap();
+        // The adopting agent refuses to start a second server, but can observe and stop the adopted one.
         assert!(matches!(
-            third.pg.lifecycle().start(&conf(None)).await,
+            third_agent.pg.lifecycle().start(&conf(None)).await,
             Err(PgError::StillRunning { .. })
         ));
-        third.until_primary(|_| true).await;
-        let stopped = third.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
+        third_agent.until_primary(|_| true).await;
+        let stopped = third_agent
+            .pg
+            .lifecycle()
+            .stop(StopMode::Fast, TIMEOUT)
+            .await
+            .unwrap();
         assert!(stopped.clean_end.is_some());
-        for agent in [&node, &second, &third] {
+        for agent in [&node, &second_agent, &third_agent] {
             agent.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
         }
     });
@@ -271,6 +285,7 @@ fn ignores_stale_or_foreign_pid_file() {
         wait_for_zombie(zombie_pid);
         let data = node.config.data_dir.display().to_string();
         let file = node.config.data_dir.join("postmaster.pid");
+        // The file names another server, a zombie, this test, the init process, and a process that does not exist.
         for pid in [
             foreign,
             zombie_pid,
@@ -384,6 +399,7 @@ fn wal_digest(data_dir: &Path) -> u64 {
     hasher.finish()
 }
 
+/// Returns the process IDs of the postmaster and its children.
 fn server_pids(node: &Node) -> Vec<i32> {
     let postmaster = node.pg.postmaster().borrow().expect("a server");
     let children = Command::new("ps")
@@ -399,6 +415,7 @@ fn server_pids(node: &Node) -> Vec<i32> {
     pids
 }
 
+/// Waits until the process is gone or is a zombie (state `Z` in its `stat` file).
 fn wait_for_exit(pid: i32) {
     let started = Instant::now();
     loop {
@@ -425,6 +442,7 @@ fn wait_for_zombie(pid: i32) {
     }
 }
 
+/// Sends a signal, whose `name` is given without the `SIG` prefix.
 fn signal(pid: i32, name: &str) {
     let signal: nix::sys::signal::Signal = format!("SIG{name}").parse().unwrap();
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal).unwrap();
@@ -444,6 +462,7 @@ fn idle_connection_does_not_block_shutdown() {
         node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
         node.pg.promotion().promote(TimelineId(2), TIMEOUT).await.unwrap();
+        // Freeze the checkpointer, so that the shutdown stalls.
         let checkpointer = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'";
         let checkpointer = nix::unistd::Pid::from_raw(node.value(checkpointer).await.parse().unwrap());
         kill(checkpointer, Signal::SIGSTOP).unwrap();

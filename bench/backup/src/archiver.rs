@@ -125,6 +125,7 @@ async fn back_up(repository: &RepositoryConfig, source: &Server, id: String) -> 
     while let Some(chunk) = stream.next().await? {
         writer.write(&chunk).await?;
     }
+    // The argument is the end time in milliseconds. Like `begun_ms`, it is only a placeholder.
     let entry = writer.finish(1).await?;
     source.switch_wal().await?;
     while !entry
@@ -226,6 +227,7 @@ impl BackupSource for Server {
         None
     }
 
+    /// Returns the system identifier, and `false` because the server is not shutting down.
     fn identity(&self) -> Option<(SystemId, bool)> {
         Some((self.system_id()?, false))
     }

@@ -109,6 +109,7 @@ pub enum Unbatchable {
 /// Returns the reason why the update must run as one statement.
 pub fn split_update(sql: &str, table: &Name, catalog: &Catalog) -> Result<UpdateParts, Unbatchable> {
     let mut parts = update_parts(sql).ok_or(Unbatchable::NotSimple)?;
+    // No function or subquery may read a relation that the update changes.
     let changed = catalog.changed_by_update(table)?;
     check_calls(&parts.combined_expr.calls, &changed, catalog)?;
     // Any expression may call the functions behind user-defined operators and casts, so check them all.
@@ -125,9 +126,10 @@ pub fn split_update(sql: &str, table: &Name, catalog: &Catalog) -> Result<Update
     for query in &parts.queries {
         check_subquery(query, &changed, catalog)?;
     }
-    let times = ["'now'", "'today'", "'tomorrow'", "'yesterday'"];
+    // These literals are evaluated anew in each batch.
+    let relative_times = ["'now'", "'today'", "'tomorrow'", "'yesterday'"];
     let lower = parts.combined_expr.sql.to_lowercase();
-    if let Some(time) = times.iter().find(|time| lower.contains(**time)) {
+    if let Some(time) = relative_times.iter().find(|time| lower.contains(**time)) {
         return Err(Unbatchable::RelativeTime(time));
     }
     if parts.combined_expr.names.iter().any(|name| name == "default") {
@@ -196,11 +198,13 @@ fn check_subquery(
             return Err(Unbatchable::UnknownRelation(name.clone()));
         }
     }
-    let has = |word: &&str| query.expr.names.iter().any(|name| name == word);
+    let uses_word = |word: &&str| query.expr.names.iter().any(|name| name == word);
+    // A function counts as volatile unless it is known not to be.
     let volatile = |call: &&String| catalog.volatile(call) != Some(false);
     if let Some(call) = query.expr.calls.iter().find(volatile) {
         return Err(Unbatchable::VolatileCall(call.clone()));
     }
+    // A subquery that is not correlated with the updated row must not aggregate rows or select a subset of them.
     let has_aggregate = query
         .expr
         .calls
@@ -208,7 +212,7 @@ fn check_subquery(
         .any(|call| AGGREGATES.contains(&call.as_str()));
     let depends_on_row_set = ["limit", "fetch", "offset", "tablesample", "over"]
         .iter()
-        .any(has);
+        .any(uses_word);
     if (has_aggregate || depends_on_row_set) && !query.correlated {
         return Err(Unbatchable::UncorrelatedSubquery);
     }
@@ -246,6 +250,8 @@ fn check_constraints(columns: &[String], table: &Name, catalog: &Catalog) -> Res
         let name = constraint.name.as_deref().unwrap_or_default();
         let deferrable = constraint.body.to_lowercase().contains("deferrable")
             && !constraint.body.to_lowercase().contains("not deferrable");
+        // A deferrable uniqueness or exclusion constraint, and a foreign key to the table itself, may be violated while
+        // only some rows are updated.
         let at_risk = match &constraint.kind {
             ConstraintKind::Unique { columns, .. } | ConstraintKind::Exclude { columns } => {
                 deferrable && columns.iter().any(is_updated)
@@ -259,6 +265,7 @@ fn check_constraints(columns: &[String], table: &Name, catalog: &Catalog) -> Res
             return Err(Unbatchable::Constraint(name.to_owned()));
         }
     }
+    // No foreign key may reference an updated column either.
     let references_updated_column = |constraint: &&Constraint| matches!(&constraint.kind, ConstraintKind::ForeignKey { parent_columns, .. } if parent_columns.iter().any(is_updated));
     match catalog
         .referencing(table)

@@ -67,6 +67,7 @@ impl TimingProfile {
     #[must_use]
     pub fn tolerates(self, longest_ms: u64) -> bool {
         let timing = self.timing();
+        // A silence may begin just before a renewal is due, so one renewal interval of that time is already used.
         longest_ms <= (timing.lease_ms * 5 / 6 - timing.renew_ms) / 2
     }
 
@@ -136,26 +137,26 @@ impl Timing {
     pub fn check(&self) -> Vec<TimingCheck> {
         let million = 1_000_000_u128;
         let rho = u128::from(self.clock_error_ppm);
-        let (r, lease) = (u128::from(self.renew_ms), u128::from(self.lease_ms));
+        let (renew, lease) = (u128::from(self.renew_ms), u128::from(self.lease_ms));
         let (fence, promise) = (u128::from(self.fence_ms), u128::from(self.promise_ms));
         // Worst case, in microseconds: the voter's clock runs fast and the holder's runs slow. Both values are rounded
         // conservatively.
-        let shortest_promise = promise * 1_000 * million / (million + rho);
-        let longest_lease = if rho >= million {
+        let shortest_promise_us = promise * 1_000 * million / (million + rho);
+        let longest_lease_us = if rho >= million {
             u128::MAX / 2
         } else {
             (lease * 1_000 * million).div_ceil(million - rho)
         };
-        let needed = longest_lease.saturating_add(fence * 1_000);
-        let safe = shortest_promise >= needed;
-        let allows_retries = r * 4 <= lease;
-        let positive = r > 0 && lease > 0 && fence > 0 && promise > 0 && rho < million;
+        let lease_and_fence_us = longest_lease_us.saturating_add(fence * 1_000);
+        let safe = shortest_promise_us >= lease_and_fence_us;
+        let allows_retries = renew * 4 <= lease;
+        let positive = renew > 0 && lease > 0 && fence > 0 && promise > 0 && rho < million;
         let format_us = |us: u128| format!("{}.{:03} ms", us / 1_000, us % 1_000);
         vec![
             TimingCheck {
                 rule: "all durations must be positive, and the clock error below 100%".to_owned(),
                 arithmetic: format!(
-                    "renew_ms is {r}, lease_ms is {lease}, fence_ms is {fence}, promise_ms is \
+                    "renew_ms is {renew}, lease_ms is {lease}, fence_ms is {fence}, promise_ms is \
                      {promise}, clock_error_ppm is {rho}"
                 ),
                 holds: positive,
@@ -165,17 +166,17 @@ impl Timing {
                 arithmetic: format!(
                     "voters wait at least {} before a failover; the lease ({}) and fencing ({}) take at \
                      most {}",
-                    format_us(shortest_promise),
-                    format_us(longest_lease.min(u128::from(u64::MAX))),
+                    format_us(shortest_promise_us),
+                    format_us(longest_lease_us.min(u128::from(u64::MAX))),
                     format_us(fence * 1_000),
-                    format_us(needed.min(u128::from(u64::MAX)))
+                    format_us(lease_and_fence_us.min(u128::from(u64::MAX)))
                 ),
                 holds: safe,
             },
             TimingCheck {
                 rule: "renew_ms must be at most a quarter of lease_ms".to_owned(),
                 arithmetic: format!(
-                    "the lease is renewed every {r} ms; a lease of {lease} ms allows at most {} ms",
+                    "the lease is renewed every {renew} ms; a lease of {lease} ms allows at most {} ms",
                     lease / 4
                 ),
                 holds: allows_retries,
@@ -193,19 +194,21 @@ impl Timing {
     #[must_use]
     pub fn watchdog_keepalive_window(&self, timeout_s: u64) -> Option<Duration> {
         let checks = self.watchdog_check(timeout_s);
-        let budget = self
+        let window_ms = self
             .watchdog_budget_ms()
             .checked_sub(timeout_s.checked_mul(1_000)?)?;
         checks
             .iter()
             .all(|check| check.holds)
-            .then(|| Duration::from_millis(budget))
+            .then(|| Duration::from_millis(window_ms))
     }
 
     /// Returns the largest permitted `P + W`, in milliseconds of the holder's clock.
     fn watchdog_budget_ms(&self) -> u64 {
         let million = 1_000_000_u128;
         let rho = u128::from(self.clock_error_ppm).min(million);
+        // Take the promise on the fastest voter clock, subtract the watchdog's lateness, and convert the rest to the
+        // slowest holder clock.
         let shortest_promise = u128::from(self.promise_ms) * million / (million + rho);
         let budget =
             shortest_promise.saturating_sub(u128::from(WATCHDOG_LATENESS_MS)) * (million - rho) / million;
@@ -345,6 +348,7 @@ mod tests {
             };
             let earliest_failover = 30_000 * (million - rho) * million;
             assert!(latest_reset(window) <= earliest_failover, "{timing:?}");
+            // The window is at most a few milliseconds too short, because of rounding.
             assert!(latest_reset(window + 3) > earliest_failover, "{timing:?}");
         }
     }

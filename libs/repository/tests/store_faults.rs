@@ -14,6 +14,7 @@ use std::time::Duration;
 
 const SYSTEM: SystemId = SystemId(77);
 
+/// Returns the configuration of a repository in the mock store's bucket `name`.
 fn config(store: &ScriptedStore, name: &str) -> RepositoryConfig {
     let mut config = RepositoryConfig::directory(name, "/");
     config.path = None;
@@ -54,6 +55,7 @@ fn source(incarnation: &IncarnationKey) -> WalSource {
     }
 }
 
+/// A mock S3 store with one repository, in the bucket `b`. `store.script` sets the store's behavior for each call.
 struct Fixture {
     store: ScriptedStore,
     repository: Repository,
@@ -77,6 +79,7 @@ impl Fixture {
         self.repository.put_wal(file, &source(&self.incarnation)).await
     }
 
+    /// Fetches the file from the repository, and returns whether it has the expected hash.
     async fn fetches_intact(&self, file: &WalFileContent) -> Result<bool, Error> {
         let fetched = self.repository.get_wal(&self.incarnation, file.name).await?;
         Ok(fetched.header.hash == file.hash())
@@ -183,6 +186,7 @@ async fn full_store_fails_without_partial_objects() {
 #[tokio::test]
 async fn damaged_segment_is_rejected_and_repaired_from_other_repository() {
     let fixture = Fixture::new().await;
+    // Archive four segments in both the fixture's repository and a second one, `far`.
     let far = Repository::open_to_write(&config(&fixture.store, "far"), None).await;
     let far = far.expect("open the repository");
     let files: Vec<WalFileContent> = (1..5).map(|number| segment(number, 1)).collect();
@@ -192,6 +196,7 @@ async fn damaged_segment_is_rejected_and_repaired_from_other_repository() {
             .await
             .expect("archive the segment");
     }
+    // Content that is corrupted in transit is rejected.
     fixture.store.script(|call| {
         let get = call.operation == Operation::Get && call.key.starts_with("b/demo");
         if get { Behavior::Corrupt } else { Behavior::Serve }
@@ -199,7 +204,7 @@ async fn damaged_segment_is_rejected_and_repaired_from_other_repository() {
     let damaged = fixture.fetches_intact(&files[0]).await;
     assert!(matches!(damaged, Err(Error::Damaged { .. })), "{damaged:?}");
     fixture.store.reset_script();
-    // Damage one segment at rest and delete another. Segment 9 is merely not archived yet.
+    // Damage the second segment at rest, and delete the third. Both must be repaired from `far`.
     fixture.store.change(|objects| {
         let key = |name: &WalFileContent| {
             let name = name.name.to_string();
@@ -240,6 +245,7 @@ async fn damaged_segment_is_rejected_and_repaired_from_other_repository() {
                 .expect("the segment should be intact")
         );
     }
+    // Segment 9 is merely not archived yet, so there is nothing to repair.
     let beyond = repair_segment(
         &fixture.repository,
         &fixture.incarnation,
@@ -253,6 +259,7 @@ async fn damaged_segment_is_rejected_and_repaired_from_other_repository() {
     );
     let verified = verify(&fixture.repository, &fixture.incarnation, None, None, |_, _| {}).await;
     assert_eq!(verified.expect("verify the repository").findings, []);
+    // The damaged object was kept in quarantine.
     assert!(
         fixture
             .store

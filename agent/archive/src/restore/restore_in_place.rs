@@ -4,8 +4,12 @@
 //! One node restores a backup and pauses at the recovery target. The operator inspects the data, and then commits the
 //! restore, aborts it, or steps to another target, which starts a new round.
 //!
-//! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier. The released
-//! field `act` is the requested action, `trouble` the last error, and `next` a hint.
+//! `handle_request` turns each request into a command for the Raft log. For a new target, `preflight` first makes a
+//! plan, so that an impossible restore is refused before anything is stopped. A plan names the backup, the timeline and
+//! the recovery settings, and includes a description for the operator.
+//!
+//! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier. In the protobuf
+//! messages, `act` is the requested action, `trouble` the last error, and `next` a hint for the operator.
 
 use crate::Archive;
 use crate::restore::error::{RestoreError, SpaceError};
@@ -146,6 +150,7 @@ struct RepositoryPlan {
 }
 
 impl InPlacePlan {
+    /// Returns the description for the operator, with one more line for each tablespace.
     fn lines(&self) -> Vec<String> {
         let tablespace_lines = self.mappings.iter().map(|mapping| {
             format!(
@@ -177,9 +182,10 @@ async fn plan_with(
     requested: &Requested,
 ) -> Result<RepositoryPlan, RestoreError> {
     let target = &requested.target;
-    let entries = backups(repository, incarnation).await?;
+    let all_backups = backups(repository, incarnation).await?;
     let archived = inventory(repository, incarnation).await?;
     let point = requested.point();
+    // Choose the backup and the timeline. This may search the archived WAL for the target.
     let restore_request = RestoreRequest {
         target: &point,
         backup: target.backup.as_deref(),
@@ -188,36 +194,40 @@ async fn plan_with(
     let planned = plan_with_wal_search(
         repository,
         incarnation,
-        &entries,
+        &all_backups,
         &archived,
         &restore_request,
         |_| (),
     )
     .await?;
-    let chain = chain(&entries, &planned.backup);
+    // Find the backup with its ancestors, and check its version (`server_version` is 180001 for 18.1).
+    let chain = chain(&all_backups, &planned.backup);
     let chain = chain.ok_or_else(|| RestoreError::BackupDeleted {
         backup: planned.backup.clone(),
     })?;
     let (bytes, tablespaces) = restored_sizes(&chain);
-    let entry = chain.last().ok_or(RestoreError::EmptyPlan)?;
-    if let Some(major) = major.filter(|major| *major != entry.server_version / 10_000) {
+    let backup_metadata = chain.last().ok_or(RestoreError::EmptyPlan)?;
+    if let Some(major) = major.filter(|major| *major != backup_metadata.server_version / 10_000) {
         return Err(RestoreError::WrongVersion {
-            backup: entry.id.clone(),
-            found: entry.server_version / 10_000,
+            backup: backup_metadata.id.clone(),
+            found: backup_metadata.server_version / 10_000,
             expected: major,
         });
     }
     let recovery_plan = RecoveryPlan::from_plan(&planned, repository, incarnation, &archived);
-    // An unreadable drill result must not prevent the restore.
+    // Describe the plan, with a duration that is estimated from the last drill (a test restore). An unreadable drill
+    // result must not prevent the restore.
     let speed = latest_drill_speed(repository, incarnation).await.ok().flatten();
     let total_bytes = tablespaces
         .iter()
         .fold(bytes, |sum, tablespace| sum + tablespace.bytes);
-    let estimate = RestoreEstimate::new(&planned, entry, total_bytes, &archived, speed.as_ref());
-    let mut lines = [describe(&planned, entry, &archived), estimate.lines()].concat();
-    lines.extend(repository::unreliable(&entries, &entry.id).map(|found| format!("WARNING   {found}")));
+    let estimate = RestoreEstimate::new(&planned, backup_metadata, total_bytes, &archived, speed.as_ref());
+    let mut lines = [describe(&planned, backup_metadata, &archived), estimate.lines()].concat();
+    lines.extend(
+        repository::unreliable(&all_backups, &backup_metadata.id).map(|found| format!("WARNING   {found}")),
+    );
     // Store the choices of this plan in the target, so that planning it again needs no WAL search.
-    let mut resolved = target.clone();
+    let mut resolved_target = target.clone();
     if matches!(point, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_)) {
         if target.backup.is_none() && planned.target_at.is_none() {
             lines.push(
@@ -226,36 +236,39 @@ async fn plan_with(
                     .to_owned(),
             );
         }
-        resolved.backup = Some(planned.backup.clone());
+        resolved_target.backup = Some(planned.backup.clone());
+        // Pin the timeline only if the archive offers a choice.
         if archived.newest_timeline() != Some(planned.timeline) || archived.has_wal_outside(planned.timeline)
         {
-            resolved.timeline = Some(planned.timeline);
+            resolved_target.timeline = Some(planned.timeline);
         }
     }
     // Record the timeline, because changing the target to or from another timeline history must restore the backup
     // again.
     if let Some(TimelineNote::Abandoned { timeline }) = planned.timeline_note {
-        resolved.timeline = Some(timeline);
+        resolved_target.timeline = Some(timeline);
     }
     // The replicated state cannot hold microseconds, so convert such a target time to an LSN.
     if let (RecoveryTarget::Time(us), 1..) = (&point, requested.microseconds) {
         // Recovery to a time stops before the first later commit, so that position is an equivalent target.
-        let until = us - i64::from(target.exclusive);
-        let stop = first_commit_after(repository, incarnation, &archived, &planned, until).await;
-        resolved = RestoreTarget {
-            point: RestorePoint::Lsn(stop?),
+        // An exclusive target omits a commit at exactly that time, so it is one microsecond earlier.
+        let last_included_us = us - i64::from(target.exclusive);
+        let stop_lsn =
+            first_commit_after(repository, incarnation, &archived, &planned, last_included_us).await;
+        resolved_target = RestoreTarget {
+            point: RestorePoint::Lsn(stop_lsn?),
             exclusive: true,
             backup: Some(planned.backup.clone()),
             timeline: Some(planned.timeline),
         };
         lines.push(format!(
             "stops     {}, the first commit after {}",
-            describe_target(&resolved),
-            show_time_exactly(until)
+            describe_target(&resolved_target),
+            show_time_exactly(last_included_us)
         ));
     }
     let planned = PlannedRestore {
-        backup: entry.id.clone(),
+        backup: backup_metadata.id.clone(),
         bytes,
         recovery_plan: serde_json::to_string(&recovery_plan).map_err(RestoreError::EncodePlan)?,
         settings: settings(target, &planned, &archived),
@@ -263,7 +276,7 @@ async fn plan_with(
     };
     Ok(RepositoryPlan {
         planned,
-        target: resolved,
+        target: resolved_target,
         tablespaces,
     })
 }
@@ -271,7 +284,7 @@ async fn plan_with(
 /// Returns the recovery settings. The server pauses at the target, and stays there until the cluster promotes it.
 fn settings(target: &RestoreTarget, planned: &RestorePlan, archived: &Inventory) -> Vec<(String, String)> {
     let inclusive = if target.exclusive { "off" } else { "on" };
-    let all = [
+    let fixed_settings = [
         ("recovery_target_inclusive", inclusive.to_owned()),
         ("recovery_target_action", "pause".to_owned()),
         ("hot_standby", "on".to_owned()),
@@ -279,7 +292,7 @@ fn settings(target: &RestoreTarget, planned: &RestorePlan, archived: &Inventory)
     planned
         .target_settings(archived)
         .into_iter()
-        .chain(all)
+        .chain(fixed_settings)
         .map(|(name, value)| (name.to_owned(), value))
         .collect()
 }
@@ -360,6 +373,7 @@ fn parse_target(wire: Option<RestoreClusterTarget>) -> Result<Requested, Status>
     Ok(Requested { target, microseconds })
 }
 
+/// Describes the target as the operator gave it, including any microseconds.
 fn show_requested(requested: &Requested) -> String {
     match requested.point() {
         RecoveryTarget::Time(us) if requested.microseconds > 0 => {
@@ -440,6 +454,7 @@ pub(crate) async fn handle_request(
         "status" => return Ok(status(consensus.as_ref())),
         "preview" | "begin" => {
             let target = parse_target(request.target)?;
+            // `true` also checks the free disk space, which a later `step` does not.
             let plan = preflight(archive, &state, &target, true).await?;
             if request.act == "preview" {
                 let name = state.name_of(consensus.node_id());

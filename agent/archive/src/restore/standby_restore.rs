@@ -1,7 +1,9 @@
 //! Restores a backup for a standby that has no data directory, and implements `Restores`, the trait through which the
 //! rest of the agent uses the archive for restores.
 //!
-//! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier.
+//! The agent first asks for the newest backup that can start a standby, and then restores it by its ID. Both steps try
+//! the usable repositories in order, through their `plain` handle, which serves for everything except writing WAL. An
+//! `incarnation` is the part of a repository that belongs to one cluster name and system identifier.
 
 use crate::Archive;
 use crate::error::FileError;
@@ -24,6 +26,8 @@ const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 impl Archive {
+    /// Returns the backup to use for a new standby, from the first repository that has one. If none has, the error of
+    /// any repository that failed is returned.
     async fn newest_complete(
         &self,
         system_id: SystemId,
@@ -46,13 +50,13 @@ impl Archive {
         &self,
         system_id: SystemId,
         id: &str,
-        target: RestoreDestination,
+        restore_destination: RestoreDestination,
     ) -> Result<(), RestoreError> {
         let RestoreDestination {
             target_dir: into,
-            create_tablespace_dir: place_tablespace,
+            create_tablespace_dir,
             previous,
-        } = target;
+        } = restore_destination;
         // A seed is an earlier data directory whose unchanged contents the restore can reuse.
         let seed = previous.map(|(data_dir, suffix)| Seed { data_dir, suffix });
         let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
@@ -63,7 +67,7 @@ impl Archive {
             let Some(entry) = entries.into_iter().find(|entry| entry.id == id) else {
                 continue;
             };
-            let mappings = map_tablespaces(&entry, &place_tablespace)?;
+            let mappings = map_tablespaces(&entry, &create_tablespace_dir)?;
             let destination = Destination {
                 data_dir: &into,
                 mappings: &mappings,
@@ -71,12 +75,12 @@ impl Archive {
                 seed: seed.clone(),
             };
             match restore_with_retries(&opened.plain, &entry, destination).await {
-                Ok(done) => {
+                Ok(stats) => {
                     tracing::info!(
                         backup = id,
-                        files = done.files,
-                        bytes = done.bytes,
-                        reused = done.kept_bytes,
+                        files = stats.files,
+                        bytes = stats.bytes,
+                        reused = stats.kept_bytes,
                         "restored backup"
                     );
                     return Ok(());
@@ -102,19 +106,20 @@ async fn restore_with_retries(
     entry: &BackupMetadata,
     destination: Destination<'_>,
 ) -> Result<RestoreStats, Error> {
+    // An attempt makes progress only if it restores more bytes than every earlier attempt.
     let (mut most_bytes, mut last_progress) = (0, None);
     loop {
-        let mut done = 0;
+        let mut restored_bytes = 0;
         let result = restore(
             repository,
             entry,
             destination.clone(),
-            |bytes| done += bytes,
+            |bytes| restored_bytes += bytes,
             |_| Ok(()),
         )
         .await;
-        if done > most_bytes {
-            (most_bytes, last_progress) = (done, Some(Instant::now()));
+        if restored_bytes > most_bytes {
+            (most_bytes, last_progress) = (restored_bytes, Some(Instant::now()));
         }
         match result {
             Err(error)
@@ -140,16 +145,17 @@ fn clear_directory(directory: &std::path::Path) -> std::io::Result<()> {
     Ok(())
 }
 
+/// Creates a local directory for each tablespace of the backup, and returns the mappings to those directories.
 fn map_tablespaces(
     entry: &BackupMetadata,
-    place_tablespace: &TablespaceDirFactory,
+    create_tablespace_dir: &TablespaceDirFactory,
 ) -> Result<Vec<TablespaceMapping>, RestoreError> {
     let tablespaces = entry.tablespaces.iter();
     let placed = tablespaces.map(|tablespace| {
         Ok(TablespaceMapping {
             oid: tablespace.oid,
             from: tablespace.location.clone(),
-            to: place_tablespace(&tablespace.location).map_err(RestoreError::TablespaceDir)?,
+            to: create_tablespace_dir(&tablespace.location).map_err(RestoreError::TablespaceDir)?,
             bytes: tablespace.bytes,
         })
     });
@@ -159,6 +165,7 @@ fn map_tablespaces(
 /// Returns whether a standby of version `major` can be created from `entry`: the backup must be undamaged, have all of
 /// its ancestors, and not be known to restore incorrectly.
 fn can_seed_standby(entry: &BackupMetadata, entries: &[BackupMetadata], major: u32) -> bool {
+    // `server_version` has the format of `server_version_num`, such as 180001 for 18.1.
     entry.server_version / 10_000 == major
         && !entry.damaged_pages
         && chain(entries, &entry.id).is_some()
@@ -178,10 +185,13 @@ async fn newest_complete_in(
         return Ok(None);
     };
 
+    // List the archived timelines, and the WAL segments that the newest candidate needs.
     let mut archived = inventory_for(repository, incarnation, newest).await?;
-    let timeline = archived.newest_timeline();
-    candidates.sort_by_key(|entry| timeline.is_some_and(|newest| !entry.can_reach(&archived, newest)));
+    let newest_timeline = archived.newest_timeline();
+    // Move backups that cannot reach the newest timeline to the end. The sort is stable, so newer ones stay first.
+    candidates.sort_by_key(|entry| newest_timeline.is_some_and(|newest| !entry.can_reach(&archived, newest)));
     for entry in candidates {
+        // The segments that seem to be missing may just not have been listed yet.
         if !entry.missing_wal(&archived).is_empty() {
             archived.add_segments_of(repository, incarnation, entry).await?;
         }

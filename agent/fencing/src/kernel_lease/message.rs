@@ -1,4 +1,11 @@
-//! Encodes and parses netlink messages. The encoder reuses its buffer, so a renewal does not allocate.
+//! Encodes and parses netlink messages, through which the agent controls the kernel's packet filter (nf_tables).
+//!
+//! A message consists of a netlink header (length, type, flags, sequence number and port ID), a netfilter header
+//! (address family, version and resource ID), and attributes. An attribute has a 16-bit length, a 16-bit type (its
+//! `kind`) and a value, and is padded to a multiple of four bytes. The value may consist of further attributes.
+//!
+//! The encoder's methods write a header, call a `fill` closure for the content, and then set the length. The encoder
+//! reuses its buffer, so a renewal of the lease does not allocate.
 
 use super::netfilter::{FAMILY, SUBSYSTEM, UDATA_COMMENT};
 
@@ -86,12 +93,14 @@ impl Messages {
         self.append_message(SUBSYSTEM | kind, flags, FAMILY, 0, fill);
     }
 
+    /// Empties the buffer for a new request, which gets the next sequence number.
     fn restart(&mut self) {
         self.bytes.clear();
         self.sequence = self.sequence.wrapping_add(1);
         self.confirmations = 0;
     }
 
+    /// Appends one message. `resource` is the subsystem in the messages that begin and end a batch, and 0 otherwise.
     fn append_message(
         &mut self,
         kind: u16,
@@ -102,6 +111,7 @@ impl Messages {
     ) {
         let start = self.bytes.len();
         self.confirmations += usize::from(flags & libc::NLM_F_ACK as u16 != 0);
+        // A placeholder for the length, which is set below.
         self.bytes.extend([0; 4]);
         self.bytes.extend(kind.to_ne_bytes());
         self.bytes
@@ -151,6 +161,7 @@ impl Messages {
 
     fn attribute(&mut self, kind: u16, fill: impl FnOnce(&mut Messages)) {
         let start = self.bytes.len();
+        // A placeholder for the length, which is set below.
         self.bytes.extend([0; 2]);
         self.bytes.extend(kind.to_ne_bytes());
         fill(self);
@@ -185,6 +196,7 @@ impl KernelReply<'_> {
             .body
             .first_chunk::<4>()
             .map_or(-libc::EBADMSG, |b| i32::from_ne_bytes(*b));
+        // The kernel sends the error number negated.
         Some(code.wrapping_neg())
     }
 }
@@ -303,7 +315,7 @@ mod tests {
         assert_eq!(attribute(&[0, 0, 1, 0], 1), None);
     }
 
-    /// Runs every parser on each message of a datagram.
+    /// Runs every parser on each message of a datagram. Returns each message's error number and body length.
     fn read_all(datagram: &[u8]) -> Vec<(Option<i32>, usize)> {
         let mut read = Vec::new();
         for reply in parse_replies(datagram) {

@@ -45,6 +45,7 @@ impl StreamDiagnosis<'_> {
             Ok(answer) | Err(answer) => answer,
         };
         let mut findings = Findings::default();
+        // The upstream is able to stream, so look for the cause in the slot or in the local binaries.
         if answer == UpstreamAnswer::Streams {
             findings.slot = match &request.slot {
                 Some(slot) => self.upstream_slot_state(&request.upstream, slot).await,
@@ -74,6 +75,7 @@ impl StreamDiagnosis<'_> {
         let mut upstream = Walsender::connect(target, credentials.replication_password.expose())
             .await
             .map_err(login_failure)?;
+        // The columns are the system identifier, the current timeline, and the end of the flushed WAL.
         let identity = upstream.row("IDENTIFY_SYSTEM").await.map_err(login_failure)?;
         let column = |at: usize| identity.get(at).cloned().flatten().unwrap_or_default();
         let invalid_response = || UpstreamAnswer::Unreachable {
@@ -84,9 +86,10 @@ impl StreamDiagnosis<'_> {
             ),
         };
         let system_id = SystemId(column(0).parse().map_err(|_| invalid_response())?);
-        let timeline = TimelineId(column(1).parse().map_err(|_| invalid_response())?);
+        let upstream_timeline = TimelineId(column(1).parse().map_err(|_| invalid_response())?);
         let end: Lsn = column(2).parse().map_err(|_| invalid_response())?;
-        let Some((control, from)) = self
+        // Without the standby's control file and WAL position, there is nothing to compare.
+        let Some((control, standby_position)) = self
             .instance
             .data_directory()
             .control_data()
@@ -99,27 +102,32 @@ impl StreamDiagnosis<'_> {
         if control.file.system_id != system_id {
             return Ok(UpstreamAnswer::OtherCluster { system_id });
         }
-        let history = if timeline.0 > 1 {
-            let row = upstream.row(&format!("TIMELINE_HISTORY {timeline}")).await;
+        // Fetch the upstream's timeline history. Timeline 1 has no history file.
+        let history = if upstream_timeline.0 > 1 {
+            let row = upstream
+                .row(&format!("TIMELINE_HISTORY {upstream_timeline}"))
+                .await;
             let content = row.map_err(streaming_failure)?.into_iter().nth(1).flatten();
-            TimelineHistory::parse(timeline, &content.unwrap_or_default()).ok_or_else(invalid_response)?
+            TimelineHistory::parse(upstream_timeline, &content.unwrap_or_default())
+                .ok_or_else(invalid_response)?
         } else {
             TimelineHistory {
-                timeline,
+                timeline: upstream_timeline,
                 switches: Vec::new(),
             }
         };
-        match history.end_of(from.timeline) {
-            Some(end) if from.lsn <= end => {}
+        // The standby has diverged unless its position is part of that history.
+        match history.end_of(standby_position.timeline) {
+            Some(end) if standby_position.lsn <= end => {}
             switch_point => {
                 let at = switch_point.unwrap_or_default();
                 return Ok(UpstreamAnswer::Diverged { at });
             }
         }
         // A walreceiver asks for whole segments.
-        let start = Lsn(from.lsn.0 - from.lsn.0 % control.segment_size);
+        let start = Lsn(standby_position.lsn.0 - standby_position.lsn.0 % control.segment_size);
         let streamed = upstream
-            .try_streaming(start, timeline_at(&history, from.lsn), start < end)
+            .try_streaming(start, timeline_at(&history, standby_position.lsn), start < end)
             .await;
         match streamed {
             Ok(()) => Ok(UpstreamAnswer::Streams),
@@ -155,6 +163,7 @@ impl StreamDiagnosis<'_> {
         let temp_path = self.config.state_dir.join("sought.wal");
         let mut available = Some(false);
         for file in files {
+            // `exact` is the `restore_command` that fails if the requested file is missing.
             let command_line = expand_placeholders(&commands.exact, file, &temp_path.display().to_string());
             let mut command = tokio::process::Command::new("/bin/sh");
             command
@@ -240,12 +249,15 @@ fn segment_names_for(history: &TimelineHistory, start: Lsn, segment_size: u64) -
         timeline_start = switch.end;
     }
     timelines.push((history.timeline, timeline_start));
-    let starts_in_time = |(_, timeline_start): &&(TimelineId, Lsn)| timeline_start.0 < start.0 + segment_size;
-    let covers_start = |timeline: TimelineId| history.end_of(timeline).is_some_and(|end| start < end);
+    // A timeline has a file for this segment if it starts before the segment's end, and ends after its start.
+    let starts_before_segment_end =
+        |(_, timeline_start): &&(TimelineId, Lsn)| timeline_start.0 < start.0 + segment_size;
+    let ends_after_segment_start =
+        |timeline: TimelineId| history.end_of(timeline).is_some_and(|end| start < end);
     timelines
         .iter()
-        .filter(starts_in_time)
-        .filter(|(timeline, _)| covers_start(*timeline))
+        .filter(starts_before_segment_end)
+        .filter(|(timeline, _)| ends_after_segment_start(*timeline))
         .rev()
         .map(|(timeline, _)| wal_files::segment_name(*timeline, start, segment_size))
         .collect()

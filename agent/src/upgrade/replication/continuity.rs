@@ -50,6 +50,8 @@ impl Baseline {
         else {
             return false;
         };
+        // A `lossy` promotion may have lost even synchronous commits. Asynchronous commits survive only a clean
+        // switchover, or another promotion of the same node.
         promotions[start..].windows(2).all(|pair| {
             let (before, after) = (&pair[0], &pair[1]);
             !after.lossy
@@ -59,16 +61,20 @@ impl Baseline {
         })
     }
 
-    /// Returns the baseline to assume for an upgrade that an earlier release started.
+    /// Returns the baseline to assume if none is stored, because an earlier release of pgctl started the upgrade:
+    /// asynchronous commits since the timeline on which the upgrade began.
     fn assumed(subscriber: &Primary) -> Option<Baseline> {
         let promotions = &subscriber.promotions;
-        let at_start = promotions.iter().rfind(|it| it.at < subscriber.upgrade_started);
+        let at_start = promotions
+            .iter()
+            .rfind(|promotion| promotion.at < subscriber.upgrade_started);
         Some(Baseline {
             timeline: at_start.or(promotions.first())?.timeline,
             commits: CommitMode::Asynchronous,
         })
     }
 
+    /// Reads the baseline that is stored in the subscriber's database, if any.
     async fn read(session: &Session) -> Result<Option<Baseline>, UpgradeError> {
         let comment = query_text(
             session,
@@ -83,9 +89,13 @@ impl Baseline {
 /// Whether `publisher` has discarded commits since `since`. Its subscriber may then be ahead of it, and would skip what was
 /// written in their place, even if the slot survived.
 pub(in crate::upgrade) fn lost_commits_since(publisher: &Primary, since: WallTime) -> bool {
-    publisher.promotions.iter().any(|it| it.lossy && it.at >= since)
+    publisher
+        .promotions
+        .iter()
+        .any(|promotion| promotion.lossy && promotion.at >= since)
 }
 
+/// Returns the server's current timeline, which is the first eight hexadecimal digits of its WAL file name.
 async fn timeline(session: &Session) -> Result<u32, UpgradeError> {
     let hex = query_text(
         session,
@@ -125,13 +135,14 @@ pub(in crate::upgrade) async fn record_baseline(
     .map(drop)
 }
 
-/// How the subscription commits, or `None` if it may have missed changes. A failover ends `session`, so the answer holds
-/// for as long as the session works.
+/// Checks that the subscriber has missed no change. Returns its commit mode if so, and `None` if it may have missed
+/// some. A failover ends `session`, so the answer holds for as long as the session works.
 pub(in crate::upgrade) async fn verify(
     subscriber: &Primary,
     session: &Session,
 ) -> Result<Option<CommitMode>, UpgradeError> {
-    if subscriber.promotions.last().map(|it| it.timeline) != Some(timeline(session).await?) {
+    // The history of promotions must end on the timeline of the server that `session` is connected to.
+    if subscriber.promotions.last().map(|promotion| promotion.timeline) != Some(timeline(session).await?) {
         return Err(UpgradeError::SubscriberChangingPrimary);
     }
     let Some(mut baseline) = Baseline::read(session)
@@ -144,6 +155,7 @@ pub(in crate::upgrade) async fn verify(
         .await?
         .is_some_and(|mode| mode != "on")
     {
+        // The subscription's actual setting overrides a baseline that claims synchronous commits.
         baseline.commits = CommitMode::Asynchronous;
     }
     Ok(baseline.holds(&subscriber.promotions).then_some(baseline.commits))
@@ -188,33 +200,39 @@ impl ReplicationLink<'_> {
     /// Makes the subscription synchronous if it keeps up, and asynchronous if it does not. Returns whether it keeps up.
     pub async fn adapt_commits(&self) -> Result<bool, UpgradeError> {
         let name = &self.database.name;
-        let (from, to) = (self.from.open(name).await?, self.to.open(name).await?);
-        let Some(commits) = verify(self.to, &to).await? else {
+        let (publisher_session, subscriber_session) =
+            (self.from.open(name).await?, self.to.open(name).await?);
+        // A subscription that may have missed changes is left as it is.
+        let Some(commit_mode) = verify(self.to, &subscriber_session).await? else {
             return Ok(false);
         };
-        let keeps_up = || {
+        let await_timely_marker = || {
             wait_for_marker(
-                &from,
-                &to,
+                &publisher_session,
+                &subscriber_session,
                 self.database,
                 MarkerKind::Cutover,
                 MAX_SYNCHRONOUS_LAG,
             )
         };
-        if commits == CommitMode::Asynchronous {
-            make_asynchronous(&to).await?;
-            if keeps_up().await.is_err() {
+        // Try synchronous commits only once the subscription keeps up without them. `make_asynchronous` first ensures
+        // that the stored baseline and the subscription's setting agree.
+        if commit_mode == CommitMode::Asynchronous {
+            make_asynchronous(&subscriber_session).await?;
+            if await_timely_marker().await.is_err() {
                 return Ok(false);
             }
-            set_synchronous_commit(&to, "on").await?;
+            set_synchronous_commit(&subscriber_session, "on").await?;
         }
         // Receiving the marker also proves that the apply worker has finished its last asynchronous transaction.
-        if keeps_up().await.is_ok() {
-            return record_baseline(&to, CommitMode::Synchronous).await.map(|()| true);
+        if await_timely_marker().await.is_ok() {
+            return record_baseline(&subscriber_session, CommitMode::Synchronous)
+                .await
+                .map(|()| true);
         }
         // Fail if the publisher is down, because that is no evidence of a slow subscriber.
-        query_text(&from, ACTION, "SELECT 1").await?;
-        make_asynchronous(&to).await.map(|()| false)
+        query_text(&publisher_session, ACTION, "SELECT 1").await?;
+        make_asynchronous(&subscriber_session).await.map(|()| false)
     }
 }
 

@@ -1,6 +1,12 @@
-//! Analyzes adding, validating, altering and dropping constraints for the DDL linter. Each subcommand of `ALTER TABLE`
-//! reports its findings and returns an `Effect`: its lock mode, whether it scans the table, and a safer replacement if
-//! there is one. Strings such as `H33` are lint rule IDs (see `docs/ddl-rules.md`).
+//! Analyzes adding, validating, altering and dropping constraints for the DDL linter.
+//!
+//! Each subcommand of `ALTER TABLE` reports its findings and returns an `Effect`: its lock mode, whether it scans the
+//! table while it blocks others (`scanning`) or not (`brief`), and a safer replacement if there is one. `danger`
+//! reports a finding of the severity `Danger`. A finding has a lint rule ID such as `H33` (see `docs/ddl-rules.md`), a
+//! message, and suggested SQL, which may be empty.
+//!
+//! `context.version` is the server's major version, and `context.fix_version` the oldest version that must accept the
+//! suggested SQL.
 
 use super::alter::Effect;
 use super::lock::LockMode::{
@@ -11,6 +17,7 @@ use super::{Analyzer, Severity};
 use crate::model::{Constraint, ConstraintKind, Name, identifier, quote, quote_list};
 
 impl Analyzer<'_> {
+    /// Analyzes `ADD CONSTRAINT`. Most kinds scan the table under a blocking lock, unless they are `NOT VALID`.
     pub(super) fn add_constraint(&mut self, table: &Name, constraint: &Constraint) -> Effect {
         match &constraint.kind {
             ConstraintKind::Check(_) => {
@@ -31,11 +38,12 @@ impl Analyzer<'_> {
                 }
             }
             ConstraintKind::NotNull { column } => {
-                let proven = self
+                // No scan is needed if the column is already known to be NOT NULL.
+                let known_not_null = self
                     .catalog
                     .table(table)
                     .is_some_and(|entry| entry.is_not_null(column));
-                if constraint.not_valid || proven {
+                if constraint.not_valid || known_not_null {
                     return Effect::brief(AccessExclusive);
                 }
                 let message = format!(
@@ -63,8 +71,8 @@ impl Analyzer<'_> {
                             "{table} is partitioned and does not support NOT VALID foreign keys before PostgreSQL 18. Add the \
                              key to each partition as NOT VALID, validate it, then add it to the parent."
                         );
-                        let safe = self.partitioned_foreign_key_sql(table, constraint).join("\n");
-                        self.danger(table, "H37", message, safe);
+                        let suggested_sql = self.partitioned_foreign_key_sql(table, constraint).join("\n");
+                        self.danger(table, "H37", message, suggested_sql);
                     }
                     return Effect::brief(ShareRowExclusive);
                 }
@@ -74,8 +82,8 @@ impl Analyzer<'_> {
                 );
                 self.scan_for_foreign_key(table, &parent);
                 let safer_form = if per_partition {
-                    let safe = self.partitioned_foreign_key_sql(table, constraint).join("\n");
-                    self.danger(table, "H36", message, safe);
+                    let suggested_sql = self.partitioned_foreign_key_sql(table, constraint).join("\n");
+                    self.danger(table, "H36", message, suggested_sql);
                     Replacement::Unavailable(
                         "partitioned tables do not support NOT VALID foreign keys before PostgreSQL 18",
                     )
@@ -87,6 +95,7 @@ impl Analyzer<'_> {
                     ..Effect::scanning(ShareRowExclusive)
                 }
             }
+            // `USING INDEX` adopts an existing index, so nothing is built.
             ConstraintKind::Unique { index: Some(_), .. } => Effect::brief(AccessExclusive),
             ConstraintKind::Unique { .. } => self.add_key_with_new_index(table, constraint),
             ConstraintKind::PrimaryKey { index, .. } => match index {
@@ -98,11 +107,11 @@ impl Analyzer<'_> {
                     "The index of an exclusion constraint cannot be built concurrently, so the build blocks reads and writes \
                      on {table}. Use a new table with the constraint, or a trigger."
                 );
-                let safe = format!(
+                let suggested_sql = format!(
                     "CREATE TABLE {} (LIKE {table} INCLUDING ALL); -- add the constraint, fill in batches, then swap the tables",
                     table.in_same_schema(identifier::with_suffix(&table.name, "_new"))
                 );
-                self.danger(table, "H44", message, safe);
+                self.danger(table, "H44", message, suggested_sql);
                 Effect::scanning(AccessExclusive)
             }
         }
@@ -117,26 +126,28 @@ impl Analyzer<'_> {
         constraint: &Constraint,
     ) -> Replacement {
         let recipe = self.not_valid_first(table, constraint);
-        let safe = self.statements(table, &recipe).join("\n");
-        self.danger(table, rule, message, safe);
+        let suggested_sql = self.statements(table, &recipe).join("\n");
+        self.danger(table, rule, message, suggested_sql);
         Replacement::SafeSql(recipe)
     }
 
+    /// Analyzes a UNIQUE or PRIMARY KEY constraint that builds its own index.
     fn add_key_with_new_index(&mut self, table: &Name, constraint: &Constraint) -> Effect {
         let message = format!("Building the constraint's index blocks reads and writes on {table}.");
         let safer_form = self.key_with_concurrent_index(table, constraint);
-        let safe = match &safer_form {
+        let suggested_statements = match &safer_form {
             Replacement::SafeSql(safe_form) => self.statements(table, safe_form),
             _ if self.catalog.partitioned(table) => self.partitioned_key_sql(table, constraint),
             _ => Vec::new(),
         };
-        self.danger(table, "H41", message, safe.join("\n"));
+        self.danger(table, "H41", message, suggested_statements.join("\n"));
         Effect {
             replacement: safer_form,
             ..Effect::scanning(AccessExclusive)
         }
     }
 
+    /// Analyzes `ADD PRIMARY KEY USING INDEX`, which scans the table if a key column may be NULL.
     fn add_primary_key_using_index(&mut self, table: &Name, index: &str) -> Effect {
         let entry = self.catalog.table(table);
         let keys = self
@@ -164,16 +175,16 @@ impl Analyzer<'_> {
             "{} may be NULL, so the table is scanned while reads and writes are blocked.",
             nullable.join(", ")
         );
-        let mut safe = Vec::new();
+        let mut suggested_statements = Vec::new();
         for column in &nullable {
             let recipe = self.not_null(table, column);
-            safe.extend(self.statements(table, &recipe));
+            suggested_statements.extend(self.statements(table, &recipe));
         }
-        safe.push(format!(
+        suggested_statements.push(format!(
             "ALTER TABLE {table} ADD PRIMARY KEY USING INDEX {};",
             quote(index)
         ));
-        self.danger(table, "H43", message, safe.join("\n"));
+        self.danger(table, "H43", message, suggested_statements.join("\n"));
         Effect::scanning(AccessExclusive)
     }
 
@@ -183,6 +194,7 @@ impl Analyzer<'_> {
         if !self.catalog.complete {
             return;
         }
+        // Look for an index that is not partial and begins with the foreign key's columns.
         let indexed = self.catalog.indexes_of(table).any(|(_, index)| {
             index.predicate.is_none()
                 && columns
@@ -196,20 +208,22 @@ impl Analyzer<'_> {
             let message = format!(
                 "No index begins with {list}, so each DELETE or key update in the referenced table scans {table}."
             );
-            let safe = if self.catalog.partitioned(table) {
+            let suggested_sql = if self.catalog.partitioned(table) {
                 let name = self
                     .catalog
                     .choose_name(table, &columns.join("_"), "idx", &self.names);
                 let definition = format!("({})", quote_list(columns));
+                // `false` means that the index is not unique.
                 self.partitioned_index_sql(&name, table, false, &columns.join("_"), &definition)
                     .join("\n")
             } else {
                 format!("CREATE INDEX CONCURRENTLY ON {table} ({});", quote_list(columns))
             };
-            self.add_relation_finding(table, "H80", Severity::Advice, message, safe);
+            self.add_relation_finding(table, "H80", Severity::Advice, message, suggested_sql);
         }
     }
 
+    /// Analyzes `VALIDATE CONSTRAINT`.
     pub(super) fn validate(&mut self, table: &Name, name: &str) -> Effect {
         if let Some(Constraint {
             kind: ConstraintKind::ForeignKey { parent, .. },
@@ -222,6 +236,7 @@ impl Analyzer<'_> {
         Effect::brief(ShareUpdateExclusive)
     }
 
+    /// Analyzes `DROP CONSTRAINT`. Dropping a foreign key also locks the referenced table.
     pub(super) fn drop_constraint(&mut self, table: &Name, name: &str) -> Effect {
         let existing = self.catalog.constraint(table, name).cloned();
         let looks_like_foreign_key =
@@ -236,12 +251,12 @@ impl Analyzer<'_> {
                 "The statement needs ACCESS EXCLUSIVE locks on {table} and {parent}, and blocks reads and writes on both while \
                  it waits for or holds them."
             );
-            let safe = format!(
+            let suggested_sql = format!(
                 "SET lock_timeout = '100ms';\nBEGIN;\nLOCK TABLE {parent} IN ACCESS EXCLUSIVE MODE;\nALTER TABLE {table} \
                  DROP CONSTRAINT {};\nCOMMIT;",
                 quote(name)
             );
-            self.danger(table, "H39", message, safe);
+            self.danger(table, "H39", message, suggested_sql);
         } else if looks_like_foreign_key {
             let message = format!(
                 "{name} looks like a foreign key, and dropping one also takes an ACCESS EXCLUSIVE lock on the referenced \
@@ -270,11 +285,11 @@ impl Analyzer<'_> {
                      a new constraint as NOT VALID and then validate it."
                 );
                 let existing = self.catalog.constraint(table, name).cloned();
-                let safe = existing.map_or_else(String::new, |existing| {
+                let suggested_sql = existing.map_or_else(String::new, |existing| {
                     let recipe = self.recreate_constraint(table, &existing);
                     self.statements(table, &recipe).join("\n")
                 });
-                self.danger(table, "H40", message, safe);
+                self.danger(table, "H40", message, suggested_sql);
                 if let Some(parent) = parent {
                     self.lock(&parent, ShareRowExclusive);
                     self.scan_for_foreign_key(table, &parent);

@@ -1,5 +1,9 @@
-//! Parses queries, session commands, and statements on sequences, types, domains and publications. `Cursor::at` tests
-//! for keywords at the current token, and `Cursor::eat` also consumes them.
+//! Parses queries, session commands, and statements on sequences, types, domains and publications.
+//!
+//! Each method reads tokens from a `Cursor`, and returns `None` if it does not recognize the statement. The `alter_`
+//! and `create_` methods start after the statement's leading keywords. `at` tests for keywords at the current token,
+//! and `eat` also consumes them. `until` skips to one of the given keywords, `parens` consumes a parenthesized group if
+//! there is one, and `rest` returns the remaining tokens.
 
 use super::calls::calls;
 use super::cursor::Cursor;
@@ -30,6 +34,7 @@ impl Cursor<'_, '_> {
         let domain = self.name()?;
         self.eat("as");
         let ty = self.type_name()?;
+        // The domain is constrained if `CHECK` or `NOT NULL` follows its type.
         let constrained = self
             .rest()
             .windows(2)
@@ -109,6 +114,7 @@ impl Cursor<'_, '_> {
         ]) {
             all_tables = true;
         } else if self.eat_any(&["for table", "set table", "add table", "drop table"]) {
+            // Each table may have a column list and a row filter. Both are skipped.
             while let Some((table, _)) = self.table() {
                 tables.push(table);
                 self.parens();
@@ -131,6 +137,7 @@ impl Cursor<'_, '_> {
 
     /// Parses transaction control, SET, COMMENT, GRANT, and commands with unknown effects such as DO.
     pub fn session(&mut self) -> Option<StatementKind> {
+        // Transaction control.
         if self.eat_any(&["begin", "start transaction"]) {
             return Some(StatementKind::Begin);
         }
@@ -152,6 +159,7 @@ impl Cursor<'_, '_> {
         if self.eat("savepoint") {
             return Some(StatementKind::Savepoint(self.ident()?));
         }
+        // These forms of SET do not have the shape `name = value` that is parsed below.
         if self.at("set transaction") || self.at("set constraints") || self.at("set session characteristics")
         {
             return Some(StatementKind::Other("SET".to_owned()));
@@ -183,6 +191,7 @@ impl Cursor<'_, '_> {
                 local: false,
             });
         }
+        // The effects of these commands cannot be told from their text.
         for (word, what) in [
             ("do", "DO"),
             ("call", "CALL"),
@@ -193,6 +202,7 @@ impl Cursor<'_, '_> {
                 return Some(StatementKind::Opaque { what });
             }
         }
+        // For COMMENT, find the relation that the commented object is or belongs to.
         if self.eat("comment on") {
             let on_table = ["table", "view", "materialized view", "index", "sequence"];
             let table = if on_table.iter().any(|word| self.eat(word)) {
@@ -210,6 +220,7 @@ impl Cursor<'_, '_> {
             };
             return Some(StatementKind::Comment { table });
         }
+        // For GRANT and REVOKE, collect the named tables. Role memberships and `ON ALL ...` name none.
         if self.eat_any(&["grant", "revoke"]) {
             self.until(&["on"]);
             if !self.eat("on") || self.at("all") {
@@ -250,19 +261,21 @@ impl Cursor<'_, '_> {
 
     /// Returns the data-modifying CTEs, as in `WITH gone AS (DELETE FROM t RETURNING a) SELECT ...`.
     fn changes_in_with(&self) -> Vec<StatementKind> {
-        let mut rest = *self;
+        let mut lookahead = *self;
         let mut changes = Vec::new();
-        if !rest.eat("with") {
+        if !lookahead.eat("with") {
             return changes;
         }
         loop {
-            rest.until(&["as", "select", "insert", "update", "delete", "merge", "values"]);
-            if !rest.eat("as") {
+            // Each CTE is `name AS [NOT] [MATERIALIZED] (query)`. Any other of these keywords starts the main
+            // statement.
+            lookahead.until(&["as", "select", "insert", "update", "delete", "merge", "values"]);
+            if !lookahead.eat("as") {
                 return changes;
             }
-            rest.eat("not");
-            rest.eat("materialized");
-            match self.subcursor(rest.parens()).query() {
+            lookahead.eat("not");
+            lookahead.eat("materialized");
+            match self.subcursor(lookahead.parens()).query() {
                 Some(StatementKind::With {
                     changes: inner,
                     query,
@@ -277,6 +290,7 @@ impl Cursor<'_, '_> {
 
     /// Parses the main statement of a query. A leading WITH clause is skipped, except for the tables that it reads.
     fn plain_query(&mut self) -> Option<StatementKind> {
+        // Collect the tables read, the string literals and the function calls of the whole statement.
         let reads = self.reads();
         let strings = self.strings();
         let calls = calls(self.rest());
@@ -313,6 +327,7 @@ impl Cursor<'_, '_> {
                 filtered: self.at("where"),
             });
         }
+        // MERGE counts as an UPDATE with a filter.
         if self.eat("merge into") {
             let (table, _) = self.table()?;
             return Some(StatementKind::Update {
@@ -334,6 +349,7 @@ impl Cursor<'_, '_> {
             if self.eat("table") {
                 reads.extend(self.name());
             }
+            // Look for `FOR UPDATE`, `FOR SHARE` or `FOR NO KEY UPDATE`.
             let locking = self.rest().windows(2).any(|pair| {
                 pair[0].is("for") && (pair[1].is("update") || pair[1].is("share") || pair[1].is("no"))
             });

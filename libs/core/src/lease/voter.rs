@@ -1,13 +1,15 @@
-//! The state machine of a voter: an agent that renews the lease of the primary (the *holder*).
+//! The state machine of a voter: an agent that renews the lease of the primary (the holder).
 //!
-//! * Each renewal gets a *promise*: for a fixed time, the voter is *bound* to that *epoch* (one term of a primary), and
-//!   supports no later one.
-//! * When the promise has expired, the voter may *release* the epoch by making a durable *pledge* to the next one.
-//! * A *fence receipt*, the holder's confirmation that its server has stopped, ends the promise early.
-//! * A restarted voter has forgotten its promises, so it releases nothing during a *quarantine* as long as the longest
-//!   one.
+//! The holder of an epoch (one term of a primary) renews its lease continually. A voter answers each renewal with a
+//! promise to support no later epoch for a fixed time. While a promise runs, the voter is bound. Once it is no longer
+//! bound, it may release the epoch: it durably pledges to the next one, and rejects the old holder from then on.
 //!
-//! An `incarnation` is the start counter of the holder's agent. See section 2 of `docs/safety.md`.
+//! Two things change how long a voter is bound. A fence receipt, the holder's confirmation that its server has stopped,
+//! ends a promise early. And a voter that restarts has forgotten its promises, so it stays bound during a quarantine
+//! that is as long as the longest one.
+//!
+//! An `incarnation` is the start counter of the holder's agent. `Rule::is_off` is true only in tests, which break a
+//! rule to show that they detect the violation. See section 2 of `docs/safety.md`.
 
 use crate::ids::Epoch;
 use crate::sabotage::Rule;
@@ -83,24 +85,25 @@ impl Voter {
         self.promise_limit = self.promise_limit.max(limit);
     }
 
-    /// Handles a renewal of `epoch` that requests a promise of duration `promise`. `incarnation` is that of the
+    /// Handles a renewal of `epoch` that requests a promise for `duration`. `incarnation` is that of the
     /// holder's agent. The caller must read `now` after the renewal arrived.
     pub fn renew(
         &mut self,
         epoch: Epoch,
         incarnation: u64,
-        promise: Duration,
+        duration: Duration,
         now: ClockReading,
     ) -> RenewAnswer {
         if epoch < self.pledge {
             return RenewAnswer::Pledged { to: self.pledge };
         }
+        // A fence receipt covers this renewal, so the holder has already stopped its server.
         if (epoch, incarnation) <= self.fenced {
             return RenewAnswer::Pledged {
                 to: self.fenced.0.next(),
             };
         }
-        if promise > self.promise_limit {
+        if duration > self.promise_limit {
             return RenewAnswer::TooLong;
         }
         if let Some(current) = self.promise
@@ -110,17 +113,16 @@ impl Voter {
         }
         // A request for a promise of zero only tests the connection. A holder with an expired lease sends it, and it
         // does not bind the voter.
-        if promise.is_zero() {
+        if duration.is_zero() {
             return RenewAnswer::Granted;
         }
+        // A test can deliberately cut the promise short.
+        let until = match Rule::Promise.is_off() {
+            true => now.plus(duration / 4),
+            false => now.plus(duration),
+        };
         // A shorter promise never replaces a longer one: the holder may miss this reply and keep relying on the earlier
         // promise.
-        // A shorter promise never replaces a longer one: the holder may miss this reply and keep relying on the earlier
-        // promise. (Only tests turn a `Rule` off, to show that they detect the violation.)
-        let until = match Rule::Promise.is_off() {
-            true => now.plus(promise / 4),
-            false => now.plus(promise),
-        };
         self.promise = Some(Promise {
             epoch,
             incarnation,
@@ -159,6 +161,8 @@ impl Voter {
         if Rule::Quarantine.is_off() && self.promise.is_none() {
             return Duration::ZERO;
         }
+        // Unless a fence receipt covers it, a promise binds until it has expired on both clocks, and any wait for a
+        // restart is over.
         let promised = match self.promise {
             Some(promise) if (promise.epoch, promise.incarnation) > self.fenced => {
                 now.until_all(promise.until.later(promise.at.plus(promise.restart_wait)))

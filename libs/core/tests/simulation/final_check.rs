@@ -1,7 +1,11 @@
 //! The liveness check that ends many simulation runs. The healthy cluster loses its primary once more, and the fault
 //! persists until another node is primary. A protocol that never fails over would pass every check but this one.
 //!
+//! `begin_final_check` injects the fault and sets a deadline. At the deadline, `end_final_check` reports a violation
+//! unless there is a new primary, or one of a few legitimate reasons for having none.
+//!
 //! The `holder` is the node that holds the lease, the permission to be primary. An epoch is one term of a primary.
+//! `rng.chance` takes a probability in thousandths.
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
@@ -81,6 +85,7 @@ impl World {
             primary,
             epoch: state.epoch,
         };
+        // Inject the failure: first the failures of processes, then those of the network.
         let others: Vec<usize> = (0..self.nodes.len()).filter(|node| *node != primary).collect();
         match failure {
             PrimaryFailure::Node => {
@@ -95,6 +100,7 @@ impl World {
             PrimaryFailure::Agent => self.stop_agent(primary),
             PrimaryFailure::AgentFrozen => {
                 self.nodes[primary].frozen = true;
+                // Without a guard process, nothing enforces the lease while the agent is frozen.
                 self.nodes[primary].unguarded |= self.nodes[primary].guard.is_none();
             }
             _ => {}
@@ -119,13 +125,16 @@ impl World {
             StonithMode::None => 0,
             StonithMode::BestEffort | StonithMode::Required => 6_000,
         };
-        // The time allowed for the failover, in milliseconds. `promise_ms` is how long the voters keep supporting the
-        // old primary.
-        let bound: Time =
+        // The time allowed for the failover, in milliseconds, with margins. `promise_ms` is how long the voters keep
+        // supporting the old primary, and `failover_pause_ms` is the coordinator's delay between successive failovers.
+        let failover_limit_ms: Time =
             timing.promise_ms * 5 + state.settings.failover_pause_ms * 11 / 10 + 3_000 + fence_device_ms;
         // The new primary replays its backlog, and a standby does so before it connects.
-        let replay = 2 * self.plan.replay_lag.iter().copied().max().unwrap_or_default();
-        self.after(bound * MS + replay, Event::Fault(FaultEvent::FinalCheckEnds));
+        let replay_time = 2 * self.plan.replay_lag.iter().copied().max().unwrap_or_default();
+        self.after(
+            failover_limit_ms * MS + replay_time,
+            Event::Fault(FaultEvent::FinalCheckEnds),
+        );
         true
     }
 
@@ -145,16 +154,17 @@ impl World {
             && state
                 .holder
                 .is_some_and(|holder| self.nodes[index(holder)].server.run == RunState::Primary);
-        // A switch to degraded mode that was in transit when the primary failed may have been committed afterward. No
-        // failover is allowed then.
+        // A switch to degraded mode (commits wait for `k == 0` standbys) that was in transit when the primary failed
+        // may have been committed afterward. No failover is allowed then.
         let mode = state.settings.sync_mode;
         let degraded =
             mode != SyncMode::Async && state.sync.iter().any(|rule| rule.epoch == epoch && rule.k == 0);
-        let unrestricted = mode == SyncMode::Quorum && self.ineligible_nodes().is_empty();
-        // An operator's last command may have arrived only now.
+        // In quorum mode with every node eligible, a failover must always be possible.
+        let always_possible = mode == SyncMode::Quorum && self.ineligible_nodes().is_empty();
+        // A pause or maintenance forbids a failover. The operator's command for it may have arrived only now.
         let may_fail_over = state.pause.is_none()
             && state.maintenance.is_empty()
-            && (unrestricted || (self.mutant.is_none() && self.can_fail_over_from(primary)));
+            && (always_possible || (self.mutant.is_none() && self.can_fail_over_from(primary)));
         if new_primary_serves {
             self.coverage.count(match mode {
                 SyncMode::Async => "the final check ended with a new primary in async mode",
@@ -163,11 +173,9 @@ impl World {
             });
         }
         // A standby that was not chosen, or reported its position late, can be ahead of the new primary. It confirms
-        // commits only after a rewind.
-        // A standby that was not chosen, or reported its position late, can be ahead of the new primary. It confirms
         // commits only after a rewind. `standby-is-on-the-line` is the ID of the check for a compatible timeline.
         let why = self.convergence_blocker();
-        let rewinds =
+        let waits_for_rewind =
             state.epoch > epoch && (why.contains("standby-is-on-the-line") || why.contains(": rewind"));
         // The coordinator correctly waits for an asynchronous primary whose end of WAL is unknown.
         let loss_is_unknown = mode == SyncMode::Async
@@ -179,9 +187,10 @@ impl World {
                 state.epoch == epoch
                     && agent.is_some_and(|agent| agent.coordinator.primary_wal.known_end().is_none())
             });
-        if !new_primary_serves && !degraded && !rewinds && !loss_is_unknown && may_fail_over {
+        if !new_primary_serves && !degraded && !waits_for_rewind && !loss_is_unknown && may_fail_over {
             self.violation(&format!("no node was promoted in time: {why}"));
         }
+        // Remove the fault. The cluster must now become healthy again.
         self.convergence_deadline = self.now + crate::world::CONVERGENCE_TIMEOUT;
         self.checks.commits_at_convergence = None;
         self.heal_all();

@@ -65,6 +65,7 @@ impl Wal {
         let mut at = Some(required);
         while let Some(point) = at {
             if let Some(end) = self.end_of(available, point.branch) {
+                // This is the newest branch that both share. Everything after the end of the shared WAL is missing.
                 return required.lsn - required.lsn.min(point.lsn.min(end));
             }
             at = self.branches[point.branch].parent;

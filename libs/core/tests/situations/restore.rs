@@ -1,12 +1,17 @@
 //! Tests in-place restores (point-in-time recovery of the running cluster) in the replicated state: which node may be
 //! promoted, and which data counts afterward.
 //!
-//! A *grant* is the command that names a new primary and starts its term, an *epoch*. It must pass the checks of the
-//! *promotion gate*, and needs *releases* (also called pledges), in which a majority of the voters stop supporting the
-//! old primary. `pledged_at(timeline, lsn)` is a release with that node's WAL position, and `at(timeline, lsn)` a
-//! position. `restores.restored` identifies the restored timeline history.
+//! A restore passes through four phases:
 //!
-//! Strings such as `"back"`, `"yes"` and `"no"` are request IDs. A restore's `round` numbers its recovery targets.
+//! * `Stopping`: a majority of the voters must stop supporting the primary. Each voter's promise is called a release,
+//!   or a pledge, and carries its WAL position.
+//! * `Restoring`: one node recovers from a backup to the target. The restore's `round` numbers its targets.
+//! * `Inspecting`: the operator looks at the result, and commits or aborts the restore.
+//! * `Committing`: the coordinator proposes a grant, the command that makes the node the primary of a new term (an
+//!   epoch). Every grant must pass the safety checks in `promotion_gate`.
+//!
+//! In most tests, the primary n1 has written up to LSN 300, and n2 restores to LSN 150. `at` (a position) and
+//! `pledged_at` (a release) take a timeline and an LSN. Strings such as `"back"`, `"yes"` and `"no"` are request IDs.
 
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, nodes, pledged_at, report, request, round, rule, serving, standby,
@@ -48,6 +53,7 @@ pub fn id() -> RequestId {
     request("back")
 }
 
+/// Returns the restoring node's report that recovery has stopped at `position`.
 pub fn reached(position: Position) -> RestoreReached {
     RestoreReached {
         position,
@@ -95,10 +101,12 @@ pub fn restoring(phase: RestorePhase) -> ClusterState {
     state
 }
 
+/// Returns the restore that is in progress, if any.
 pub fn running(state: &ClusterState) -> Option<&InPlaceRestore> {
     state.restores.running.as_ref()
 }
 
+/// Returns a grant that ends epoch 1 and makes `to` the primary of epoch 2, with no synchronous standbys.
 fn grant(cause: Cause, to: NodeId, released: &[(NodeId, Release)]) -> EpochChange {
     EpochChange {
         from: Epoch(1),
@@ -152,11 +160,11 @@ fn restore_waits_for_majority_of_pledges() {
         running(&state).map(|running| running.phase),
         Some(RestorePhase::Stopping)
     );
-    let other = RestoreCommand::Stopped {
+    let other_restore = RestoreCommand::Stopped {
         id: request("another"),
         released: nodes(&[N1, N2]),
     };
-    apply_restore(&mut state, None, other).expect_err("a report about another restore");
+    apply_restore(&mut state, None, other_restore).expect_err("a report about another restore");
 }
 
 #[test]
@@ -188,6 +196,7 @@ fn restore_blocks_all_other_grants() {
                 );
             }
         }
+        // The restore's own grant passes, but only after the operator has committed the restore.
         let committed =
             [(N1, pledged_at(2, 300)), (N2, pledged_at(2, 150))].map(|(node, release)| match node {
                 N2 => (node, release),
@@ -235,6 +244,7 @@ fn restore_grant_needs_inspected_position_and_release() {
             "{what}"
         );
     }
+    // A grant that is otherwise valid arrives after an abort.
     let late = grant(
         Cause::Restore,
         N2,
@@ -286,23 +296,29 @@ fn only_restored_history_is_promoted_after_commit() {
         (Some(N2), Epoch(2), 3)
     );
     assert!(running(&state).is_none());
-    let next = |to, released: &[(NodeId, Release)]| {
+    let failover_to = |to, released: &[(NodeId, Release)]| {
         let mut change = grant(Cause::Failover, to, released);
         change.from = Epoch(2);
         change.sync = rule(3, to, 0, &[]);
         change
     };
     // n2 fails before its promotion. The others are ahead, but on the discarded history.
-    let old = next(N1, &[(N1, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
-    assert!(!promotion_gate::all_passed(&promotion_gate::check(&state, &old)));
-    let itself = next(
+    let to_discarded_history = failover_to(N1, &[(N1, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
+    assert!(!promotion_gate::all_passed(&promotion_gate::check(
+        &state,
+        &to_discarded_history
+    )));
+    // n2 has the restored history, so it may become the primary again.
+    let to_restored_node = failover_to(
         N2,
         &[(N1, left_out(pledged_at(2, 300))), (N2, pledged_at(2, 150))],
     );
     assert!(promotion_gate::all_passed(&promotion_gate::check(
-        &state, &itself
+        &state,
+        &to_restored_node
     )));
-    let mut accepted = next(N1, &[(N1, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
+    // The operator can still return to the discarded history by accepting the loss.
+    let mut accepted = failover_to(N1, &[(N1, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
     accepted.cause = Cause::ManualFailover;
     accepted.may_lose_bytes = Some(150);
     assert!(
@@ -326,6 +342,7 @@ fn coordinator_ignores_discarded_history() {
         report(N2, standby(at(2, 150), false)),
     ];
     let mut view = coordinator_view(N1, &state, reports);
+    // n2 has confirmed that its server is no longer a primary, so the coordinator must choose one for epoch 3.
     view.memory.receipt = Some(FenceReceipt {
         epoch: Epoch(2),
         node: N2,
@@ -345,6 +362,7 @@ fn coordinator_ignores_discarded_history() {
     assert_eq!(change.to, N2);
 }
 
+/// Returns the grant that the coordinator proposes, and panics if it proposes none.
 fn granted(view: &CoordinatorView<'_>) -> EpochChange {
     let decision = agent_core::decide::cluster::decide(view);
     match decision.actions.first() {
@@ -355,6 +373,7 @@ fn granted(view: &CoordinatorView<'_>) -> EpochChange {
 
 #[test]
 fn the_coordinator_ends_the_epoch_waits_and_grants() {
+    // n1 confirms that its server has shut down cleanly.
     let receipt = FenceReceipt {
         epoch: Epoch(1),
         node: N1,
@@ -362,31 +381,38 @@ fn the_coordinator_ends_the_epoch_waits_and_grants() {
         clean_end: Some(at(2, 310)),
         data: None,
     };
+    // Returns the coordinator's decision, given the releases so far. `None` means that it has not asked for any.
     let decide_with = |state: &ClusterState, released: Option<&[(NodeId, Release)]>| {
         let mut view = coordinator_view(N3, state, vec![report(N2, standby(at(2, 150), false))]);
         view.memory.receipt = Some(receipt);
         view.memory.round = released.map(|released| round(2, released));
         agent_core::decide::cluster::decide(&view)
     };
+    // The coordinator asks for releases, and ends the epoch once it has a majority.
     let stopping = restoring(RestorePhase::Stopping);
     assert_eq!(decide_with(&stopping, None).rule, "release-to-stop");
     assert_eq!(
         decide_with(&stopping, Some(&[(N3, pledged_at(2, 300))])).rule,
         "wait-for-pledges"
     );
-    let two = [(N1, pledged_at(2, 310)), (N3, pledged_at(2, 300))];
-    assert_eq!(decide_with(&stopping, Some(&two)).rule, "epoch-has-ended");
+    let majority_without_n2 = [(N1, pledged_at(2, 310)), (N3, pledged_at(2, 300))];
+    assert_eq!(
+        decide_with(&stopping, Some(&majority_without_n2)).rule,
+        "epoch-has-ended"
+    );
+    // It does nothing during the recovery and the inspection.
     for phase in [RestorePhase::Restoring, RestorePhase::Inspecting] {
-        let decision = decide_with(&restoring(phase), Some(&two));
+        let decision = decide_with(&restoring(phase), Some(&majority_without_n2));
         assert_eq!(
             (decision.rule.as_str(), decision.actions.len()),
             ("restore-under-way", 0),
             "{phase:?}"
         );
     }
+    // After the commit, it grants the epoch as soon as it has the release of the restoring node.
     let committing = restoring(RestorePhase::Committing);
     assert_eq!(
-        decide_with(&committing, Some(&two)).rule,
+        decide_with(&committing, Some(&majority_without_n2)).rule,
         "wait-for-pledges",
         "n2 has not reported its position"
     );
@@ -448,12 +474,12 @@ pub fn any_restore_command() -> impl Strategy<Value = Command> {
         2 => (0..4_u32).prop_map(|round| RestoreCommand::Commit { round }),
         1 => Just(RestoreCommand::Abort { why: String::new() }),
     ];
-    let by = prop_oneof![
+    let request_id = prop_oneof![
         2 => Just(None),
         2 => Just(Some(request("back"))),
         1 => (0..9_u32).prop_map(|number| Some(request(&number.to_string()))),
     ];
-    (by, command).prop_map(|(request, command)| Command::Restore {
+    (request_id, command).prop_map(|(request, command)| Command::Restore {
         request,
         action: Box::new(command),
         at: WallTime(0),
@@ -493,8 +519,8 @@ fn abort_prefers_former_primary_briefly() {
         RestoreCommand::Abort { why: String::new() },
     )
     .unwrap();
-    // Returns the node chosen at the time `wall`, given the release of the former primary n1. The abort was at 1,000
-    // ms.
+    // Returns the node chosen at the time `wall`, given the release of the former primary n1.
+    // The abort was at 1,000 ms.
     let granted = |n1_release: Release, wall: u64| {
         let reports = [N1, N2, N3].map(|node| report(node, standby(at(2, 300), false)));
         let mut view = coordinator_view(N1, &state, reports.into());
@@ -513,6 +539,7 @@ fn abort_prefers_former_primary_briefly() {
             _ => None,
         })
     };
+    // Shortly after the abort, the coordinator waits for n1's position. Later, it chooses another node.
     assert_eq!(granted(Release::at(None), 2_000), None);
     assert_eq!(granted(pledged_at(2, 300), 2_000), Some(N1));
     assert_eq!(granted(Release::at(None), 60_000), Some(N2));

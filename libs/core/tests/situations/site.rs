@@ -1,8 +1,12 @@
 //! Tests standby clusters, which follow a source cluster at another site.
 //!
-//! One node, the standby leader, streams from the source. The state stores it as `creator`, and IDs and test names call
-//! it the lead. `TakeOver` promotes the standby cluster. A grant is the command that names a primary (the `holder`) and
-//! starts its term, an epoch. `level` is the protocol version of all agents, and `at(timeline, lsn)` is a WAL position.
+//! `Follow` asks a cluster to become a standby, and `Stopped` confirms that its own primary has lost its lease. One
+//! node, called the lead or the standby leader, then streams from the source, and the others stream from it. The state
+//! stores that node as `creator`. `TakeOver` promotes the standby cluster, which ends with a grant: the command that
+//! names a primary (the `holder`) and starts its term, an epoch.
+//!
+//! `decide` returns one node's decision, and `decide_for_all` that of the Raft leader's coordinator. Standby clusters
+//! need the protocol version (`level`) 2. `at(timeline, lsn)` is a WAL position.
 
 use crate::fixtures::*;
 use agent_core::cluster::{ClusterState, Command, Rejected, SiteCommand, SourceSite, SyncMode};
@@ -89,7 +93,8 @@ fn follows_only_after_own_primary_has_stopped() {
 #[test]
 fn one_node_streams_from_source_and_cascades() {
     let state = following();
-    let source = |node: NodeId| {
+    // Returns the node's upstream host, whether that host is outside this cluster, and the replication slot.
+    let upstream_of = |node: NodeId| {
         let pg = observed(Server::Down, ControlState::ShutDown, 2);
         let decision = decide(&node_view(node, &state, pg));
         match decision.actions.first() {
@@ -100,9 +105,9 @@ fn one_node_streams_from_source_and_cascades() {
             other => panic!("{other:?}"),
         }
     };
-    assert_eq!(source(N1), ("a".to_owned(), true, Some("second".to_owned())));
+    assert_eq!(upstream_of(N1), ("a".to_owned(), true, Some("second".to_owned())));
     assert_eq!(
-        source(N2),
+        upstream_of(N2),
         ("n1".to_owned(), false, Some("pgctl_n2_2".to_owned()))
     );
 }
@@ -116,6 +121,7 @@ fn promotes_most_advanced_node_after_streaming_stops() {
         reports.push(report(N2, standby(at(7, n2_lsn), false)));
         reports.push(report(N3, standby(at(7, 100), false)));
     };
+    // Returns the ID of the rule that the coordinator applies, and its first action.
     let rule = |state: &ClusterState, n2_lsn: u64| {
         let mut reports = Vec::new();
         add_reports(&mut reports, n2_lsn);
@@ -151,7 +157,8 @@ fn empty_node_waits_before_becoming_lead() {
     state.creator = None;
     let mut empty = observed(Server::NoData, ControlState::ShutDown, 2);
     empty.control = None;
-    let lead = |wall, reports| {
+    // Returns the node that the coordinator chooses as the lead at the time `wall`, in milliseconds.
+    let chosen_lead = |wall, reports| {
         let mut view = coordinator_view(N1, &state, reports);
         view.wall = WallTime(wall);
         match decide_for_all(&view).actions.first() {
@@ -162,19 +169,26 @@ fn empty_node_waits_before_becoming_lead() {
             _ => None,
         }
     };
-    let first = || report(N1, empty.clone());
-    assert_eq!(lead(1_000, vec![first()]), None);
-    assert_eq!(lead(1_000, vec![first(), report(N2, down())]), Some(N2));
-    assert_eq!(lead(30_000, vec![first()]), Some(N1));
+    // n1 has no data. The coordinator prefers a node with data, and settles for n1 only after a wait.
+    let empty_n1_report = || report(N1, empty.clone());
+    assert_eq!(chosen_lead(1_000, vec![empty_n1_report()]), None);
+    assert_eq!(
+        chosen_lead(1_000, vec![empty_n1_report(), report(N2, down())]),
+        Some(N2)
+    );
+    assert_eq!(chosen_lead(30_000, vec![empty_n1_report()]), Some(N1));
 }
 
 #[test]
 fn inconsistent_node_restarts_for_new_lead() {
     let mut state = following();
+    // Get the configuration with which n3 starts while n1 is the lead.
     let down = decide(&node_view(N3, &state, down())).actions;
     let [NodeAction::Start { conf }] = down.as_slice() else {
         panic!("{down:?}");
     };
+    // n3's server has not reached consistency, and cannot reach its upstream. It is stopped only if the lead has
+    // changed.
     let mut waiting = observed(Server::Starting, ControlState::InArchiveRecovery, 2);
     waiting.not_streaming = Some(StreamingDiagnosis {
         answer: Some(UpstreamAnswer::Unreachable { why: String::new() }),
@@ -199,6 +213,7 @@ fn a_paused_standby_cluster_starts_no_server_that_an_operator_stopped() {
     for node in [N1, N2] {
         let mut view = node_view(node, &state, observed(Server::Down, ControlState::ShutDown, 2));
         assert_eq!(decide(&view).rule, "paused");
+        // A server that the agent itself has stopped is started again.
         view.memory.stopped_by_agent = true;
         assert!(matches!(decide(&view).actions[..], [NodeAction::Start { .. }]));
     }

@@ -1,4 +1,8 @@
 //! Estimates how long a restore will take and which data it will exclude, for the restore preview.
+//!
+//! The duration is scaled from the measurements of the last restore drill. The extent follows from the WAL segments
+//! between the backup's start and the recovery target. A plan's `reach_at` is the timeline and number of the last
+//! archived segment that recovery can reach, and `reach_ms` is when that segment was archived.
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::error::Error;
@@ -96,10 +100,10 @@ impl RestoreEstimate {
             RecoveryTarget::Lsn(lsn) => {
                 let last = inventory.segment_number(*lsn);
                 // Everything archived before the target's segment is certain to be included.
-                let before = last
+                let previous = last
                     .checked_sub(1)
-                    .and_then(|before| archived_at_ms(plan, inventory, before));
-                (last, before)
+                    .and_then(|previous| archived_at_ms(plan, inventory, previous));
+                (last, previous)
             }
             RecoveryTarget::Time(us) => {
                 let at = &us.div_euclid(1_000);
@@ -120,7 +124,8 @@ impl RestoreEstimate {
         };
         let last = last.clamp(first_segment, last_reachable.max(first_segment));
         let segments = last - first_segment + 1;
-        let last_certain = match (&plan.target, plan.target_at) {
+        // The last segment that is certain to be replayed. The segments after it may be left out.
+        let last_certain_segment = match (&plan.target, plan.target_at) {
             // The target may be anywhere after the backup's end.
             (RecoveryTarget::Xid(_) | RecoveryTarget::Name(_), None) => inventory.segment_number(entry.stop),
             _ => last,
@@ -135,7 +140,7 @@ impl RestoreEstimate {
                 node: speed.node.clone(),
             }),
             until_ms,
-            segments_left_out: last_reachable.saturating_sub(last_certain),
+            segments_left_out: last_reachable.saturating_sub(last_certain_segment),
             archived_until_ms: plan.reach_ms,
             target: plan.target.clone(),
         }
@@ -173,6 +178,7 @@ impl RestoreEstimate {
             (_, None) => "the target".to_owned(),
         };
         let mut line = format!("excludes  transactions committed after {until}");
+        // Add the time from the target to the end of the archive, if both are known and the target comes first.
         let interval = self.archived_until_ms.zip(self.until_ms);
         if let Some(ms) = interval.and_then(|(last, first)| u64::try_from(last - first).ok()) {
             line.push_str(&format!(": {}", format_duration(ms)));

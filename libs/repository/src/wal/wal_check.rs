@@ -1,5 +1,10 @@
-//! Verifies the page headers and record checksums of a WAL segment. PostgreSQL takes the first invalid record for the end of
-//! the WAL, so recovery would stop there without an error. The layout is that of `xlog_internal.h` and `xlogrecord.h`.
+//! Verifies the page headers and record checksums of a WAL segment. PostgreSQL takes the first invalid record for the
+//! end of the WAL, so recovery would stop there without an error.
+//!
+//! A segment is a series of pages, each with a header; the first page has a longer one. A record starts with its total
+//! length, and may continue across pages and into the next segment. A page that starts with such a continuation has the
+//! flag `FIRST_IS_CONTRECORD`, and states how many bytes of the record remain. The check of one segment therefore
+//! passes its unfinished record to the check of the next. The layout is that of `xlog_internal.h` and `xlogrecord.h`.
 
 use crate::wal::wal_records::{
     ALIGNMENT, FIRST_IS_CONTRECORD, LONG_HEADER_BYTES, SHORT_HEADER_BYTES, record_type,
@@ -12,6 +17,7 @@ const OVERWRITE_CONTRECORD: u16 = 8;
 /// `XLP_ALL_FLAGS`: all valid flags of a page header.
 const ALL_FLAGS: u16 = 15;
 const RECORD_HEADER: usize = 24;
+/// The offset of the CRC, the last field of a record's header.
 const CHECKSUM_OFFSET: usize = 20;
 /// The resource manager ID and record type of a WAL switch (`RM_XLOG_ID`, `XLOG_SWITCH`). The rest of its segment is
 /// never read.
@@ -57,6 +63,7 @@ impl RecordState {
         }
     }
 
+    /// Consumes the record's next bytes: they first complete the header, and the rest goes into the CRC.
     fn read(&mut self, bytes: &[u8]) {
         let (header, data) = bytes.split_at(bytes.len().min(RECORD_HEADER.saturating_sub(self.header.len())));
         self.header.extend_from_slice(header);
@@ -101,7 +108,7 @@ pub fn check_records(
     content: &[u8],
     before: Option<OpenRecord>,
 ) -> Result<Option<OpenRecord>, WalDamage> {
-    let mut open = before.filter(|it| it.next_segment == start).map(|it| it.record);
+    let mut unfinished = before.filter(|it| it.next_segment == start).map(|it| it.record);
     let lsn = |offset: usize| Lsn(start.0 + offset as u64);
     // The page size, `xlp_xlog_blcksz`, is in the first page's long header.
     let page_bytes = read_le::<4>(content, 36) as usize;
@@ -114,38 +121,44 @@ pub fn check_records(
         let offset = index * page_bytes;
         // Check the page header. It has the magic number at byte 0, the flags at 2, the timeline at 4, the page address
         // at 8, and the remaining length of a continued record at 16. The timeline must never decrease.
-        let (flags, left) = (read_le::<2>(page, 2) as u16, read_le::<4>(page, 16) as usize);
+        let (flags, continuation_bytes) = (read_le::<2>(page, 2) as u16, read_le::<4>(page, 16) as usize);
         let continues = flags & FIRST_IS_CONTRECORD != 0;
+        // The magic number must be that of the first page. `replace` stores this page's timeline and returns the
+        // previous page's, which must not be greater.
         let is_valid = read_le::<2>(page, 0) == read_le::<2>(content, 0)
             && flags & !ALL_FLAGS == 0
             && std::mem::replace(&mut timeline, read_le::<4>(page, 4)) <= timeline
             && read_le::<8>(page, 8) == lsn(offset).0
-            && match &open {
-                Some(record) if continues => record.left == left,
+            && match &unfinished {
+                // An unfinished record must continue with the expected length, or be marked as abandoned. Without one,
+                // only the first page may start with a continuation.
+                Some(record) if continues => record.left == continuation_bytes,
                 Some(_) => flags & OVERWRITE_CONTRECORD != 0,
                 None => !continues || index == 0,
             };
         if !is_valid {
-            let at = open.and_then(|record| record.start).unwrap_or(lsn(offset));
+            let at = unfinished.and_then(|record| record.start).unwrap_or(lsn(offset));
             let fault = WalFault::PageHeader;
             return Err(WalDamage { at, fault });
         }
-        // Read the page's records. `open` is the record that has begun but not ended.
-        open = continues.then(|| open.unwrap_or_else(|| RecordState::new(None, left)));
+        // Read the page's records. `unfinished` is the record that has begun but not ended.
+        unfinished =
+            continues.then(|| unfinished.unwrap_or_else(|| RecordState::new(None, continuation_bytes)));
         let mut at = if index == 0 {
             LONG_HEADER_BYTES
         } else {
             SHORT_HEADER_BYTES
         };
         while at < page.len() {
-            let mut record = match (open.take(), read_le::<4>(page, at) as usize) {
+            let mut record = match (unfinished.take(), read_le::<4>(page, at) as usize) {
                 (Some(record), _) => record,
                 (None, length) if length >= RECORD_HEADER => RecordState::new(Some(lsn(offset + at)), length),
-                // The skipped remainder was short enough to belong to a switch record.
+                // Zeros follow the end of a record that began in an unchecked segment. That end was short enough to
+                // belong to a switch record, after which the segment is empty.
                 (None, 0)
                     if index == 0
                         && continues
-                        && left < RECORD_HEADER
+                        && continuation_bytes < RECORD_HEADER
                         && at <= LONG_HEADER_BYTES + RECORD_HEADER =>
                 {
                     return Ok(None);
@@ -158,8 +171,9 @@ pub fn check_records(
             let end = page.len().min(at.saturating_add(record.left));
             record.read(&page[at..end]);
             at = end.next_multiple_of(ALIGNMENT);
+            // Carry an unfinished record to the next page. A finished one can be checked only if its start was seen.
             match record.start {
-                _ if record.left > 0 => open = Some(record),
+                _ if record.left > 0 => unfinished = Some(record),
                 Some(at) if !record.is_intact() => {
                     let fault = WalFault::Checksum;
                     return Err(WalDamage { at, fault });
@@ -170,7 +184,7 @@ pub fn check_records(
         }
     }
     let next_segment = lsn(content.len());
-    Ok(open.map(|record| OpenRecord { next_segment, record }))
+    Ok(unfinished.map(|record| OpenRecord { next_segment, record }))
 }
 
 /// Returns the same result as [`check_records`], given `standalone_result`, its result without `before`. Usually reads only the
@@ -184,13 +198,13 @@ pub(crate) fn check_continuation(
     let Some(open) = &before else {
         return standalone_result;
     };
-    // `head` covers whole pages of any page size, and is long enough for the rest of the record and the page headers
-    // within it.
-    let head = (open.record.left.saturating_mul(2) | 0xffff).saturating_add(1);
-    if standalone_result.is_err() || head >= content.len() {
+    // Only the record that continues from the previous segment is still unchecked. Doubling its remaining length allows
+    // for page headers, and rounding up to a multiple of 64 KiB gives whole pages of any page size.
+    let prefix_bytes = (open.record.left.saturating_mul(2) | 0xffff).saturating_add(1);
+    if standalone_result.is_err() || prefix_bytes >= content.len() {
         return check_records(start, content, before);
     }
-    check_records(start, &content[..head], before).and(standalone_result)
+    check_records(start, &content[..prefix_bytes], before).and(standalone_result)
 }
 
 #[cfg(test)]
@@ -204,10 +218,13 @@ pub(crate) mod tests {
     /// lengths cycle through `lengths`.
     pub(crate) fn wal(start: u64, system_id: u64, lengths: &[usize]) -> (Vec<u8>, Vec<usize>) {
         let (mut bytes, mut positions) = (Vec::new(), Vec::new());
+        // Writes a page header if a page starts here. `left` is the number of bytes that remain of the current record.
         let begin_page = |bytes: &mut Vec<u8>, left: usize| {
             let at = bytes.len();
             if at.is_multiple_of(PAGE) {
                 let is_first = at.is_multiple_of(SEGMENT);
+                // The magic number, flags, timeline, page address and remaining length. A segment's first page adds the
+                // system identifier, the segment size and the page size.
                 bytes.extend(0xD110_u16.to_le_bytes());
                 bytes.extend((u16::from(left > 0) | u16::from(is_first) << 1).to_le_bytes());
                 bytes.extend(1_u32.to_le_bytes());
@@ -242,6 +259,7 @@ pub(crate) mod tests {
         (bytes, positions)
     }
 
+    /// Checks both segments that `wal` returns.
     fn check(bytes: &[u8]) -> Result<(), WalDamage> {
         let open = check_records(Lsn(0), &bytes[..SEGMENT], None)?;
         check_records(Lsn(SEGMENT as u64), &bytes[SEGMENT..], open).map(drop)

@@ -3,6 +3,9 @@
 //!
 //! A standby cluster is read-only, and names its source in `cluster.follows`. One of its nodes, the `lead`, streams
 //! from the source. In these tests, `east` starts as the source and `west` as the standby cluster.
+//!
+//! The table `goods` starts with the IDs 1 to 1,000, and each stage inserts the next ID. A string such as `"1000
+//! 500500"` is the table's digest: its row count and the sum of its IDs.
 
 use crate::cli_helpers::expect_error_id;
 use crate::fixture::RECOVERY_TIMEOUT;
@@ -142,7 +145,7 @@ async fn standby_cluster_follows_takes_over_and_hands_back() -> Result<()> {
     sql::query(new_source_primary, "INSERT INTO goods VALUES (1002)").await?;
     wait_until_all_follow(&west, "1002 502503").await?;
 
-    // Swap the roles of the clusters, then swap them back.
+    // Swap the roles: `east` follows `west`, which is promoted.
     let (from_east, from_west) = (conninfo(&east)?, conninfo(&west)?);
     pgctl_with_timeout(&east, &["site", "follow", &from_west, "--yes"]).await?;
     let promoted = pgctl_with_timeout(&west, &["site", "promote", "--yes"]).await?;
@@ -153,6 +156,7 @@ async fn standby_cluster_follows_takes_over_and_hands_back() -> Result<()> {
     sql::query(west_primary, "INSERT INTO goods VALUES (1003)").await?;
     wait_until_all_follow(&east, "1003 503506").await?;
     west.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    // Swap back, so that `east` is the source again.
     pgctl_with_timeout(&west, &["site", "follow", &from_east, "--yes"]).await?;
     pgctl_with_timeout(&east, &["site", "promote", "--yes"]).await?;
     let east_primary = east.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
@@ -190,6 +194,7 @@ async fn standby_cluster_follows_takes_over_and_hands_back() -> Result<()> {
         "INSERT INTO goods VALUES (-1)",
     )
     .await?;
+    // To follow `west`, it must discard that write by a rewind, and must not need a new copy.
     pgctl_with_timeout(&east, &["site", "follow", &from_west, "--yes"]).await?;
     wait_until_all_follow(&east, "1005 505515").await?;
     let events = east.pgctl_ok(&["events"]).await?;
@@ -217,6 +222,7 @@ async fn migrates_from_unmanaged_server_with_short_downtime() -> Result<()> {
     for name in ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"] {
         std::fs::remove_file(old.data_dir().join(name))?;
     }
+    // Start a standby cluster that follows the old server.
     let mut new = two_nodes_and_a_witness(&lab, "new")?;
     let (ip, port) = (old.address.ip(), old.address.port());
     let from = format!("host={ip} port={port} user='second site' password='it\\'s a secret'");
@@ -226,6 +232,7 @@ async fn migrates_from_unmanaged_server_with_short_downtime() -> Result<()> {
     new.start().await?;
     wait_until_all_follow(&new, "1000 500500").await?;
     sql::query(old.address, "INSERT INTO goods VALUES (1001)").await?;
+    // Shut the old server down, and promote the new cluster. It must have the last write.
     let mut server = old.server.take().context("the old server is not running")?;
     server.signal(Signal::SIGINT)?;
     server.wait().await?;

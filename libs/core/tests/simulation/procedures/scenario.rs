@@ -1,8 +1,12 @@
 //! Runs one procedure (a long operation, such as a switchover) on a healthy simulated cluster, and injects at most one
 //! fault or operator command at a chosen step.
 //!
-//! The `holder` is the node that holds the lease, the time-limited permission to be primary. An epoch is one term of a
-//! primary.
+//! A run without an injection records the procedure's steps, the commands that change the replicated state. A later run
+//! repeats it up to one of those steps, and injects there. Two functions drive a run: `poll_scenario` acts as the
+//! operator at regular intervals, and `commit_step` sees each command on its way into the Raft log.
+//!
+//! `state.holder` is the node that has the permission to be primary, and an epoch is one term of a primary. `index` and
+//! `id` convert between a node's ID and its index in the simulator.
 
 use super::kinds::Kind;
 use crate::clock::{MS, Time};
@@ -66,12 +70,15 @@ struct Outage {
     since: Time,
 }
 
+/// The plan and the progress of one run.
 pub struct Scenario {
+    /// The procedure under test, followed by the one that `Injection::Start` has started, if any.
     kinds: Vec<&'static Kind>,
     /// The injection that is still due.
     pub injection: Option<(Step, Injection)>,
-    /// The state at the start of the procedure.
+    /// The state at the start of the procedure. `None` until the procedure has started.
     pub before: Option<Arc<ClusterState>>,
+    /// The steps so far.
     pub steps: Vec<Step>,
     /// The number of commands since the start of the procedure.
     commands: usize,
@@ -126,10 +133,12 @@ impl World {
         self.watch_outage();
         let scenario = self.scenario();
         let idle = scenario.unanswered.is_empty() && scenario.outage.is_none();
+        // `convergence_blocker` is empty if the cluster is healthy. Clearing `commits_at_convergence` restarts the wait
+        // for new commits.
         if !idle || !self.convergence_blocker().is_empty() {
             self.checks.commits_at_convergence = None;
         } else if let Some(command) = self.scenario().late_copy.take() {
-            // The last step has no successor.
+            // No step followed the one that `Injection::RepeatLate` repeats, so commit the duplicate now.
             self.commit_unobserved(&command);
             self.checks.commits_at_convergence = None;
         } else {
@@ -160,12 +169,14 @@ impl World {
         }
     }
 
+    /// Submits an operator's command, and remembers it for resubmission until it reaches the log.
     fn submit(&mut self, command: Command) {
         let now = self.now;
         self.scenario().unanswered.push((command.clone(), now));
         self.submit_as_operator(command);
     }
 
+    /// Submits the operator's command to pause, resume or cancel procedure `id`.
     fn control(&mut self, id: u64, control: ProcedureControl) {
         let action = Box::new(ProcedureCommand::Control { id, control });
         let command = Command::Procedure {
@@ -198,9 +209,10 @@ impl World {
         }
     }
 
-    /// Commits a command of the agent on `from`, with the injection if it is due. Returns whether the state accepted the
-    /// command; `None` if the command was lost.
-    pub fn commit_step(&mut self, from: usize, command: &Command) -> Option<bool> {
+    /// Commits a command of the agent on node `proposer`, with the injection if it is due. Returns whether the state
+    /// accepted the command; `None` if the command was lost.
+    pub fn commit_step(&mut self, proposer: usize, command: &Command) -> Option<bool> {
+        // Without a scenario, or before its procedure has started, the command is simply appended.
         let Some(scenario) = self.scenario.as_mut().filter(|it| it.before.is_some()) else {
             return Some(self.append(command).is_ok());
         };
@@ -214,19 +226,21 @@ impl World {
             );
             self.trace(|| format!("--- injection at step {number}"));
         }
+        // Apply the injections that precede the commit.
         let injection = due.map(|(_, injection)| injection);
         match injection {
             Some(Injection::CrashBefore) => {
-                self.crash_proposer(from);
+                self.crash_proposer(proposer);
                 return None;
             }
             Some(Injection::KillPrimaryBefore) => {
                 self.kill_primary();
                 // The command is lost if the primary's own agent has proposed it.
-                self.nodes[from].agent.as_ref()?;
+                self.nodes[proposer].agent.as_ref()?;
             }
             _ => {}
         }
+        // Commit the command, and record it as a step if it changes the state.
         let before = self.raft.newest().clone();
         let accepted = self.append(command).is_ok();
         let after = self.raft.newest().clone();
@@ -239,8 +253,9 @@ impl World {
                 self.commit_unobserved(&copy);
             }
         }
+        // Apply the injections that follow the commit.
         match injection {
-            Some(Injection::CrashAfter) => self.crash_proposer(from),
+            Some(Injection::CrashAfter) => self.crash_proposer(proposer),
             Some(Injection::Repeat) => {
                 self.check_idempotent(command, &after);
                 self.commit_unobserved(command);
@@ -273,7 +288,8 @@ impl World {
         self.crash_agent(node, downtime);
     }
 
-    /// In a standby cluster, this kills the node that streams from the source cluster.
+    /// Cuts the power of the primary's machine. In a standby cluster, which has no primary, this hits the node that
+    /// streams from the source cluster (`creator`).
     fn kill_primary(&mut self) {
         let state = self.raft.newest().clone();
         let node = index(
@@ -298,13 +314,14 @@ impl World {
             return;
         };
         let (state, lasted) = (self.raft.newest(), self.now - outage.since);
-        let serves = state.promotion.is_some_and(|it| it.epoch > outage.epoch)
+        // Another node has completed its promotion in a later epoch, and accepts clients.
+        let others_serve = state.promotion.is_some_and(|it| it.epoch > outage.epoch)
             && state.holder != Some(id(outage.node))
             && state.accepts_clients();
-        if lasted >= SHORTEST_OUTAGE && serves && !self.effects.pooler_paused {
+        if lasted >= SHORTEST_OUTAGE && others_serve && !self.effects.pooler_paused {
             self.coverage
                 .count("the others served while the killed primary was down");
-        } else if lasted >= SHORTEST_OUTAGE && !serves && self.depends_on(&outage) {
+        } else if lasted >= SHORTEST_OUTAGE && !others_serve && self.depends_on(&outage) {
             self.coverage
                 .count("the cluster had to wait for the killed primary");
         } else if lasted >= LONGEST_OUTAGE {
@@ -320,7 +337,8 @@ impl World {
         self.start_agent(outage.node);
     }
 
-    /// Whether a failover would be unsafe, or the procedure needs the killed node.
+    /// Returns whether the cluster has to wait for the killed node, because a failover would be unsafe or a restore
+    /// runs on that node.
     fn depends_on(&self, outage: &Outage) -> bool {
         let state = self.raft.newest();
         let restores = &state.restores;
@@ -330,13 +348,14 @@ impl World {
         if state.holder != Some(id(outage.node)) {
             return false;
         }
-        let has_restored_data = |node: usize| {
+        // Whether a surviving node has data that a failover may use. After a restore, only the restored history counts.
+        let survives_with_usable_data = |node: usize| {
             let data = self.usable_data(node).filter(|_| node != outage.node);
             data.is_some_and(|data| restores.position_counts(id(node), self.wal.position(data.position)))
         };
         // No node knows how much a primary has written if it fails before it reports its promotion.
         let end_unknown = state.promotion.is_none();
-        !(0..self.nodes.len()).any(has_restored_data)
+        !(0..self.nodes.len()).any(survives_with_usable_data)
             || (state.settings.sync_mode == SyncMode::Async && end_unknown)
             || !self.can_fail_over_from(outage.node)
     }

@@ -85,14 +85,14 @@ impl AuxiliaryObjects {
         repository: &Repository,
         incarnation: &IncarnationKey,
     ) -> Result<AuxiliaryObjects, Error> {
-        let backups: BTreeMap<String, String> = drills(repository, incarnation)
+        let backup_by_drill_key: BTreeMap<String, String> = drills(repository, incarnation)
             .await?
             .into_iter()
             .map(|(key, drill)| (key, drill.backup))
             .collect();
         let drill_results = repository.list(&incarnation.drills()).await?.into_iter();
         let drill_results = drill_results.filter_map(|listed| {
-            let backup = backups.get(&listed.key)?.clone();
+            let backup = backup_by_drill_key.get(&listed.key)?.clone();
             Some((listed, backup))
         });
         let marks: Vec<(String, ItemMarker)> = repository.read_all(&incarnation.auxiliary_markers()).await?;
@@ -133,29 +133,34 @@ impl AuxiliaryObjects {
             keys: vec![listed.key.clone()],
             data_key: None,
         };
-        let expired_in = |kind, all: &'_ [ListedObject]| -> Vec<ExpiringItem> {
-            let old = all.iter().filter(is_older_than(policy.aside.ms));
+        // Returns those of the given objects that are older than the `aside` period.
+        let expired_in = |kind, items: &'_ [ListedObject]| -> Vec<ExpiringItem> {
+            let old = items.iter().filter(is_older_than(policy.aside.ms));
             old.map(|listed| item_of(kind, listed)).collect()
         };
-        let mut all = expired_in(AuxiliaryKind::Quarantine, &self.quarantine);
-        all.extend(expired_in(AuxiliaryKind::Diverged, &self.diverged));
+        // Collect the expired items of each kind.
+        let mut items = expired_in(AuxiliaryKind::Quarantine, &self.quarantine);
+        items.extend(expired_in(AuxiliaryKind::Diverged, &self.diverged));
         let drill_results = self.drill_results.iter().filter(|(listed, backup)| {
             is_older_than(policy.evidence.ms)(&listed) && !backups.contains(backup.as_str())
         });
-        all.extend(drill_results.map(|(listed, _)| ExpiringItem {
+        items.extend(drill_results.map(|(listed, _)| ExpiringItem {
+            // A drill result's data keys are named after the last component of its object key.
             data_key: listed.key.rsplit('/').next().map(str::to_owned),
             ..item_of(AuxiliaryKind::Evidence, listed)
         }));
-        all.extend(self.expiring_dumps(incarnation, now_ms));
-        for expiring in &mut all {
+        items.extend(self.expiring_dumps(incarnation, now_ms));
+        // A marked item keeps its due time. For any other, the grace period starts now.
+        for expiring in &mut items {
             let mark = self.marks.get(&expiring.name).map(|(_, mark)| mark);
             expiring.marked_ms = mark.map(|mark| mark.marked_ms);
             expiring.due_ms = mark.map_or(now_ms.saturating_add(policy.grace.ms), |mark| mark.due_ms);
         }
-        all
+        items
     }
 
     fn expiring_dumps(&self, incarnation: &IncarnationKey, now_ms: i64) -> Vec<ExpiringItem> {
+        // Group the objects by dump ID, the first path component below the directory of the dumps.
         let mut objects: BTreeMap<&str, Vec<&ListedObject>> = BTreeMap::new();
         let dumps_prefix = format!("{}/", incarnation.dumps());
         for listed in &self.dump_objects {
@@ -167,8 +172,9 @@ impl AuxiliaryObjects {
                 objects.entry(id).or_default().push(listed);
             }
         }
-        let mut found = Vec::new();
+        let mut expired_items = Vec::new();
         for (id, objects) in objects {
+            // A dump without metadata is unfinished.
             let dump = self.dumps.iter().find(|dump| dump.id == id);
             let (kind, is_expired) = match dump {
                 Some(dump) => (
@@ -193,7 +199,7 @@ impl AuxiliaryObjects {
                 .iter()
                 .map(|listed| listed.key.clone())
                 .filter(|key| *key != metadata_key);
-            found.push(ExpiringItem {
+            expired_items.push(ExpiringItem {
                 sort: kind,
                 name: id.to_owned(),
                 stored_bytes: objects.iter().map(|listed| listed.bytes).sum(),
@@ -203,7 +209,7 @@ impl AuxiliaryObjects {
                 data_key: Some(id.to_owned()),
             });
         }
-        found
+        expired_items
     }
 
     /// Returns whether any object of the item `name` remains.
@@ -225,6 +231,7 @@ impl AuxiliaryObjects {
         expiring: &[ExpiringItem],
     ) -> Result<(), Error> {
         let (repository, incarnation) = (sweeper.repository, sweeper.incarnation);
+        // Remove the markers of items that are gone or no longer expired.
         for (name, (key, mark)) in &self.marks {
             if expiring.iter().any(|item| item.name == *name) {
                 continue;
@@ -235,6 +242,8 @@ impl AuxiliaryObjects {
             }
             repository.delete(key).await?;
         }
+        // Mark each expired item, and delete it if it is due. The marker, named by a hash of the item's name, goes
+        // last.
         for item in expiring {
             let mark = incarnation.auxiliary_marker(&hash(item.name.as_bytes())[..16]);
             if item.marked_ms.is_none() {
@@ -266,6 +275,7 @@ impl AuxiliaryObjects {
     }
 }
 
+/// Deletes the data keys whose name prefix is `id`, if the item has one.
 async fn delete_data_keys(sweeper: &mut Sweeper<'_>, id: Option<&str>) -> Result<(), Error> {
     let Some(id) = id else { return Ok(()) };
     let keys = sweeper
@@ -299,6 +309,7 @@ mod tests {
         clippy::disallowed_methods,
         reason = "the in-memory store uses the system clock"
     )]
+    /// Returns the time `days` from now, in Unix milliseconds.
     fn in_days(days: i64) -> i64 {
         let now = std::time::SystemTime::now()
             .duration_since(std::time::UNIX_EPOCH)
@@ -310,6 +321,7 @@ mod tests {
         Repository::from_store(store).await.expect("open the repository")
     }
 
+    /// Writes a dump. Unless `finishes` is set, it is left without metadata.
     async fn dump(repository: &Repository, id: &str, keep_until_ms: Option<i64>, finishes: bool) {
         let metadata = Dump {
             keep_until_ms,
@@ -349,6 +361,7 @@ mod tests {
         dump(&repository, "later", Some(in_days(1000)), true).await;
         dump(&repository, "over", Some(in_days(-1)), true).await;
         dump(&repository, "half", None, false).await;
+        // Create data keys for the expired dump, for a kept dump, and for WAL.
         for (id, suffix) in [
             ("over", "0123456789abcdef"),
             ("kept", "0123456789abcdef"),
@@ -368,6 +381,7 @@ mod tests {
         inner
     }
 
+    /// Runs retention as if the time were `at_ms`. With `dry_run`, it only previews the result.
     async fn run(repository: &Repository, at_ms: i64, dry_run: bool) -> Result<ExpiryReport, Error> {
         let policy = RetentionPolicy {
             within: Some(RetentionPeriod { ms: DAY }),
@@ -403,6 +417,7 @@ mod tests {
             assert_eq!(keys(&inner).await, before, "a preview changes nothing");
         }
         let before = keys(&inner).await;
+        // The first real run only marks the items.
         let marked = run(&repository, in_days(366), false)
             .await
             .expect("run retention to mark");
@@ -412,7 +427,8 @@ mod tests {
             before.iter().all(|key| with_marks.contains(key)),
             "marking deletes nothing"
         );
-        // A change of policy or clock removes a marker, and the grace period restarts.
+        // A change of policy or clock removes a marker, and the grace period restarts. On day 91, the drill result is
+        // not expired, so it is unmarked, and is deleted later than the other four items.
         run(&repository, in_days(91), false)
             .await
             .expect("run retention to unmark");
@@ -443,6 +459,7 @@ mod tests {
     #[tokio::test]
     async fn deletion_resumes_after_crash_at_any_call() {
         let base = populated_store().await;
+        // A run without a crash gives the expected final state.
         let clean = Arc::new(base.fork());
         let repository = open(Arc::clone(&clean) as Arc<dyn ObjectStore>).await;
         run(&repository, in_days(366), false)
@@ -453,6 +470,7 @@ mod tests {
             .expect("run retention to delete");
         let expected = keys(&clean).await;
         let mut crashes = 0;
+        // Crash at each store call in turn, with that call either taking effect or not, until a run completes.
         for takes_effect in [false, true] {
             for calls in 1.. {
                 let inner = Arc::new(base.fork());
@@ -462,6 +480,7 @@ mod tests {
                     .expect("run retention to mark");
                 let crashing = open(FaultyStore::crashing_after(&inner, calls + 2, takes_effect)).await;
                 let swept = run(&crashing, in_days(368), false).await;
+                // Every dump that is still listed must be readable, and later runs must finish the deletion.
                 let remaining = crate::dump::dumps(&repository, &incarnation())
                     .await
                     .expect("list the dumps");
