@@ -6,7 +6,8 @@ use crate::local_node::LocalServer;
 use pg_client::conninfo::{ConninfoError, Environment, Options};
 use pg_client::{Client, Rows, Target};
 
-/// Resolves `given` in the user's environment, and prints warnings to stderr.
+/// Completes the connection options `given` from the user's environment, and returns the target to connect to. Prints
+/// warnings to stderr.
 pub fn target(given: &Options) -> Result<Target, ConninfoError> {
     let target = Target::resolve(given, &Environment::current())?;
     for name in target.ineffective_options() {
@@ -26,11 +27,12 @@ impl Server {
     /// Parses a connection string or a database name, without connecting. For root, the default is this node's server.
     pub fn parse(connection_string: &str) -> Result<Server, Failure> {
         let resolve = || {
+            // As in psql, the value of `dbname` may be a whole connection string.
             let mut given = Options::from_pairs([("dbname", connection_string)])?;
-            let names_server_or_user = ["host", "hostaddr", "port", "user", "service"]
+            let has_server_or_user = ["host", "hostaddr", "port", "user", "service"]
                 .iter()
                 .any(|name| given.get(name).is_some());
-            let local = LocalServer::for_root().filter(|_| !names_server_or_user);
+            let local = LocalServer::for_root().filter(|_| !has_server_or_user);
             if let Some(local) = &local {
                 given.set("host", local.socket_dir.clone())?;
                 given.set("port", local.port.clone())?;
@@ -55,6 +57,7 @@ impl Server {
         };
         let connect = Box::pin(target.connect());
         let connection = match &self.1 {
+            // Root connects as the server's operating system user.
             Some(local) => local.as_account(connect).await?,
             None => connect.await,
         };

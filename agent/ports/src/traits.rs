@@ -1,12 +1,13 @@
-//! The interfaces between the agent's crates. They are traits, so that none of these crates depends on another.
+//! The interfaces between the agent's crates. One crate implements a trait and another calls it, so that none of these
+//! crates depends on another.
 //!
-//! * `Consensus` and `Overview` give access to the replicated state and the nodes' status reports.
-//! * `FenceDevices` and `LocalServerControl` execute an operator's requests. A fence device powers off a machine.
-//! * `BackupSource` and `Restores` connect the local server and the backup repositories.
-//! * `SchemaServer` serves rollouts, which are schema changes executed in resumable steps.
+//! The traits appear in this order:
 //!
-//! The lease holder is the node that may be primary in an epoch (a numbered period). The coordinator is the part of the
-//! Raft leader that makes cluster-wide decisions. A site is another cluster that this one can replicate from.
+//! * The cluster: `NameResolver` looks up hosts, and `Consensus` reads and changes the state that Raft replicates.
+//! * An operator's requests: `FenceDevices` powers off machines, `LocalServerControl` acts on the local server, and
+//!   `Overview` reports the status of the nodes.
+//! * Backups: `BackupSource` reads from the local server, and `Restores` writes a backup to this node.
+//! * Schema changes, which run in resumable steps and are called rollouts: `SchemaServer` and `ScratchServer`.
 
 use crate::PortError;
 use agent_core::cluster::{
@@ -86,7 +87,8 @@ pub trait Consensus: Send + Sync + 'static {
     /// Assigns a new member its ID and adds it to the Raft group. Returns as soon as the ID is assigned. The member
     /// starts as a learner, and the Raft leader makes it a voter once its agent is running and has caught up.
     fn add_member(&self, request: RequestId, member: Member) -> BoxFuture<'_, Result<NodeId, ProposeError>>;
-    /// Revokes a member's vote, waits until the lease no longer needs it, and deletes the member.
+    /// Revokes a member's vote and deletes the member. In between, waits until the primary no longer needs that member
+    /// to renew its lease (its time-limited permission to accept writes).
     fn remove_member(&self, request: RequestId, node: NodeId) -> BoxFuture<'_, Result<(), ProposeError>>;
 }
 
@@ -110,8 +112,8 @@ pub struct DeviceTest {
 pub trait FenceDevices: Send + Sync + 'static {
     /// Asks every agent except `target`'s own to query that machine's power state. Changes nothing.
     fn test(&self, target: NodeId) -> BoxFuture<'_, Vec<DeviceTest>>;
-    /// Asks the agent on `by` to power off the machine of `target`. If `target` was the lease holder of the latest
-    /// epoch, the proof of the power-off is recorded.
+    /// Asks the agent on `by` to power off the machine of `target`. If `target` was the last node that was allowed to
+    /// be primary, the proof of the power-off is recorded.
     fn turn_off(&self, target: NodeId, by: NodeId) -> BoxFuture<'_, DeviceTest>;
 }
 
@@ -129,7 +131,8 @@ pub trait LocalServerControl: Send + Sync + 'static {
     ///
     /// Returns the reason why it cannot.
     fn check_reinit(&self, delete_old_data: bool) -> BoxFuture<'_, Result<(), PortError>>;
-    /// Starts a reinitialization without a procedure record. Used while some agents are too old for such records.
+    /// Starts to reinitialize this standby without recording the operation in the replicated state. Used while some
+    /// agents are too old for such records.
     fn reinit_unrecorded(&self, epoch: agent_core::ids::Epoch, delete_old_data: bool);
     /// Returns one message for each setting that a server of the cluster would reject or ignore. An agent without a
     /// server forwards the request to one that has a server.
@@ -138,18 +141,19 @@ pub trait LocalServerControl: Send + Sync + 'static {
     ///
     /// Fails if no server could check the settings.
     fn rejected_settings(&self, settings: ServerSettings) -> BoxFuture<'_, Result<Vec<String>, PortError>>;
-    /// Probes the servers of another site from every data node that is running. Empty if no node could do so.
+    /// Probes the servers of another site (a cluster that this one can replicate from) from every data node that is
+    /// running. The result is empty if no node could do so.
     fn probe_site(&self, site: SourceSite) -> BoxFuture<'_, Vec<RemoteServer>>;
 }
 
-/// The cluster as seen by the driver (the agent's observe, decide, execute loop), for use by the API.
+/// The status of the cluster as this agent's control loop last saw it, for use by the API.
 pub trait Overview: Send + Sync + 'static {
     /// Returns the latest report of each node known to this node. The Raft leader has all of them, and forwards them to
     /// another node whenever that node reports.
     fn view(&self) -> ClusterView;
     /// Returns the current age of the node's report in [`Overview::view`].
     fn report_age(&self, node: NodeId) -> Option<Duration>;
-    /// Fetches the checks of the coordinator's last decision from the Raft leader.
+    /// Fetches from the Raft leader the checks behind its last cluster-wide decision.
     fn explain(&self) -> BoxFuture<'_, Result<Vec<Reason>, ProposeError>>;
     /// Returns the reasons of this node's last decision: the rule that fired, and what blocks other rules.
     fn explain_node(&self) -> Vec<Reason>;
@@ -169,7 +173,7 @@ pub struct WalCommands {
     pub recover: String,
 }
 
-/// The local server, as the archive accesses it.
+/// The operations on the local server that backups and WAL archiving need.
 pub trait BackupSource: Send + Sync + 'static {
     /// Returns the properties of the server that a backup records.
     fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, PortError>>;
@@ -204,7 +208,8 @@ pub type TablespaceDirFactory = Box<dyn Fn(&Path) -> Result<PathBuf, PortError> 
 pub struct RestoreDestination {
     pub target_dir: PathBuf,
     pub create_tablespace_dir: TablespaceDirFactory,
-    /// A data directory that was set aside, and the suffix that it was given. Its matching blocks need not be fetched.
+    /// The node's previous data directory, which was renamed to make room, and the suffix that was added to its name.
+    /// Blocks that it shares with the backup need not be fetched.
     pub previous: Option<(PathBuf, String)>,
 }
 
@@ -244,7 +249,7 @@ pub trait Restores: Send + Sync + 'static {
 pub struct ActiveRecoveryPlan {
     /// Same as [`PlannedRestore::recovery_plan`].
     pub recovery_plan: String,
-    /// The `pg_wal` of the data directory that was set aside. It contains the WAL that was not archived yet.
+    /// The `pg_wal` of the node's previous data directory. It contains the WAL that was not archived yet.
     pub aside_wal: Option<PathBuf>,
     /// The round of the restore, incremented with each new target.
     pub round: u32,
@@ -253,6 +258,7 @@ pub struct ActiveRecoveryPlan {
 /// A plan for a point-in-time recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlannedRestore {
+    /// The ID of the backup from which the recovery starts.
     pub backup: String,
     /// The total size of the backup's files.
     pub bytes: u64,
@@ -294,7 +300,7 @@ pub enum SqlRole {
     Rollout,
 }
 
-/// The local server, as schema changes access it.
+/// The operations on the local server that schema changes need.
 pub trait SchemaServer: Send + Sync + 'static {
     /// Opens a session on `database`. Each of `settings` has the form `name=value`.
     fn open<'a>(

@@ -1,9 +1,13 @@
 //! The gRPC service through which agents exchange status reports and prepare a failover.
 //!
-//! An *epoch* is a numbered period with at most one primary. A voter is *bound* while its time-limited *promise* to
-//! support the current primary lasts. A *receipt*, which confirms that the primary has stopped, ends that time early.
-//! Afterward, the coordinator on the Raft leader can ask the voter to *release* the old epoch. The node then *pledges*:
-//! it records on disk that it will never support that epoch again, disconnects its standby, and reports its end of WAL.
+//! An *epoch* is a numbered period with at most one primary. Each voter promises to support the current primary for a
+//! limited time, and is *bound* until that time is over. A receipt, which confirms that the primary has stopped, ends
+//! it early. To start a new epoch, the coordinator on the Raft leader makes two calls:
+//!
+//! * `bound` asks a voter how much longer it is bound.
+//! * `release` asks a voter that is no longer bound to give up the old epoch. The voter then *pledges*: it records on
+//!   disk that it will never support that epoch again, disconnects its standby, and reports its end of WAL.
+//!
 //! See sections 2 and 3 of `docs/safety.md`.
 
 pub(super) mod release;
@@ -67,6 +71,7 @@ fn decode_receipt(bytes: &[u8]) -> Result<Option<FenceReceipt>, Status> {
 
 #[tonic::async_trait]
 impl Supervision for SupervisionService {
+    /// Records the sender's status report, and returns the reports of the other nodes with their ages.
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportReply>, Status> {
         let request = request.into_inner();
         let from = self.check_envelope(request.envelope.as_ref())?;
@@ -102,6 +107,7 @@ impl Supervision for SupervisionService {
         }))
     }
 
+    /// Returns how much longer this node is bound to epochs before `next_epoch`. Changes nothing.
     async fn bound(&self, request: Request<BoundRequest>) -> Result<Response<BoundReply>, Status> {
         let request = request.into_inner();
         self.check_envelope(request.envelope.as_ref())?;
@@ -114,6 +120,7 @@ impl Supervision for SupervisionService {
         Ok(Response::new(BoundReply { bound_ns }))
     }
 
+    /// Pledges if this node is no longer bound, and otherwise returns the remaining time.
     async fn release(&self, request: Request<ReleaseRequest>) -> Result<Response<ReleaseReply>, Status> {
         let request = request.into_inner();
         self.check_envelope(request.envelope.as_ref())?;
@@ -138,6 +145,7 @@ impl Supervision for SupervisionService {
         Ok(Response::new(ReleaseReply { answer: Some(answer) }))
     }
 
+    /// Returns the reasons for the coordinator's last decision, and whether this node is the Raft leader.
     async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<ExplainReply>, Status> {
         self.check_envelope(request.into_inner().envelope.as_ref())?;
         let leads = self.node.consensus.leads();
@@ -145,6 +153,7 @@ impl Supervision for SupervisionService {
         Ok(Response::new(ExplainReply { leads, reasons }))
     }
 
+    /// Uses a fence device to power off another node's machine if `off` is set, and otherwise to query its power state.
     async fn fence(&self, request: Request<FenceRequest>) -> Result<Response<FenceReply>, Status> {
         let request = request.into_inner();
         self.check_envelope(request.envelope.as_ref())?;
@@ -173,6 +182,7 @@ impl Supervision for SupervisionService {
         Ok(Response::new(ProbeSiteReply { servers }))
     }
 
+    /// Checks which of the proposed settings this node's server would reject.
     async fn try_settings(
         &self,
         request: Request<TrySettingsRequest>,

@@ -63,12 +63,14 @@ impl LeaseStatus {
 
     /// Whether `next` is this status after an ordinary renewal, which need not wake the watchers.
     pub(super) fn differs_only_by_renewal(&self, next: &LeaseStatus) -> bool {
-        let renewed = LeaseStatus {
+        // Take over the fields that a renewal changes, and compare the rest. Gaining a first deadline is not an
+        // ordinary renewal.
+        let after_renewal = LeaseStatus {
             deadline: self.deadline.and(next.deadline),
             renewed: next.renewed,
             ..*self
         };
-        renewed == *next
+        after_renewal == *next
     }
 
     /// Returns the remaining time of the lease.

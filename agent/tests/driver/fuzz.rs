@@ -1,7 +1,8 @@
-//! Fuzzes the supervision service, through which agents coordinate failover. A non-member sends corrupted node reports,
-//! power-off (fence) requests and fence receipts (confirmations that a server has stopped).
+//! Fuzzes the supervision service, through which agents coordinate failover.
 //!
-//! An envelope names the cluster, the sender and the recipient of a message. The `holder` is the primary's node.
+//! A node that is not a member calls five RPCs with random arguments and corrupted JSON. The JSON is a node's status
+//! report or a receipt, which confirms that a server has stopped. Each request may also have a missing or wrong
+//! envelope, the header that names the cluster, the sender and the recipient.
 
 use crate::nodes::Nodes;
 use agent_core::ids::NodeId;
@@ -19,6 +20,7 @@ const CASES: u32 = 300;
 
 /// Returns valid payloads to corrupt, including a report and a receipt.
 fn payloads(nodes: &Nodes) -> Vec<Vec<u8>> {
+    // The lease holder is the primary's node.
     let holder = nodes.log.state().holder.expect("a holder");
     let report = nodes.report(holder).expect("the primary's report");
     let report = serde_json::to_vec(&report).expect("JSON");
@@ -26,6 +28,8 @@ fn payloads(nodes: &Nodes) -> Vec<Vec<u8>> {
     vec![report, receipt, b"{}".to_vec(), b"[]".to_vec(), Vec::new()]
 }
 
+/// Generates an envelope from an unknown sender: missing, for another cluster, for another recipient, or addressed to
+/// `to`.
 fn envelope(cluster_id: &str, to: NodeId) -> impl Strategy<Value = Option<Envelope>> + use<> {
     let valid = Envelope {
         cluster_id: cluster_id.to_owned(),
@@ -56,15 +60,17 @@ pub async fn assert_fuzzing_is_harmless(nodes: &Nodes) {
             .await
             .map(SupervisionClient::new)
             .expect("connect to the agent");
-        let case = (
+        // A case is an envelope, a corrupted payload, a number to use as an epoch or node ID, and the RPC to call.
+        let case_strategy = (
             envelope(&before.cluster_id, to),
             prop::sample::select(payloads.clone()).prop_flat_map(|payload| mangled::bytes(&payload)),
             any::<u64>(),
             0..5_u8,
         )
             .boxed();
+        // Each node gets a third of the cases.
         for _ in 0..mangled::cases(CASES).cases / 3 {
-            let (envelope, bytes, number, rpc_index) = draw(&case);
+            let (envelope, bytes, number, rpc_index) = draw(&case_strategy);
             // A release request asks a voter to stop supporting an epoch (a primary's period in office). For a new
             // epoch, it would be honored whatever its sender, so use a past epoch.
             let past_epoch = number % before.epoch.0.max(1);
@@ -78,6 +84,7 @@ pub async fn assert_fuzzing_is_harmless(nodes: &Nodes) {
                     .await
                     .map(drop),
                 1 => {
+                    // Asks a voter for how long it still supports the primary's lease.
                     let request = BoundRequest {
                         envelope,
                         next_epoch: number,
@@ -96,6 +103,7 @@ pub async fn assert_fuzzing_is_harmless(nodes: &Nodes) {
                 }
                 3 => client.explain(ExplainRequest { envelope }).await.map(drop),
                 _ => {
+                    // Asks the agent to power off a node's machine.
                     let request = FenceRequest {
                         envelope,
                         node: number,

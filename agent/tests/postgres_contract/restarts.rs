@@ -1,8 +1,12 @@
 //! Tests the preparation of a standby's data directory before its server starts, including its copies of logical
 //! replication slots.
 //!
-//! Each test runs against real servers of every installed PostgreSQL version. `fixture.primary("n1", 2)` starts a
-//! primary named n1 on timeline 2. `conf(None)` is a configuration without an upstream server.
+//! Each test runs against real servers of every installed PostgreSQL version, with these helpers:
+//!
+//! * `fixture.primary("n1", 2)` starts a primary named n1 on timeline 2.
+//! * `conf(None)` is a configuration without an upstream server.
+//! * `until_standby` waits until the server runs as a standby whose state meets a condition.
+//! * `value` runs a query and returns its single value.
 
 use crate::fixture::{Fixture, Node, TIMEOUT, conf, on_each_version};
 use agent_core::pg::TimelineId;
@@ -16,47 +20,54 @@ async fn stop(node: &Node) {
 #[test]
 fn standby_starts_after_interrupted_timeline_switch() {
     on_each_version(|fixture| async move {
-        let first = fixture.primary("n1", 2).await;
-        let (second, third) = (
-            fixture.standby_of(&first, "n2").await,
-            fixture.standby_of(&first, "n3").await,
+        // Both standbys replay all WAL of the primary, and then one of them stops.
+        let old_primary = fixture.primary("n1", 2).await;
+        let (promoted, restarted) = (
+            fixture.standby_of(&old_primary, "n2").await,
+            fixture.standby_of(&old_primary, "n3").await,
         );
-        first
+        old_primary
             .pg
             .sessions()
             .run_sql("INSERT INTO public.t VALUES (1)")
             .await
             .unwrap();
-        let end = first.pg.checkpoints().current_wal_flush().await.unwrap();
-        for standby in [&second, &third] {
+        let end = old_primary.pg.checkpoints().current_wal_flush().await.unwrap();
+        for standby in [&promoted, &restarted] {
             standby.until_standby(|view| view.replay >= end).await;
         }
-        third.pg.sessions().run_sql("CHECKPOINT").await.unwrap();
-        stop(&third).await;
-        second
+        restarted.pg.sessions().run_sql("CHECKPOINT").await.unwrap();
+        stop(&restarted).await;
+
+        // The other standby is promoted to timeline 3.
+        promoted
             .pg
             .standby()
             .disconnect_upstream(&conf(None))
             .await
             .unwrap();
-        second
+        promoted
             .pg
             .promotion()
             .promote(TimelineId(3), TIMEOUT)
             .await
             .unwrap();
 
-        // Create the files that the WAL receiver writes just before the new timeline's first data arrives.
-        let (user, group) = third.pg.server_account();
-        let segment = second.value("SELECT pg_walfile_name(pg_current_wal_lsn())").await;
-        let history = std::fs::read(second.config.data_dir.join("pg_wal/00000003.history")).unwrap();
+        // On the stopped standby, create the files that the WAL receiver writes just before the new timeline's first
+        // data arrives: the history file, and a 16 MiB segment of zeros.
+        let (user, group) = restarted.pg.server_account();
+        let segment = promoted
+            .value("SELECT pg_walfile_name(pg_current_wal_lsn())")
+            .await;
+        let history = std::fs::read(promoted.config.data_dir.join("pg_wal/00000003.history")).unwrap();
         for (name, content) in [("00000003.history", history), (&segment, vec![0; 16 << 20])] {
-            let path = third.config.data_dir.join("pg_wal").join(name);
+            let path = restarted.config.data_dir.join("pg_wal").join(name);
             std::fs::write(&path, content).unwrap();
             std::os::unix::fs::chown(&path, Some(user), Some(group)).unwrap();
         }
-        third.pg.lifecycle().start(&conf(None)).await.unwrap();
-        third.until_standby(|view| view.replay >= end).await;
+        // Despite these files, the standby must start and replay all of its WAL.
+        restarted.pg.lifecycle().start(&conf(None)).await.unwrap();
+        restarted.until_standby(|view| view.replay >= end).await;
     });
 }
 
@@ -145,6 +156,7 @@ fn a_promotion_drops_a_slot_copy_that_is_ahead_of_its_wal() {
         assert_eq!(node.value(SLOTS).await, "1");
         node.pg.standby().disconnect_upstream(&conf(None)).await.unwrap();
         let fork = node.pg.promotion().promote(TimelineId(5), TIMEOUT).await.unwrap();
+        // The agent takes this step after a promotion. It drops the logical slots that are ahead of the server's WAL.
         node.pg.logical_slots().leave_wal_gap(fork.lsn).await.unwrap();
         assert_eq!(node.value(SLOTS).await, "0");
     });

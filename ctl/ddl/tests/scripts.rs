@@ -1,5 +1,14 @@
-//! Tests linting whole scripts: transactions, newly created tables, suppressions, fixes and invalid input. Strings such
-//! as `H45` are lint rule IDs (see `docs/ddl-rules.md`).
+//! Tests linting whole scripts: transactions, newly created tables, suppressions, fixes and invalid input.
+//!
+//! The tests name lint rules by their IDs (see `docs/ddl-rules.md`). These rules report:
+//!
+//! * `H03`: `ADD COLUMN` with a volatile default. `H14`: a rename. `H51`: a move to new storage. `H63`: `DROP TABLE`.
+//! * `H45`: `CREATE INDEX`. `H46`: `CREATE INDEX CONCURRENTLY`. `H77`: `CONCURRENTLY` in a transaction.
+//! * `H56`: `ATTACH PARTITION` without a matching constraint. `H58`: `DETACH PARTITION`.
+//! * `H64`: a new enum value that is used before it is committed.
+//! * `H73`: a change to all rows. `H74`: a statement whose effects are unknown.
+//! * `H75`: DDL on several tables, or DDL followed by DML, in one transaction.
+//! * `H76`: a missing `lock_timeout`. `H78`: the effect of a table rewrite on standbys.
 
 use ddl::catalog::Catalog;
 use ddl::lint::{AnalyzedFile, Options, apply_fixes, lint, load_schema_file, schema};
@@ -34,6 +43,7 @@ fn rules(sql: &str) -> Vec<&'static str> {
 #[test]
 fn scripts_trigger_expected_rules() {
     for (sql, expected) in [
+        // Changes to a table that the script has just created are harmless, unless it may have existed before.
         (
             "CREATE TABLE n (id int); CREATE INDEX ON n (id); ALTER TABLE n ADD CHECK (id > 0);",
             vec![],
@@ -42,6 +52,7 @@ fn scripts_trigger_expected_rules() {
             "CREATE TABLE IF NOT EXISTS t (id int); CREATE INDEX ON t (a);",
             vec!["H45"],
         ),
+        // Rules that depend on the transaction or on the session's settings.
         (
             "BEGIN; CREATE INDEX CONCURRENTLY i ON t (a); COMMIT;",
             vec!["H77"],
@@ -63,6 +74,7 @@ fn scripts_trigger_expected_rules() {
             "SET lock_timeout = '1s'; CREATE INDEX CONCURRENTLY i ON t (a);",
             vec!["H46"],
         ),
+        // A comment suppresses a rule by ID or name, but only if it gives a reason.
         (
             "-- pgctl:ignore H45 because t is tiny\nCREATE INDEX i ON t (a);",
             vec![],
@@ -146,6 +158,7 @@ fn scripts_trigger_expected_rules() {
             "ALTER TABLE t ADD c text DEFAULT my.power(2, 3);",
             vec!["H03", "H78"],
         ),
+        // The statement after `COPY` data or a function body is still found.
         ("COPY t FROM stdin;\n1\t'\tx\n\\.\nDROP TABLE u;", vec!["H63"]),
         (
             "CREATE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT 1; SELECT 2; END; DROP TABLE u;",
@@ -220,11 +233,12 @@ fn context_dependent_rules_fire_once_and_only_in_context() {
 #[test]
 fn reports_unparsable_statements_with_line_number() {
     let file = lint_sql("SELECT 1;\nSELEC 2;\n\\i other.sql\nSELECT 'never ends;\nDROP TABLE t;");
-    let unread: Vec<(usize, &str)> = file.statements.iter().filter_map(report::parse_failure).collect();
+    let parse_failures: Vec<(usize, &str)> =
+        file.statements.iter().filter_map(report::parse_failure).collect();
     assert_eq!(
-        unread.iter().map(|(line, _)| *line).collect::<Vec<_>>(),
+        parse_failures.iter().map(|(line, _)| *line).collect::<Vec<_>>(),
         [2, 4],
-        "{unread:?}"
+        "{parse_failures:?}"
     );
 }
 

@@ -42,13 +42,15 @@ pub async fn run(args: &Args) -> Result<(), Failure> {
     } else {
         server_directories(&args.config)?
     };
+    // With `--agent`, or on a witness, there is only the agent's log.
     let Some(directories) = directories else {
         return match args.server {
             true => Err(Failure::usage("this node is a witness and has no server")),
             false => agent_log(args).await,
         };
     };
-    let agent = async {
+    // An unreadable journal is only a warning here, so that the server's log is still shown.
+    let print_agent_log = async {
         if !args.server
             && let Err(failure @ Failure::Refused { .. }) = agent_log(args).await
         {
@@ -57,9 +59,9 @@ pub async fn run(args: &Args) -> Result<(), Failure> {
         Ok(())
     };
     if args.follow {
-        return tokio::try_join!(agent, server_log(&directories, args)).map(drop);
+        return tokio::try_join!(print_agent_log, server_log(&directories, args)).map(drop);
     }
-    agent.await?;
+    print_agent_log.await?;
     server_log(&directories, args).await
 }
 
@@ -117,21 +119,23 @@ fn server_directories(config: &Path) -> Result<Option<[PathBuf; 2]>, Failure> {
             .ok_or_else(|| Failure::local(format!("user \"{name}\" does not exist")))?;
         os_account::register(&user).map_err(|error| Failure::local(error.to_string()))?;
     }
-    Ok(postgres.data_dir.map(|data| {
-        let logs = format!("{}.log", data.components().collect::<PathBuf>().display());
-        [data, logs.into()]
+    Ok(postgres.data_dir.map(|data_dir| {
+        // The log directory is `DATA_DIR.log`. Collecting the components removes a trailing slash.
+        let log_dir = format!("{}.log", data_dir.components().collect::<PathBuf>().display());
+        [data_dir, log_dir.into()]
     }))
 }
 
 /// Returns the most recently written log file. It also searches the default log directory, because the log of a failed
 /// start is stored there.
-fn newest_log([data, logs]: &[PathBuf; 2]) -> Option<PathBuf> {
+fn newest_log([data_dir, log_dir]: &[PathBuf; 2]) -> Option<PathBuf> {
     // `os_account` accesses files with the privileges of the server's account.
-    let current = os_account::read_to_string(data.join("current_logfiles")).unwrap_or_default();
+    let current = os_account::read_to_string(data_dir.join("current_logfiles")).unwrap_or_default();
+    // Each line of `current_logfiles` is a log format, a space and a path.
     let current = current
         .lines()
-        .filter_map(|line| Some(data.join(line.split_once(' ')?.1)));
-    let others = std::fs::read_dir(logs)
+        .filter_map(|line| Some(data_dir.join(line.split_once(' ')?.1)));
+    let others = std::fs::read_dir(log_dir)
         .into_iter()
         .flatten()
         .flatten()

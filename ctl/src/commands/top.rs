@@ -54,6 +54,7 @@ impl Positions {
         lags.push_back(member.replay_lag_bytes.filter(|_| member.state != "silent"));
         lags.drain(..lags.len().saturating_sub(LAG_SAMPLES));
         let peak = lags.iter().flatten().max().copied()?;
+        // Scale the lag to the eight bars, so that the peak gets the highest.
         let bar = |lag: u64| BARS[(lag.saturating_mul(7) / peak.max(1)) as usize];
         let bars: String = lags.iter().map(|lag| lag.map_or(' ', bar)).collect();
         Some(format!(
@@ -93,9 +94,10 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     }
 }
 
+/// Redraws the page at every interval. With JSON output, prints one line per refresh instead.
 async fn show(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
-    let mut positions = Positions::default();
-    let mut first = true;
+    let mut samples = Positions::default();
+    let mut is_first_refresh = true;
     loop {
         let cluster_result = ctx.session.cluster().await;
         let page = match cluster_result {
@@ -109,7 +111,7 @@ async fn show(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
                 let mut page = page(
                     &cluster,
                     recent_events.iter().skip(skipped),
-                    &mut positions,
+                    &mut samples,
                     Instant::now(),
                 );
                 for line in super::procedure::running(&ctx.session).await {
@@ -125,16 +127,17 @@ async fn show(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
             Err(failure) => return Err(failure),
         };
         // Rates need two samples, so `--once` skips the first page.
-        if let Some(page) = page.filter(|_| !(first && args.once)) {
+        if let Some(page) = page.filter(|_| !(is_first_refresh && args.once)) {
             if !args.once && std::io::stdout().is_terminal() {
                 output::clear_screen()?;
             }
             output::line(page)?;
         }
-        if args.once && (!first || ctx.format == Format::Json) {
+        // `--once` ends after the second refresh, or after the first with JSON, which shows no rates.
+        if args.once && (!is_first_refresh || ctx.format == Format::Json) {
             return Ok(());
         }
-        first = false;
+        is_first_refresh = false;
         tokio::time::sleep(Duration::from_secs(args.every)).await;
     }
 }
@@ -143,7 +146,7 @@ async fn show(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
 fn page<'a>(
     cluster: &Cluster,
     events: impl Iterator<Item = &'a Event>,
-    positions: &mut Positions,
+    samples: &mut Positions,
     now: Instant,
 ) -> String {
     let mut lines = vec![headline(cluster)];
@@ -159,7 +162,7 @@ fn page<'a>(
     lines.push(String::new());
     let rows = cluster.members.iter().map(|member| {
         let mut row = row(member);
-        let rate = positions.rate(member, now);
+        let rate = samples.rate(member, now);
         let rate = rate.map_or_else(|| "-".to_owned(), |rate| format!("{}/s", bytes(rate)));
         // `row` has the columns of `pgctl list`. Insert the rate under the heading WAL.
         row.insert(5, rate);
@@ -183,7 +186,7 @@ fn page<'a>(
         cluster
             .members
             .iter()
-            .filter_map(|member| positions.lag_chart(member)),
+            .filter_map(|member| samples.lag_chart(member)),
     );
     lines.push(String::new());
     lines.extend(events.map(|event| {
@@ -238,14 +241,14 @@ mod tests {
             lsn: Some(lsn.to_owned()),
             ..Member::default()
         };
-        let mut positions = Positions::default();
+        let mut samples = Positions::default();
         let begun = Instant::now();
         let later = |seconds| begun + Duration::from_secs(seconds);
-        assert_eq!(positions.rate(&member("0/FFFFFF00"), begun), None);
+        assert_eq!(samples.rate(&member("0/FFFFFF00"), begun), None);
         // The position advances by 512 bytes in two seconds, and then moves backward.
-        assert_eq!(positions.rate(&member("1/100"), later(2)), Some(256));
-        assert_eq!(positions.rate(&member("0/100"), later(3)), None);
-        assert_eq!(positions.rate(&member("no LSN"), later(4)), None);
+        assert_eq!(samples.rate(&member("1/100"), later(2)), Some(256));
+        assert_eq!(samples.rate(&member("0/100"), later(3)), None);
+        assert_eq!(samples.rate(&member("no LSN"), later(4)), None);
     }
 
     #[test]

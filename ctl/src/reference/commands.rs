@@ -21,6 +21,7 @@ fn page_is_current() {
 /// Renders the help of `command` and, recursively, of its subcommands. `path` is the full name, such as `pgctl wal
 /// get`.
 fn section(command: &Command, path: &str, parent: Option<&Command>) -> String {
+    // The heading is one level deeper for each word of the name, and at least of level 2.
     let level = "#".repeat(path.split(' ').count().max(2));
     let mut text = format!("\n{level} {path}\n\n```text\n");
     if let Some(about) = command.get_long_about().or(command.get_about()) {
@@ -47,6 +48,7 @@ fn section(command: &Command, path: &str, parent: Option<&Command>) -> String {
     }
     text += "```\n";
 
+    // Link to the subcommands, and then render each of them.
     let mut children: Vec<&Command> = command
         .get_subcommands()
         .filter(|child| !child.is_hide_set() && child.get_name() != "help")
@@ -105,12 +107,16 @@ fn fit(line: &str) -> String {
     if line.len() <= WIDTH {
         return format!("{line}\n");
     }
+    // Prose is not indented. Indented lines are example commands.
     if !line.starts_with(' ') {
         return wrap("", line);
     }
+    // Move a trailing comment to its own line above the command.
     if let Some((command, comment)) = line.split_once(" # ") {
         return format!("  # {comment}\n{}", fit(command));
     }
+    // Break at the last space that fits and is outside quotes, and continue with a backslash. An odd number of pieces
+    // means an even number of quotes before the position.
     let is_unquoted = |at: usize| {
         ['\'', '"']
             .into_iter()

@@ -10,6 +10,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Stdio};
 
+/// The `psql` program and the connection string of the database that tables are restored into.
 pub struct Psql {
     pub program: PathBuf,
     pub connection: String,
@@ -22,6 +23,7 @@ impl Psql {
     pub(super) fn start(&self, output: Stdio) -> Result<(Child, ChildStdin), Failure> {
         let failed = |error: std::io::Error| could_not_run("psql", &error);
         let mut child = pg_tools::script_runner(&self.program)
+            // Print bare rows without headers or messages, and ignore `.psqlrc`.
             .args(["-AtXq", "--no-password", "--set=ON_ERROR_STOP=1", "--file=-"])
             .arg(format!("--dbname={}", self.connection))
             .envs(self.default_role.clone())
@@ -60,6 +62,7 @@ impl Psql {
 
     /// Counts the rows of each table.
     pub fn count<'a>(&self, toc: &Toc, tables: &[&'a Entry]) -> Result<Vec<(&'a Entry, u64)>, Failure> {
+        // The query generates one `count(*)` statement for each table, and `\gexec` runs them in order.
         let counts = self.numbers(&format!(
             "SELECT format('SELECT count(*) FROM ONLY %I.%I', nsp, name) FROM {} ORDER BY n \\gexec",
             objects(toc, tables)
@@ -108,7 +111,8 @@ pub(super) const SETTINGS: &str =
 /// Names are written in hexadecimal, which is safe in any encoding.
 pub(super) fn objects(toc: &Toc, entries: &[&Entry]) -> String {
     let ids: Vec<String> = entries.iter().map(|entry| entry.id.to_string()).collect();
-    let array = |field: fn(&Entry) -> &[u8]| {
+    // Formats one field of all entries as an SQL array of hexadecimal strings, such as `'{"6162","63"}'::text[]`.
+    let hex_array = |field: fn(&Entry) -> &[u8]| {
         let hex = |entry: &&Entry| {
             field(entry)
                 .iter()
@@ -121,7 +125,8 @@ pub(super) fn objects(toc: &Toc, entries: &[&Entry]) -> String {
             .collect();
         format!("'{{{}}}'::text[]", values.join(","))
     };
-    let decoded = ["kind", "nsp", "name"].map(|column| {
+    // The select list converts each column back to text, from the dump's encoding.
+    let decoded_columns = ["kind", "nsp", "name"].map(|column| {
         format!(
             "convert_from(decode({column}, 'hex'), '{}') AS {column}",
             toc.encoding
@@ -129,10 +134,10 @@ pub(super) fn objects(toc: &Toc, entries: &[&Entry]) -> String {
     });
     format!(
         "(SELECT id, {}, n FROM unnest('{{{}}}'::bigint[], {}, {}, {}) WITH ORDINALITY u (id, kind, nsp, name, n)) o",
-        decoded.join(", "),
+        decoded_columns.join(", "),
         ids.join(","),
-        array(|entry| entry.kind.as_bytes()),
-        array(|entry| &entry.schema),
-        array(|entry| &entry.name)
+        hex_array(|entry| entry.kind.as_bytes()),
+        hex_array(|entry| &entry.schema),
+        hex_array(|entry| &entry.name)
     )
 }

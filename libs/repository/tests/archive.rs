@@ -1,5 +1,9 @@
 //! Tests WAL archiving into a directory: repeated and concurrent writes, damage, conflicts, a lost mount and a full
 //! disk.
+//!
+//! A repository stores the files of each incarnation (a cluster name and system identifier) under a separate prefix,
+//! here `demo/77`. Most tests archive `segment(5, 1)`, which is segment 5 filled with the byte 1. `segment(5, 2)` has
+//! the same name but different content.
 
 use agent_core::pg::{SystemId, TimelineId};
 use repository::{
@@ -20,6 +24,8 @@ struct Fixture {
 }
 
 impl Fixture {
+    /// Creates a repository in a temporary directory. `change` receives that directory and may adjust the
+    /// configuration.
     async fn new(change: impl FnOnce(&Path, &mut RepositoryConfig)) -> Fixture {
         let dir = tempfile::tempdir().expect("create a directory");
         let location = dir.path().join("repository");
@@ -46,6 +52,7 @@ impl Fixture {
         Fixture::new(|_, _| {}).await
     }
 
+    /// Returns the metadata with which `node` archives a file.
     fn source(&self, node: &str) -> WalSource {
         WalSource {
             incarnation: self.incarnation.clone(),
@@ -61,6 +68,7 @@ impl Fixture {
         self.temp_dir.path().join("repository/demo/77").join(relative)
     }
 
+    /// Returns where `file` is archived. The directories are the first two groups of eight digits in its name.
     fn path_of(&self, file: &WalFileContent) -> PathBuf {
         let name = file.name.to_string();
         self.path(&format!("wal/{}/{}/{name}", &name[..8], &name[8..16]))
@@ -71,7 +79,7 @@ impl Fixture {
         let Ok(entries) = fs::read_dir(self.path(relative)) else {
             return Vec::new();
         };
-        let mut names: Vec<String> = entries
+        let mut found: Vec<String> = entries
             .map(|entry| {
                 entry
                     .expect("read a directory entry")
@@ -80,8 +88,8 @@ impl Fixture {
                     .into_owned()
             })
             .collect();
-        names.sort();
-        names
+        found.sort();
+        found
     }
 }
 
@@ -190,6 +198,7 @@ async fn conflicting_content_is_rejected_and_quarantined() {
         "retries must not create more quarantined copies"
     );
 
+    // History files conflict in the same way.
     let (first, second) = (history(2, "1\t0/500000\tx\n"), history(2, "1\t0/600000\tx\n"));
     fixture
         .repository
@@ -280,6 +289,7 @@ async fn diverged_wal_is_stored_separately() {
 async fn one_of_two_concurrent_writers_wins() {
     for round in 0..20 {
         let fixture = Fixture::plain().await;
+        // Of two writers with different content, exactly one succeeds.
         let (a, b) = (segment(round, 1), segment(round, 2));
         let (one, two) = (fixture.source("n1"), fixture.source("n2"));
         let (first, second) = tokio::join!(
@@ -466,6 +476,7 @@ async fn encrypted_wal_needs_the_key_it_was_written_with() {
         PutOutcome::AlreadyStored
     );
 
+    // Reading fails with a different key, and without a key.
     fs::write(fixture.temp_dir.path().join("key"), "1f".repeat(32)).expect("replace the key file");
     let wrong_key_reader = Repository::open(&fixture.config)
         .await
@@ -480,6 +491,7 @@ async fn encrypted_wal_needs_the_key_it_was_written_with() {
         .get_wal(&fixture.incarnation, file.name)
         .await;
     assert!(matches!(get, Err(Error::Key { .. })), "{get:?}");
+    // The stored object does not contain the plaintext.
     let object = fs::read(fixture.path_of(&file)).expect("read the object");
     assert!(!object.windows(8).any(|window| window == b"xxxxxxxx"));
 }

@@ -26,6 +26,8 @@ pub fn issue_credential(
         .iter()
         .map(ClusterCa::for_agents)
         .collect::<Result<Vec<_>, TrustError>>()?;
+    // Each secret in the file has its own CA. The first one signs, and the credential trusts all of them. `false` means
+    // that the certificate cannot authenticate a server.
     let issued = authorities[0].issue(&Caller::certificate_names(name, role), false, Some(until))?;
     let mut file = format!("# pgctl credential for {name} with role {role}. Keep this file secret.\n");
     file += &issued.certificate.pem();

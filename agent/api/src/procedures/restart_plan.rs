@@ -49,6 +49,7 @@ pub(super) async fn plan(
     }
 }
 
+/// Plans the restart of `members`, which are the data nodes. `waited` is the time since the request arrived.
 fn plan_for(members: &[Member], request: &wire::PlanRestartRequest, waited: Duration) -> wire::RestartPlan {
     let candidate = |member: &Member| RestartCandidate {
         node: member.name.clone(),
@@ -73,19 +74,22 @@ fn plan_for(members: &[Member], request: &wire::PlanRestartRequest, waited: Dura
         .filter(|member| request.pending && !has_current_report(member, waited))
         .filter(|member| !member.maintenance && member.fenced.is_none());
     // A cluster setting that every node overrides has no effect, so the plan reports it.
-    let everywhere = |name: &&String| {
+    let is_overridden_everywhere = |name: &&String| {
         members
             .iter()
             .all(|member| member.overridden_settings.contains(name))
     };
-    let overridden = members
+    let overridden_on_first_member = members
         .iter()
         .take(1)
         .flat_map(|member| &member.overridden_settings);
     wire::RestartPlan {
         lowered: primary.map(|member| member.lowered.clone()).unwrap_or_default(),
         unconfirmed: unconfirmed.map(|member| member.name.clone()).collect(),
-        overridden: overridden.filter(everywhere).cloned().collect(),
+        overridden: overridden_on_first_member
+            .filter(is_overridden_everywhere)
+            .cloned()
+            .collect(),
         nodes: plan.nodes,
         primary: plan.primary.unwrap_or_default(),
         in_place: plan.in_place,
@@ -96,8 +100,11 @@ fn plan_for(members: &[Member], request: &wire::PlanRestartRequest, waited: Dura
 /// agent that has since restarted with another `node.toml`.
 fn has_current_report(member: &Member, waited: Duration) -> bool {
     let age = member.report_age_ms.map(Duration::from_millis);
-    let recent = age.is_some_and(|age| age + REPORT_TRANSIT < waited);
-    member.settings_applied.is_none_or(|applied| applied && recent)
+    let sent_after_request = age.is_some_and(|age| age + REPORT_TRANSIT < waited);
+    // An agent that is too old to report `settings_applied` is not waited for.
+    member
+        .settings_applied
+        .is_none_or(|applied| applied && sent_after_request)
 }
 
 #[cfg(test)]

@@ -61,26 +61,28 @@ pub(super) fn map_under(dir: &Path, planned: &PreparedPlan) -> Result<Vec<Tables
     })
 }
 
-/// Checks before anything is written that the target locations are usable and that each file system has enough space.
+/// Checks before anything is written that the data directory and the tablespace locations `places` are usable, and that
+/// each file system has enough space.
 pub(super) fn check(
     args: &Args,
-    into: &Path,
+    data_dir: &Path,
     planned: &PreparedPlan,
     places: &[TablespaceMapping],
 ) -> Result<(), Failure> {
-    if super::is_over_existing(args, into) {
-        reject_foreign(args, into, places)?;
+    // A delta restore writes over an existing data directory.
+    if super::is_over_existing(args, data_dir) {
+        reject_foreign(args, data_dir, places)?;
         // The existing files count as free space. The restore itself checks the tablespace locations.
         return Ok(());
     }
-    check_places(into, places).map_err(|reason| {
+    check_places(data_dir, places).map_err(|reason| {
         refused(
             "no-place",
             reason.to_string(),
             "Check the locations with `pgctl restore --preview`, and change them with --tablespace-map.",
         )
     })?;
-    for space in disk_space(Some(into), planned, places)? {
+    for space in disk_space(Some(data_dir), planned, places)? {
         if space.free_bytes < space.needed_bytes {
             let places: Vec<String> = space
                 .places
@@ -113,21 +115,21 @@ fn reject_foreign(args: &Args, into: &Path, mappings: &[TablespaceMapping]) -> R
     );
     let has_setting =
         |name| limits::read_to_string(into.join(name)).is_ok_and(|text| text.contains(&setting));
-    let is_original = repository::is_interrupted(into)
+    let owns_its_tablespaces = repository::is_interrupted(into)
         || ["pgctl.conf", "postgresql.auto.conf"]
             .into_iter()
             .any(has_setting);
-    let is_mapped = |mapping: &TablespaceMapping| {
+    let is_explicitly_mapped = |mapping: &TablespaceMapping| {
         args.tablespace_map
             .iter()
             .any(|remap| remap.target() == mapping.to)
     };
-    let is_used = |mapping: &TablespaceMapping| {
+    let is_nonempty = |mapping: &TablespaceMapping| {
         std::fs::read_dir(&mapping.to).is_ok_and(|mut files| files.next().is_some())
     };
     match mappings
         .iter()
-        .find(|mapping| !is_original && !is_mapped(mapping) && is_used(mapping))
+        .find(|mapping| !owns_its_tablespaces && !is_explicitly_mapped(mapping) && is_nonempty(mapping))
     {
         None => Ok(()),
         Some(mapping) => Err(refused(
@@ -154,6 +156,7 @@ pub(super) fn disk_space(
     required_space(into, planned.sizes.0, mappings).map_err(|error| Failure::local(error.to_string()))
 }
 
+/// Returns one line of output for each tablespace.
 pub(super) fn describe(mappings: &[TablespaceMapping]) -> impl Iterator<Item = String> {
     mappings.iter().map(|mapping| {
         let to = match mapping.from == mapping.to {

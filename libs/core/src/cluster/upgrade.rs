@@ -1,16 +1,17 @@
-//! The replicated state of a major upgrade of PostgreSQL.
+//! The replicated state of a major upgrade of PostgreSQL, and the commands that change it.
 //!
 //! A new cluster runs next to this one and follows it by logical replication until the *cutover*, which switches the
-//! clients. Replication is then reversed, so that a rollback is possible. The *executor*, a task of the primary's
-//! agent, performs the steps. Its commands carry the *epoch*, the numbered term of its primary, so that those of a
-//! former primary are rejected.
+//! clients. Replication is then reversed, so that a rollback is possible. If `pg_upgrade` converts this cluster's files
+//! instead, this cluster is stopped: see [`super::upgrade_in_place`].
+//!
+//! An operator starts the upgrade and requests actions such as the cutover. The *executor*, a task of the primary's
+//! agent, does the work and reports each new phase. Its commands carry the *epoch*, the numbered term of its primary,
+//! so that those of a former primary are rejected.
 //!
 //! Only this cluster's state decides which of the two accepts clients ([`Upgrade::new_cluster_admission`]). Each change
 //! of that decision has a sequence number, so that the new cluster rejects delayed messages.
 //!
-//! If `pg_upgrade` converts this cluster's files instead, this cluster is stopped: see [`super::upgrade_in_place`].
-//!
-//! In released names, `order` means request, `turn` means sequence number and `given-up` means aborted.
+//! The cluster's *feature level* is a protocol version that all of its agents support.
 
 use super::outcome::{Outcome, conflict};
 use super::{
@@ -118,6 +119,7 @@ pub struct Upgrade {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub ended: BTreeSet<NodeId>,
     pub phase: UpgradePhase,
+    /// When the upgrade started.
     pub since: WallTime,
     pub phase_since: WallTime,
     /// A request that has not been executed yet.
@@ -271,6 +273,7 @@ impl Upgrade {
     }
 }
 
+/// `needed` completes the sentence "this command is allowed only ...".
 pub(super) fn wrong_phase_error(needed: &str, phase: UpgradePhase) -> super::Rejected {
     let message = format!(
         "this command is allowed only {needed}; the upgrade is in phase \"{}\"",
@@ -287,6 +290,7 @@ pub(super) fn no_upgrade_error() -> super::Rejected {
 }
 
 impl ClusterState {
+    /// Applies `command`, which was issued at time `at`. `request` is the ID of the client's request, if there is one.
     pub(super) fn change_upgrade(
         &mut self,
         request: Option<&RequestId>,
@@ -373,13 +377,15 @@ impl ClusterState {
                 request_dropped,
                 pause_ms,
             } => {
-                if let Some(pause) = pause_ms {
+                // `pause_ms` is the write downtime of a cutover or rollback. It is unrelated to
+                // `UpgradeRequest::Pause`.
+                if let Some(downtime_ms) = pause_ms {
                     let suffix = Some(text).filter(|text| !text.is_empty());
                     let suffix = suffix.map_or_else(String::new, |suffix| format!("; {suffix}"));
                     self.record_event(
                         at,
                         "clients-moved",
-                        format!("writes were unavailable for {pause} ms{suffix}"),
+                        format!("writes were unavailable for {downtime_ms} ms{suffix}"),
                     );
                 }
                 let keeps_abort = self.has_pending_abort();
@@ -415,6 +421,7 @@ impl ClusterState {
             .ok_or_else(no_upgrade_error)
     }
 
+    /// Records an operator's request for the executor, if the current phase allows it.
     fn request_upgrade_step(&mut self, request: UpgradeRequest, at: WallTime) -> Outcome {
         use UpgradePhase::{Building, Copying, Following, Switched};
         let upgrade = self.upgrade.as_mut().ok_or_else(no_upgrade_error)?;
@@ -482,7 +489,7 @@ impl ClusterState {
         let keeps_abort = self.has_pending_abort();
         let upgrade = self.upgrade_mut(id)?;
         let new_cluster_was_serving = upgrade.new_cluster_admission().refused.is_none();
-        let before = std::mem::replace(&mut upgrade.phase, phase);
+        let previous_phase = std::mem::replace(&mut upgrade.phase, phase);
         if new_cluster_was_serving != upgrade.new_cluster_admission().refused.is_none() {
             upgrade.new_cluster_sequence += 1;
             // The recorded health described replication in the other direction.
@@ -492,6 +499,8 @@ impl ClusterState {
         if phase == UpgradePhase::Stopping {
             upgrade.stopped_at = Some(at);
         }
+        // A cutover or rollback keeps its request pending while it runs, and measures a new downtime. Any other phase
+        // clears the pending request, except for an abort that is still to be executed.
         match phase {
             UpgradePhase::CuttingOver | UpgradePhase::RollingBack => upgrade.pause_ms = None,
             UpgradePhase::Copying | UpgradePhase::Following if keeps_abort => {}
@@ -499,7 +508,7 @@ impl ClusterState {
         }
         // Keep the message of a reverted step, because it gives the reason.
         if !matches!(
-            (before, phase),
+            (previous_phase, phase),
             (UpgradePhase::CuttingOver, UpgradePhase::Following)
                 | (UpgradePhase::RollingBack, UpgradePhase::Switched)
                 | (

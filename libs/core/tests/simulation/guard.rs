@@ -31,21 +31,23 @@ impl World {
         let Some(guard) = &mut self.nodes[node].guard else {
             return;
         };
-        let thaws = guard.arm(epoch, until, reading);
+        let must_thaw = guard.arm(epoch, until, reading);
+        // The guard has accepted the new deadline.
         if guard.armed() == Some((epoch, until)) {
-            if thaws {
+            if must_thaw {
                 self.continue_server(node);
             }
             self.poll_guard(node);
             return;
         }
-        // The guard has killed this epoch's server, or is about to.
-        let ended = guard.fenced() >= epoch;
+        // The guard has refused the deadline, because it has killed this epoch's server or is about to. The agent gives
+        // up its lease (`holder`).
+        let has_killed_server = guard.fenced() >= epoch;
         let agent = self.agent(node);
         if let Some(holder) = agent.holder.as_mut() {
             Holder::end(holder);
         }
-        if ended {
+        if has_killed_server {
             self.fence(node, epoch, "the guard killed the server");
         }
     }
@@ -59,14 +61,15 @@ impl World {
             return;
         };
         let Some((_, until)) = guard.armed() else { return };
+        // `kill_due` returns the epoch whose server must be killed now, if any.
         match guard.kill_due(reading) {
             None if guard.must_freeze(reading) => self.freeze_soon(node),
             None if guard.is_frozen() => self.after(LONGEST_WAIT, Event::Guard { node }),
             // A deliberate bug that the simulator must detect: the guard never kills the server.
             Some(_) if self.mutant == Some(Mutant::GuardSleeps) => {}
             Some(epoch) => {
-                let longest = self.plan.settings.timing.fence_ms * MS;
-                let delay = self.rng.below(longest);
+                let longest_kill_delay = self.plan.settings.timing.fence_ms * MS;
+                let delay = self.rng.below(longest_kill_delay);
                 self.after(delay, Event::GuardKill { node, epoch });
             }
             None => {

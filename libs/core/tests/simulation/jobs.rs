@@ -1,9 +1,9 @@
-//! Simulates an agent's long operations: copies, rewinds, reloads, promotions and shutdowns. Each node runs one at a
-//! time.
+//! Simulates an agent's long operations, or jobs: copies, rewinds, reloads, promotions and shutdowns.
 //!
-//! An epoch is one term of a primary, which needs a valid lease (a time-limited permission) to be promoted. To fence a
-//! server is to kill it, and a receipt is the agent's confirmation that its server has stopped. A `Mutant` is a
-//! deliberate bug that the simulator must detect.
+//! Each node runs one job at a time. `begin_job` draws its duration and sets a timer. When the timer fires, `job_done`
+//! applies the job's effect to the simulated server and to the agent's memory, or records that it failed.
+//!
+//! An epoch is one term of a primary. To fence a server is to kill it.
 
 use crate::clock::MS;
 use crate::event::Timer;
@@ -82,10 +82,13 @@ impl World {
             }
             // The agent waits for the replay before it asks for the promotion.
             NodeAction::Promote { .. } if !self.has_replayed_all(node) => return,
+            // Here and below, `+ 1` makes the job end just after the server's own step.
             NodeAction::Configure { conf, .. } => self.reload_server(node, conf) + 1,
             NodeAction::Promote { grant, conf } => {
                 let (epoch, timeline) = (grant.epoch(), grant.timeline());
                 let reading = self.reading(node);
+                // A promotion needs a valid lease, the time-limited permission to be primary. A mutant is a deliberate
+                // bug that the simulator must detect, and this one skips the check.
                 let holds_lease = self.mutant == Some(Mutant::PromoteWithoutLease)
                     || self
                         .agent(node)
@@ -95,7 +98,8 @@ impl World {
                 if !holds_lease {
                     return;
                 }
-                // PostgreSQL would choose a different timeline number.
+                // If the data directory already knows the granted timeline number or a higher one, PostgreSQL would
+                // choose a different number.
                 let newest = self.nodes[node]
                     .server
                     .data
@@ -177,12 +181,13 @@ impl World {
                     self.coverage.count("a copy was interrupted");
                     let memory = &mut self.agent(node).memory;
                     memory.job_failed_at = Some(now);
-                    // If the failed source was the primary, it is still retried.
+                    // Only standbys are excluded as sources. If the failed source was the primary, it is retried.
                     memory.failed_copy_sources.insert(CopySource::Standby);
                 }
             },
             NodeAction::Rewind { epoch, .. } => match self.source_data(node, job.source) {
                 Some(data) if same_server => {
+                    // Record where the data ended before the rewind, for the simulator's checks.
                     if let Some(before) = self.nodes[node].server.data {
                         let replica = Replica {
                             node: id(node),
@@ -256,12 +261,13 @@ impl World {
     /// Completes a clean shutdown of the primary of `epoch`. Its agent then confirms the stop, or fences the server if
     /// processes remain.
     pub fn shut_down(&mut self, node: usize, epoch: Epoch) {
-        // WAL senders send all remaining WAL before they exit.
+        // Write a last record of 100 bytes, because WAL senders send all remaining WAL before they exit. `commit` needs
+        // a running primary. Setting `commits_wait` keeps it from acknowledging the record like a client's commit.
         self.nodes[node].server.run = RunState::Primary;
-        let waits = self.nodes[node].server.commits_wait;
+        let previous_commits_wait = self.nodes[node].server.commits_wait;
         self.nodes[node].server.commits_wait = true;
         let end = self.commit(node, 100, CommitOrigin::FirstOfEpoch(Epoch(0)));
-        self.nodes[node].server.commits_wait = waits;
+        self.nodes[node].server.commits_wait = previous_commits_wait;
         let all_processes_exited = self.try_kill_server(node);
         if !all_processes_exited {
             // The server writes nothing more, even though some processes remain.
@@ -272,6 +278,7 @@ impl World {
             data.state = ControlState::ShutDown;
         }
         let clean_end = end.map(|point| self.wal.position(point));
+        // Only an agent that is running, and is still waiting for this shutdown, reacts to it.
         let is_shutdown = |job: &Job| matches!(job.action, NodeAction::Shutdown { .. });
         let agent = self.nodes[node]
             .agent
@@ -281,6 +288,7 @@ impl World {
             return;
         }
         if all_processes_exited {
+            // The receipt is the agent's confirmation that its server has stopped.
             self.issue_receipt(node, epoch, clean_end);
         } else {
             self.fence(node, epoch, "processes remain after the shutdown");
@@ -316,6 +324,7 @@ impl World {
         self.nodes[node].disk.lineage = Some(epoch);
     }
 
+    /// Forgets any divergence, unfinished rewind and failed job of the node's data directory.
     pub fn mark_data_intact(&mut self, node: usize) {
         self.nodes[node].disk.broken = false;
         let memory = &mut self.agent(node).memory;

@@ -1,4 +1,11 @@
-//! Simulates streaming replication: WAL sent to standbys, and their flush feedback.
+//! Simulates streaming replication.
+//!
+//! A standby connects to its upstream server. This creates a `Receiver` on the standby and a `Sender` on the upstream,
+//! which share the connection number `conn`. The upstream sends WAL (`send_wal`), the standby stores it (`on_wal`) and
+//! reports its flush position (`send_feedback`), and the upstream acknowledges the commits that enough standbys have
+//! confirmed (`on_flushed`).
+//!
+//! Nodes are indexes into `World::nodes`. A field such as `hung_until` holds the time at which an injected fault ends.
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
@@ -22,17 +29,18 @@ impl World {
         }
         let now = self.now;
         let nodes = &self.nodes;
-        let dead: Vec<u64> = nodes[node]
+        // A sender whose receiver is gone notices that at once if the network works, and otherwise after the timeout.
+        let dead_connections: Vec<u64> = nodes[node]
             .server
             .senders
             .iter()
             .filter(|sender| {
-                let alive = nodes[sender.node]
+                let has_receiver = nodes[sender.node]
                     .server
                     .receiver
                     .as_ref()
                     .is_some_and(|r| r.conn == sender.conn);
-                !alive
+                !has_receiver
                     && (self.net.is_connected(node, sender.node)
                         || now > sender.last_arrival + CONNECTION_TIMEOUT)
             })
@@ -41,26 +49,27 @@ impl World {
         self.nodes[node]
             .server
             .senders
-            .retain(|sender| !dead.contains(&sender.conn));
+            .retain(|sender| !dead_connections.contains(&sender.conn));
         self.send_wal(node);
     }
 
     /// Checks a standby's replication connection and sends feedback on it, or connects if there is none.
     fn tick_standby(&mut self, node: usize) {
+        // This standby replicates from another cluster, not from a node of this one.
         if self.nodes[node].server.options.source.is_some() {
             return self.stream_from_source_cluster(node);
         }
         let now = self.now;
         if let Some(receiver) = &self.nodes[node].server.receiver {
             let upstream = receiver.upstream;
-            let open = self.net.is_connected(node, upstream);
+            let link_works = self.net.is_connected(node, upstream);
             let upstream_server = &self.nodes[upstream].server;
-            let sender_is_gone = open
+            let sender_is_gone = link_works
                 && !upstream_server
                     .senders
                     .iter()
                     .any(|sender| sender.conn == receiver.conn);
-            let (conn, same_generation) = (
+            let (conn, same_upstream_process) = (
                 receiver.conn,
                 upstream_server.generation == receiver.upstream_generation,
             );
@@ -69,7 +78,8 @@ impl World {
                 .receiver
                 .as_mut()
                 .expect("the receiver was checked above");
-            if open && same_generation {
+            // The connection is broken while the link is cut, or once the upstream server has exited or restarted.
+            if link_works && same_upstream_process {
                 receiver.broken_since = None;
             } else {
                 receiver.broken_since.get_or_insert(now);
@@ -110,6 +120,7 @@ impl World {
         // A standby can cascade the WAL that it receives.
         let cascades = upstream_server.run == RunState::Standby
             && (upstream_server.receiver.is_some() || self.source_cluster_data().is_some());
+        // The upstream must have WAL to send, respond, accept the login and be reachable.
         if !(upstream_server.run == RunState::Primary || cascades)
             || upstream_server.hung_until > now
             || !self.accepts_password(upstream, &self.nodes[node].server.options.password)
@@ -125,13 +136,12 @@ impl World {
         let Some(remote) = upstream_server.position() else {
             return;
         };
+        // PostgreSQL itself checks only that the timeline numbers are compatible.
         if !self.wal.would_stream(remote, local) {
             return;
         }
-        // Two manually promoted servers may share a timeline number. A standby of one finds no valid record on the
-        // other.
-        // Ungranted WAL was written after a manual promotion. Two such servers may share a timeline number. A standby
-        // of one finds no valid record on the other.
+        // Ungranted WAL was written after a manual promotion, which bypassed the agents. Two servers promoted like that
+        // may share a timeline number. A standby of one finds no valid record on the other.
         if self.wal.has_ungranted_wal(local)
             && self.wal.has_ungranted_wal(remote)
             && !self.wal.contains(remote, local)
@@ -145,6 +155,7 @@ impl World {
                 upstream + 1
             ));
         }
+        // The connection succeeds. Create both of its ends.
         self.connections += 1;
         let conn = self.connections;
         self.nodes[node].server.receiver = Some(Receiver {
@@ -182,21 +193,23 @@ impl World {
         }
     }
 
+    /// Sends the server's new WAL to each connected standby that can receive it now.
     pub fn send_wal(&mut self, node: usize) {
         let Some(point) = self.nodes[node].server.position() else {
             return;
         };
-        for at in 0..self.nodes[node].server.senders.len() {
-            let to = self.nodes[node].server.senders[at].node;
+        for sender_index in 0..self.nodes[node].server.senders.len() {
+            let to = self.nodes[node].server.senders[sender_index].node;
             if self.nodes[to].starved_until > self.now
                 || !self.net.is_open(node, to)
-                || self.nodes[node].server.senders[at].sent >= point.lsn
+                || self.nodes[node].server.senders[sender_index].sent >= point.lsn
             {
                 continue;
             }
             let delay = self.net.delay(&mut self.rng);
-            let sender = &mut self.nodes[node].server.senders[at];
+            let sender = &mut self.nodes[node].server.senders[sender_index];
             sender.sent = point.lsn;
+            // Messages arrive in order, so this one arrives after the previous one.
             sender.last_arrival = (sender.last_arrival + 1).max(self.now + delay);
             let (conn, when) = (sender.conn, sender.last_arrival - self.now);
             self.after(
@@ -210,6 +223,7 @@ impl World {
         }
     }
 
+    /// Handles the arrival of WAL up to `point` at standby `to`. Ignores it if the connection `conn` has closed.
     pub fn on_wal(&mut self, to: usize, conn: u64, point: WalPoint) {
         let server = &self.nodes[to].server;
         if server.run != RunState::Standby
@@ -274,10 +288,10 @@ impl World {
     /// confirmed. `sent` is when the standby sent it.
     pub fn on_flushed(&mut self, to: usize, conn: u64, lsn: u64, sent: Time) {
         let server = &mut self.nodes[to].server;
-        let Some(at) = server.senders.iter().position(|sender| sender.conn == conn) else {
+        let Some(sender_index) = server.senders.iter().position(|sender| sender.conn == conn) else {
             return;
         };
-        let sender = &mut server.senders[at];
+        let sender = &mut server.senders[sender_index];
         sender.flush = sender.flush.max(lsn);
         // A WAL sender reloads its configuration before it reads feedback that was sent after the signal.
         if sender
@@ -287,23 +301,24 @@ impl World {
         {
             sender.reload();
         }
-        let sender = &server.senders[at];
+        let sender = &server.senders[sender_index];
+        // Only standbys that are listed in `synchronous_standby_names` can confirm commits.
         if !sender.listed() {
             return;
         }
-        let k = sender.conf.k;
+        let required_standbys = sender.conf.k;
         let mut flushed: Vec<u64> = server
             .senders
             .iter()
             .filter(|sender| sender.listed())
             .map(|sender| sender.flush)
             .collect();
-        if k == 0 || flushed.len() < k {
+        if required_standbys == 0 || flushed.len() < required_standbys {
             return;
         }
         // With `ANY k`, commits are confirmed up to the k-th highest flush position.
         flushed.sort_unstable_by(|a, b| b.cmp(a));
-        server.released = server.released.max(flushed[k - 1]);
+        server.released = server.released.max(flushed[required_standbys - 1]);
         while let Some(commit) = self.nodes[to].server.waiting.front().copied() {
             if commit.position.lsn > self.nodes[to].server.released {
                 break;

@@ -13,14 +13,17 @@ impl World {
     /// Kills the server's processes. Returns whether all of them have exited.
     pub fn try_kill_server(&mut self, node: usize) -> bool {
         let server = &self.nodes[node].server;
+        // Only a writable server, or one that is already exiting, survives a kill, and only until `unkillable_until`.
         let can_survive = server.writable() || server.run == RunState::Exiting;
         if !can_survive || self.nodes[node].unkillable_until <= self.now {
             self.kill_server(node);
             return true;
         }
+        // The server has survived an earlier kill, and its exit is still pending.
         if server.serves_until.is_some() || server.run == RunState::Exiting {
             return false;
         }
+        // This is the first kill that it survives. It serves until its lease expires, and exits at `unkillable_until`.
         self.coverage.count("a server did not exit when it was killed");
         let until = self.lease_deadline(node);
         self.trace(|| format!("n{} server does not exit", node + 1));
@@ -37,10 +40,14 @@ impl World {
         let sim_node = &self.nodes[node];
         let agent = sim_node.agent.as_ref();
         let agent_deadline = agent.and_then(|agent| agent.holder.as_ref()?.deadline().or(agent.old_deadline));
-        let guard_deadline = sim_node.guard.and_then(|guard| Some(guard.armed()?.1));
+        let guard_deadline = sim_node
+            .guard
+            .and_then(|guard| guard.armed().map(|(_epoch, deadline)| deadline));
         agent_deadline.or(guard_deadline).unwrap_or(reading)
     }
 
+    /// Makes a server that has survived a kill stop responding if its lease has expired. Otherwise checks again in 5
+    /// ms.
     pub fn stop_responding_at_deadline(&mut self, node: usize) {
         let reading = self.reading(node);
         let server = &mut self.nodes[node].server;

@@ -1,10 +1,14 @@
-//! Tests the promotion gate: the checks that must pass before a grant, the command that names a new primary (the
-//! *holder*) and starts its term (an *epoch*). See `docs/safety.md`, section 4.
+//! Tests the promotion gate: the checks that must pass before a node becomes the new primary. See `docs/safety.md`,
+//! section 4.
 //!
-//! Each voter first *releases* the old epoch: it stops supporting the old primary. `pledged_at(timeline, lsn)` is a
-//! release with that node's WAL position, and `left_out` marks a position that is not considered for the choice.
-//! `rule(epoch, primary, k, members)` makes commits wait for `k` of `members`. In `serving`, n1 is the primary of epoch
-//! 1, and commits wait for n2 or n3.
+//! A primary's term is an *epoch*, its node is the *holder*, and the command that starts an epoch is a *grant*. Before
+//! a grant, voters *release* the old epoch: they stop supporting the old primary and report their WAL position. Each
+//! test builds a state and a proposed failover, and asserts which checks block it. The fixtures are:
+//!
+//! * `serving`: n1 is the primary of epoch 1 on timeline 2, and commits wait for n2 or n3.
+//! * `pledged_at(timeline, lsn)`: a release with that WAL position. `Release::at(None)` has no position.
+//! * `rule(epoch, primary, k, members)`: commits of that epoch wait for `k` of `members`. With `k` = 0 they wait for no
+//!   standby, which is called degraded unless the mode is asynchronous.
 //!
 //! Check IDs are released names. `old-holder-is-fenced` requires releases from a majority, `target-can-hold` a node
 //! that may be promoted, and `automation-is-on` a cluster that is not paused.
@@ -141,6 +145,7 @@ fn later_timeline_beats_higher_lsn() {
 #[test]
 fn sync_change_requires_both_rules() {
     let mut state = serving(SyncMode::Quorum);
+    // The synchronous standby is changing from n2 to n3, so a commit may exist only on n3, which has not released.
     state.sync = vec![rule(1, N1, 1, &[N2]), rule(1, N1, 1, &[N3])];
     let released = [(N2, pledged_at(2, 300)), (N1, Release::at(None))];
     assert_eq!(
@@ -154,6 +159,7 @@ fn later_holder_covers_earlier_epochs() {
     let mut state = serving(SyncMode::Quorum);
     state.epoch = Epoch(2);
     state.holder = Some(N2);
+    // n2 became the primary of epoch 2, so its own WAL has the commits of both epochs.
     state.sync = vec![rule(1, N1, 1, &[N2, N3]), rule(2, N2, 1, &[N3])];
     let mut change = change(N2, &[(N2, pledged_at(3, 400)), (N1, Release::at(None))]);
     change.from = Epoch(2);
@@ -164,16 +170,18 @@ fn later_holder_covers_earlier_epochs() {
 /// Returns a state in which epoch 2 was granted to the old primary again, without standbys, and never got a lease.
 fn unused_grant() -> (ClusterState, EpochChange) {
     let mut state = serving(SyncMode::Quorum);
-    let reserved = state.timeline;
+    // The grant reserves the next timeline, but n1's WAL is still on the previous one, so it was never promoted.
+    let previous_timeline = state.timeline;
     state.epoch = Epoch(2);
-    state.timeline = TimelineId(reserved.0 + 1);
+    state.timeline = TimelineId(previous_timeline.0 + 1);
     state.promotion = None;
     state.sync = vec![rule(1, N1, 1, &[N2]), rule(2, N1, 0, &[])];
+    // `left_out` means that this position is not considered when the new primary is chosen.
     let holder = Release {
         left_out: true,
-        ..pledged_at(reserved.0, 400)
+        ..pledged_at(previous_timeline.0, 400)
     };
-    let mut change = change(N2, &[(N1, holder), (N2, pledged_at(reserved.0, 300))]);
+    let mut change = change(N2, &[(N1, holder), (N2, pledged_at(previous_timeline.0, 300))]);
     change.from = Epoch(2);
     change.sync = rule(3, N2, 0, &[]);
     (state, change)
@@ -192,6 +200,7 @@ fn drops_rule_of_unpromoted_holder() {
 #[test]
 fn keeps_rule_of_possibly_promoted_holder() {
     let (state, mut change) = unused_grant();
+    // If n1 reports no position, or one on the new timeline, it may have acknowledged commits without any standby.
     let silent = Release::at(None);
     let promoted = Release {
         left_out: true,

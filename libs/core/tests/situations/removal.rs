@@ -1,7 +1,10 @@
 //! Tests the steps and refusals of a member's removal. The simulator covers the sequences that succeed.
 //!
 //! The primary may write only while a majority of the voters renews its lease. After a vote is revoked, the lease still
-//! depends on the old set of voters for a while.
+//! depends on the old set of voters for a while. A removal therefore revokes the vote, waits for the lease, and then
+//! deletes the member.
+//!
+//! `serving` returns a cluster with the primary n1 and the standbys n2 and n3.
 
 use crate::fixtures::*;
 use agent_core::cluster::{ClusterState, Rejected, RemovalStep, SyncMode};
@@ -20,9 +23,11 @@ fn a_running_node_is_deleted_only_after_the_lease_has_dropped_its_vote() {
     assert_eq!(step(&state, N3, &[N1, N2]), Ok(RemovalStep::RevokeVote));
     // Revoke the vote of n3. The number is the version of the new voter set.
     state.apply_voters(9, &[nodes(&[N1, N2])]);
+    // While the old set includes n3, it is deleted only if it is silent and the others form a majority.
     assert_eq!(step(&state, N3, &[N1, N2, N3]), Ok(RemovalStep::AwaitLease));
     assert_eq!(step(&state, N3, &[N1]), Ok(RemovalStep::AwaitLease));
     assert_eq!(step(&state, N3, &[N1, N2]), Ok(RemovalStep::Delete));
+    // Once the lease depends only on the new set, n3 is deleted even though it responds.
     state.voters.drop_old_sets(9);
     assert_eq!(step(&state, N3, &[N1, N2, N3]), Ok(RemovalStep::Delete));
 }
@@ -54,6 +59,7 @@ fn a_removed_node_stops_its_server_and_keeps_its_data() {
     current.members.remove(&N3);
     // The node either has applied its own removal, or has an outdated state and has learned of the removal separately.
     for (state, was_notified) in [(&current, false), (&outdated, true)] {
+        // A streaming standby is stopped, and a stopped server needs no action.
         for (pg, actions) in [
             (standby(at(2, 300), true), vec![NodeAction::Stop]),
             (down(), vec![]),

@@ -1,5 +1,9 @@
 //! Writes a base backup. The server's tar archive is split into parts, which are uploaded to all repositories
 //! concurrently, in bounded memory.
+//!
+//! A full backup stores the archive unchanged. An incremental or resumed backup stores only the blocks that are not
+//! stored yet, and finds those through the block indexes of the earlier backups. `BackupWriter::finish` writes the
+//! metadata last, which marks the backup as finished.
 
 pub(super) mod backup_metadata;
 pub(super) mod blocks;
@@ -35,6 +39,7 @@ use uploads::{UploadTargets, Uploads, retry_during_outage};
 #[derive(Debug, Clone)]
 pub struct BackupIdentity {
     pub id: String,
+    /// Identifies the part of the repository that belongs to this cluster name and system identifier.
     pub incarnation: IncarnationKey,
     pub system_id: SystemId,
     pub node: String,
@@ -81,6 +86,7 @@ pub struct BackupWriter {
     visitors: ArchiveVisitors,
     /// `None` if the parent's block indexes are not known, because this backup's indexes would then be incomplete.
     blocks: Option<BlockIndexInfo>,
+    /// The number of archive bytes received from the server so far.
     bytes: u64,
     damaged_pages: bool,
 }
@@ -103,13 +109,16 @@ impl BackupWriter {
         identity: BackupIdentity,
         reuse: BlockReuse,
     ) -> Result<BackupWriter, Error> {
+        // The backup gets block indexes only if `chain` ends with its parent (or both are absent), and every backup in
+        // the chain has them.
         let is_indexed = reuse.chain.last().map(|parent| &parent.id) == identity.parent.as_ref()
             && reuse.chain.iter().all(|entry| entry.blocks.is_some());
         // With a parent or an interrupted attempt, only changed blocks are stored. Otherwise the archive is stored
         // unchanged.
         let mode = match (repositories.first(), reuse.chain.last()) {
             (Some(repository), parent) if parent.is_some() || reuse.interrupted.is_some() => {
-                // pg_checksums rewrites pages without changing their LSNs.
+                // A page in another node's backup can be reused if its LSN is the same. The checksum setting must be
+                // known and equal, because pg_checksums rewrites pages without changing their LSNs.
                 let trusts_lsns = |entry: &BackupMetadata| {
                     let checksums = entry.blocks.as_ref().and_then(|blocks| blocks.checksums);
                     reuse.follows_chain
@@ -118,7 +127,7 @@ impl BackupWriter {
                         && checksums == reuse.checksums
                 };
                 let (chain, interrupted) = (&reuse.chain, reuse.interrupted.as_ref());
-                let map = BlockMap::load(
+                let stored_blocks = BlockMap::load(
                     repository,
                     &identity.incarnation,
                     chain,
@@ -126,10 +135,11 @@ impl BackupWriter {
                     trusts_lsns,
                     &reuse.temp_dir,
                 );
-                Mode::Changes(map.await?)
+                Mode::Changes(stored_blocks.await?)
             }
             _ => Mode::Archive,
         };
+        // Each repository gets a new data key for this backup.
         let mut keyed_repositories = Vec::new();
         for repository in repositories {
             keyed_repositories.push(
@@ -315,15 +325,16 @@ impl BackupWriter {
     async fn check_concurrent_deletion(
         &self,
         repository: &Repository,
-        entry: &BackupMetadata,
+        metadata: &BackupMetadata,
     ) -> Result<Option<Refusal>, Error> {
         let (incarnation, id) = (&self.identity.incarnation, &self.identity.id);
         let is_being_deleted = repository.exists(&incarnation.deletion_marker(id)).await?;
-        let first = entry.parts.iter().position(|part| part.exists());
+        // Without a marker, a missing first part shows that a deletion has already run.
+        let first_stored_part = metadata.parts.iter().position(|part| part.exists());
         if is_being_deleted
-            || (first.is_some()
+            || (first_stored_part.is_some()
                 && !repository
-                    .exists(&incarnation.part(id, first.unwrap_or(0)))
+                    .exists(&incarnation.part(id, first_stored_part.unwrap_or(0)))
                     .await?)
         {
             return Ok(Some(Refusal::DeletedAsAbandoned));

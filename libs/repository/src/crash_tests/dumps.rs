@@ -1,10 +1,17 @@
 //! Crash tests for writing and deleting logical dumps.
 //!
-//! `crash_at_each_call` aborts an operation at one store call after another, and checks the state after each crash.
-//! Each test first runs without a crash, to learn which objects must remain in the end.
+//! Each test first runs without a crash on a copy of the repositories (`fork`), to learn which object keys must remain
+//! in the end. `crash_at_each_call` then aborts the operation at one store call after another, and runs `check` after
+//! each crash.
 
 use super::*;
 use crate::dump::{Dump, DumpWriter, dumps, expire_dumps, read_dump};
+
+/// The `stride` of `crash_at_each_call` that skips no store call.
+const EVERY_CALL: usize = 1;
+
+/// The `abandoned_before_ms` of `expire_dumps` that deletes every unfinished dump, however recent.
+const ALL_UNFINISHED: i64 = i64::MAX;
 
 /// Writes a small dump whose content is derived from its ID.
 pub(super) async fn dump(repositories: &[Repository], id: &str, ended_ms: i64) -> Result<(), Error> {
@@ -45,7 +52,7 @@ pub(super) async fn verified_dump_ids(case: &str, repository: &Repository) -> Ve
 /// Keeps the newest `keep` dumps whose IDs start with `dump-`, and deletes the other such dumps.
 async fn delete_old_dumps(repositories: &[Repository], keep: usize) -> Result<(), Error> {
     for repository in repositories {
-        expire_dumps(repository, &incarnation(), "dump-", keep, i64::MAX).await?;
+        expire_dumps(repository, &incarnation(), "dump-", keep, ALL_UNFINISHED).await?;
     }
     Ok(())
 }
@@ -58,6 +65,8 @@ async fn crashed_dump_is_atomic_and_its_leftovers_are_deleted() {
         .await
         .expect("write the dump");
     let expected = clean.normalized_keys().await;
+    // The first dump crashes. It must be complete or unlisted, and once a second dump has replaced it, none of its
+    // objects may remain.
     let operation = async |repositories: &[Repository]| dump(repositories, "dump-1-1-shop-0", 1_000).await;
     let check = async |case: &str, fixture: &Fixture| {
         let repositories = fixture.open().await;
@@ -79,13 +88,14 @@ async fn crashed_dump_is_atomic_and_its_leftovers_are_deleted() {
         }
         assert_eq!(fixture.normalized_keys().await, expected, "{case}");
     };
-    let crashes = base.crash_at_each_call(1, operation, check).await;
+    let crashes = base.crash_at_each_call(EVERY_CALL, operation, check).await;
     assert!(crashes > 18, "only {crashes} crash points");
 }
 
 #[tokio::test]
 async fn deleting_dumps_survives_any_crash() {
     let base = Fixture::new().await;
+    // Write four dumps, one second apart. Only the newest `dump-` and the manual dump must survive the deletion.
     for (number, id) in ["dump-1-1-shop-0", "dump-2-1-shop-0", "by-hand", "dump-3-1-shop-0"]
         .iter()
         .enumerate()
@@ -116,7 +126,7 @@ async fn deleting_dumps_survives_any_crash() {
     };
     let crashes = base
         .crash_at_each_call(
-            1,
+            EVERY_CALL,
             async |repositories: &[Repository]| delete_old_dumps(repositories, 1).await,
             check,
         )

@@ -1,7 +1,12 @@
-//! Tests writers with a missing, wrong or outdated encryption key, and writers whose backup area (incarnation) another
-//! cluster has taken over.
+//! Tests writers with a missing, wrong or outdated encryption key, and writers whose incarnation another cluster has
+//! taken over.
 //!
-//! The helpers identify a key by a small number, which is the byte that fills the key.
+//! An incarnation is the part of a repository that holds the backups and WAL of one cluster name and system identifier.
+//! Its encryption record identifies the current key, and only that key may write. pgctl 0.3.0 (the "released version"
+//! in the tests) wrote no such record.
+//!
+//! The helpers identify a key by a small number, which is the byte that fills the key. For example, `fixture.open(1)`
+//! opens the repository with key 1, and `rekey(&fixture.config(2), &secret(1), ..)` rotates from key 1 to key 2.
 
 use crate::format::envelope::{Kind, hash};
 use crate::wal::page_header::tests::segment_file;
@@ -33,8 +38,8 @@ impl Fixture {
         fixture
     }
 
-    fn path(&self, key: &str) -> PathBuf {
-        self.0.path().join("repository").join(key)
+    fn path(&self, object_key: &str) -> PathBuf {
+        self.0.path().join("repository").join(object_key)
     }
 
     fn config(&self, key: u8) -> RepositoryConfig {
@@ -132,6 +137,7 @@ fn different(current: u8, configured: u8) -> KeyProblem {
 
 #[tokio::test]
 async fn only_the_current_key_writes_whether_the_record_is_intact_missing_or_damaged() {
+    // A second, unencrypted repository is the source for `copy`.
     let source = Fixture::new();
     dump(&source.open(NO_KEY).await, "copied")
         .await
@@ -149,6 +155,7 @@ async fn only_the_current_key_writes_whether_the_record_is_intact_missing_or_dam
                 .expect("damage the encryption record"),
             _ => {}
         }
+        // Without a key or with the wrong one, every kind of write is rejected and stores nothing.
         let before = fixture.open(1).await.list("").await.expect("list the repository");
         for (key, expected) in [(NO_KEY, KeyProblem::Missing), (2, different(1, 2))] {
             let writer = fixture.open(key).await;
@@ -173,6 +180,7 @@ async fn only_the_current_key_writes_whether_the_record_is_intact_missing_or_dam
             before,
             "{record}"
         );
+        // The current key still writes, and nothing is stored in plaintext.
         dump(&fixture.open(1).await, "d")
             .await
             .expect("the current key should be accepted");
@@ -268,6 +276,7 @@ async fn several_keys_of_a_released_version_stay_valid_until_a_rotation() {
 #[tokio::test]
 async fn new_incarnations_need_a_key_and_existing_unencrypted_clusters_continue() {
     let fixture = Fixture::new();
+    // The cluster "older" writes without a key before the cluster "prod" starts to encrypt.
     let (keyless, older) = (
         fixture.open(NO_KEY).await,
         IncarnationKey::from_parts("older", "1"),
@@ -296,6 +305,7 @@ async fn new_incarnations_need_a_key_and_existing_unencrypted_clusters_continue(
             .expect("a new incarnation may have its own key");
     }
 
+    // A repository that was reinitialized with a key requires one from the start.
     let emptied = Fixture::new();
     reinitialize(&emptied.config(1), &[])
         .await
@@ -315,6 +325,7 @@ async fn verification_reports_plaintext_and_a_repair_encrypts_it() {
         .await
         .expect("quarantine the part");
     assert_eq!(fixture.findings(NO_KEY).await, []);
+    // Once the incarnation is encrypted, its plaintext objects are defects, whether or not the verifier has the key.
     let keyed = fixture.archiver(1).await.expect("adding a key should succeed");
     for key in [NO_KEY, 1] {
         let kinds: Vec<DefectKind> = fixture.findings(key).await.iter().map(|it| it.wrong).collect();

@@ -103,6 +103,7 @@ pub async fn restore(
     let mut entries = fs::read_dir(data_dir).map_err(Error::file("read", data_dir))?;
     let is_empty =
         entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == delta_restore::RESTORE_MARKER));
+    // Lock and mark the directory. A nonempty one is accepted only for a delta restore or to resume a restore.
     let lock = if is_empty {
         tablespaces::check(data_dir, mappings)
             .map_err(DestinationError::Tablespace)
@@ -118,7 +119,8 @@ pub async fn restore(
         .map_err(Error::file("set permissions of", data_dir))?;
     let links = TablespaceLinks::create(data_dir, mappings).map_err(|error| refused(error.into()))?;
 
-    let mut restored = None;
+    // Restore block by block if every backup has block indexes. Otherwise extract the tar archives.
+    let mut block_restore_stats = None;
     if chain.iter().all(|entry| entry.blocks.is_some()) {
         match blocks::restore(repository, &chain, &destination, &mut progress).await {
             // An object other than a part, such as an index, is lost. Unless a backup is packed (stored as bare
@@ -128,10 +130,10 @@ pub async fn restore(
             {
                 destination.delta = true;
             }
-            result => restored = Some(result?),
+            result => block_restore_stats = Some(result?),
         }
     }
-    let stats = match restored {
+    let stats = match block_restore_stats {
         Some(stats) => stats,
         None => extract_archives(repository, &chain, &destination, links, progress).await?,
     };
@@ -206,8 +208,8 @@ async fn extract_archives(
     let (data_dir, mappings, is_delta) = (destination.data_dir, destination.mappings, destination.delta);
     let mut stats = RestoreStats::default();
     let mut parent: Option<&BackupMetadata> = None;
-    for (index, entry) in chain.iter().enumerate() {
-        let failed = |why: ArchiveError| extraction_error(entry, why);
+    for (index, backup) in chain.iter().enumerate() {
+        let failed = |why: ArchiveError| extraction_error(backup, why);
         let extractor = Extractor {
             data_dir: data_dir.to_owned(),
             is_delta: is_delta && index == 0,
@@ -222,7 +224,9 @@ async fn extract_archives(
                 .map_err(failed)?,
             stats: RestoreStats::default(),
         };
-        let extractor = extract_archive(repository, entry, extractor, &mut progress).await?;
+        let extractor = extract_archive(repository, backup, extractor, &mut progress).await?;
+        // After an incremental backup, check that it is based on its parent, and remove the files that were dropped
+        // since. After the last one, make the label and the manifest those of a full backup.
         if let Some(parent) = parent {
             incremental::check_parent(data_dir, parent).map_err(failed)?;
             incremental::remove_all_but(data_dir, &extractor.listed).map_err(|error| failed(error.into()))?;
@@ -238,6 +242,7 @@ async fn extract_archives(
             .unwrap_or_else(|error| Err(error.into()))
             .map_err(ArchiveError::io("flush restored files to disk"))
             .map_err(failed)?;
+        // A delta restore removes the existing files that the full backup does not have.
         if extractor.is_delta {
             incremental::remove_all_but(data_dir, &extractor.listed).map_err(|error| failed(error.into()))?;
         }
@@ -245,7 +250,7 @@ async fn extract_archives(
         stats.files = extractor.stats.files;
         stats.bytes += extractor.stats.bytes;
         stats.kept_bytes += extractor.stats.kept_bytes;
-        parent = Some(entry);
+        parent = Some(backup);
     }
     Ok(stats)
 }

@@ -1,6 +1,8 @@
 //! Tests backing up, restoring and verifying servers with tablespaces.
 //!
-//! The backups are handmade tar archives. In `entry`, the type flag `b'0'` is a file and `b'5'` is a directory.
+//! The backups are handmade tar archives. In `entry`, the type flag `b'0'` is a file and `b'5'` is a directory. The
+//! full backup has the tablespaces with the OIDs 16384 and 16385. The incremental one drops 16385 and adds 16386. A
+//! restore writes the data directory to `data` and each tablespace to `spaces/OID`, both in a temporary directory.
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::backup::tar::tests::{entry, link};
@@ -58,6 +60,7 @@ impl Fixture {
             Lsn(start),
             Lsn(start + 1)
         );
+        // Two blocks of zeros end a tar archive.
         let end = [
             entry("global/pg_control", b'0', &77_u64.to_le_bytes()),
             entry("backup_manifest", b'0', manifest.as_bytes()),
@@ -191,6 +194,7 @@ async fn restores_tablespaces_to_mapped_locations() {
         .iter()
         .map(|tablespace| (tablespace.oid, tablespace.bytes))
         .collect();
+    // The sizes are those of the files: two pages and "dropped later" in one tablespace, and "slow" in the other.
     assert_eq!(recorded, [(16_384, 2 * PAGE as u64 + 13), (16_385, 4)]);
     let json = serde_json::to_string(&backup).expect("serialize the metadata");
     assert_eq!(
@@ -228,6 +232,7 @@ async fn incremental_backup_determines_restored_tablespaces() {
         .map(|tablespace| tablespace.oid)
         .collect();
     assert_eq!(oids, [16_384, 16_386]);
+    // The first tablespace's estimated size is that in the full backup, although the increment is smaller.
     assert_eq!(
         restored_sizes(&[&full, &backup]).1[0].bytes,
         full.tablespaces[0].bytes
@@ -264,11 +269,13 @@ async fn rejects_bad_mapping_before_writing() {
     let fixture = Fixture::new().await;
     let backup = fixture.full().await;
     let mappings = fixture.temp_mappings(&backup);
+    // Every tablespace needs a mapping.
     let error = tablespace_error(fixture.restore(&backup, &mappings[..1]).await);
     assert!(
         matches!(error, TablespaceError::Unmapped { oid: 16_385 }),
         "{error}"
     );
+    // Its destination must be empty.
     fs::create_dir_all(fixture.at("spaces/16385/PG_17_1")).expect("create another server's directory");
     let error = tablespace_error(fixture.restore(&backup, &mappings).await);
     assert!(
@@ -277,6 +284,7 @@ async fn rejects_bad_mapping_before_writing() {
     );
     assert!(!fixture.at("spaces/16384").exists() && !fixture.at("data/pg_tblspc").exists());
     remove(&fixture.at("spaces"));
+    // Its destination must not be inside the data directory, in a normal restore or a delta restore.
     let inside: Vec<TablespaceMapping> = mappings
         .iter()
         .map(|mapping| TablespaceMapping {

@@ -1,7 +1,11 @@
 //! Tests verification and repair against every kind of damage.
 //!
-//! The helpers identify a repository by its index: 0 is `near`, and 1 is the encrypted `far`. A finding's `wrong` field
-//! is its kind of defect. `Unsound` means that an object is stored as written, but is not valid.
+//! The fixture has two repositories with the same content, so that each can be repaired from the other. The helpers
+//! identify them by index: `NEAR` (0) is unencrypted, and `FAR` (1) is encrypted. An incarnation is the part of a
+//! repository that belongs to one cluster name and system identifier, and it builds the keys of the objects.
+//!
+//! A finding's `wrong` field is its kind of defect. `Unsound` means that an object is stored as written, but is not
+//! valid.
 
 use super::*;
 use crate::adoption::adopt;
@@ -23,6 +27,10 @@ use std::path::PathBuf;
 use tempfile::TempDir;
 
 const MIB: u64 = 1 << 20;
+const NEAR: usize = 0;
+const FAR: usize = 1;
+/// A current time, in milliseconds, that is long after every backup.
+const DISTANT_FUTURE_MS: i64 = i64::MAX / 2;
 
 fn incarnation() -> IncarnationKey {
     IncarnationKey::new("demo", SystemId(77))
@@ -54,7 +62,7 @@ impl Fixture {
         }
         let key = dir.path().join("key");
         fs::write(&key, "0f".repeat(32)).expect("write the key file");
-        configs[1].key_file = Some(key);
+        configs[FAR].key_file = Some(key);
         let mut repositories = Vec::new();
         for config in &configs {
             repositories.push(
@@ -152,14 +160,16 @@ impl Fixture {
             .expect("verify the repository")
     }
 
+    /// Repairs `findings` from the other repository, and returns the number of repaired objects.
     async fn repair_findings(&self, repository: usize, findings: &mut [Finding]) -> u64 {
-        let sources = [self.open(0).await, self.open(1).await];
+        let sources = [self.open(NEAR).await, self.open(FAR).await];
         repair(&sources[repository], &incarnation(), &sources, findings)
             .await
             .expect("repair the repository")
     }
 }
 
+/// Returns the object key and the kind of defect of each finding.
 fn defects(report: &VerifyReport) -> Vec<(String, DefectKind)> {
     let found = report.findings.iter();
     found
@@ -258,7 +268,7 @@ async fn does_not_repair_from_different_content() {
     // original hash.
     let other = Segment::numbered(TimelineId(1), 5, MIB);
     let content = page_header::tests::segment_file(other, 77, 1);
-    fs::remove_file(fixture.path(1, &segment_key(5))).expect("delete the segment");
+    fs::remove_file(fixture.path(FAR, &segment_key(5))).expect("delete the segment");
     let file = WalFileContent::check(WalName::Segment(other), SystemId(77), content)
         .expect("the segment should be valid");
     let source = WalSource {
@@ -268,7 +278,7 @@ async fn does_not_repair_from_different_content() {
         now: String::new(),
         diverged: false,
     };
-    let archiver = fixture.repositories[1]
+    let archiver = fixture.repositories[FAR]
         .with_wal_data_key(&incarnation())
         .await
         .expect("create the WAL data key");
@@ -276,13 +286,13 @@ async fn does_not_repair_from_different_content() {
         .put_wal(&file, &source)
         .await
         .expect("archive the segment");
-    let path = fixture.path(0, &segment_key(5));
+    let path = fixture.path(NEAR, &segment_key(5));
     let mut object = fs::read(&path).expect("read the segment");
     let at = object.len() - 20;
     object[at] ^= 1;
     fs::write(&path, &object).expect("corrupt the segment");
-    let mut report = fixture.verify(0).await;
-    assert_eq!(fixture.repair_findings(0, &mut report.findings).await, 0);
+    let mut report = fixture.verify(NEAR).await;
+    assert_eq!(fixture.repair_findings(NEAR, &mut report.findings).await, 0);
     assert_eq!(
         fs::read(&path).expect("read the segment"),
         object,
@@ -306,7 +316,7 @@ async fn detects_misnamed_segment_gap_and_invalid_archive() {
     ];
     expected.sort();
     assert_eq!(defects(&report), expected);
-    assert_eq!(fixture.repair_findings(0, &mut report.findings).await, 2);
+    assert_eq!(fixture.repair_findings(NEAR, &mut report.findings).await, 2);
     assert_eq!(
         defects(&fixture.verify(0).await),
         [(incarnation().backup("b2"), DefectKind::Unsound)]
@@ -328,11 +338,11 @@ async fn repairs_objects_whose_data_key_is_lost() {
             .all(|finding| finding.wrong == DefectKind::Unreadable)
     );
     // The first pass repairs six segments and the metadata, which is needed to check the parts.
-    let first = fixture.repair_findings(1, &mut report.findings).await;
+    let first = fixture.repair_findings(FAR, &mut report.findings).await;
     assert!(first >= 7, "{first}");
-    let mut again = fixture.verify(1).await;
-    fixture.repair_findings(1, &mut again.findings).await;
-    assert_eq!(defects(&fixture.verify(1).await), []);
+    let mut again = fixture.verify(FAR).await;
+    fixture.repair_findings(FAR, &mut again.findings).await;
+    assert_eq!(defects(&fixture.verify(FAR).await), []);
 }
 
 #[tokio::test]
@@ -349,6 +359,7 @@ async fn interrupted_deletion_is_not_reported_as_damage() {
             .expect("list the data keys")
             .flatten()
     };
+    // For a backup and a dump, delete the data key and then the metadata. The parts that remain are not damage.
     for (entry, id) in [
         (incarnation().backup("b1"), "b1"),
         (incarnation().dump("dump-1"), "dump-1"),
@@ -390,10 +401,10 @@ async fn inspects_adopts_and_rekeys_repository() {
     let far = inspect(&fixture.configs[1])
         .await
         .expect("inspect the repository");
-    let ours = Secret::parse(&"0f".repeat(32)).expect("the key should parse");
-    assert_eq!(far.lines[0].keys, BTreeMap::from([(ours.id(), 2)]));
+    let old_key = Secret::parse(&"0f".repeat(32)).expect("the key should parse");
+    assert_eq!(far.lines[0].keys, BTreeMap::from([(old_key.id(), 2)]));
 
-    // Adopt the repository after its marker is lost.
+    // Adopt the repository after its marker is lost. `adopt` returns the ID, and whether it wrote a new marker.
     let id = fixture.repositories[0].id().to_owned();
     assert_eq!(
         adopt(&fixture.configs[0], None)
@@ -427,9 +438,11 @@ async fn inspects_adopts_and_rekeys_repository() {
     new_config.key_file = Some(file);
     let wrong = Secret::parse(&"2f".repeat(32)).expect("the key should parse");
     assert!(rekey(&new_config, &wrong, |_| {}).await.is_err());
-    let outcome = rekey(&new_config, &ours, |_| {}).await.expect("rotate the key");
+    let outcome = rekey(&new_config, &old_key, |_| {})
+        .await
+        .expect("rotate the key");
     assert_eq!((outcome.changed, outcome.already), (2, 0));
-    let again = rekey(&new_config, &ours, |_| {})
+    let again = rekey(&new_config, &old_key, |_| {})
         .await
         .expect("repeat the rotation");
     assert_eq!((again.changed, again.already), (0, 2));
@@ -456,7 +469,7 @@ async fn expiry_deletes_only_keys_of_expired_backups() {
         ..RetentionPolicy::default()
     };
     // All three ended at the same time, so `last` keeps them all, and a calendar rule keeps the last by ID.
-    let outcome = expire(&opened, &incarnation(), &policy, i64::MAX / 2, &[], false)
+    let outcome = expire(&opened, &incarnation(), &policy, DISTANT_FUTURE_MS, &[], false)
         .await
         .expect("run retention");
     assert_eq!(
@@ -469,9 +482,16 @@ async fn expiry_deletes_only_keys_of_expired_backups() {
         yearly: 1,
         ..policy
     };
-    let outcome = expire(&opened, &incarnation(), &yearly_policy, i64::MAX / 2, &[], false)
-        .await
-        .expect("run retention");
+    let outcome = expire(
+        &opened,
+        &incarnation(),
+        &yearly_policy,
+        DISTANT_FUTURE_MS,
+        &[],
+        false,
+    )
+    .await
+    .expect("run retention");
     assert_eq!(outcome.deleted.backups.len(), 2, "{outcome:?}");
     assert_eq!(defects(&fixture.verify(1).await), []);
     let keys = fs::read_dir(fixture.path(1, &incarnation().keys()))
@@ -491,13 +511,13 @@ async fn finishes_backup_with_metadata_in_one_repository() {
         let finish = crate::finish_backup(&fixture.repositories, &incarnation(), &ids).await;
         finish.expect("try to finish the backup").map(|entry| entry.id)
     };
-    let delete_from_second = |key: String| fs::remove_file(fixture.path(1, &key)).expect("delete the object");
+    let delete_from_far = |key: String| fs::remove_file(fixture.path(1, &key)).expect("delete the object");
     assert_eq!(
         finish().await.as_deref(),
         Some(id),
         "a backup that is finished in all repositories must be returned"
     );
-    delete_from_second(incarnation().backup(id));
+    delete_from_far(incarnation().backup(id));
     assert_eq!(finish().await.as_deref(), Some(id));
     let entry = crate::backups(&fixture.repositories[1], &incarnation())
         .await
@@ -510,7 +530,7 @@ async fn finishes_backup_with_metadata_in_one_repository() {
         [entry]
     );
     // Retention has begun to delete the backup.
-    delete_from_second(incarnation().backup(id));
+    delete_from_far(incarnation().backup(id));
     fixture.repositories[1]
         .create_json(incarnation().deletion_marker(id), crate::Kind::Mark, id, &())
         .await
@@ -520,7 +540,8 @@ async fn finishes_backup_with_metadata_in_one_repository() {
         .delete(&incarnation().deletion_marker(id))
         .await
         .expect("delete the deletion marker");
-    delete_from_second(incarnation().part(id, 1));
+    // Instead of a deletion marker, the second repository now lacks a part.
+    delete_from_far(incarnation().part(id, 1));
     assert_eq!(
         finish().await,
         None,
@@ -562,7 +583,7 @@ async fn damaged_metadata_hides_no_backup_and_blocks_expiry() {
             grace: RetentionPeriod { ms: 0 },
             ..RetentionPolicy::default()
         };
-        let expired = expire(&opened, &incarnation(), &policy, i64::MAX / 2, &[], false).await;
+        let expired = expire(&opened, &incarnation(), &policy, DISTANT_FUTURE_MS, &[], false).await;
         assert!(matches!(expired, Err(Error::Damaged { .. })), "{expired:?}");
         assert!(fixture.path(repository, &incarnation().part("b1", 0)).exists());
     }

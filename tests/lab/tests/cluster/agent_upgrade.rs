@@ -130,8 +130,8 @@ fn released_pgctl(released_dir: &Path, cluster: &Cluster, args: &[&str]) -> Resu
         .envs(cluster.secret.iter().map(|file| ("PGCTL_SECRET_FILE", file)))
         .output()
         .context("cannot run the released pgctl")?;
-    let output = String::from_utf8_lossy(&result.stderr);
-    ensure!(result.status.success(), "pgctl {}: {output}", args.join(" "));
+    let stderr = String::from_utf8_lossy(&result.stderr);
+    ensure!(result.status.success(), "pgctl {}: {stderr}", args.join(" "));
     Ok(String::from_utf8(result.stdout)?)
 }
 
@@ -184,7 +184,8 @@ async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
         false => None,
     };
 
-    // Upgrade one standby's agent, downgrade it, and upgrade it again.
+    // Upgrade one standby's agent, downgrade it, and upgrade it again. `None` stands for the current build. The cluster
+    // stays at the released feature level.
     for bin_dir in [None, Some(released_dir.as_path()), None] {
         replace_agent(&mut fixture, &first_standby, bin_dir).await?;
     }
@@ -204,6 +205,7 @@ async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
         workload::back_up(&fixture.cluster, &first_primary).await?;
     }
 
+    // Fail over with one upgraded agent, and again with two.
     lose_the_primary(&mut fixture).await?;
     replace_agent(&mut fixture, &second_standby, None).await?;
     lose_the_primary(&mut fixture).await?;
@@ -229,6 +231,7 @@ async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
         released_pgctl(&released_dir, &fixture.cluster, &["list"])?.contains(&first_primary),
         "no {first_primary}"
     );
+    // The released `pgctl` can still switch over, and the fully upgraded cluster still fails over.
     released_pgctl(&released_dir, &fixture.cluster, &["switchover", "--yes"])?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     lose_the_primary(&mut fixture).await?;
@@ -236,6 +239,7 @@ async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
     if level_rises {
         check_old_agent_is_rejected(&mut fixture, &released_dir).await?;
     }
+    // Finally, check the clients' writes, and the workload if there is one.
     let Some(workload) = workload else {
         return fixture.finish().await.map(drop);
     };
@@ -269,6 +273,7 @@ async fn check_old_agent_is_rejected(fixture: &mut Fixture, released_dir: &Path)
         },
     )
     .await?;
+    // With the current agent, the node rejoins.
     let at: Mono = node.power_off()?;
     let node = fixture.cluster.node_mut(name);
     node.pgctl_bin_dir = None;
@@ -320,6 +325,7 @@ async fn generate_released_fixtures() -> Result<()> {
         run(&fixture, "procedure pause rollout")?;
     }
     lose_the_primary(&mut fixture).await?;
+    // Add records of fencing and maintenance for a node that is a standby after the failover.
     let new_primary = fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     let standby = fixture
         .standbys

@@ -33,6 +33,7 @@ fn finding_ids(command: &str, server: &PlainServer) -> Result<BTreeSet<String>> 
 #[tokio::test]
 async fn detects_problems_only_after_they_are_introduced() -> Result<()> {
     let lab = Lab::new()?;
+    // A new server has no `doctor` findings, and only the `audit` findings of its lax test setup.
     let mut server = PlainServer::new(&lab, "checked").await?;
     ensure!(
         finding_ids("doctor", &server)?.is_empty(),
@@ -44,8 +45,9 @@ async fn detects_problems_only_after_they_are_introduced() -> Result<()> {
         ensure!(before.contains(expected), "{expected}: {before:?}");
     }
 
-    // The agent's entries on a standby cluster. The audit reads the file, so the server needs no reload.
-    let entries = [
+    // The pg_hba.conf entries that the agent writes on a standby cluster must cause no `hba-` finding. The audit reads
+    // the file, so the server needs no reload.
+    let agent_entries = [
         "replication site",
         "all site",
         "all pgctl_upgrade",
@@ -55,13 +57,16 @@ async fn detects_problems_only_after_they_are_introduced() -> Result<()> {
     .concat();
     let file = server.data_dir().join("pg_hba.conf");
     let original = std::fs::read(&file)?;
-    std::fs::write(&file, &entries)?;
-    let managed = finding_ids("audit", &server)?;
-    ensure!(!managed.iter().any(|id| id.starts_with("hba-")), "{managed:?}");
+    std::fs::write(&file, &agent_entries)?;
+    let ids_with_agent_entries = finding_ids("audit", &server)?;
+    ensure!(
+        !ids_with_agent_entries.iter().any(|id| id.starts_with("hba-")),
+        "{ids_with_agent_entries:?}"
+    );
     // `pgctl audit` recognizes the agent's fallback entry by a comment at this position. Without the comment, it
-    // reports an ordinary catch-all entry.
+    // reports an ordinary catch-all entry. Both hold with and without an entry for the role that runs schema changes.
     let rejects = "local closed all reject\nhost closed all all reject\n";
-    for (comment, rollout, expected) in [
+    for (comment, rollout_role_entry, expected) in [
         ("# fallback\n", "", "hba-fallback"),
         ("# fallback\n", "local all owner peer\n", "hba-fallback"),
         ("", "", "hba-everywhere"),
@@ -69,7 +74,7 @@ async fn detects_problems_only_after_they_are_introduced() -> Result<()> {
     ] {
         std::fs::write(
             &file,
-            format!("{entries}{comment}{rejects}{rollout}host all all all scram-sha-256\n"),
+            format!("{agent_entries}{comment}{rejects}{rollout_role_entry}host all all all scram-sha-256\n"),
         )?;
         let mut ids = finding_ids("audit", &server)?;
         ids.retain(|id| id.starts_with("hba-"));
@@ -97,11 +102,13 @@ async fn detects_problems_only_after_they_are_introduced() -> Result<()> {
             .await
             .with_context(|| statement.to_owned())?;
     }
+    // A failed concurrent build leaves an invalid index.
     let unique = sql::query(server.address, "CREATE UNIQUE INDEX CONCURRENTLY i ON t (a)").await;
     ensure!(
         unique.is_err(),
         "the unique index build should fail on duplicate rows"
     );
+    // The first entry is weak, the second is never reached, and the last is invalid.
     let hba = "host all all 10.0.0.0/8 md5\nhost all all 10.0.0.0/8 scram-sha-256\nhost all all all trust\nhost nonsense\n";
     std::fs::write(server.data_dir().join("pg_hba.conf"), hba)?;
 
@@ -148,6 +155,7 @@ async fn detects_problems_only_after_they_are_introduced() -> Result<()> {
         pgctl(&["ping", "host"])?.status.code() == Some(3),
         "ping should reject an invalid connection string"
     );
+    // `pgctl dsn parse` accepts and rejects the same connection strings as libpq.
     let parsed = pgctl(&["dsn", "parse", &address, "-o", "json"])?;
     let parsed: Value = serde_json::from_slice(&parsed.stdout)?;
     ensure!(parsed["options"]["dbname"] == "app", "{parsed}");

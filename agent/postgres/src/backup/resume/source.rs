@@ -26,7 +26,7 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// A file that fits into one chunk.
+    /// Returns the entry of a file that is known to fit into one chunk, so that its size is not needed.
     pub fn file(path: String) -> Entry {
         Entry {
             path,
@@ -56,8 +56,10 @@ pub(super) struct Checkpoint {
     pub has_checksums: bool,
 }
 
+/// A session on the server that is being copied.
 pub(super) struct Source {
     session: Session,
+    /// The prepared query that reads one chunk of a file.
     read: Statement,
 }
 
@@ -76,7 +78,8 @@ impl Source {
     pub async fn open(session: Session) -> Result<Source, PgError> {
         let settings = "SET statement_timeout = 0; SET search_path = pg_catalog";
         session.execute(ACTION, settings, SQL_TIMEOUT).await?;
-        // OFFSET makes the server read the chunk only once.
+        // The parameters are the path, offset, length and local digest. The query returns the chunk's length, and its
+        // content unless that matches the digest. OFFSET makes the server read the chunk only once.
         let sql = "SELECT length(chunk), \
                    CASE WHEN $4::bytea IS NULL THEN chunk WHEN sha256(chunk) <> $4::bytea THEN chunk END \
                    FROM (SELECT pg_read_binary_file($1::text, $2::int8, $3::int8, true) AS chunk OFFSET 0) AS file";
@@ -124,6 +127,8 @@ impl Source {
     /// Returns a WAL position that covers every change in the source's data files, and up to which its `pg_wal` has the
     /// WAL.
     pub async fn position(&self) -> Result<Position, PgError> {
+        // A primary reports its flush position, with the timeline in that WAL file's name. On a standby `flushed` is
+        // NULL, so its minimum recovery point and that point's timeline are used.
         let sql = "SELECT coalesce(flushed, min_recovery_end_lsn), pg_walfile_name(flushed), min_recovery_end_timeline \
                    FROM (SELECT CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() END AS flushed \
                    OFFSET 0) AS own, pg_control_recovery()";
@@ -176,6 +181,7 @@ impl Source {
         self.list_where("pg_wal", &condition).await
     }
 
+    /// Lists the entries of `directory` that meet the SQL `condition`. Skips files that vanish meanwhile.
     async fn list_where(&self, directory: &str, condition: &str) -> Result<Vec<Entry>, PgError> {
         let prefix = match directory {
             "" => String::new(),

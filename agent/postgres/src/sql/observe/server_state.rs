@@ -97,11 +97,13 @@ impl Observer<'_> {
     /// Returns the end of a standby's durable WAL, or `None` until it has read all WAL that was on disk at its start.
     pub(super) fn position_of(self, status: &StatusRow) -> Option<Position> {
         let pid = self.instance.process().pid()?;
+        // `caught_up` is the PID of the last postmaster that has read all of its local WAL.
         if self.memory.caught_up.load(Ordering::SeqCst) != pid {
             return None;
         }
         let lsn = status.receive.max(status.replay)?;
         let data_dir = &self.config.data_dir;
+        // Take the newest timeline from the WAL receiver, or else from the WAL files or the control file.
         let receiver_timeline = status.receiver.as_ref().and_then(|receiver| receiver.timeline);
         let timeline = match receiver_timeline {
             Some(timeline) => timeline,
@@ -111,12 +113,14 @@ impl Observer<'_> {
                     .unwrap_or(control.file.timeline)
             }
         };
-        // A copy that was started on this timeline may lack its history file. All its WAL is then on this timeline.
+        // The WAL may end on an ancestor of that timeline, which its history shows. A copy that was started on this
+        // timeline may lack the history file. All its WAL is then on this timeline.
         let timeline_at_end = self
             .instance
             .wal_files()
             .history(timeline)
             .map_or(timeline, |history| wal_files::timeline_of_end(&history, lsn));
+        // A restarted standby no longer counts an incomplete last record. That must not look like a loss of WAL.
         Some(self.instance.standby().with_partial_record(Position {
             timeline: timeline_at_end,
             lsn,

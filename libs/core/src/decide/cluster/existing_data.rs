@@ -12,6 +12,7 @@ use std::cmp::Reverse;
 const KEEP_ONE: &str = "Nothing was changed. Decide which data directory to keep. On the other nodes, stop \
                         PostgreSQL and move the data directory away.";
 
+/// An existing data directory: its node, what that node's agent observes of it, and where its WAL ends.
 struct Directory<'a> {
     node: NodeId,
     pg: &'a PgObservation,
@@ -39,20 +40,22 @@ impl Directory<'_> {
     }
 }
 
-/// Returns the node whose data directory contains the WAL of all the others; `None` if `with_data` is empty. All
+/// Returns the node whose data directory contains the WAL of all the others; `None` if no node has data. All
 /// directories must have the same system identifier.
 pub(super) fn most_advanced(
     view: &CoordinatorView<'_>,
-    with_data: &[(NodeId, &PgObservation)],
+    nodes_with_data: &[(NodeId, &PgObservation)],
 ) -> Result<Option<NodeId>, Reason> {
-    if let [(only, _)] = with_data {
+    if let [(only, _)] = nodes_with_data {
         return Ok(Some(*only));
     }
     let mut directories = Vec::new();
-    for &(node, pg) in with_data {
+    for &(node, pg) in nodes_with_data {
         let end = wal_end(&view.name(node), pg)?;
         directories.push(Directory { node, pg, end });
     }
+    // The furthest WAL wins. Ties go to a running primary, then a former primary, then a directory that no other tool
+    // set up as a standby, then a node that may be promoted automatically, and finally the lowest node ID.
     let Some(best) = directories.iter().max_by_key(|directory| {
         (
             directory.end.position(),
@@ -65,6 +68,7 @@ pub(super) fn most_advanced(
     }) else {
         return Ok(None);
     };
+    // Refuse the choice if it could lose commits of any other directory.
     for other in directories.iter().filter(|directory| directory.node != best.node) {
         // `extent` is how far the best directory's history extends along the other directory's timeline.
         let problem = match best.end.extent_on_timeline_of(&other.end) {
@@ -121,6 +125,7 @@ pub(super) fn check_recovered(
     Ok(())
 }
 
+/// Returns where the WAL of the node `name` ends, according to its running primary or else to a scan of its WAL files.
 fn wal_end(name: &str, pg: &PgObservation) -> Result<WalEnd, Reason> {
     const ID: &str = "end-of-wal-known";
     match (&pg.server, &pg.wal_scan) {

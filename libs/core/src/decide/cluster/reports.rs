@@ -1,5 +1,8 @@
-//! Updates the coordinator's memory from the nodes' status reports. It tracks where the WAL of the primary (the *lease
-//! holder*) ends, which limits the data loss of a failover, and whether a majority of the voters is reachable.
+//! Updates what the coordinator (the Raft leader's decision logic) remembers from the nodes' status reports:
+//!
+//! * Where the primary's WAL ends, which limits the data loss of a failover. The primary's node is the *lease holder*:
+//!   it keeps renewing a time-limited permission to accept writes with the voters.
+//! * When the last network outage ended, that is, when a majority of the voters became reachable again.
 
 use super::CoordinatorMemory;
 use crate::cluster::ClusterState;
@@ -41,21 +44,24 @@ impl PrimaryWalEstimate {
 }
 
 impl CoordinatorMemory {
-    /// Tracks the contact with a majority of the voters. Call it before each decision.
+    /// Updates `contact`, the time of the last contact with a majority of the voters. If that contact ends an outage,
+    /// also sets `reconnected`. Call it before each decision.
     pub fn track_contact(&mut self, me: NodeId, state: &ClusterState, reports: &ClusterView, now: MonoTime) {
         let reported = reports.reports.iter().map(|(node, (at, _))| (*node, *at));
         // `bound` holds each voter's latest reply to the coordinator's poll about the lease.
         let answered = self.bound.iter().map(|(node, (at, _))| (*node, *at));
-        let recent = reported
+        let recently_heard = reported
             .chain(answered)
             .filter(|(_, at)| now.since(*at) <= IN_CONTACT);
+        // If this node and the recently heard ones are a majority, `replace` records the contact and returns the time
+        // of the previous one. A long gap between the two was an outage.
         if state
             .voters
-            .is_majority(&recent.map(|(node, _)| node).chain([me]).collect())
+            .is_majority(&recently_heard.map(|(node, _)| node).chain([me]).collect())
             && self
                 .contact
                 .replace(now)
-                .is_some_and(|before| now.since(before) > OUTAGE)
+                .is_some_and(|previous_contact| now.since(previous_contact) > OUTAGE)
         {
             self.reconnected = Some(now);
         }
@@ -65,6 +71,7 @@ impl CoordinatorMemory {
     /// primary on another node, its failure explains the change. Any other change is treated as the end of a network
     /// outage.
     pub fn on_leader_change(&mut self, previous: NodeId, state: &ClusterState, me: NodeId, now: MonoTime) {
+        // There is a primary, and it is not the case that it was the previous leader on another node.
         if state
             .holder
             .is_some_and(|holder| holder != previous || holder == me)
@@ -75,19 +82,20 @@ impl CoordinatorMemory {
 
     /// Updates the memory from the latest reports.
     pub fn record_reports(&mut self, state: &ClusterState, reports: &ClusterView) {
-        for (at, report) in reports.reports.values() {
+        for (report_time, report) in reports.reports.values() {
             let position = report.pg.as_ref().and_then(PgObservation::position);
             // Ignore the lease holder's position if its data directory was replaced by an older copy.
-            let data = report.pg.as_ref().and_then(|pg| pg.data);
-            let is_holder_data = state.holder == Some(report.node) && state.was_granted_with(data);
+            let data_identity = report.pg.as_ref().and_then(|pg| pg.data);
+            let is_holder_data = state.holder == Some(report.node) && state.was_granted_with(data_identity);
             if is_holder_data && position.is_some() {
                 // Before its promotion, the lease holder is a standby with a position from an earlier epoch.
                 self.primary_wal.end = self.primary_wal.end.max(position);
-                self.primary_wal.reported_at = self.primary_wal.reported_at.max(Some(*at));
+                self.primary_wal.reported_at = self.primary_wal.reported_at.max(Some(*report_time));
             } else if let Some(Server::Standby(standby)) = report.pg.as_ref().map(|pg| &pg.server)
                 && let Some(receiver) = &standby.receiver
                 && let Some(position) = position.filter(|position| position.timeline == state.timeline)
             {
+                // A standby on the current timeline knows the end of WAL that its upstream announced last.
                 let lsn = position.lsn.max(receiver.latest_end);
                 self.primary_wal.end = self.primary_wal.end.max(Some(Position { lsn, ..position }));
             }
@@ -95,14 +103,14 @@ impl CoordinatorMemory {
             if report.voter.epoch == state.epoch
                 && let Some(since_renewal) = report.voter.silent_for
             {
-                let ago = u64::try_from(since_renewal.as_millis()).unwrap_or(u64::MAX);
-                let renewed = MonoTime(at.0.saturating_sub(ago));
+                let ms_since_renewal = u64::try_from(since_renewal.as_millis()).unwrap_or(u64::MAX);
+                let renewed = MonoTime(report_time.0.saturating_sub(ms_since_renewal));
                 self.primary_wal.renewed_at = self.primary_wal.renewed_at.max(Some(renewed));
             }
             // Track since when each agent has supported a higher feature level (protocol version) than the cluster
             // uses.
             if report.level > state.level {
-                self.higher_level_since.entry(report.node).or_insert(*at);
+                self.higher_level_since.entry(report.node).or_insert(*report_time);
             } else {
                 self.higher_level_since.remove(&report.node);
             }

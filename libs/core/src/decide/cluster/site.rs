@@ -23,7 +23,7 @@ pub(super) fn command(view: &CoordinatorView<'_>, site_command: SiteCommand) -> 
     }
 }
 
-/// Returns `None` unless this is a standby cluster.
+/// Appoints or keeps the standby leader. Returns `None` unless this is a standby cluster.
 pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
     let following = view.state.following.as_ref()?;
     let best = best_leader(view).filter(|node| !may_find_data(view, following, *node));
@@ -59,10 +59,11 @@ pub(super) fn ensure_leader(
 /// Returns whether `best` would copy the source cluster although a node that has not reported yet may hold a restored
 /// backup.
 fn may_find_data(view: &CoordinatorView<'_>, following: &StandbyClusterState, best: NodeId) -> bool {
-    let is_empty = server(view, best).is_some_and(|pg| pg.control.is_none());
-    let is_new = view.state.creator.is_none() && view.wall.0.abs_diff(following.since.0) < DATA_WAIT_MS;
-    is_empty
-        && is_new
+    let best_has_no_data = server(view, best).is_some_and(|pg| pg.control.is_none());
+    let cluster_is_new =
+        view.state.creator.is_none() && view.wall.0.abs_diff(following.since.0) < DATA_WAIT_MS;
+    best_has_no_data
+        && cluster_is_new
         && view
             .state
             .data_members()
@@ -76,6 +77,7 @@ fn server<'a>(view: &'a CoordinatorView<'_>, node: NodeId) -> Option<&'a PgObser
         .and_then(|report| report.pg.as_ref())
 }
 
+/// Returns the recently reported state of the node's server, if it runs as a standby.
 pub(super) fn standby<'a>(view: &'a CoordinatorView<'_>, node: NodeId) -> Option<&'a StandbyView> {
     match &server(view, node)?.server {
         Server::Standby(standby) => Some(standby),
@@ -91,7 +93,8 @@ fn eligible_nodes<'a>(view: &'a CoordinatorView<'_>) -> impl Iterator<Item = Nod
         .filter(|node| server(view, *node).is_some())
 }
 
-/// Chooses the standby leader. The current one is kept as long as it is equally able to stream.
+/// Chooses the standby leader. In order of importance, it prefers a running standby, a node with data, one that may be
+/// promoted, the current standby leader, the furthest WAL position, and the lowest node ID.
 fn best_leader(view: &CoordinatorView<'_>) -> Option<NodeId> {
     let state = &view.state;
     let rank = |node: NodeId| {
@@ -109,7 +112,8 @@ fn best_leader(view: &CoordinatorView<'_>) -> Option<NodeId> {
     eligible_nodes(view).max_by_key(|node| rank(*node))
 }
 
-/// Returns the promotable node with the most WAL. If the standby leader is down, that is another node.
+/// Returns the promotable node with the most WAL. If the standby leader is down, that is another node. Ties go to the
+/// higher priority, then the standby leader, then the lowest node ID.
 pub(super) fn most_advanced(view: &CoordinatorView<'_>) -> Option<NodeId> {
     let state = &view.state;
     let candidates = eligible_nodes(view).filter(|node| state.no_failover_reason(*node).is_none());

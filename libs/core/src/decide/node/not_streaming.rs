@@ -1,11 +1,15 @@
-//! Maps the diagnosis of a standby that does not stream to a remedy.
+//! Chooses the remedy for a standby that does not stream, from the agent's diagnosis.
 //!
-//! A standby is reinitialized only if the WAL that it needs no longer exists anywhere. A diverged one is rewound, and
-//! one with outdated binaries or settings is restarted. For every other cause the data is intact, so the agent waits
-//! and reports the cause with a hint.
+//! Local causes are checked first: settings that are too low, blocked replay, and a different major version. After
+//! that, the upstream's answer to a test connection decides.
 //!
-//! `holder` is the primary. The check IDs are released names: `wal-is-to-be-had` means that WAL is available,
-//! `replay-goes-on` that replay progresses, and `server-runs-its-programs` that the binaries are current.
+//! A standby is reinitialized only if the WAL that it needs no longer exists anywhere. One with outdated binaries or
+//! settings is restarted, and the caller rewinds a diverged one. For every other cause the data is intact, so the agent
+//! waits and reports the cause with a hint.
+//!
+//! `Reason::blocked` takes the ID of the failed check, a description and the hint. An ID states the condition that does
+//! not hold, and is a released name: `wal-is-to-be-had` means that WAL is available, `replay-goes-on` that replay
+//! progresses, and `server-runs-its-programs` that the binaries are current.
 
 use super::NodeView;
 use crate::ids::NodeId;
@@ -31,7 +35,7 @@ impl Remedy {
     }
 }
 
-/// Returns the remedy for the diagnosed cause; `None` while no cause is known.
+/// Returns the remedy for a standby whose upstream is `holder`, the primary's node; `None` while no cause is known.
 pub(super) fn remedy(view: &NodeView<'_>, holder: NodeId) -> Option<Remedy> {
     let upstream_version = view.holder.as_ref().and_then(|report| report.pg.as_ref());
     let upstream_version = upstream_version.map(|pg| pg.version_num);
@@ -79,7 +83,7 @@ pub(super) fn insufficient_settings(diagnosis: &StreamingDiagnosis) -> Option<Re
 /// Detects blocked replay. A standby requests more WAL only after it has replayed its local WAL.
 fn replay_blocker(found: &StreamingDiagnosis) -> Option<Reason> {
     let event = found.replay_wait_event.as_deref()?;
-    let (why, hint) = match event {
+    let (cause, hint) = match event {
         "RecoveryApplyDelay" => (
             "WAL replay is delayed by \"recovery_min_apply_delay\"",
             "Wait for replay to finish. To stream immediately, set the delay to 0 under \
@@ -99,11 +103,12 @@ fn replay_blocker(found: &StreamingDiagnosis) -> Option<Reason> {
         ),
         _ => return None,
     };
-    let found = format!("{why}; streaming starts only after local WAL is replayed");
+    let found = format!("{cause}; streaming starts only after local WAL is replayed");
     Some(Reason::blocked("replay-goes-on", found, hint))
 }
 
-fn version_mismatch(view: &NodeView<'_>, name: &str, upstream: Option<u32>) -> Option<Remedy> {
+fn version_mismatch(view: &NodeView<'_>, upstream_name: &str, upstream: Option<u32>) -> Option<Remedy> {
+    // Dividing a `server_version_num`, such as 150018, by 10000 gives the major version.
     let upstream = upstream? / 10_000;
     let local = view.pg.version_num / 10_000;
     // A version of 0 is unknown.
@@ -111,7 +116,7 @@ fn version_mismatch(view: &NodeView<'_>, name: &str, upstream: Option<u32>) -> O
         Remedy::Wait(Reason::blocked(
             "versions-match",
             format!(
-                "this server runs PostgreSQL {local}, but upstream \"{name}\" runs PostgreSQL {upstream}"
+                "this server runs PostgreSQL {local}, but upstream \"{upstream_name}\" runs PostgreSQL {upstream}"
             ),
             "Streaming replication requires the same major version. Give this node binaries and data of \
              the primary's version.",

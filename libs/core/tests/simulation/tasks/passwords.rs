@@ -34,6 +34,7 @@ pub struct Task {
 }
 
 impl World {
+    /// Returns a command that changes the replication and rewind passwords to a new, unique value.
     pub fn rotation_command(&mut self) -> Command {
         let request = self.next_request_id();
         let password = Secret::from(format!("password-{}", request.0));
@@ -58,13 +59,17 @@ impl World {
         })
     }
 
+    /// Returns whether `password` is that of the last `ALTER ROLE` that the node's server has replayed, or the initial
+    /// password if there is none.
     pub fn accepts_password(&self, node: usize, password: &Secret) -> bool {
         let mut changes = self.effects.roles.0.iter().rev();
         let replayed = self.nodes[node].server.position().map(|point| WalPoint {
             lsn: self.replay_lsn(node),
             ..point
         });
-        match changes.find(|(at, _)| replayed.is_some_and(|replayed| self.wal.contains(replayed, *at))) {
+        match changes
+            .find(|(altered_at, _)| replayed.is_some_and(|replayed| self.wal.contains(replayed, *altered_at)))
+        {
             Some((_, current)) => current == password,
             None => *password == Secret::default(),
         }
@@ -88,7 +93,9 @@ impl World {
         // `opening` is set while the first commit is pending, and `client_gate_epoch` once the primary accepts clients.
         let (client_gate_epoch, opening) = (agent.memory.client_gate_epoch, agent.opening.is_some());
         let task = &mut agent.tasks.passwords;
-        let changed = task
+        // There are three occasions to run `ALTER ROLE`: the password has changed, a new primary's first commit is
+        // slow, or a new primary has just begun to accept clients.
+        let password_changed = task
             .known
             .replace(wanted.clone())
             .is_some_and(|known| known != *wanted);
@@ -101,12 +108,12 @@ impl World {
         // This defect is a deliberate bug that the tests must detect.
         let first_commit_is_slow =
             first_commit_is_slow && self.plan.defect != Some(Defect::PasswordAfterFirstCommit);
-        if changed {
+        if password_changed {
             self.nodes[node].server.set_password(wanted);
         }
-        let primary = self.nodes[node].server.run == RunState::Primary;
-        if (changed || first_commit_is_slow || began_to_accept_clients)
-            && primary
+        let is_primary = self.nodes[node].server.run == RunState::Primary;
+        if (password_changed || first_commit_is_slow || began_to_accept_clients)
+            && is_primary
             && !self.accepts_password(node, wanted)
         {
             self.coverage.count("a primary changed the replication password");
@@ -115,6 +122,7 @@ impl World {
         }
     }
 
+    /// Returns whether the primary accepts the current password, and every server has it in its configuration.
     pub(super) fn passwords_are_applied(&self) -> bool {
         let state = self.raft.newest();
         let wanted = &state.secrets.replication_password;

@@ -14,6 +14,7 @@ use agent_core::ids::RequestId;
 /// The agent's file `restored-in-place.json`, which records the restore in progress on its node.
 #[derive(Debug, Clone)]
 pub struct RestoreMark {
+    /// The restore's ID, round and backup, and whether its files are complete.
     pub data: RestoredData,
     /// The data directory from before the restore.
     aside: Option<Data>,
@@ -25,12 +26,13 @@ impl World {
         self.nodes[node].disk.restore = mark;
     }
 
+    /// Stops the server, sets its data directory aside, and records that restore `id` is in progress.
     pub fn begin_restore(&mut self, node: usize, id: &RequestId, round: u32, target: &RestoreTarget) {
         self.kill_server(node);
         let current = self.nodes[node].server.data.take();
-        let before = self.nodes[node].disk.restore.take();
+        let earlier_mark = self.nodes[node].disk.restore.take();
         // In a later round of the same restore, the data directory from before the first round stays set aside.
-        let aside = before
+        let aside = earlier_mark
             .filter(|mark| mark.data.id == *id)
             .map_or(current, |mark| mark.aside);
         self.lost_data.extend(current.map(|data| (node, data)));
@@ -47,6 +49,7 @@ impl World {
         self.forget_lineage(node);
     }
 
+    /// Installs the backup as the node's new data directory, and marks it as ready for recovery.
     pub fn finish_restore(&mut self, node: usize) {
         let mut mark = self.nodes[node]
             .disk
@@ -60,6 +63,7 @@ impl World {
         self.set_restore_mark(node, Some(mark));
     }
 
+    /// Puts the data directory from before the restore back.
     pub fn revert_restore(&mut self, node: usize) {
         if let Some(mark) = self.nodes[node].disk.restore.take() {
             self.nodes[node].server.data = mark.aside;
@@ -67,6 +71,7 @@ impl World {
         self.set_restore_mark(node, None);
     }
 
+    /// Ends the restore and discards the data directory from before it.
     pub fn keep_restored(&mut self, node: usize) {
         self.set_restore_mark(node, None);
     }
@@ -86,6 +91,7 @@ impl World {
         mark.is_none_or(|mark| mark.data.may_report_position(&self.state(node)))
     }
 
+    /// Returns the end of the backup that `target` names, if that backup exists.
     pub fn recovery_target(&self, target: &RestoreTarget) -> Option<WalPoint> {
         Some(self.restored(target.backup.as_ref()?)?.position)
     }
