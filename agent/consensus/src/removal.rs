@@ -33,14 +33,16 @@ pub(super) async fn remove_as_leader(
     node: &Node,
     request: RequestId,
     leaving: NodeId,
-    deadline: Duration,
+    time_limit: Duration,
 ) -> Result<(), ProposalFailure> {
     let command = Command::RemoveMember {
         request,
         node: leaving,
         at: wall_time(),
     };
-    leave_group_then(node, leaving, command, deadline).await.map(drop)
+    leave_group_then(node, leaving, command, time_limit)
+        .await
+        .map(drop)
 }
 
 /// Revokes the vote of `leaving`, waits until the lease no longer needs it, and proposes `command`, which deletes the
@@ -49,18 +51,18 @@ pub(super) async fn leave_group_then(
     node: &Node,
     leaving: NodeId,
     command: Command,
-    deadline: Duration,
+    time_limit: Duration,
 ) -> Result<Applied, ProposalFailure> {
-    let until = Instant::now() + deadline;
-    let _changing = tokio::time::timeout(deadline, node.membership.lock())
+    let expires_at = Instant::now() + time_limit;
+    let _membership_lock = tokio::time::timeout(time_limit, node.membership.lock())
         .await
         .map_err(|_| ProposalFailure::NotLeader {
             leader: Some(node.id()),
             detail: "another membership change is in progress".to_owned(),
         })?;
     require_leadership(node)?;
-    let before = node.view.state();
-    let responding = responding(node, &before).await;
+    let initial_state = node.view.state();
+    let responding = responding(node, &initial_state).await;
     loop {
         let metrics = node.metrics();
         let state = node.view.state();
@@ -69,6 +71,8 @@ pub(super) async fn leave_group_then(
             .clone()
             .apply(&command)
             .map_err(ProposalFailure::Rejected)?;
+        // Raft's membership is still changing if its latest entry is not applied, or if it is a joint configuration,
+        // which has both the old and the new set of voters.
         let group = &metrics.membership_config;
         let is_applied = *group.log_id() <= metrics.last_applied;
         if !is_applied || group.membership().get_joint_config().len() > 1 {
@@ -86,7 +90,7 @@ pub(super) async fn leave_group_then(
                 tracing::info!(node = %leaving, name = state.name_of(leaving), "revoking the node's Raft vote");
                 change(node, &metrics, ChangeMembers::RemoveVoters([leaving.0].into())).await?;
             }
-            RemovalStep::AwaitLease if Instant::now() + REPLY_MARGIN >= until => {
+            RemovalStep::AwaitLease if Instant::now() + REPLY_MARGIN >= expires_at => {
                 return Err(ProposalFailure::conflict(
                     "voters-unsettled",
                     format!(
@@ -101,8 +105,8 @@ pub(super) async fn leave_group_then(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let applied = node.propose_here(command, deadline).await?;
-    if let Some(member) = before
+    let applied = node.propose_here(command, time_limit).await?;
+    if let Some(member) = initial_state
         .members
         .get(&leaving)
         .filter(|_| responding.contains(&leaving))
@@ -116,7 +120,7 @@ pub(super) async fn leave_group_then(
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let remaining = until.saturating_duration_since(Instant::now() + REPLY_MARGIN);
+        let remaining = expires_at.saturating_duration_since(Instant::now() + REPLY_MARGIN);
         drop(tokio::time::timeout(NOTIFY_TIMEOUT.min(remaining), notified).await);
     }
     Ok(applied)
@@ -139,6 +143,7 @@ async fn ask_members(node: &Node, state: &ClusterState) -> Vec<HelloReply> {
     replies.into_iter().flatten().collect()
 }
 
+/// Returns this node and the members that answer a request now.
 async fn responding(node: &Node, state: &ClusterState) -> BTreeSet<NodeId> {
     let replies = ask_members(node, state).await;
     let others = replies.iter().map(|reply| NodeId(reply.node_id));
@@ -170,13 +175,14 @@ pub(super) async fn watch_own_membership(node: Arc<Node>, state_dir: PathBuf) {
         return mark_removed(&node);
     }
     let me = node.id();
-    let mut is_first = true;
+    let mut is_first_check = true;
     loop {
         if node.shutting_down.load(Ordering::SeqCst) || node.stopped().is_some() {
             return;
         }
         let state = node.view.state();
-        let replies = match is_first || !node.is_in_contact() {
+        // Ask at startup, and whenever there is no contact to a Raft leader.
+        let replies = match is_first_check || !node.is_in_contact() {
             true => ask_members(&node, &state).await,
             false => Vec::new(),
         };
@@ -190,8 +196,10 @@ pub(super) async fn watch_own_membership(node: Arc<Node>, state_dir: PathBuf) {
             tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }
-        is_first = false;
+        is_first_check = false;
         node.own_membership.send_replace(Membership::Member);
+        // Wait for the next check, or until the replicated state shows the removal. `Ok(false)` means that the state
+        // channel has closed.
         let mut states = node.view.watch();
         let removed = async { states.wait_for(|state| state.was_removed(me)).await.is_ok() };
         if tokio::time::timeout(MEMBERSHIP_CHECK_INTERVAL, removed).await == Ok(false) {

@@ -142,7 +142,8 @@ pub(super) async fn execute(
     };
     let rows_at_start = entry.rows;
     let mut confirm_session = job.agent_session().await?;
-    let mut size = INITIAL_BATCH_ROWS;
+    let mut batch_rows = INITIAL_BATCH_ROWS;
+    // How long the previous batch waited for the synchronous standbys. A long wait throttles the next batch.
     let mut commit_ms = 0;
     let Some(bound) = entry.bound.clone() else {
         worker.rows(&ledger::mark_complete_sql(job, number)).await?;
@@ -153,14 +154,16 @@ pub(super) async fn execute(
         job.ensure_running()?;
         wait_for_low_load(job, agent, key.oid, commit_ms).await?;
         let started = Instant::now();
-        let batch = run_batch(job, number, &worker, &key, spec, &entry, &bound, size);
+        let batch = run_batch(job, number, &worker, &key, spec, &entry, &bound, batch_rows);
+        // Run the batch, and measure the longest time for which it blocks another session.
         let (outcome, stall) = lock_monitor::measure_stall(agent, worker.pid, batch).await;
         report.stall_ms = report.stall_ms.max(stall);
-        let (update_ms, round_trip_ms);
+        let (update_ms, ledger_update_ms);
         match outcome? {
             BatchOutcome::Locked => {
+                // Retry with half as many rows, after a random pause that grows over the first five tries.
                 report.tries += 1;
-                size = (size / 2).max(MIN_BATCH_ROWS);
+                batch_rows = (batch_rows / 2).max(MIN_BATCH_ROWS);
                 let pause = retry_delay_ms(report.tries.min(5), rand::random_range(0..1000));
                 tokio::time::sleep(Duration::from_millis(pause)).await;
                 continue;
@@ -174,21 +177,23 @@ pub(super) async fn execute(
                     spec.table
                 )));
             }
-            BatchOutcome::Done(after, spent) => {
-                entry = after;
-                (update_ms, round_trip_ms) = spent;
+            BatchOutcome::Done(new_entry, durations_ms) => {
+                entry = new_entry;
+                (update_ms, ledger_update_ms) = durations_ms;
             }
         }
+        // Record how long the batch held its locks, and size the next batch for the plan's target duration.
         report.held_ms = report.held_ms.max(elapsed_ms(started));
-        size = next_batch_size(size, update_ms, round_trip_ms, &job.rollout.plan.limits);
+        batch_rows = next_batch_size(batch_rows, update_ms, ledger_update_ms, &job.rollout.plan.limits);
         // The batch committed only locally. Now wait for the synchronous standbys, without holding its row locks.
         let confirm_started = Instant::now();
         ledger::confirm(&mut confirm_session, job, number).await?;
         commit_ms = elapsed_ms(confirm_started);
+        // Publish the progress, the rate since this backfill started or resumed, and the remaining time.
         let stall_ms = report.stall_ms;
         job.update_status(|status| {
             status.activity = "backfilling";
-            status.detail = format!("{size} rows per batch");
+            status.detail = format!("{batch_rows} rows per batch");
             status.stall_ms = stall_ms;
             status.rows = entry.rows;
             status.rows_total = key.estimated_rows.max(entry.rows);
@@ -321,13 +326,13 @@ async fn run_batch(
         Ok((done, "COMMIT".to_owned()))
     };
     match attempt.await {
-        Ok((run_batch, commit)) => {
-            if !commit.is_empty() {
+        Ok((outcome, closing_sql)) => {
+            if !closing_sql.is_empty() {
                 // Do not commit if this node is no longer the primary of the same epoch.
                 job.ensure_still_primary()?;
-                worker.run(&commit).await?;
+                worker.run(&closing_sql).await?;
             }
-            Ok(run_batch)
+            Ok(outcome)
         }
         Err::<_, agent_ports::SqlError>(error) => match classify_sqlstate(error.code.as_deref()) {
             SqlErrorClass::LockUnavailable => {

@@ -1,9 +1,9 @@
-//! Builds a `NodeConfig` from the raw values of `node.toml` and the environment: validates each value, then the
-//! constraints between values.
+//! Builds and validates a `NodeConfig` from the raw values of `node.toml` and the environment.
 //!
-//! Most functions here read the section or key that they are named after. They record each problem in the `Reader` and
+//! Most functions read the section or key that they are named after. They record each problem in the `Reader` and
 //! continue, so that the operator sees all problems at once. `None` means that a value is absent, or that a problem was
-//! recorded. A *witness* is a member without PostgreSQL.
+//! recorded. `path(reader, key, true)` reads a required path, and `false` makes it optional. `listen` is the address to
+//! bind, and `advertise` the one at which others reach it. A *witness* is a member without PostgreSQL.
 
 use super::model::{Cluster, ClusterMember, Listener, Log, LogFormat, Node, NodeConfig, Postgres, Security};
 use super::reader::{Reader, scalar};
@@ -363,8 +363,8 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
     let hba = hba(reader);
     let parameters = reader.table("postgres.parameters");
     for (name, value) in &parameters {
-        let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.');
-        if name.is_empty() || !name.chars().all(plain) {
+        let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.');
+        if name.is_empty() || !name.chars().all(is_name_char) {
             reader.add_problem("postgres.parameters", format!("invalid parameter name {name:?}"));
         }
         if value.contains(['\n', '\r', '\0']) {
@@ -401,13 +401,13 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
 fn tablespace_map(reader: &mut Reader) -> BTreeMap<PathBuf, PathBuf> {
     let mut map = BTreeMap::new();
     for (from, to) in reader.table("postgres.tablespace_map") {
-        let plain = |text: &str| -> Option<PathBuf> {
+        let safe_path = |text: &str| -> Option<PathBuf> {
             let path: PathBuf = Path::new(text).components().collect();
             let is_unsafe = text.contains(['\n', '\r', '\0'])
                 || path.components().any(|part| part == Component::ParentDir);
             (path.is_absolute() && path.file_name().is_some() && !is_unsafe).then_some(path)
         };
-        match (plain(&from), plain(&to)) {
+        match (safe_path(&from), safe_path(&to)) {
             (Some(from), Some(to)) => {
                 map.insert(from, to);
             }
@@ -436,7 +436,7 @@ fn hba(reader: &mut Reader) -> Vec<String> {
             _ => "",
         };
         let kind = text.split_whitespace().next().unwrap_or_default();
-        let is_known = [
+        let is_known_type = [
             "local",
             "host",
             "hostssl",
@@ -445,8 +445,11 @@ fn hba(reader: &mut Reader) -> Vec<String> {
             "hostnogssenc",
         ]
         .contains(&kind);
-        let fields = text.split_whitespace().count();
-        if text.contains(['\n', '\r']) || !(is_known || text.starts_with('#')) || (is_known && fields < 4) {
+        let field_count = text.split_whitespace().count();
+        if text.contains(['\n', '\r'])
+            || !(is_known_type || text.starts_with('#'))
+            || (is_known_type && field_count < 4)
+        {
             let position = index + 1;
             let text = agent_core::redact::text(text);
             reader.add_problem(
@@ -511,8 +514,8 @@ fn bootstrap(reader: &mut Reader) -> Settings {
 
 fn log(reader: &mut Reader) -> Option<Log> {
     let level = reader.text("log.level").unwrap_or_else(|| "info".to_owned());
-    let directives = level.contains('=') && tracing_subscriber::EnvFilter::try_new(&level).is_ok();
-    if !directives && !["error", "warn", "info", "debug", "trace"].contains(&level.as_str()) {
+    let is_filter_expression = level.contains('=') && tracing_subscriber::EnvFilter::try_new(&level).is_ok();
+    if !is_filter_expression && !["error", "warn", "info", "debug", "trace"].contains(&level.as_str()) {
         reader.reject_value("log.level");
     }
     let format = match reader.text("log.format").as_deref() {

@@ -49,6 +49,7 @@ pub(super) async fn promote(
         server.fencer.kill_server(grant.epoch()).await;
         return Err(error.into());
     }
+    // The server's configuration counts as unknown until the new one has been applied.
     applied.conf = None;
     let primary_conf = server_conf(&conf);
     let promoting = async {
@@ -66,6 +67,8 @@ pub(super) async fn promote(
             .promotion()
             .begin_promotion(grant.timeline())
             .await?;
+        // Apply the primary's configuration during the promotion. The outer `Ok` keeps its failure from canceling the
+        // promotion.
         let configuring = async { Ok(server.instance.reloader().reconfigure(&primary_conf).await) };
         tokio::try_join!(
             server
@@ -88,7 +91,7 @@ pub(super) async fn promote(
                 // The node loop applies the configuration in its next iteration.
                 Err(error) => tracing::warn!(%error, "could not apply the new primary's configuration yet"),
             }
-            // The data now defines this epoch's timeline history, so the earlier data state is obsolete.
+            // The data now defines this epoch's timeline history. Record that, and that it is not broken (`false`).
             node.set_data_state(Some(grant.epoch()), false).await?;
             // A promotion completes an in-place restore. If this fails, the node loop retries it.
             if let Err(error) = restore::keep_restored_data(node).await {
@@ -125,13 +128,13 @@ async fn reconcile_slots(node: &Arc<Node>, server: &ManagedServer, state: &Clust
         let served = previous.opened_at.is_some() && rule.data.get(&previous.holder) == Some(&pg.data?);
         served.then_some((pg.slot_names.as_ref()?, node.clock.now().since(*at)))
     };
-    let Some((names, age)) = last_report() else {
+    let Some((previous_slots, age)) = last_report() else {
         return;
     };
     if let Err(error) = server
         .instance
         .logical_slots()
-        .drop_slot_copies_except(names, age)
+        .drop_slot_copies_except(previous_slots, age)
         .await
     {
         tracing::warn!(%error, "could not drop the copies of deleted logical replication slots");
@@ -147,7 +150,11 @@ async fn reconcile_slots(node: &Arc<Node>, server: &ManagedServer, state: &Clust
     let is_lost = |name: &&String| {
         !is_internal(name) && local_slots.is_some_and(|local_slots| !local_slots.contains(name))
     };
-    let lost: Vec<&str> = names.iter().filter(is_lost).map(String::as_str).collect();
+    let lost: Vec<&str> = previous_slots
+        .iter()
+        .filter(is_lost)
+        .map(String::as_str)
+        .collect();
     if !lost.is_empty() {
         let text = format!(
             "promoted without these replication slots of the previous primary: {}",
@@ -191,6 +198,7 @@ async fn set_passwords_if_slow(server: &ManagedServer) -> Infallible {
 pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), TaskError> {
     let server = server_of(&node)?;
     let state = node.consensus.state();
+    // A cluster's first epoch begins with a newly created database, or with the adoption of an existing one.
     let is_bootstrap = state
         .history
         .back()
@@ -199,7 +207,8 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), TaskE
         // An adopted server skips the promotion, which is what normally opens the kernel lease.
         node.lease.open_kernel_lease().await?;
     }
-    // After an agent restart the roles exist, and a catalog lock could block this login.
+    // `state.promotion` is set once a write of this epoch has been acknowledged, so finding it set here means that the
+    // agent has restarted. The roles then exist, and a catalog lock could block this login.
     let needs_roles = is_bootstrap && state.promotion.is_none();
     if needs_roles {
         server.instance.roles().ensure_roles().await?;
@@ -218,6 +227,7 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), TaskE
     node.wake_loop.notify_one();
     node.report_now.notify_one();
     tracing::info!(%epoch, %lsn, "accepting writes: the first commit of this epoch was acknowledged");
+    // Record in the Raft log that this epoch accepts writes.
     let open = Command::OpenClientGate {
         epoch,
         timeline: state.timeline,

@@ -1,8 +1,12 @@
-//! The offline method of a major upgrade, with `pg_upgrade`. It runs on the primary's node, before and after the server
-//! stops, and converts that node's data directory. A `Successor` describes the new version's binaries and directories.
+//! The offline method of a major upgrade, with `pg_upgrade`. It runs on the primary's node and converts that node's
+//! data directory. A `Successor` describes the new version's binaries and directories. The steps are:
 //!
-//! The new cluster's agents run from the start, without a data directory. The one on this node receives the converted
-//! directory once it is complete.
+//! * `prepare_pg_upgrade` initializes the new data directory and checks compatibility.
+//! * `stop_if_requested` begins to stop the old server once the operator requests the cutover.
+//! * `convert` runs `pg_upgrade`.
+//! * `activate_new_cluster` hands the converted directory to the new cluster's agent on this node.
+//!
+//! The new cluster's agents run from the start, without a data directory.
 
 use super::cutover::reconcile::Difference;
 use super::error::UpgradeError;
@@ -29,16 +33,19 @@ impl super::Upgrades {
 }
 
 const REPORT_POLL: Duration = Duration::from_millis(10);
+/// How long to wait for this upgrade to own the new directories, or for a standby to report the shutdown checkpoint.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a running or stopped standby has WAL beyond the start of `primary`'s last checkpoint record.
 fn has_checkpoint_of(standby: &PgObservation, primary: &ControlFile) -> bool {
-    let reached = match (&standby.server, standby.control) {
+    let timeline_and_lsn = match (&standby.server, standby.control) {
         (Server::Standby(running), _) => (running.position.timeline, running.position.lsn),
         (_, Some(control)) => (control.min_recovery_timeline, control.min_recovery),
         (_, None) => return false,
     };
-    standby.diverged.is_none() && reached.0 == primary.timeline && reached.1 > primary.checkpoint
+    standby.diverged.is_none()
+        && timeline_and_lsn.0 == primary.timeline
+        && timeline_and_lsn.1 > primary.checkpoint
 }
 
 impl UpgradeExecutor<'_> {
@@ -89,9 +96,11 @@ impl UpgradeExecutor<'_> {
         if self.upgrade.pending_request != Some(UpgradeRequest::Cutover) {
             return Ok(());
         }
-        let ready = async {
+        let final_checks = async {
             self.require_no_rollout()?;
             let cluster = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
+            // Collect the problems that the operator must have accepted with `--accept`. The first are the obstacles to
+            // forwarding the old ports, if they block this upgrade.
             let (_, obstacles) = self.decide_on_forwarding().await?;
             let mut differences = self.classify_obstacles(obstacles).0;
             // Skip this check while some agents are too old for `--accept`, because the operator could not accept its
@@ -105,24 +114,27 @@ impl UpgradeExecutor<'_> {
                 .iter()
                 .find(|it| it.name == self.upgrades.file.config.node.name);
             let local_member = local_member.ok_or(UpgradeError::NotInNewCluster)?;
+            // Send this cluster's newest state to the new cluster, and wait until it is committed there.
             self.confirm_inheritance(&local_member.peer).await?;
             self.check_compatibility(&successor).await?;
-            // A checkpoint now shortens the shutdown, during which clients wait.
             let session = self.local_session().await?;
+            // `Swap` moves the files out of the old data directory, so a standby must hold a copy.
             if successor.transfer == TransferMode::Swap {
                 let standbys = session.rows(SYNC_STANDBYS_SQL).await?;
                 if standbys.is_empty() {
                     return Err(UpgradeError::NoStandbyForSwap);
                 }
             }
+            // A checkpoint now shortens the shutdown, during which clients wait.
             Ok(session.rows("CHECKPOINT").await?)
         };
-        match ready.await {
+        match final_checks.await {
             Ok(_) => self
                 .begin_switch(UpgradePhase::Stopping, self.server.clients().tcp_backends())
                 .await
                 .map(drop),
             Err(why) => {
+                // `true` drops the operator's cutover request.
                 self.set_status(&format!("could not start the cutover: {why}"), true, None)
                     .await;
                 Ok(())
@@ -191,6 +203,7 @@ impl UpgradeExecutor<'_> {
                 Err(UpgradeError::ConversionInterrupted)
             }
         };
+        // On success, the new cluster takes over. Otherwise, discard its directory and build it again.
         let Err(why) = result else {
             return self.advance_to(UpgradePhase::Switched).await;
         };
@@ -233,12 +246,14 @@ impl UpgradeExecutor<'_> {
             return Ok(false);
         };
         self.release_poolers(self.upgrade);
+        // Record, once, how many milliseconds clients had to wait since the old server stopped.
         if self.upgrade.pause_ms.is_none()
             && let Some(since) = self.upgrade.stopped_at
         {
             self.set_status("", false, Some(stamp().0.saturating_sub(since.0)))
                 .await;
         }
+        // If the new primary is on this node, update its extensions and statistics.
         let port = self.upgrades.file.socket(self.upgrade).map(|(_, port)| port);
         if let Some(port) =
             port.filter(|_| primary.name == self.state.name_of(self.upgrades.consensus.node_id()))

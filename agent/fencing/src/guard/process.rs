@@ -151,11 +151,11 @@ impl Guard<'_> {
     /// Runs one iteration. Returns `false` if the guard should exit.
     fn run_once(&mut self) -> bool {
         self.freeze_if_due();
-        let due = self.watch.kill_due((self.hooks.now)());
-        let pausing = self
+        let epoch_to_kill = self.watch.kill_due((self.hooks.now)());
+        let is_waiting_to_retry = self
             .failed_kill
             .is_some_and(|(since, pause)| since.elapsed() < pause);
-        if let Some(epoch) = due.filter(|_| !pausing) {
+        if let Some(epoch) = epoch_to_kill.filter(|_| !is_waiting_to_retry) {
             self.kill_server(epoch);
         }
         let is_idle = self.agents.is_empty() && self.watch.armed().is_none();
@@ -173,6 +173,7 @@ impl Guard<'_> {
             (None, _) => IDLE_TIMEOUT,
         };
         let ready = wait_for(&self.listener, &self.agents, wait);
+        // Accept a new agent if the listener is ready. Then serve the readable agents, and keep those still connected.
         if ready.first() == Some(&true)
             && let Ok((agent, _)) = self.listener.accept()
             && agent.set_nonblocking(true).is_ok()
@@ -214,6 +215,7 @@ impl Guard<'_> {
             if frame == Frame::Retire {
                 return ReadOutcome::Retire;
             }
+            // Before arming for a new epoch, locate the server's processes again.
             if let Frame::Arm { epoch, .. } = frame
                 && self.watch.armed().is_none_or(|(armed, _)| armed != epoch)
             {
@@ -221,6 +223,7 @@ impl Guard<'_> {
             }
             let now = (self.hooks.now)();
             match frame {
+                // Set the deadline. `arm` returns whether a frozen server may be thawed.
                 Frame::Arm { epoch, until } => {
                     let was_frozen = self.watch.is_frozen();
                     if self.watch.arm(epoch, until, now) {
@@ -233,11 +236,14 @@ impl Guard<'_> {
                         }
                     }
                 }
+                // A deferral requires a working freezer. A `kill_at` in the past only cancels a deferral, and needs
+                // none.
                 Frame::Defer { epoch, kill_at }
                     if now.any_reached(kill_at) || self.hooks.freezer.is_available() =>
                 {
                     self.watch.defer(epoch, kill_at, now);
                 }
+                // The agent reports that the server has stopped.
                 Frame::Disarm { epoch } => {
                     self.failed_kill = None;
                     let was_frozen = self.watch.is_frozen();

@@ -44,10 +44,12 @@ impl Standby<'_> {
         if self.instance.process().pid().is_none() {
             return Err(PgError::NotRunning { action });
         }
+        // Discard what was learned from the primary about its logical slots.
         self.instance.slot_copies().reset();
         self.instance.reloader().reconfigure(conf).await?;
         self.stop_restore_command().await;
         let begun = Instant::now();
+        // Poll until the WAL receiver has stayed absent for `RECEIVER_GONE_FOR`, and signal it if it lingers.
         let mut gone_since: Option<Instant> = None;
         loop {
             let status = self
@@ -83,6 +85,7 @@ impl Standby<'_> {
 
     /// Returns the shells in which the startup process is running the operator's `restore_command`.
     fn restore_shells(self) -> Vec<Process> {
+        // With `wal_commands`, the server runs pgctl's own `restore_command` instead of the operator's.
         let postmaster = self
             .instance
             .process()
@@ -119,11 +122,13 @@ impl Standby<'_> {
     }
 
     /// Returns the end of WAL, after waiting for the server to read all the WAL on its disk.
-    async fn caught_up_position(self, deadline: Duration) -> Result<Position, PgError> {
+    async fn caught_up_position(self, time_limit: Duration) -> Result<Position, PgError> {
         let begun = Instant::now();
         loop {
             match self.instance.observer().standby_wal_end().await {
-                Err(PgError::Deadline { .. }) if begun.elapsed() < deadline => tokio::time::sleep(POLL).await,
+                Err(PgError::Deadline { .. }) if begun.elapsed() < time_limit => {
+                    tokio::time::sleep(POLL).await
+                }
                 answer => return answer,
             }
         }

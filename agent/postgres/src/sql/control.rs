@@ -14,7 +14,8 @@ use tokio::sync::oneshot;
 use tokio_postgres::Statement;
 use tokio_postgres::error::SqlState;
 
-/// A session that waited for a lock indefinitely could block WAL replay with its snapshot.
+/// The settings of every control session. The lock timeout is needed because a session that waited for a lock
+/// indefinitely could block WAL replay with its snapshot.
 const SESSION_SETTINGS: [&str; 3] = [
     "lock_timeout=500ms",
     "synchronous_commit=local",
@@ -61,8 +62,10 @@ impl PersistentSession {
         let mut session_slot = Arc::clone(&self.connected).lock_owned().await;
         let (sender, receiver) = oneshot::channel();
         let (this, instance) = (self.clone(), instance.clone());
+        // A separate task does the work, so that it continues if the caller times out.
         tokio::spawn(async move {
             let result = match this.connect(&instance, &mut session_slot).await {
+                // The caller gave up during the login, so skip the operation.
                 Ok(_) if sender.is_closed() => {
                     if this.single_use {
                         *session_slot = None;
@@ -199,6 +202,7 @@ impl ControlSessions {
                 .is_some()
         {
             tokio::spawn(async move {
+                // The session is closed. Holding its lock during the pause keeps others from logging in again.
                 tokio::time::sleep(TEMPLATE_PAUSE).await;
                 drop(slot);
             });

@@ -35,22 +35,27 @@ struct Ports<'a> {
 }
 
 impl Ports<'_> {
-    /// Builds redirects from each port minus each of `offsets`, to that port plus `up`.
-    fn redirects(&self, offsets: &[u16], up: u16) -> Vec<Redirect> {
-        let redirect = |address: SocketAddr, down: u16| {
+    /// Builds redirects from each port minus each of `offsets`, to that port plus `target_offset`.
+    fn redirects(&self, offsets: &[u16], target_offset: u16) -> Vec<Redirect> {
+        let redirect = |address: SocketAddr, source_offset: u16| {
             Some(Redirect {
-                from: SocketAddr::new(address.ip(), address.port().checked_sub(down)?),
-                to: address.port().checked_add(up)?,
+                from: SocketAddr::new(address.ip(), address.port().checked_sub(source_offset)?),
+                to: address.port().checked_add(target_offset)?,
             })
         };
         let address = self.postgres.into_iter().chain([self.http]);
         address
-            .flat_map(|address| offsets.iter().filter_map(move |down| redirect(address, *down)))
+            .flat_map(|address| {
+                offsets
+                    .iter()
+                    .filter_map(move |source_offset| redirect(address, *source_offset))
+            })
             .collect()
     }
 
     /// Returns the redirects to this cluster from the ports of the clusters that it replaced.
     fn inherited(&self, state: &ClusterState) -> Vec<Redirect> {
+        // The `predecessor` is the cluster that this one replaced. `refused` is set while this cluster rejects clients.
         let is_wanted = state.predecessor.as_ref().is_some_and(|it| it.forwards_ports);
         match is_wanted && state.clients.refused.is_none() {
             true => self.redirects(self.offsets, 0),
@@ -60,6 +65,7 @@ impl Ports<'_> {
 
     /// Returns the redirects to the new cluster of an upgrade, while that cluster serves clients.
     fn to_new_cluster(&self, upgrade: &Upgrade) -> Vec<Redirect> {
+        // The offset 0 adds this cluster's own ports to those of the earlier clusters.
         match upgrade.forwards_ports && upgrade.new_cluster_admission().refused.is_none() {
             true => self.redirects(&[&[0], self.offsets].concat(), upgrade.port_offset),
             false => Vec::new(),
@@ -120,7 +126,7 @@ impl RedirectTable {
 pub async fn forward_ports(
     file: NodeFile,
     consensus: Arc<dyn Consensus>,
-    report: impl Fn(Option<String>),
+    report_error: impl Fn(Option<String>),
     mut stop: watch::Receiver<bool>,
 ) {
     let config = &file.config;
@@ -135,12 +141,14 @@ pub async fn forward_ports(
     let mut states = consensus.watch();
     loop {
         let state = states.borrow_and_update().clone();
+        // First update the redirects from earlier clusters to this one.
         let mut result = own_table.set(ports.inherited(&state)).await;
         let upgrade = state
             .upgrade
             .as_ref()
             .filter(|it| it.phase != UpgradePhase::Aborting);
         let state_dir = upgrade.map(|upgrade| file.paths(upgrade.to).state_dir);
+        // Clear the table of an upgrade that has ended or was aborted.
         if let Some(mut table) = successor_table.take_if(|it| Some(&it.state_dir) != state_dir.as_ref()) {
             result = result.and(table.set(Vec::new()).await);
         }
@@ -150,13 +158,18 @@ pub async fn forward_ports(
                 .bypass(upgrade)
                 .filter(|it| TcpListener::bind(it.from).is_ok());
             let wanted = bypass.into_iter().chain(ports.to_new_cluster(upgrade)).collect();
-            let set = successor_table
+            let successor_result = successor_table
                 .get_or_insert_with(|| RedirectTable::new(state_dir))
                 .set(wanted)
                 .await;
-            result = result.and(if upgrade.forwards_ports { set } else { Ok(()) });
+            // A failure matters only if this upgrade is going to forward the ports.
+            result = result.and(if upgrade.forwards_ports {
+                successor_result
+            } else {
+                Ok(())
+            });
         }
-        report(
+        report_error(
             result
                 .err()
                 .map(|error| format!("could not forward the old cluster's ports: {error}")),
@@ -176,7 +189,8 @@ async fn is_reachable(host: &str, port: Option<u16>) -> bool {
 }
 
 impl UpgradeExecutor<'_> {
-    /// Decides and records whether the coming cutover forwards the ports. Returns the reasons against it.
+    /// Decides and records whether the coming cutover forwards the ports. Returns that decision, and the obstacles to
+    /// forwarding. Each `Difference` is a named problem to report to the operator.
     pub(in crate::upgrade) async fn decide_on_forwarding(
         &self,
     ) -> Result<(bool, Vec<Difference>), UpgradeError> {
@@ -215,6 +229,7 @@ impl UpgradeExecutor<'_> {
             };
             // A server that is down proves nothing.
             if !works && is_reachable(host, Some(port)).await {
+                // The bypass port lies two offsets above the old port, beyond the new server's port.
                 let detail = format!(
                     "needs port {} to be unused and open, and NAT support in nf_tables",
                     u32::from(port) + 2 * u32::from(self.upgrade.port_offset)

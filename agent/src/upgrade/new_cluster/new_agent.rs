@@ -62,7 +62,7 @@ impl Upgrades {
     ) -> Result<(), Replaced> {
         let mut states = self.consensus.watch();
         let mut agent: Option<Child> = None;
-        let stopped = stop.clone();
+        let stop_for_requests = stop.clone();
         loop {
             let state = states.borrow_and_update().clone();
             let active_upgrade = state
@@ -122,11 +122,12 @@ impl Upgrades {
                     "could not manage the new cluster's agent on this node"
                 );
             }
+            // Wait for a state change, the next poll, a request for the new agent, or the signal to stop.
             let is_idle = matches!(result, Ok(true));
             let keep_running = tokio::select! {
                 changed = states.changed() => changed.is_ok(),
                 () = tokio::time::sleep(POLL_INTERVAL), if !is_idle => true,
-                Some(request) = requests.recv() => forward_request(request, &mut agent, stopped.clone()).await,
+                Some(request) = requests.recv() => forward_request(request, &mut agent, stop_for_requests.clone()).await,
                 () = async { drop(stop.wait_for(|stop| *stop).await) } => false,
             };
             if !keep_running {
@@ -171,24 +172,24 @@ impl Upgrades {
             None => false,
         };
         if !is_running {
-            let (node_file, state, wanted) = (self.file.clone(), state.clone(), upgrade.clone());
+            let (node_file, state, upgrade_copy) = (self.file.clone(), state.clone(), upgrade.clone());
             // This accesses files and runs binaries, so it needs a blocking thread.
             let prepared = tokio::task::spawn_blocking(move || {
-                let bin_dir = wanted.bin_dir.as_deref().map(Path::new);
+                let bin_dir = upgrade_copy.bin_dir.as_deref().map(Path::new);
                 let programs = node_file
                     .config
                     .postgres
                     .as_ref()
-                    .map(|_| find_binaries(bin_dir, wanted.to));
+                    .map(|_| find_binaries(bin_dir, upgrade_copy.to));
                 let programs = programs.transpose()?;
-                let text = node_file.new_agent_config(&state, &wanted, programs.as_deref())?;
-                let paths = node_file.paths(wanted.to);
+                let config_text = node_file.new_agent_config(&state, &upgrade_copy, programs.as_deref())?;
+                let paths = node_file.paths(upgrade_copy.to);
                 if let Some(path) = paths.foreign_files().first() {
                     return Err(NewAgentError::ForeignFile { path: path.clone() });
                 }
                 let dir = paths.state_dir;
-                write_state_dir(&dir, &wanted.id.0, &text)
-                    .and_then(|()| node_file.write_predecessor_info(&state, &wanted))
+                write_state_dir(&dir, &upgrade_copy.id.0, &config_text)
+                    .and_then(|()| node_file.write_predecessor_info(&state, &upgrade_copy))
                     .map_err(|error| NewAgentError::file(&dir, error))?;
                 Ok::<_, NewAgentError>(dir)
             });
@@ -199,6 +200,8 @@ impl Upgrades {
                 "started the new cluster's agent on this node"
             );
         }
+        // Only logical replication needs the role. `pg_upgrade` runs in the offline method, and also converts the
+        // initial copy if that is a file copy.
         if upgrade.transfer.is_none() {
             self.maintain_upgrade_role(upgrade).await;
         }
@@ -211,6 +214,8 @@ impl Upgrades {
     /// Cleans up after a `pg_upgrade` run that was reverted. Each node does this itself, because the current primary
     /// may be another node, which cannot see how far the run got here.
     async fn clear_reverted_conversion(&self, upgrade: &Upgrade) -> Result<(), NewAgentError> {
+        // With a file copy, the primary (the writable node) may be using these directories right now. Otherwise, a
+        // conversion that has begun although the cutover has not must stem from a reverted run.
         let is_copying = upgrade.copies_files && (self.writable)().is_some();
         let is_reverted =
             matches!(upgrade.phase, UpgradePhase::Building | UpgradePhase::Ready) && !is_copying;
@@ -251,6 +256,7 @@ impl Upgrades {
             self.kill_new_server(state, upgrade.to, &data_dir, &paths.state_dir)
                 .await?;
         }
+        // A granted renewal is binding for `promise_ms`. Wait a tenth longer, as a margin.
         let promise = Duration::from_millis(state.settings.timing.promise_ms);
         tokio::time::sleep(promise + promise / 10).await;
         let command = UpgradeCommand::Ended {
@@ -297,9 +303,9 @@ impl Upgrades {
         };
         let session: &dyn SqlSession = &session;
         let work = async {
-            let standby = session.rows("SELECT pg_is_in_recovery()").await?;
-            let standby = standby.first().and_then(|row| row.first()?.as_deref()) != Some("f");
-            match (standby, upgrade.phase) {
+            let is_standby = session.rows("SELECT pg_is_in_recovery()").await?;
+            let is_standby = is_standby.first().and_then(|row| row.first()?.as_deref()) != Some("f");
+            match (is_standby, upgrade.phase) {
                 (true, _) => Ok(()),
                 (false, UpgradePhase::Finished) => cleanup::drop_role(session).await,
                 (false, UpgradePhase::Building) => {
@@ -338,7 +344,7 @@ impl Upgrades {
     /// may be old. The new agent's child processes may write briefly after it has exited, so removal is repeated until
     /// a pass finds nothing.
     async fn remove_aborted_upgrades(&self, state: &ClusterState) -> Result<bool, NewAgentError> {
-        let mut clean = true;
+        let mut is_nothing_left = true;
         for (to, _) in self.aborted_upgrades_here(state).await? {
             let paths = self.file.paths(to);
             stop_forwarding(&paths.state_dir).await?;
@@ -349,7 +355,7 @@ impl Upgrades {
                     server.pg_upgrade().discard_successor(&successor).await?;
                 }
                 if remove_with_siblings(&data_dir).await? {
-                    clean = false;
+                    is_nothing_left = false;
                     continue;
                 }
             }
@@ -363,7 +369,7 @@ impl Upgrades {
                 "removed the files of the aborted upgrade from this node"
             );
         }
-        Ok(clean)
+        Ok(is_nothing_left)
     }
 }
 
@@ -371,6 +377,7 @@ impl Upgrades {
 /// version serves again, because it may be the only copy.
 fn rollback_is_pending(state: &ClusterState) -> bool {
     let upgrade = state.upgrade.as_ref();
+    // `ended` lists the nodes that have stopped their part of the new cluster for the rollback.
     upgrade.is_some_and(|upgrade| upgrade.transfer.is_some() && !upgrade.ended.is_empty())
 }
 
@@ -387,7 +394,9 @@ async fn stop_forwarding(state_dir: &Path) -> Result<(), NewAgentError> {
     removed.map_err(NewAgentError::StopForwarding)
 }
 
-fn write_state_dir(dir: &Path, id: &str, text: &str) -> io::Result<()> {
+/// Creates the new agent's state directory, marks it as owned by this upgrade, and writes the configuration. Fails if
+/// another upgrade owns the directory.
+fn write_state_dir(dir: &Path, upgrade_id: &str, config_text: &str) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     std::fs::DirBuilder::new()
         .recursive(true)
@@ -395,20 +404,21 @@ fn write_state_dir(dir: &Path, id: &str, text: &str) -> io::Result<()> {
         .create(dir)?;
     let owner_file = dir.join(OWNER_FILE);
     match std::fs::read_to_string(&owner_file) {
-        Ok(owner) if owner == id => {}
+        Ok(owner) if owner == upgrade_id => {}
         Ok(_) => {
             return Err(io::Error::other(
                 "the state of an earlier upgrade still exists; the agent removes it after learning that the upgrade was aborted",
             ));
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            durable::replace(&owner_file, id.as_bytes())?
+            durable::replace(&owner_file, upgrade_id.as_bytes())?
         }
         Err(error) => return Err(error),
     }
-    durable::replace(&dir.join(CONFIG_FILE), text.as_bytes())
+    durable::replace(&dir.join(CONFIG_FILE), config_text.as_bytes())
 }
 
+/// Starts the new agent with the configuration `file`. Its standard input is the pipe through which it is stopped.
 fn spawn_agent(file: &Path) -> io::Result<Child> {
     let mut command = Command::new("/proc/self/exe");
     command
@@ -512,6 +522,7 @@ async fn remove_path(path: &Path) -> Result<bool, NewAgentError> {
     was_removed(path, removing.await?)
 }
 
+/// Converts the result of a removal into whether `path` existed. A missing path is not an error.
 fn was_removed(path: &Path, removed: io::Result<()>) -> Result<bool, NewAgentError> {
     match removed {
         Ok(()) => Ok(true),

@@ -69,6 +69,7 @@ impl Parameters {
 /// Returns the minimum parameter values that depend only on the number of databases.
 pub(in crate::upgrade) fn default_parameters(databases: u64, to: u32) -> BTreeMap<String, u64> {
     let workers = databases.max(MIN_DATABASES) * WORKERS_PER_DATABASE;
+    // The added constants are headroom beyond the upgrade's own workers. The limit on origins is new in PostgreSQL 18.
     let origins = (to >= 18).then_some(("max_active_replication_origins", workers + 16));
     let always = [
         ("max_logical_replication_workers", workers),
@@ -88,46 +89,54 @@ pub(in crate::upgrade) async fn checks(
     scale: ClusterScale,
     copies_files: bool,
 ) -> Result<Vec<Check>, UpgradeError> {
+    // Each step finds the problems for one check. For a rollback, the old cluster must be able to subscribe to every
+    // database of the new one.
     let sql = SUBSCRIBER_LIMITS.replace("$DATABASES", &scale.databases.to_string());
-    let too_low = session.rows(&sql).await?.into_iter();
-    let too_low = too_low.map(|row| row.into_iter().flatten().collect::<Vec<_>>().join(" "));
+    let low_subscriber_limits = session.rows(&sql).await?.into_iter();
+    let low_subscriber_limits =
+        low_subscriber_limits.map(|row| row.into_iter().flatten().collect::<Vec<_>>().join(" "));
 
-    // pg_dump and CREATE PUBLICATION lock every table, and applications need the rest of the lock table.
+    // `pg_dump` and `CREATE PUBLICATION` lock every table. That may fill three quarters of the lock table, because
+    // applications need the rest. Its size is about `max_locks_per_transaction` times `max_connections`.
     let connections = parameters.get("max_connections")?.max(1);
-    let locks = (scale.tables * 4 / 3).div_ceil(connections);
+    let needed_locks = (scale.tables * 4 / 3).div_ceil(connections);
     let current_locks = parameters.get("max_locks_per_transaction")?;
-    let lacks_locks = (current_locks < locks).then(|| {
+    let lacks_locks = (current_locks < needed_locks).then(|| {
         format!(
-            "max_locks_per_transaction is {current_locks}, but {} tables need {locks}",
+            "max_locks_per_transaction is {current_locks}, but {} tables need {needed_locks}",
             scale.tables
         )
     });
 
-    let buffers = parameters.get("shared_buffers")? * parameters.get("block_size")?;
+    // The new server allocates its own shared buffers. `shared_buffers` is counted in blocks.
+    let shared_buffers_bytes = parameters.get("shared_buffers")? * parameters.get("block_size")?;
     let lacks_memory = match available_memory() {
-        Some(available) if available >= buffers => None,
+        Some(available) if available >= shared_buffers_bytes => None,
         Some(available) => Some(format!(
             "shared_buffers is {}, and {} are available",
-            Size(buffers),
+            Size(shared_buffers_bytes),
             Size(available)
         )),
         None => Some("could not read the available memory".to_owned()),
     };
 
     // Estimate how much WAL the replication slots retain during the initial copy.
-    let rate = wal_rate(session).await?;
-    let retained = rate.saturating_mul(scale.bytes / COPY_BYTES_PER_SECOND);
+    let wal_bytes_per_second = wal_rate(session).await?;
+    let retained_wal_bytes = wal_bytes_per_second.saturating_mul(scale.bytes / COPY_BYTES_PER_SECOND);
     // The parameter is -1, and therefore absent here, if there is no limit.
     let budget = parameters.0.get("max_slot_wal_keep_size").map(|mib| mib << 20);
-    let exceeds_budget = budget.filter(|budget| retained > *budget).map(|budget| {
-        format!(
-            "at {} per second, the initial copy may retain {} of WAL; the limit is {}",
-            Size(rate),
-            Size(retained),
-            Size(budget)
-        )
-    });
+    let exceeds_budget = budget
+        .filter(|budget| retained_wal_bytes > *budget)
+        .map(|budget| {
+            format!(
+                "at {} per second, the initial copy may retain {} of WAL; the limit is {}",
+                Size(wal_bytes_per_second),
+                Size(retained_wal_bytes),
+                Size(budget)
+            )
+        });
 
+    // Copying rows is slow above 10 GiB, or above 1,000 tables in a database.
     let is_large = !copies_files && (scale.bytes > 10 << 30 || scale.tables > 1_000);
     let slow_copy = is_large.then(|| {
         format!(
@@ -143,7 +152,7 @@ pub(in crate::upgrade) async fn checks(
             "rollback-workers",
             "the old cluster has enough workers and origins for a rollback",
             Severity::Block,
-            too_low.collect(),
+            low_subscriber_limits.collect(),
             restart_hint,
         ),
         check_result(
@@ -177,6 +186,7 @@ pub(in crate::upgrade) async fn checks(
     ])
 }
 
+/// Returns this machine's available memory in bytes. `/proc/meminfo` states it in KiB.
 fn available_memory() -> Option<u64> {
     let text = limits::read_to_string("/proc/meminfo").ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;

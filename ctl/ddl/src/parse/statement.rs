@@ -10,10 +10,10 @@ use crate::model::{AlteredKind, DroppedKind, IndexAction, ReindexTarget, Stateme
 /// Builds the model of one statement. A statement that is not known to affect relations becomes [`StatementKind::Other`].
 pub fn read(sql: &str, tokens: &[SqlToken<'_>]) -> StatementKind {
     let mut cursor = Cursor::new(sql, tokens);
-    let first: Vec<&str> = tokens.iter().take(3).map(|token| token.text).collect();
+    let leading_words: Vec<&str> = tokens.iter().take(3).map(|token| token.text).collect();
     cursor
         .statement_kind()
-        .unwrap_or_else(|| StatementKind::Other(first.join(" ")))
+        .unwrap_or_else(|| StatementKind::Other(leading_words.join(" ")))
 }
 
 impl Cursor<'_, '_> {
@@ -27,6 +27,7 @@ impl Cursor<'_, '_> {
         if self.eat("drop") {
             return self.drop();
         }
+        // Only EXPLAIN ANALYZE executes its statement, so only then is that statement's kind returned.
         if self.eat("explain") {
             return if self.is_analyzed() {
                 self.statement_kind()
@@ -40,19 +41,20 @@ impl Cursor<'_, '_> {
     /// Consumes the options after EXPLAIN, and returns whether they include ANALYZE, which executes the statement.
     fn is_analyzed(&mut self) -> bool {
         let options = self.parens();
-        let mut runs = self.eat_any(&["analyze", "analyse"]);
+        let mut executes = self.eat_any(&["analyze", "analyse"]);
         for mut option in self.subcursor(options).list() {
             if option.eat_any(&["analyze", "analyse"]) {
                 let value = option.peek().map_or("on", |word| word.text.trim_matches('\''));
-                runs = !["off", "false", "0"]
+                executes = !["off", "false", "0"]
                     .iter()
                     .any(|off| value.eq_ignore_ascii_case(off));
             }
         }
         self.eat("verbose");
-        runs
+        executes
     }
 
+    /// Parses the text after CREATE.
     fn create(&mut self) -> Option<StatementKind> {
         let or_replace = self.eat("or replace");
         let temporary = self.eat_any(&[
@@ -64,6 +66,8 @@ impl Cursor<'_, '_> {
             "global temp",
         ]);
         self.eat("unlogged");
+        // The flags below are `temporary` for a table, `unique` for an index, `or_replace` and `materialized` for a
+        // view, and `alter` for a publication.
         if self.eat("table") {
             self.create_table(temporary)
         } else if self.eat("foreign table") {
@@ -114,6 +118,7 @@ impl Cursor<'_, '_> {
         }
     }
 
+    /// Parses the text after ALTER.
     fn alter(&mut self) -> Option<StatementKind> {
         for (words, what) in [
             ("table all in tablespace", "tables"),
@@ -151,6 +156,7 @@ impl Cursor<'_, '_> {
         } else if self.eat("type") {
             self.alter_type()
         } else if self.eat("publication") {
+            // `true` selects the syntax of ALTER instead of CREATE.
             self.publication(true)
         } else if self.eat("policy") {
             self.on_table("ALTER POLICY")
@@ -194,6 +200,7 @@ impl Cursor<'_, '_> {
         Some(StatementKind::AlterIndex { index, what })
     }
 
+    /// Parses the text after DROP.
     fn drop(&mut self) -> Option<StatementKind> {
         if self.eat("owned") {
             return Some(StatementKind::Opaque { what: "DROP OWNED" });
@@ -332,9 +339,12 @@ impl Cursor<'_, '_> {
             };
             return Some(StatementKind::LockTable { tables, mode });
         }
+        // What remains is transaction control, SET, COMMENT, GRANT and the like.
         self.session()
     }
 
+    /// Parses the table list of a command that rewrites whole tables: CLUSTER, REPACK or VACUUM FULL. Only REPACK can
+    /// run `concurrently`.
     fn repack(&mut self, command: &'static str, concurrently: bool) -> StatementKind {
         StatementKind::Repack {
             command,

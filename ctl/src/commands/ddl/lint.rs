@@ -100,6 +100,7 @@ pub fn run(format: output::Format, args: &Args) -> Result<ExitCode, Failure> {
         Some(path) => schema(path)?,
         None => Catalog::default(),
     };
+    // Read the scripts. `texts` holds the path and the content of each readable one.
     let found = files::read(&args.paths);
     let mut texts = Vec::new();
     // Each unreadable file, with the number of readable files before it.
@@ -141,6 +142,7 @@ pub fn run(format: output::Format, args: &Args) -> Result<ExitCode, Failure> {
         LintFormat::Github => print(&report::github(&analyzed))?,
         LintFormat::Text => print(&report::text(&analyzed))?,
     }
+    // Choose the exit code. An unreadable or unparsable file takes precedence over findings.
     let threshold = args.threshold.severity();
     let found = analyzed
         .iter()
@@ -161,18 +163,21 @@ fn count_deployed(since: &str, texts: &[(String, String)]) -> Result<usize, Fail
         before.is_some_and(|before| before.is_empty() || before.ends_with('/'))
     };
     // With Diesel and Prisma, the directory carries the migration's name.
-    let named = |path: &str| {
+    let is_named_by_since = |path: &str| {
         matches_since(path)
             || Path::new(path)
                 .parent()
                 .and_then(Path::to_str)
                 .is_some_and(matches_since)
     };
-    texts.iter().position(|(path, _)| named(path)).ok_or_else(|| {
-        Failure::usage(format!(
-            "--since {since}: no input file has this name; specify one of the files being checked"
-        ))
-    })
+    texts
+        .iter()
+        .position(|(path, _)| is_named_by_since(path))
+        .ok_or_else(|| {
+            Failure::usage(format!(
+                "--since {since}: no input file has this name; specify one of the files being checked"
+            ))
+        })
 }
 
 fn print(text: &str) -> Result<(), Failure> {

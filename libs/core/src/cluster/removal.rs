@@ -54,6 +54,7 @@ impl ClusterState {
         responding: &BTreeSet<NodeId>,
     ) -> Result<RemovalStep, Rejected> {
         let name = self.name_of(node);
+        // The cluster is still being bootstrapped if it has no lease holder (primary) and is not a standby cluster.
         if self.creator == Some(node) && self.holder.is_none() && self.following.is_none() {
             return Err(conflict(
                 "bootstrap-in-progress",
@@ -74,6 +75,8 @@ impl ClusterState {
                 false => RemovalStep::Delete,
             });
         }
+        // The node still votes. Its vote may be revoked only if a majority of the other voters in the newest set
+        // respond.
         let mut remaining = self.voters.sets.last().cloned().unwrap_or_default();
         remaining.remove(&node);
         if remaining.is_empty() {
@@ -100,7 +103,7 @@ impl ClusterState {
     /// Whether `strict` mode would block all commits for lack of standbys once `node` is removed.
     #[must_use]
     pub fn strict_mode_needs(&self, node: NodeId) -> bool {
-        let can_confirm = |state: &ClusterState| {
+        let has_enough_standbys = |state: &ClusterState| {
             let eligible = state
                 .data_members()
                 .filter(|(id, _)| state.may_be_synchronous(*id));
@@ -109,6 +112,8 @@ impl ClusterState {
         };
         let mut after = self.clone();
         after.members.remove(&node);
-        self.settings.sync_mode == SyncMode::Strict && can_confirm(self) && !can_confirm(&after)
+        self.settings.sync_mode == SyncMode::Strict
+            && has_enough_standbys(self)
+            && !has_enough_standbys(&after)
     }
 }

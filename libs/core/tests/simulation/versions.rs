@@ -16,7 +16,7 @@ use agent_core::view::PgObservation;
 const REPORT_VALIDITY: Time = 3_000 * MS;
 
 impl World {
-    /// Schedules each agent's upgrade.
+    /// Schedules the upgrades of the old agents, one after another at random intervals.
     pub fn plan_upgrades(&mut self) {
         let old: Vec<usize> = (0..self.nodes.len())
             .filter(|node| self.nodes[*node].runs_old_version)
@@ -30,6 +30,7 @@ impl World {
         for node in old {
             self.after(at, Event::Fault(FaultEvent::Upgrade { node }));
             at += self.rng.between(interval / 4, interval);
+            // In 300 of 1,000 cases, the agent is downgraded and later upgraded again.
             if self.rng.chance(300) {
                 self.after(at, Event::Fault(FaultEvent::Downgrade { node }));
                 at += self.rng.below(500) * MS;
@@ -39,6 +40,7 @@ impl World {
         }
     }
 
+    /// Restarts the agent on the new version, after a random downtime, if it still runs the old one.
     pub fn upgrade(&mut self, node: usize) {
         // Other agents rely on a node's recent reports, so after a downgrade the operator waits for them to expire
         // before the next upgrade.
@@ -59,9 +61,9 @@ impl World {
 
     /// Downgrades an agent, unless all agents have been upgraded: from then on the feature level may rise.
     pub fn downgrade(&mut self, node: usize) {
-        let others_left =
+        let others_run_old_version =
             (0..self.nodes.len()).any(|other| other != node && self.nodes[other].runs_old_version);
-        if others_left && !self.nodes[node].runs_old_version && !self.healed {
+        if others_run_old_version && !self.nodes[node].runs_old_version && !self.healed {
             self.coverage.count("an upgraded agent was downgraded");
             self.trace(|| format!("--- n{} is downgraded to the previous version", node + 1));
             self.nodes[node].runs_old_version = true;
@@ -71,12 +73,18 @@ impl World {
         }
     }
 
-    /// Checks that the agent's version can read every entry that it applies.
-    pub fn check_readable(&mut self, node: usize, to: usize) {
+    /// Checks that the agent's version can read every Raft log entry up to the index `last_index`. `new_entries` lists
+    /// the entries that only the new version understands.
+    pub fn check_readable(&mut self, node: usize, last_index: usize) {
         if !self.nodes[node].runs_old_version {
             return;
         }
-        let unreadable = self.raft.new_entries.iter().copied().find(|entry| *entry <= to);
+        let unreadable = self
+            .raft
+            .new_entries
+            .iter()
+            .copied()
+            .find(|entry| *entry <= last_index);
         if let Some(entry) = unreadable {
             self.violation(&format!(
                 "n{} has to apply entry {entry}, which its version does not know",
@@ -98,6 +106,8 @@ impl World {
     /// Adapts a node's release (its reply to the coordinator before a failover) to the fields that its agent version
     /// reports.
     pub fn release_for_version(&self, node: usize, release: Release) -> Release {
+        // Only the new version reports the newest timeline that the node knows, from its data directory or from its
+        // agent's record of a divergence. In that record, 0 means none.
         let diverged = self.nodes[node]
             .agent
             .as_ref()

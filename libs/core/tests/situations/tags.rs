@@ -19,13 +19,13 @@ use agent_core::view::{ClusterView, FenceReceipt, NodeReport, Server, Upstream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Returns a cluster with these tags, at a feature level that supports them.
+/// Returns a cluster with these tags, each given as (node, name, value), at a feature level that supports them.
 fn tagged(tags: &[(NodeId, &str, &str)]) -> ClusterState {
     let mut state = serving(SyncMode::Quorum);
     state.level = 2;
-    for (at, (node, name, value)) in tags.iter().enumerate() {
+    for (index, (node, name, value)) in tags.iter().enumerate() {
         let command = Command::TagMember {
-            request: request(&format!("tag{at}")),
+            request: request(&format!("tag{index}")),
             node: *node,
             tags: BTreeMap::from([((*name).to_owned(), Some((*value).to_owned()))]),
             at: WallTime(0),
@@ -53,8 +53,10 @@ fn successor(state: &ClusterState, released: &[(NodeId, Release)]) -> NodeId {
     )
 }
 
+/// Like `successor`, with these status reports of n2 and n3.
 fn successor_among(state: &ClusterState, released: &[(NodeId, Release)], reports: [NodeReport; 2]) -> NodeId {
     let mut view: CoordinatorView<'_> = coordinator_view(N2, state, reports.to_vec());
+    // The coordinator knows that n1's server has stopped, and has collected the replies for epoch 2.
     view.memory.receipt = Some(FenceReceipt {
         epoch: state.epoch,
         node: N1,
@@ -110,6 +112,7 @@ fn logical_slots_outrank_priority_but_not_commits() {
 
 /// Returns the synchronous set that the primary chooses when all standbys are caught up.
 pub fn chosen_sync_set(state: &ClusterState) -> BTreeSet<NodeId> {
+    // The primary runs with the current rule and accepts writes, so it only has to decide whether to change the set.
     let pg = primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)]);
     let mut view = node_view(N1, state, pg);
     let conf = Conf {
@@ -164,6 +167,7 @@ fn source_of_n3(state: &ClusterState, n2_report: NodeReport) -> (String, u64) {
 
 #[test]
 fn cascades_only_while_upstream_standby_streams() {
+    // While n2 streams from the primary, n3 streams from n2.
     let state = tagged(&[(N3, "replicatefrom", "n2"), (N3, "delay", "2h")]);
     let mut n2_server = standby(at(2, 300), true);
     if let Server::Standby(standby) = &mut n2_server.server {
@@ -175,6 +179,7 @@ fn cascades_only_while_upstream_standby_streams() {
             outside: false,
         });
     }
+    // The tag's two hours, in milliseconds.
     let delay = 2 * 3_600_000;
     assert_eq!(
         source_of_n3(&state, report(N2, n2_server.clone())),
@@ -187,6 +192,7 @@ fn cascades_only_while_upstream_standby_streams() {
         strict.settings.sync_standbys = standbys;
         assert_eq!(source_of_n3(&strict, report(N2, n2_server.clone())).0, source);
     }
+    // Once n2 stops streaming, n3 falls back to the primary.
     let cut_off = report(N2, standby(at(2, 300), false));
     assert_eq!(source_of_n3(&state, cut_off), ("n1".to_owned(), delay));
 }
@@ -212,7 +218,7 @@ fn a_pause_ends_at_its_time_even_without_a_primary() {
     ] {
         state.apply(&command).expect("the command is accepted");
     }
-    let due = |state: &ClusterState, now: u64| {
+    let proposal_at = |state: &ClusterState, now: u64| {
         let mut view = coordinator_view(N3, state, Vec::new());
         view.wall = WallTime(now);
         match agent_core::decide::cluster::decide(&view).actions.first() {
@@ -220,14 +226,15 @@ fn a_pause_ends_at_its_time_even_without_a_primary() {
             _ => None,
         }
     };
-    assert_eq!(due(&state, 4_999), None);
+    assert_eq!(proposal_at(&state, 4_999), None);
+    // The pause and the maintenance each end with a command of their own.
     for _ in 0..2 {
-        let command = due(&state, 5_000).expect("the pause or the maintenance expires");
+        let command = proposal_at(&state, 5_000).expect("the pause or the maintenance expires");
         state.apply(&command).expect("the command is accepted");
     }
     assert!(state.pause.is_none() && state.maintenance.is_empty() && state.maintenance_until.is_empty());
     assert!(!matches!(
-        due(&state, 5_000),
+        proposal_at(&state, 5_000),
         Some(Command::Resume { .. } | Command::Maintenance { .. })
     ));
 }

@@ -22,7 +22,10 @@ use test_support::Rng;
 
 pub const BACKUPS_KEPT: usize = 2;
 pub const DUMPS_KEPT: usize = 2;
+/// One day in milliseconds.
 const DAY: i64 = 86_400_000;
+/// Workers use only ordinary pins, and no legal holds.
+const LEGAL_HOLD: bool = false;
 
 #[expect(
     clippy::disallowed_methods,
@@ -64,13 +67,13 @@ struct Worker {
     id_counter: u64,
 }
 
-/// Takes new backups, and expires the older ones.
+/// Removes all pins, takes new backups, and expires the older ones.
 pub async fn replace_backups(workspace: Workspace) -> Result<(), Error> {
     let mut worker = start_worker(workspace, 1).await?;
     for old in pins(&worker.near, &incarnation()).await? {
         worker.workspace.record(&format!("unpinned {}", old.backup));
         for repository in worker.both() {
-            unpin(&repository, &incarnation(), &old.backup, false).await?;
+            unpin(&repository, &incarnation(), &old.backup, LEGAL_HOLD).await?;
         }
     }
     for _ in 0..BACKUPS_KEPT {
@@ -123,6 +126,7 @@ async fn open(workspace: &Workspace) -> Result<(Repository, Repository), Error> 
     if unfinished {
         finish_rekey(workspace, key).await?;
     }
+    // The first worker records the repositories' IDs as `near ID` and `far ID`. Later workers require those IDs.
     let known_id = |name: &str| entries_for::<String>(&journal, name).pop();
     let near = Repository::open_to_write(&workspace.near(), known_id("near").as_deref()).await?;
     let far = Repository::open_to_write(&workspace.far(key), known_id("far").as_deref()).await?;
@@ -150,6 +154,7 @@ impl Worker {
         format!("{prefix}-{:06}-{}", self.id_counter, self.rng.below(1000))
     }
 
+    /// Archives the segments that a killed worker has left, and finishes its backups or records them as lost.
     async fn resume_unfinished(&mut self) -> Result<(), Error> {
         let journal = self.workspace.read_journal();
         // The server retries each file until it is acknowledged as archived.
@@ -235,6 +240,7 @@ impl Worker {
         };
         // No backup is running, so time may advance until unfinished ones count as abandoned.
         let days = 3 * i64::try_from(self.rng.below(2)).expect("the number should fit");
+        let dry_run = false;
         for repository in self.both() {
             expire(
                 &repository,
@@ -242,7 +248,7 @@ impl Worker {
                 &policy,
                 now_ms() + days * DAY,
                 &[],
-                false,
+                dry_run,
             )
             .await?;
         }
@@ -265,6 +271,7 @@ impl Worker {
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;
         writer.finish(now_ms()).await?;
         self.workspace.record(&format!("dumped {id}"));
+        // The time limit `i64::MAX` makes every unfinished dump count as abandoned.
         for repository in self.both() {
             expire_dumps(&repository, &incarnation(), "dump-", DUMPS_KEPT, i64::MAX).await?;
         }
@@ -299,14 +306,14 @@ impl Worker {
                 // From this journal entry on, the backup may be deleted.
                 self.workspace.record(&format!("unpinned {}", old.backup));
                 for repository in self.both() {
-                    unpin(&repository, &incarnation(), &old.backup, false).await?;
+                    unpin(&repository, &incarnation(), &old.backup, LEGAL_HOLD).await?;
                 }
             }
         }
         let new_pin = Pin {
             backup: id.clone(),
             until_ms: None,
-            hold: false,
+            hold: LEGAL_HOLD,
             reason: String::new(),
             at_ms: now_ms(),
         };
@@ -335,6 +342,7 @@ impl Worker {
         }
         let entry = &all
             [usize::try_from(self.rng.below(all.len() as u64)).expect("the index should fit into a usize")];
+        // Choose one of two destinations. If it holds a complete restore, update it in place three times out of four.
         let number = self.rng.below(2);
         let into = self.workspace.restored(number);
         let is_delta = into.join("global/pg_control").exists() && self.rng.below(4) > 0;

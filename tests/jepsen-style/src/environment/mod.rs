@@ -126,7 +126,8 @@ impl Environment {
         Ok(environment)
     }
 
-    /// Builds the operator's setup. Actions that this environment cannot support are moved to `skipped`.
+    /// Builds the operator's setup. Actions that this environment cannot support are moved to `skipped`, as pairs of a
+    /// name and a reason. `budget` is the time limit for a command under faults, and `run_from` the start of the run.
     ///
     /// # Errors
     ///

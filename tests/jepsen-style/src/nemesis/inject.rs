@@ -122,8 +122,8 @@ impl Nemesis {
             });
         }
         let min_durations = step.faults.iter().map(|planned| planned.fault.min_duration());
-        let time = min_durations.max().unwrap_or_default().max(step.hold);
-        self.hold(step, time, &injected).await?;
+        let hold_time = min_durations.max().unwrap_or_default().max(step.hold);
+        self.hold(step, hold_time, &injected).await?;
         let healed = self.heal().await;
         let undone = Mono::now().nanos();
         for entry in &mut injected {
@@ -133,7 +133,8 @@ impl Nemesis {
         Ok(injected)
     }
 
-    /// Injects one fault on the node `target`, and returns a description of what it affected.
+    /// Injects one fault on the node `target`, and returns a description of what it affected. The plan's random number,
+    /// `pick`, decides any further choice, such as which backend to signal.
     async fn inject(&mut self, planned: &PlannedFault, target: &str, hold: Duration) -> Result<String> {
         let PlannedFault { fault, pick, .. } = *planned;
         let cluster = &mut self.cluster;
@@ -177,6 +178,7 @@ impl Nemesis {
                 self.disks.stall(node, Stall::Slow, hold)?;
                 Mono::now()
             }
+            // Cut off the target, and restart the other agents, so that they lose what they kept only in memory.
             Fault::Amnesia => {
                 // Do not kill the Raft leader. A newly elected leader would wait before promoting any node, which would
                 // weaken this fault.
@@ -202,6 +204,7 @@ impl Nemesis {
             Fault::ClockStep => return self.clocks.shift(node, pick),
             _ if fault.family() == Family::Partition => return network::inject(cluster, fault, target, pick),
             _ => {
+                // The remaining faults are operator commands and settings changes, which `heal` has to undo.
                 let (target, undo) = operator::inject(cluster, fault, target, pick, &self.profile).await?;
                 self.undos.extend(undo);
                 return Ok(target);
@@ -228,6 +231,7 @@ impl Nemesis {
                 self.cluster.isolate(&flapping.target)?;
             }
         } else if let Some(late) = find_injected(Fault::LateReplies) {
+            // The delay applies for the first half of the step, and then the node is cut off.
             sleep(time / 2).await;
             // Packets that are already queued still arrive.
             self.cluster.isolate_from_peers(&late.target)?;
@@ -320,6 +324,7 @@ impl Nemesis {
             match self.cluster.wait_all_in_sync(poll_timeout).await {
                 Ok(primary) => {
                     for node in self.cluster.data_nodes() {
+                        // Delete the old data directories that reinitialized nodes have left behind.
                         disk::remove_set_aside(node.data_dir()?)?;
                     }
                     return Ok(primary);

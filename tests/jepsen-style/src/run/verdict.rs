@@ -22,13 +22,17 @@ pub fn run_checkers(options: &Options, kinds: &[Kind], record: &RunRecord) -> Ve
     let history = &record.history;
     let mut findings = vec![one_writer::check(&history.acks)];
     let acks: Vec<(Nanos, Nanos)> = history.acks.iter().map(|ack| (ack.sent, ack.acked)).collect();
+    // After each step's faults are healed, writes must be acknowledged again within the budget.
+    let (_, clients_stopped) = record.run;
+    let budget_ns = options.budget * 1_000_000_000;
     findings.push(recovery::check(
         &acks,
-        &quiet_periods(&record.injected, record.healed, record.run.1),
-        options.budget * 1_000_000_000,
+        &quiet_periods(&record.injected, record.healed, clients_stopped),
+        budget_ns,
     ));
     findings.push(check_run(options, kinds, record));
     findings.extend(record.operator.as_ref().map(operator::check));
+    // A run with `--operator` also inspects the proxies, and the copies of the data outside the cluster.
     if let Some(inspection) = &record.inspection {
         // The two items checked are HAProxy and PgBouncer.
         let mut proxies = Finding::new("proxies", 2);
@@ -110,6 +114,7 @@ fn traffic_seconds(options: &Options) -> u64 {
 /// Checks the standby reads, and that enough of them were conclusive.
 fn read_after_write(options: &Options, record: &RunRecord) -> Finding {
     let mut finding = stale::check(&record.history.standby_reads);
+    // Require one conclusive read for every two seconds of traffic.
     let needed = traffic_seconds(options) / 2;
     if finding.looked_at < needed {
         finding.violated(format!(
@@ -130,6 +135,7 @@ fn check_run(options: &Options, kinds: &[Kind], record: &RunRecord) -> Finding {
             .get(kind.name())
             .copied()
             .unwrap_or(0);
+        // Require two acknowledged calls for every second of traffic.
         let needed = 2 * traffic_seconds(options);
         if acked < needed {
             finding.violated(format!(
@@ -160,7 +166,8 @@ fn register_ops(record: &RunRecord, final_data: &FinalData) -> Vec<register::Op>
     let mut keys: Vec<u32> = ops.iter().map(|op| op.key).collect();
     keys.sort_unstable();
     keys.dedup();
-    let at = record.run.1;
+    // The final reads take place when the clients have stopped.
+    let (_, at) = record.run;
     ops.extend(keys.into_iter().map(|key| register::Op {
         key,
         call: register::Call::Read,

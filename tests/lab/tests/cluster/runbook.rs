@@ -58,6 +58,7 @@ async fn documented_upgrade_commands_work() -> Result<()> {
     run_commands(&mut fixture, default_method, "following").await?;
     ensure_replaced(&fixture).await?;
     let wal = wal_dir_counts(&fixture.cluster)?;
+    // Each of the two data nodes has the WAL of two data directories: the old version's and the new one's.
     ensure!(wal == [2, 2], "unexpected numbers of WAL directories: {wal:?}");
     fixture
         .writer
@@ -160,22 +161,23 @@ async fn start_old_cluster(lab: &Lab, name: &str) -> Result<Fixture> {
     Fixture::from_cluster(cluster).await
 }
 
-/// Runs each command and waits for its documented effect. `ready` is the phase in which a cutover is possible.
+/// Runs each command and waits for its documented effect. A cutover is possible in `cutover_phase`.
 async fn run_commands(
     fixture: &mut Fixture,
     lines: impl Iterator<Item = &'static str>,
-    ready: &str,
+    cutover_phase: &str,
 ) -> Result<()> {
     let (_, new) = &two_versions()?;
-    let (to, bin_dir) = (
+    let (new_major, bin_dir) = (
         binaries::major_version(new).to_string(),
         new.display().to_string(),
     );
     let mut command_count = 0;
     for line in lines {
         command_count += 1;
+        // Replace the manual's example version and address with those of the lab.
         let args = line
-            .replace("18", &to)
+            .replace("18", &new_major)
             .replace("10.0.0.1:7433", &new_agent_endpoint(fixture));
         let mut args: Vec<&str> = args.split(' ').collect();
         let program = args.remove(0);
@@ -199,18 +201,18 @@ async fn run_commands(
                 match subcommand {
                     // This rollback discards the new cluster and the writes made there.
                     "rollback" if args.contains(&"--accept-data-loss") => {}
-                    "start" | "rollback" => wait_for_phase(fixture, ready).await?,
+                    "start" | "rollback" => wait_for_phase(fixture, cutover_phase).await?,
                     "cutover" => wait_for_phase(fixture, "switched").await?,
                     _ => {}
                 }
             }
             ("pgctl", args) => run_pgctl(fixture, args).await?,
-            // { => Simulate installing the new cluster's `node.toml` on every node.
+            // Simulate installing the new cluster's `node.toml` on every node.
             ("cp", _) => {
                 for name in fixture.cluster.names() {
                     let node = fixture.cluster.node_mut(&name);
                     let state_dir = node.config.node.state_dir.clone();
-                    node.config_file = Some(state_dir.join(&to).join("node.toml"));
+                    node.config_file = Some(state_dir.join(&new_major).join("node.toml"));
                 }
             }
             ("systemctl", ["restart", "pgctl-agent"]) => restart(fixture).await?,
@@ -221,7 +223,7 @@ async fn run_commands(
     Ok(())
 }
 
-/// Returns the address of an agent of the new cluster.
+/// Returns the address of an agent of the new cluster. Its port is one above that of the node's old agent.
 fn new_agent_endpoint(fixture: &Fixture) -> String {
     let old = fixture.cluster.nodes()[0].peer_address();
     SocketAddr::new(old.ip(), old.port() + 1).to_string()

@@ -1,9 +1,10 @@
 //! Tests retention under crashes at any store call, concurrent runs, and races with pins and new backups.
 //!
-//! Retention first marks expired objects, and deletes (sweeps) them in a run after the grace period. Most tests mark on
-//! day 3 and delete on day 5. A pin exempts a backup from retention. The report has released field names: `going` lists
-//! the backups to delete, `put_off` the deferred deletions, and `rescued` the marked backups that are retained after
-//! all.
+//! Retention first marks expired objects, and deletes (sweeps) them in a run after the grace period. Most tests start
+//! from `populated_store`, mark on day 3 and delete on day 5. A pin exempts a backup from retention.
+//!
+//! In an `ExpiryReport`, `going` lists the backups to delete, `put_off` the deferred deletions, and `rescued` the
+//! marked backups that are retained after all.
 
 mod races;
 
@@ -24,8 +25,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
+/// One day in milliseconds.
 const DAY: i64 = 86_400_000;
 
+/// Returns the key under which the repository stores the test cluster's backups and WAL.
 pub(super) fn incarnation() -> IncarnationKey {
     IncarnationKey::new("demo", SystemId(1))
 }
@@ -129,6 +132,7 @@ async fn populated_store() -> Arc<InMemory> {
     inner
 }
 
+/// Returns an independent copy of the store.
 fn forked(inner: &InMemory) -> Arc<InMemory> {
     Arc::new(inner.fork())
 }
@@ -186,7 +190,8 @@ async fn normalized_keys(inner: &InMemory) -> Vec<String> {
 
 /// Runs retention at `now_ms`, keeping only the newest backup, with a grace period of one day.
 async fn run(repository: &Repository, now_ms: i64) -> Result<ExpiryReport, Error> {
-    expire(repository, &incarnation(), &policy(1), now_ms, &[], false).await
+    let dry_run = false;
+    expire(repository, &incarnation(), &policy(1), now_ms, &[], dry_run).await
 }
 
 #[tokio::test]
@@ -194,13 +199,15 @@ async fn expired_backups_are_marked_then_deleted_after_grace() {
     let inner = populated_store().await;
     let repository = open(&inner).await;
     let before = keys(&inner).await;
+    // A preview reports what would be deleted, and the restore windows before and after that.
+    let dry_run = true;
     let preview = expire_with_progress(
         &repository,
         &incarnation(),
         &policy(1),
         days_from_now(3),
         &[],
-        true,
+        dry_run,
         &|_| {},
     )
     .await
@@ -219,6 +226,7 @@ async fn expired_backups_are_marked_then_deleted_after_grace() {
     assert_eq!(backups_of(preview.after), [["f3"]]);
     assert!(preview.wal_bytes > 0);
 
+    // The first run only marks, and a run within the grace period deletes nothing either.
     let first = run(&repository, days_from_now(3)).await.expect("run retention");
     assert_eq!(first.deleted, DeletionSummary::default());
     assert_eq!(assert_restorable(&repository, "marked").await.len(), 4);
@@ -233,6 +241,7 @@ async fn expired_backups_are_marked_then_deleted_after_grace() {
         .await
         .expect("run retention");
     assert_eq!(early.deleted, DeletionSummary::default());
+    // After the grace period, only `f3` and its WAL remain. It starts in segment 15.
     let second = run(&repository, days_from_now(5))
         .await
         .expect("run retention to delete");
@@ -274,15 +283,17 @@ async fn pin_during_grace_keeps_backup_and_its_parent() {
     assert_eq!(swept.deleted.backups, ["debris", "f2"]);
     assert_eq!(swept.rescued, ["f1", "i1"]);
     assert_eq!(assert_restorable(&repository, "pinned").await.len(), 3);
+    // `unpin` removes either legal holds or ordinary pins, and returns how many it removed.
+    let (legal_holds, ordinary_pins) = (true, false);
     assert_eq!(
-        unpin(&repository, &incarnation(), "i1", true)
+        unpin(&repository, &incarnation(), "i1", legal_holds)
             .await
             .expect("unpin the backup"),
         0,
         "the backup has no hold to remove"
     );
     assert_eq!(
-        unpin(&repository, &incarnation(), "i1", false)
+        unpin(&repository, &incarnation(), "i1", ordinary_pins)
             .await
             .expect("unpin the backup"),
         1
@@ -305,6 +316,7 @@ async fn pin_during_grace_keeps_backup_and_its_parent() {
 async fn keeps_only_backups_with_successful_drills() {
     let inner = populated_store().await;
     let repository = open(&inner).await;
+    // A drill is a test restore. The one of `i1` succeeded, which also keeps its parent `f1`.
     for (id, backup, succeeded) in [("d1", "i1", true), ("d2", "f2", false)] {
         let evidence = serde_json::json!({
             "id": id, "node": "n2", "succeeded": succeeded, "backup": backup, "began_unix_ms": 7, "timeline": 1,
@@ -342,6 +354,8 @@ async fn crashed_expiry_keeps_backups_restorable_and_resumes() {
         .expect("run retention to delete");
     let expected = normalized_keys(&clean).await;
     let mut crashes = 0;
+    // Crash at each store call in turn, until both runs complete. `takes_effect` says whether the store still performs
+    // the failing call.
     for takes_effect in [false, true] {
         for calls in 1.. {
             let inner = forked(&base);
@@ -357,6 +371,8 @@ async fn crashed_expiry_keeps_backups_restorable_and_resumes() {
                     why: crate::Refusal::NoSuchBackup,
                 }),
             };
+            // Without faults, the backups must be restorable, and further runs must reach the same result as a clean
+            // run.
             let case = format!("killed at call {calls}, effect {takes_effect}");
             let repository = open(&inner).await;
             let remaining = assert_restorable(&repository, &case).await;
@@ -404,6 +420,7 @@ async fn backup_deleted_as_abandoned_cannot_finish() {
     let mut writer = BackupWriter::begin(std::slice::from_ref(&repository), identity)
         .await
         .expect("begin the backup");
+    // A file of 17 MiB is larger than one part, so the upload begins before the backup finishes.
     let long = [
         tar::tests::entry("base/1", b'0', &vec![1; 17 << 20]),
         archive(15 * MIB + 40, 15 * MIB + 400),
@@ -436,6 +453,7 @@ async fn backup_deleted_as_abandoned_cannot_finish() {
 async fn running_backup_is_never_expired() {
     let inner = populated_store().await;
     let repository = open(&inner).await;
+    // Previews which backups would be deleted while the backups in `running` are in progress.
     let expiring = |running: &'static [&'static str]| {
         let (repository, running) = (
             repository.clone(),
@@ -443,13 +461,14 @@ async fn running_backup_is_never_expired() {
         );
         async move {
             // The store's clock dates all objects to now, so use a time in the distant future.
+            let dry_run = true;
             let report = expire(
                 &repository,
                 &incarnation(),
                 &policy(0),
                 i64::MAX / 2,
                 &running,
-                true,
+                dry_run,
             )
             .await;
             let going = report.expect("preview retention").going.into_iter();
@@ -467,13 +486,15 @@ async fn running_backup_is_never_expired() {
         ["f2", "debris"],
         "a backup that awaits its WAL keeps its parent too"
     );
+    // A real run keeps the running backups too.
+    let dry_run = false;
     expire(
         &repository,
         &incarnation(),
         &policy(0),
         i64::MAX / 2,
         &["f2".to_owned(), "debris".to_owned()],
-        false,
+        dry_run,
     )
     .await
     .expect("run retention");
