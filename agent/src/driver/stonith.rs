@@ -29,12 +29,13 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 const ALIVE_WINDOW: Duration = Duration::from_secs(3);
 
 impl Coordinator {
-    /// Powers off the machine of `target` in the background. At most one attempt per epoch runs at a time.
+    /// Powers off the machine of `target` in the background, unless that is already in progress for this epoch.
     pub(super) fn power_off(self: &Arc<Self>, state: &ClusterState, target: NodeId, epoch: Epoch) {
         {
             // Mark an attempt as running (`ended` is `None`), and return if one already is.
             let memory = &mut self.lock_inner().memory;
             let progress = memory.stonith.take().filter(|progress| progress.epoch == epoch);
+            // An epoch's first call gets a fresh record, which is marked as ended so that it does not count as running.
             let progress = progress.unwrap_or(StonithProgress {
                 epoch,
                 ended: Some(self.node.clock.now()),
@@ -52,6 +53,7 @@ impl Coordinator {
         let (coordinator, name) = (self.clone(), state.name_of(target));
         let settings = state.settings.clone();
         tokio::spawn(async move {
+            // Best effort makes all its attempts in this task. If STONITH is required, the coordinator calls again.
             let tries = match settings.stonith {
                 StonithMode::BestEffort => settings.stonith_tries,
                 StonithMode::None | StonithMode::Required => 1,
@@ -93,20 +95,24 @@ impl Coordinator {
         let started = wall();
         let outcome = self.node.stonith.power_off(name, deadline).await;
         let failure = match outcome {
-            Ok(off) => {
-                tracing::warn!(%epoch, name, device = off.device, "the old primary's machine is powered off");
-                commit_proof(&self.node, stonith_proof(&self.node, target, epoch, started, off))
-                    .await
-                    .err()
-                    .map(|error| error.to_string())
+            Ok(is_proven_off) => {
+                tracing::warn!(%epoch, name, device = is_proven_off.device, "the old primary's machine is powered off");
+                commit_proof(
+                    &self.node,
+                    stonith_proof(&self.node, target, epoch, started, is_proven_off),
+                )
+                .await
+                .err()
+                .map(|error| error.to_string())
             }
             Err(error) => {
                 tracing::error!(%epoch, name, %error, "could not power off the old primary's machine");
                 Some(error.to_string())
             }
         };
-        let off = failure.is_none();
-        let is_first_failure = self.record_attempt(epoch, failure.as_ref(), off || is_last_attempt);
+        let is_proven_off = failure.is_none();
+        let is_first_failure = self.record_attempt(epoch, failure.as_ref(), is_proven_off || is_last_attempt);
+        // Only the first failure becomes a cluster event.
         if let Some(failure) = failure.filter(|_| is_first_failure) {
             let text = format!("{name}, the primary of epoch {epoch}: {failure}");
             let note = Command::Note {
@@ -119,9 +125,10 @@ impl Coordinator {
             }
         }
         self.node.reports.notify_watchers();
-        off
+        is_proven_off
     }
-    /// Records an attempt's result. Returns whether it is the first failure in this epoch.
+    /// Records an attempt's result. `ended` is whether the background task makes no further attempt. Returns whether
+    /// this is the first failure in this epoch.
     fn record_attempt(&self, epoch: Epoch, failure: Option<&String>, ended: bool) -> bool {
         let now = self.node.clock.now();
         let mut inner = self.lock_inner();
@@ -176,6 +183,7 @@ async fn commit_proof(node: &Node, stonith_proof: StonithProof) -> Result<(), Pr
 
 /// Uses this node's devices to query the power state of `target` or, with `off`, to power it off.
 pub(super) async fn run_device_request(node: &Node, target: NodeId, off: bool) -> FenceReply {
+    // The monotonic time measures the duration, and the wall-clock time goes into the proof.
     let started = (Instant::now(), wall());
     let state = node.consensus.state();
     let name = state.name_of(target);
@@ -191,6 +199,7 @@ pub(super) async fn run_device_request(node: &Node, target: NodeId, off: bool) -
         Ok((power, device_result)) => {
             let mut error = String::new();
             let state = node.consensus.state();
+            // If the machine was the primary's, commit the proof, which a failover may need.
             if off && state.holder == Some(target) {
                 let stonith_proof =
                     stonith_proof(node, target, state.epoch, started.1, device_result.clone());
@@ -274,6 +283,7 @@ impl DriverDevices {
 }
 
 impl FenceDevices for DriverDevices {
+    /// Has every other member query the power state of `target`, without powering it off.
     fn test(&self, target: NodeId) -> BoxFuture<'_, Vec<DeviceTest>> {
         let state = self.node.consensus.state();
         let others: Vec<NodeId> = state.members.keys().copied().filter(|by| *by != target).collect();

@@ -1,10 +1,12 @@
 //! Tracks the addresses and responsiveness of the other voters.
 //!
 //! The primary renews its lease, its time-limited permission to accept writes, by sending a UDP datagram to each voter
-//! in every renewal interval. A "silence" is the time by which a peer's datagram is late.
+//! in every renewal interval. Datagrams go both to the addresses that a voter's name resolves to and to the source
+//! address of its latest datagram. Neither replaces the other: a DNS record may be stale, and a source address only
+//! shows where the sender was.
 //!
-//! Datagrams go both to the addresses that a voter's name resolves to and to the source address of its latest datagram.
-//! Neither replaces the other: a DNS record may be stale, and a source address only shows where the sender was.
+//! For each peer, this module also keeps the longest "silence". That is the time by which a gap between its datagrams
+//! exceeded the renewal interval, or the round-trip time of a renewal, whichever is longer.
 
 use super::wire::{Datagram, Kind};
 use agent_core::ids::{Epoch, NodeId};
@@ -58,8 +60,8 @@ impl Addresses {
     /// Stores the resolved addresses of `name`, unless there are none. Returns whether they changed.
     pub(super) fn set_resolved(&mut self, node: NodeId, name: &str, addresses: Vec<SocketAddr>) -> bool {
         let peer = self.0.get_mut(&node).filter(|peer| peer.name == name);
-        let is_new = peer.filter(|peer| !addresses.is_empty() && peer.resolved != addresses);
-        is_new.map(|peer| peer.resolved = addresses).is_some()
+        let changed_peer = peer.filter(|peer| !addresses.is_empty() && peer.resolved != addresses);
+        changed_peer.map(|peer| peer.resolved = addresses).is_some()
     }
 
     /// Records an authenticated datagram and its source address, if it is the latest from its sender. Returns whether
@@ -74,28 +76,34 @@ impl Addresses {
             return true;
         };
         let stamp = (datagram.epoch, datagram.incarnation, datagram.round);
-        let newest = match datagram.kind {
+        // The peer's own renewals and its replies to this node's renewals are ordered separately.
+        let newest_stamp = match datagram.kind {
             Kind::Renew { .. } => &mut peer.last_renewal,
             Kind::Granted | Kind::Pledged { .. } | Kind::TooLong => &mut peer.last_reply,
             Kind::Restarting { .. } => return false,
         };
-        let is_new = stamp > *newest;
+        let is_new = stamp > *newest_stamp;
         if is_new {
             // Within one epoch and incarnation, a renewal is sent in every interval, so a longer gap is a silence.
-            if let Some(before) = peer.heard.filter(|_| (newest.0, newest.1) == (stamp.0, stamp.1)) {
+            // The first two fields of a stamp are the epoch and the incarnation, and `self.1` is the interval.
+            if let Some(previous_arrival) = peer
+                .heard
+                .filter(|_| (newest_stamp.0, newest_stamp.1) == (stamp.0, stamp.1))
+            {
                 peer.longest_silence = peer
                     .longest_silence
-                    .max(Some(now.since_longest(before.plus(self.1))));
+                    .max(Some(now.since_longest(previous_arrival.plus(self.1))));
             }
             // Constant latency leaves no gaps, but shortens the lease all the same.
+            // So if this datagram grants one of the recent renewals (`self.2`), its round-trip time counts too.
             let sent = self
                 .2
                 .iter()
                 .find(|(sent, _)| *sent == stamp && datagram.kind == Kind::Granted);
             peer.longest_silence = peer
                 .longest_silence
-                .max(sent.map(|(_, at)| now.since_longest(*at)));
-            *newest = stamp;
+                .max(sent.map(|(_, sent_at)| now.since_longest(*sent_at)));
+            *newest_stamp = stamp;
             peer.last_source = Some(from);
             peer.heard = Some(now);
         }
@@ -213,11 +221,13 @@ mod tests {
         };
         assert_eq!(hear(3, 1, 0), []);
         assert_eq!(hear(3, 2, 90), [(PEER, 0)]);
+        // The gap of 350 ms exceeds the interval by 250 ms. The gap before a new epoch does not count.
         assert_eq!(hear(3, 3, 440), [(PEER, 250)]);
         assert_eq!(hear(5, 1, 9_000), [(PEER, 250)]);
         book.set_incarnation(PEER, 1);
         book.record_stall(PEER, Duration::from_secs(3));
         assert_eq!(book.longest_silences_ms(), [(PEER, 3_000)]);
+        // A restart of the peer's agent resets the measurement.
         book.set_incarnation(PEER, 2);
         assert_eq!(book.longest_silences_ms(), []);
     }

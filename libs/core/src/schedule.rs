@@ -83,6 +83,7 @@ impl Schedule {
     /// The text is invalid. The error states what is allowed.
     pub fn parse(text: &str) -> Result<Option<Schedule>, ScheduleError> {
         let mut words: Vec<&str> = text.split_whitespace().collect();
+        // A time zone name may follow the five cron fields.
         let zone = if words.len() == 6 {
             words.pop_if(|word| word.starts_with(|c: char| c.is_ascii_alphabetic()))
         } else {
@@ -119,6 +120,7 @@ impl Schedule {
         let Some(first) = words.first().copied() else {
             return Ok(String::new());
         };
+        // The time zone can be given as a prefix, as in `CRON_TZ=Europe/Paris 0 3 * * *`.
         let mut zone = first
             .strip_prefix("CRON_TZ=")
             .or_else(|| first.strip_prefix("TZ="));
@@ -126,18 +128,21 @@ impl Schedule {
             words.remove(0);
         }
         let first = words.first().ok_or(ScheduleError::Form)?.to_ascii_lowercase();
+        // In an interval, a last word with a slash is taken for a time zone name.
         if matches!(first.as_str(), "every" | "@every") {
             if zone.is_some() || words.last().is_some_and(|word| word.contains('/')) {
                 return Err(ScheduleError::IntervalWithZone);
             }
             return normalize_interval(&words[1..].join(" "));
         }
+        // Expand a macro into its five fields. A sixth word is then the time zone.
         if let Some((_, fields)) = MACROS.iter().find(|(name, _)| *name == first) {
             words.splice(..1, fields.split(' '));
         }
         if zone.is_none() && words.len() == 6 {
             zone = words.pop_if(|word| word.starts_with(|c: char| c.is_ascii_alphabetic()));
         }
+        // The stored form has month numbers instead of names, and ends with the canonical zone name unless that is UTC.
         let mut fields: Vec<String> = words.into_iter().map(str::to_ascii_lowercase).collect();
         let [_, _, _, month, _] = fields.as_mut_slice() else {
             return Err(ScheduleError::Form);
@@ -222,6 +227,7 @@ impl Cron {
     fn last_in(&self, zone: &TimeZone, now: u64, since: u64) -> Option<u64> {
         // After the clocks go back, a later local time than the current one has already occurred.
         let offset = offset_ms(zone, now)?.max(offset_ms(zone, now.saturating_sub(DAY_MS))?);
+        // Step back through the matching local times until one is not in the future.
         let mut latest = now.checked_add_signed(offset)?;
         loop {
             let local = self.last_local(latest, since.saturating_sub(DAY_MS))?;
@@ -233,6 +239,7 @@ impl Cron {
         }
     }
 
+    /// Returns the first due time after `now` in `zone`.
     fn next_in(&self, zone: &TimeZone, now: u64) -> Option<u64> {
         let mut local = now.saturating_add_signed(offset_ms(zone, now)?);
         loop {
@@ -244,27 +251,28 @@ impl Cron {
         }
     }
 
-    /// Returns the last match at or before `now`, searching back to the day of `since`.
+    /// Returns the last matching local time at or before `now`, searching back to the day of `since`.
     fn last_local(&self, now: u64, since: u64) -> Option<u64> {
-        let mut latest = now % DAY_MS / MINUTE_MS;
+        let mut latest_minute = now % DAY_MS / MINUTE_MS;
         for day in (since / DAY_MS..=now / DAY_MS).rev() {
-            if let Some(minute) = self.last_minute(day, latest) {
+            if let Some(minute) = self.last_minute(day, latest_minute) {
                 return Some(day * DAY_MS + minute * MINUTE_MS);
             }
             // On earlier days, search from the last minute of the day, 23:59.
-            latest = 1439;
+            latest_minute = 1439;
         }
         None
     }
 
+    /// Returns the first matching local time after `now`, searching `DAYS_AHEAD` days.
     fn next_local(&self, now: u64) -> Option<u64> {
         let today = now / DAY_MS;
-        let mut earliest = now % DAY_MS / MINUTE_MS + 1;
+        let mut earliest_minute = now % DAY_MS / MINUTE_MS + 1;
         for day in today..=today + DAYS_AHEAD {
-            if let Some(minute) = self.first_minute(day, earliest) {
+            if let Some(minute) = self.first_minute(day, earliest_minute) {
                 return day.checked_mul(DAY_MS)?.checked_add(minute * MINUTE_MS);
             }
-            earliest = 0;
+            earliest_minute = 0;
         }
         None
     }
@@ -279,12 +287,12 @@ impl Cron {
                 .map(|number| u64::from(number.unsigned_abs()));
         let (month_day_matches, weekday_matches) =
             (has(self.days, day_of_month), has(self.weekdays, weekday));
-        let fits = if self.either_day {
+        let day_matches = if self.either_day {
             month_day_matches || weekday_matches
         } else {
             month_day_matches && weekday_matches
         };
-        fits && has(self.months, month)
+        day_matches && has(self.months, month)
     }
 
     fn matches_minute(&self, minute: u64) -> bool {
@@ -293,15 +301,17 @@ impl Cron {
 
     /// Returns the last matching minute of `day` up to `latest`. Minutes are counted from midnight.
     fn last_minute(&self, day: u64, latest: u64) -> Option<u64> {
-        let fits = self.matches_day(day);
-        fits.then(|| (0..=latest).rev().find(|minute| self.matches_minute(*minute)))
+        let day_matches = self.matches_day(day);
+        day_matches
+            .then(|| (0..=latest).rev().find(|minute| self.matches_minute(*minute)))
             .flatten()
     }
 
     /// Returns the first matching minute of `day` from `earliest` onward. Minutes are counted from midnight.
     fn first_minute(&self, day: u64, earliest: u64) -> Option<u64> {
-        let fits = self.matches_day(day);
-        fits.then(|| (earliest..1440).find(|minute| self.matches_minute(*minute)))
+        let day_matches = self.matches_day(day);
+        day_matches
+            .then(|| (earliest..1440).find(|minute| self.matches_minute(*minute)))
             .flatten()
     }
 }
@@ -324,6 +334,7 @@ fn first_reached(zone: &TimeZone, local: u64) -> Option<u64> {
     let candidates = zone.to_ambiguous_timestamp(local);
     let skipped = matches!(candidates.offset(), AmbiguousOffset::Gap { .. });
     let mut at = candidates.earlier().ok()?;
+    // The clocks jump over this time, so it is due at the moment of the jump.
     if skipped {
         at = zone.following(at).next()?.timestamp();
     }
@@ -363,7 +374,8 @@ fn interval_ms(text: &str) -> Result<u64, ScheduleError> {
     }
 }
 
-/// Parses a cron field (`*`, `5`, `1-5`, `*/6`, `1-30/2`, or a list of these) into a bit set.
+/// Parses a cron field (`*`, `5`, `1-5`, `*/6`, `1-30/2`, or a list of these) into a bit set. Values must be from `low`
+/// to `high`. `name` and `range` describe the field in the error message.
 fn field(
     name: &'static str,
     text: &str,
@@ -389,6 +401,7 @@ fn field(
                 last.parse().map_err(|_| invalid_value())?,
             ),
             None => {
+                // A single value with a step, such as `5/10`, runs up to the maximum.
                 let only: u64 = span.parse().map_err(|_| invalid_value())?;
                 (only, if part.contains('/') { high } else { only })
             }

@@ -1,8 +1,10 @@
-//! Archives WAL files into every repository. While the server waits for one file, the following ones are already being
-//! archived.
+//! Archives WAL files into every repository.
 //!
-//! Standbys archive too, so the code checks `view.is_holder`, which means that this node is the primary. `view.grants`
-//! lists the timelines that the cluster has reserved for its primaries. An `incarnation` is this cluster's part of a
+//! `push` answers the server's request for one file. It starts a background task for that file, unless one is running
+//! already, and starts tasks for the next few files ahead of their requests. Each task runs `push_one`, which reads and
+//! validates the file, and then `put`, which stores it.
+//!
+//! Standbys archive too, but let the primary (`view.is_holder`) go first. An `incarnation` is this cluster's part of a
 //! repository.
 
 use crate::ArchiveConfig;
@@ -44,6 +46,7 @@ pub(crate) struct Pusher {
     pub config: ArchiveConfig,
     pub source: Arc<dyn BackupSource>,
     pub repository_set: Arc<RepositorySet>,
+    /// Returns the current cluster state, as far as archiving needs it.
     pub view: Arc<dyn Fn() -> ArchiveView + Send + Sync>,
     /// The pushes that were started before the server requested them, by file name.
     ahead: Mutex<BTreeMap<String, EarlyPush>>,
@@ -158,7 +161,8 @@ impl Pusher {
                 _ => outcome,
             }
         };
-        let (next, segments) = {
+        // Look up the files that follow this one, and the number of segments that are waiting.
+        let (next, waiting_segments) = {
             let mut backlog = self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
             backlog.after(&self.config.data_dir, name, MAX_PUSH_AHEAD)
         };
@@ -166,7 +170,7 @@ impl Pusher {
         // Limit the wait if the server is shutting down, or if the backlog is so large that the segment may be
         // discarded.
         let is_stopping = self.source.identity().is_some_and(|(_, stopping)| stopping);
-        let is_over_limit = self.exceeds_queue_limit(segments);
+        let is_over_limit = self.exceeds_queue_limit(waiting_segments);
         let outcome = if is_stopping {
             let bounded = tokio::time::timeout(SHUTDOWN_TIMEOUT, pending).await;
             bounded.unwrap_or_else(|_| {
@@ -180,6 +184,7 @@ impl Pusher {
         } else {
             pending.await
         };
+        // Nothing is being archived ahead, so free the spare buffers.
         if self.lock_ahead().is_empty() {
             self.lock_spare().clear();
         }
@@ -219,10 +224,11 @@ impl Pusher {
     fn note_failure(&self, file: &str, error: &PushError) {
         let mut counters = self.lock_counters();
         counters.record_failure(error, stamp().0);
-        let is_new =
+        // `blocked_by` holds the file that was reported last.
+        let is_newly_blocked =
             error.is_about_file() && counters.blocked_by.replace(file.to_owned()).as_deref() != Some(file);
         drop(counters);
-        if is_new {
+        if is_newly_blocked {
             let node = &self.config.node;
             self.report_damage(
                 "wal-rejected",
@@ -232,10 +238,10 @@ impl Pusher {
     }
 
     /// Returns whether the waiting segments exceed `wal_queue_max_bytes`.
-    fn exceeds_queue_limit(&self, segments: usize) -> bool {
+    fn exceeds_queue_limit(&self, waiting_segments: usize) -> bool {
         let limit = (self.view)().queue_max_bytes;
         let bytes = self.source.segment_bytes().unwrap_or(0);
-        limit > 0 && (segments as u64).saturating_mul(bytes) > limit
+        limit > 0 && (waiting_segments as u64).saturating_mul(bytes) > limit
     }
 
     /// Discards a segment that could not be archived, and returns whether it did. Only store failures qualify; a
@@ -287,6 +293,7 @@ impl Pusher {
                         pusher.lock_partly_archived().insert(name);
                     }
                     Err(error) => {
+                        // Exclude any other repository that fails too, and stop when none is left.
                         let another = error.failing_repository().map(str::to_owned);
                         excluded.extend(another);
                         if excluded.len() >= pusher.repository_set.count() {
@@ -321,6 +328,7 @@ impl Pusher {
         }
     }
 
+    /// Starts archiving a file in a background task, and returns a future for its outcome.
     fn begin(self: &Arc<Self>, name: WalName) -> PendingPush {
         let pusher = Arc::clone(self);
         let task = tokio::spawn(async move { pusher.push_one(name, &BTreeSet::new()).await });
@@ -498,6 +506,8 @@ impl Pusher {
         incarnation: &IncarnationKey,
         repositories: &[Repository],
     ) -> Result<Option<bool>, Error> {
+        // `grants` lists the timelines that the cluster has reserved for its primaries. Load the history of each later
+        // one, from the local server or else from the repositories.
         let later = view
             .grants
             .iter()
@@ -516,7 +526,9 @@ impl Pusher {
             histories.extend(history.map(|history| (later_timeline, history)));
         }
         Ok(
-            match classify_segment(timeline, end, view, |of| histories.get(&of).cloned()) {
+            match classify_segment(timeline, end, view, |wanted_timeline| {
+                histories.get(&wanted_timeline).cloned()
+            }) {
                 TimelineStatus::InHistory => Some(false),
                 TimelineStatus::Diverged => Some(true),
                 TimelineStatus::Pending => None,

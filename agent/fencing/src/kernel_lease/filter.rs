@@ -33,9 +33,11 @@ pub enum PacketFilterState {
 /// packet rules. They never access a disk, and do not allocate after [`PacketFilter::attach`].
 pub struct PacketFilter {
     netlink: Netlink,
+    /// The buffer in which each request is built.
     messages: Messages,
     table_id: TableId,
     clock: Clock,
+    /// `PROTECTED_FLAGS`, or 0 for an unprotected table.
     table_flags: u32,
     armed: bool,
     active_timer: Option<TimerSlot>,
@@ -150,15 +152,15 @@ impl PacketFilter {
                 return Err(KernelLeaseError::TooLate);
             };
             let slot = self.inactive_slot();
-            self.change(|table_id, m| table_id.set_timer(m, slot, countdown))?;
+            self.change(|table_id, messages| table_id.set_timer(messages, slot, countdown))?;
             if !countdown.ends_before(deadline, (self.clock)()) {
                 continue;
             }
             let (armed, was_active) = (self.armed, self.active_timer.is_some());
-            self.change(|table_id, m| {
-                table_id.activate_timer(m, slot, was_active);
+            self.change(|table_id, messages| {
+                table_id.activate_timer(messages, slot, was_active);
                 if !armed {
-                    table_id.arm(m);
+                    table_id.arm(messages);
                 }
             })?;
             self.active_timer = Some(slot);
@@ -174,7 +176,7 @@ impl PacketFilter {
     /// Returns the kernel's error. Connections are then reset.
     pub fn keep_connections(&mut self, until: ClockReading) -> Result<(), KernelLeaseError> {
         let milliseconds = u64::try_from((self.clock)().until_any(until).as_millis()).unwrap_or(0);
-        self.change(|table_id, m| table_id.keep_connections(m, milliseconds))
+        self.change(|table_id, messages| table_id.keep_connections(messages, milliseconds))
     }
 
     /// Performs the kernel operations of a renewal without arming the filter, to test that they are supported.
@@ -183,10 +185,10 @@ impl PacketFilter {
         let (slot, was_active) = (self.inactive_slot(), self.active_timer.is_some());
         let deadline = (self.clock)().plus(PROBE_TIMER);
         if let Some(countdown) = Countdown::until(deadline, (self.clock)()) {
-            self.batch(|table_id, m| table_id.set_timer(m, slot, countdown))
+            self.batch(|table_id, messages| table_id.set_timer(messages, slot, countdown))
                 .map_err(KernelLeaseError::Unsupported)?;
         }
-        self.batch(|table_id, m| table_id.activate_timer(m, slot, was_active))
+        self.batch(|table_id, messages| table_id.activate_timer(messages, slot, was_active))
             .map_err(KernelLeaseError::Unsupported)
     }
 
@@ -196,11 +198,11 @@ impl PacketFilter {
     /// Returns the kernel's error. An active timer still expires on its own.
     pub fn close(&mut self) -> Result<(), KernelLeaseError> {
         let was_active = self.active_timer.is_some();
-        self.change(|table_id, m| {
+        self.change(|table_id, messages| {
             // Arm it even if it already is, to detect a removed table.
-            table_id.arm(m);
+            table_id.arm(messages);
             if was_active {
-                table_id.deactivate_timer(m);
+                table_id.deactivate_timer(messages);
             }
         })?;
         self.armed = true;
@@ -218,10 +220,10 @@ impl PacketFilter {
         if !self.armed {
             return Ok(());
         }
-        self.change(|table_id, m| {
-            table_id.disarm(m);
+        self.change(|table_id, messages| {
+            table_id.disarm(messages);
             if was_active {
-                table_id.deactivate_timer(m);
+                table_id.deactivate_timer(messages);
             }
         })?;
         self.armed = false;
@@ -253,21 +255,23 @@ impl PacketFilter {
         }
     }
 
-    /// Creates the table, replacing the old one if it `exists`. Falls back to an unprotected table on older kernels.
-    fn create_table(&mut self, exists: bool) -> Result<(), KernelLeaseError> {
+    /// Creates the table, after removing the old one if `replace_existing` is set. The new table is armed if
+    /// `self.armed` is. Falls back to an unprotected table on older kernels.
+    fn create_table(&mut self, replace_existing: bool) -> Result<(), KernelLeaseError> {
         let armed = self.armed;
         loop {
             let flags = self.table_flags;
-            let result = self.batch(|table_id, m| {
-                if exists {
-                    table_id.remove(m);
+            let result = self.batch(|table_id, messages| {
+                if replace_existing {
+                    table_id.remove(messages);
                 }
-                table_id.create(m, flags);
+                table_id.create(messages, flags);
                 if armed {
-                    table_id.arm(m);
+                    table_id.arm(messages);
                 }
             });
             match result {
+                // The kernel does not know the protection flags, so try again without them.
                 Err(Errno::EINVAL | Errno::EOPNOTSUPP) if self.table_flags != 0 => self.table_flags = 0,
                 Err(Errno::EPERM) => return Err(self.owned_by_other_error()),
                 Err(cause) => return Err(KernelLeaseError::Unsupported(cause)),
@@ -288,10 +292,11 @@ impl PacketFilter {
             0
         };
         let flags = self.table_flags;
-        match self.batch(|table_id, m| table_id.take_over(m, flags)) {
+        match self.batch(|table_id, messages| table_id.take_over(messages, flags)) {
             Err(Errno::EPERM | Errno::EOPNOTSUPP) => return Err(self.owned_by_other_error()),
             other => other.map_err(|cause| self.to_error(cause))?,
         }
+        // The kernel replies to this query only if the table is armed. Otherwise it returns `ENOENT`.
         let mut armed = false;
         self.table_id.query_armed(&mut self.messages);
         match self.netlink.request(&self.messages, |_| armed = true) {
@@ -330,13 +335,15 @@ impl PacketFilter {
         }
     }
 
+    /// Like `batch`, but converts the kernel's error.
     fn change(&mut self, fill: impl FnOnce(&TableId, &mut Messages)) -> Result<(), KernelLeaseError> {
         self.batch(fill).map_err(|cause| self.to_error(cause))
     }
 
+    /// Sends the messages that `fill` adds to the kernel, as one atomic transaction.
     fn batch(&mut self, fill: impl FnOnce(&TableId, &mut Messages)) -> Result<(), Errno> {
         let table_id = &self.table_id;
-        self.messages.batch(|m| fill(table_id, m));
+        self.messages.batch(|messages| fill(table_id, messages));
         self.netlink.request(&self.messages, |_| {})
     }
 

@@ -129,7 +129,7 @@ impl ServerProcess {
     }
 
     /// Starts monitoring `pid`, if `is_same_process` confirms that it is still the expected process. Returns false
-    /// otherwise.
+    /// otherwise. `started` is when this agent started the server, or `None` if it is adopted.
     fn monitor(
         self: &Arc<Self>,
         pid: i32,
@@ -183,6 +183,7 @@ impl ServerProcess {
                 .last_unexpected_exit
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner) = Some(description);
+            // The exit counts as a crash only if it came soon after this agent started the server, and was not a fence.
             let ran_long_enough = postmaster
                 .started
                 .is_none_or(|started| started.elapsed() > MIN_UPTIME);
@@ -298,6 +299,7 @@ impl Lifecycle<'_> {
             .target()
             .cgroup()
             .and_then(crate::processes::cgroup::Cgroup::open_procs_file);
+        // This runs in the child process. Writing "0" to `cgroup.procs` moves the writer into that control group.
         let detach = |command: &mut Command| {
             // SAFETY: between fork and exec this makes system calls on descriptors and constants, and allocates
             // nothing.
@@ -339,7 +341,7 @@ impl Lifecycle<'_> {
         let upstream = conf
             .upstream
             .as_ref()
-            .map(|to| format!("{}:{}", to.host, to.port));
+            .map(|upstream_server| format!("{}:{}", upstream_server.host, upstream_server.port));
         tracing::info!(pid, upstream = upstream.as_deref(), "started PostgreSQL");
         // The process is our child and not reaped yet, so its ID cannot have been reused.
         self.instance
@@ -454,11 +456,11 @@ impl ServerLogs<'_> {
         let sizes_at_start = self.memory.log_sizes_at_start();
         let mut text = String::new();
         for (path, _) in self.logs() {
-            let from = sizes_at_start
+            let size_at_start = sizes_at_start
                 .iter()
                 .find(|(earlier, _)| *earlier == path)
                 .map_or(0, |(_, length)| *length);
-            text.push_str(&os_account::read_log(&path, from).unwrap_or_default());
+            text.push_str(&os_account::read_log(&path, size_at_start).unwrap_or_default());
         }
         text
     }

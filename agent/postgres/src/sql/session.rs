@@ -44,7 +44,7 @@ impl Drop for Session {
 }
 
 impl Session {
-    /// Connects to `target` within `deadline`.
+    /// Connects to `target` within `deadline`. `to` describes the server in error messages.
     ///
     /// # Errors
     ///
@@ -94,6 +94,7 @@ impl Session {
                 });
             }
         };
+        // The driver needs a task that polls the connection. That task also collects the server's notices.
         let (sender, notices) = mpsc::unbounded_channel();
         let task = tokio::spawn(async move {
             while let Some(Ok(message)) = std::future::poll_fn(|cx| connection.poll_message(cx)).await {
@@ -191,6 +192,7 @@ impl Session {
     pub fn take_warnings(&mut self) -> Vec<String> {
         let mut warnings = Vec::new();
         while let Ok(notice) = self.notices.try_recv() {
+            // SQLSTATE class 01 means a warning.
             if notice.severity() == "WARNING" || notice.code().code().starts_with("01") {
                 warnings.push(notice.message().to_owned());
             }
@@ -198,6 +200,8 @@ impl Session {
         warnings
     }
 
+    /// Awaits `request` for at most `deadline`. Its error distinguishes a lost connection, a failed statement and a
+    /// timeout.
     async fn with_timeout<T>(
         &self,
         action: &'static str,
@@ -370,9 +374,15 @@ impl Sessions<'_> {
             .await
         {
             Err(error) if is_database_unavailable(&error) => {
-                let found = self.find_database(&startup, remaining()).await?;
-                self.session_as(superuser, &found, APPLICATION_NAME, &startup, remaining())
-                    .await
+                let substitute_database = self.find_database(&startup, remaining()).await?;
+                self.session_as(
+                    superuser,
+                    &substitute_database,
+                    APPLICATION_NAME,
+                    &startup,
+                    remaining(),
+                )
+                .await
             }
             session => session,
         }
@@ -436,7 +446,7 @@ impl Sessions<'_> {
             .join(format!(".s.PGSQL.{}", config.port))
             .display()
             .to_string();
-        let why = format!(
+        let timeout_message = format!(
             "no response from {to}; the server may be overloaded or hung, or a system catalog may be locked"
         );
         let permits = {
@@ -444,6 +454,7 @@ impl Sessions<'_> {
             let permits = logins.entry(database.to_owned());
             Arc::clone(permits.or_insert_with(|| Arc::new(Semaphore::new(MAX_PENDING_LOGINS))))
         };
+        // The login runs in a task of its own, so that it continues and keeps its permit after the timeout below.
         let login = async {
             let permit = permits.acquire_owned().await;
             tokio::spawn(async move {
@@ -457,7 +468,7 @@ impl Sessions<'_> {
             Ok(Err(_)) | Err(_) => Err(PgError::Deadline {
                 action: "connect",
                 after: deadline,
-                why,
+                why: timeout_message,
             }),
         }
     }

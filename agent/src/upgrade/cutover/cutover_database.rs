@@ -1,9 +1,13 @@
 //! The per-database steps of a cutover, which switches clients to the new cluster of a major upgrade, or of a rollback,
-//! which switches them back.
+//! which switches them back. Clients leave the source cluster for the target, and replication then runs in reverse,
+//! from the target to the source.
 //!
-//! While neither cluster accepts clients, the remaining changes are replicated, sequences are copied, and the slot for
-//! reverse replication (from the cluster that gains the clients to the one that loses them) is positioned. Consumers
-//! are the operator's own logical replication clients, whose slots move with the clients.
+//! * `prepare` does the slow work while the source still serves clients.
+//! * `finish_replication` runs while neither cluster accepts clients. It replicates the remaining changes, copies the
+//!   sequences, and positions the slot for reverse replication.
+//! * `reverse_replication` runs after the clients have moved.
+//!
+//! Consumers are the operator's own logical replication clients, whose slots move with the clients.
 
 use crate::config::HostPort;
 use crate::upgrade::cutover::database_pair::{DatabasePair, SlotOrigin};
@@ -85,14 +89,15 @@ pub(in crate::upgrade) async fn prepare(
 impl PreparedCutover {
     /// Appends notes for the operator to `remarks`, and joins them into the status message for a completed switch.
     pub fn remarks(&self, mut remarks: Vec<String>) -> String {
+        // Lists either the consumers whose slots already existed on the target, or all the others.
         let consumers = |is_reused: bool| {
             let consumers = self.pairs.iter().flat_map(|pair| {
                 let database = &pair.database.name;
-                let wanted = pair
+                let matching = pair
                     .consumers
                     .iter()
                     .filter(move |consumer| (consumer.origin == SlotOrigin::Reused) == is_reused);
-                wanted
+                matching
                     .map(move |consumer| format!("{} of {database} at {}", consumer.slot, consumer.start_lsn))
             });
             consumers.collect::<Vec<_>>().join(", ")
@@ -160,13 +165,14 @@ pub(in crate::upgrade) async fn finish_replication(
         pair.sequences.copy_changes(&pair.from, &pair.to).await
     }));
     tokio::try_join!(drain, copy_rest)?;
-    let begin = pairs
+    let position_reverse_slots = pairs
         .iter()
         .map(|pair| replication::start_reverse_slot_here(&pair.to, &pair.database));
-    try_join_all(begin).await.map(drop)
+    try_join_all(position_reverse_slots).await.map(drop)
 }
 
-/// Reverses the direction of replication, after clients have moved from `to` to `from`.
+/// Reverses the direction of replication after the clients have moved. Here, `from` and `to` describe the new
+/// direction: `from` now serves the clients and publishes, and `to` has lost them and subscribes.
 pub(in crate::upgrade) async fn reverse_replication(
     from: &Primary,
     to: &Primary,

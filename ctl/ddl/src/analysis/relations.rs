@@ -1,6 +1,8 @@
-//! Analyzes `CREATE TABLE`, `CREATE INDEX` and `DROP` for the DDL linter. Each method records the statement's locks and
-//! scans, and reports findings, often with safer SQL (`safe`). Strings such as `H45` are lint rule IDs (see
-//! `docs/ddl-rules.md`).
+//! Analyzes `CREATE TABLE`, `CREATE INDEX` and `DROP` for the DDL linter.
+//!
+//! Nothing is executed: `lock` and `scan` only record what the statement would do to a relation. The methods then
+//! report findings with `danger` or `add_finding` and their variants. A finding has a lint rule ID such as `H45` (see
+//! `docs/ddl-rules.md`), a message, and safer SQL to suggest, which is empty if there is none.
 
 use super::lock::LockMode::{AccessExclusive, Share, ShareRowExclusive, ShareUpdateExclusive};
 use super::{Analyzer, Severity};
@@ -26,6 +28,7 @@ impl Analyzer<'_> {
             return;
         };
         let new_table = self.catalog.qualify_new(table);
+        // The tables in `LIKE` clauses and those that the statement queries are only read.
         for source in like {
             let source = self.catalog.resolve(source);
             self.read_lock(&source);
@@ -35,6 +38,7 @@ impl Analyzer<'_> {
             let parent = self.catalog.resolve(parent);
             self.lock(&parent, ShareUpdateExclusive);
         }
+        // A foreign key locks the table that it references (`parent`), unless that is the new table itself.
         let all_constraints = constraints
             .iter()
             .chain(columns.iter().flat_map(|column| &column.constraints));
@@ -58,24 +62,25 @@ impl Analyzer<'_> {
                     .name
                     .as_ref()
                     .map_or_else(String::new, |name| format!("CONSTRAINT {} ", quote(name)));
-                let safe = format!(
+                let safe_sql = format!(
                     "-- create the table without the foreign key, then, with a lock_timeout:\nALTER TABLE {new_table} ADD {name_clause}{} {attribute};",
                     constraint.body
                 );
-                self.danger(&parent, "H61", message, safe);
+                self.danger(&parent, "H61", message, safe_sql);
             }
         }
+        // `PARTITION OF` locks the parent, and scans its default partition for rows that belong in the new one.
         if let Some(parent) = partition_of {
             let parent = self.catalog.resolve(parent);
             self.lock(&parent, AccessExclusive);
-            let default = self.catalog.default_partition(&parent);
-            if let Some(default) = &default {
-                self.lock(default, AccessExclusive);
-                self.scan(default);
+            let default_partition = self.catalog.default_partition(&parent);
+            if let Some(default_partition) = &default_partition {
+                self.lock(default_partition, AccessExclusive);
+                self.scan(default_partition);
             }
-            let message = match &default {
-                Some(default) => format!(
-                    "Default partition {default} is scanned while reads and writes are blocked on all partitions of {parent}."
+            let message = match &default_partition {
+                Some(default_partition) => format!(
+                    "Default partition {default_partition} is scanned while reads and writes are blocked on all partitions of {parent}."
                 ),
                 None => format!(
                     "The statement needs a brief ACCESS EXCLUSIVE lock on {parent}, and queries on all partitions queue behind \
@@ -86,17 +91,17 @@ impl Analyzer<'_> {
                 StatementKind::CreateTable { bound, .. } => bound.as_str(),
                 _ => "",
             };
-            let safe = format!(
+            let safe_sql = format!(
                 "CREATE TABLE {new_table} (LIKE {parent} INCLUDING DEFAULTS INCLUDING CONSTRAINTS);\n-- with a default \
                  partition: first give it a valid CHECK that excludes the bound\nALTER TABLE {parent} ATTACH PARTITION {new_table} \
                  {bound};"
             );
-            let severity = if default.is_some() {
+            let severity = if default_partition.is_some() {
                 Severity::Danger
             } else {
                 Severity::Warning
             };
-            self.add_relation_finding(&parent, "H57", severity, message, safe);
+            self.add_relation_finding(&parent, "H57", severity, message, safe_sql);
         }
     }
 
@@ -132,11 +137,12 @@ impl Analyzer<'_> {
         } else {
             String::new()
         };
-        let exists = index.as_ref().is_some_and(|index| {
+        let index_exists = index.as_ref().is_some_and(|index| {
             self.catalog
                 .indexes
                 .contains_key(&table.in_same_schema(index.as_str()))
         });
+        // There are three cases: a concurrent build, a statement without effect, and a build that blocks writes.
         if *concurrently {
             self.lock(&table, ShareUpdateExclusive);
             if self.context.in_transaction {
@@ -153,7 +159,7 @@ impl Analyzer<'_> {
                 let message = "A failed CREATE INDEX CONCURRENTLY leaves an invalid index with this name, and IF NOT EXISTS \
                     then skips the build. Check pg_index.indisvalid, and drop and rebuild an invalid index."
                     .to_owned();
-                let safe = match index {
+                let safe_sql = match index {
                     Some(index) => format!(
                         "DROP INDEX CONCURRENTLY IF EXISTS {};\n{};",
                         table.in_same_schema(index.clone()),
@@ -161,40 +167,42 @@ impl Analyzer<'_> {
                     ),
                     None => String::new(),
                 };
-                self.add_relation_finding(&table, "H77", Severity::Warning, message, safe);
+                self.add_relation_finding(&table, "H77", Severity::Warning, message, safe_sql);
             }
-        } else if *if_not_exists && exists {
+        } else if *if_not_exists && index_exists {
             // The statement does nothing, but still takes the lock.
             self.lock(&table, Share);
             return;
         } else {
-            let tree = self.tree(&table, *only);
-            for relation in &tree {
+            let indexed_relations = self.tree(&table, *only);
+            for relation in &indexed_relations {
                 self.lock(relation, Share);
                 if !self.catalog.partitioned(relation) {
                     self.scan(relation);
                 }
             }
+            // `ON ONLY` a partitioned table builds nothing, so it needs no finding.
             if !(partitioned && *only) {
                 let message = format!(
                     "Writes to {table} are blocked until the index is built. CONCURRENTLY takes longer but does not block \
                      writes."
                 );
                 if partitioned {
-                    let why = "CONCURRENTLY is not supported on a partitioned table";
-                    self.danger_with_fix(&table, "H45", message, per_partition_sql, Some(why));
+                    let fix_blocker = "CONCURRENTLY is not supported on a partitioned table";
+                    self.danger_with_fix(&table, "H45", message, per_partition_sql, Some(fix_blocker));
                 } else {
                     let sql = without_if_not_exists(&statement.sql).unwrap_or_else(|| statement.sql.clone());
-                    let safe =
+                    let safe_sql =
                         concurrently_built(&sql, "index").map_or_else(String::new, |sql| format!("{sql};"));
                     // Without a schema dump, it is unknown whether the index exists.
-                    let why = "with IF NOT EXISTS, CONCURRENTLY would accept an existing invalid index (H77); use --schema to \
+                    let fix_blocker = "with IF NOT EXISTS, CONCURRENTLY would accept an existing invalid index (H77); use --schema to \
                         check whether the index exists";
-                    let why = (*if_not_exists && !self.catalog.complete).then_some(why);
-                    self.danger_with_fix(&table, "H45", message, safe, why);
+                    let fix_blocker = (*if_not_exists && !self.catalog.complete).then_some(fix_blocker);
+                    self.danger_with_fix(&table, "H45", message, safe_sql, fix_blocker);
                 }
             }
         }
+        // Finally, look for an existing index with the same definition.
         let duplicate = self
             .catalog
             .indexes_of(&table)
@@ -212,6 +220,7 @@ impl Analyzer<'_> {
         }
     }
 
+    /// Analyzes a `DROP` statement according to the kind of object that it drops.
     pub(super) fn drop(&mut self, statement: &Statement) {
         let StatementKind::Drop {
             kind,
@@ -223,11 +232,13 @@ impl Analyzer<'_> {
         else {
             return;
         };
+        // The indexes of a plain `DROP INDEX` are analyzed together, because they share one automatic fix.
         if *kind == DroppedKind::Index && !concurrently {
             let names: Vec<Name> = names.iter().map(|name| self.catalog.resolve(name)).collect();
             self.drop_indexes(&names, *if_exists, *cascade);
             return;
         }
+        // For a kind of object that the linter does not model, only `CASCADE` is reported.
         if *kind == DroppedKind::Other {
             if *cascade {
                 let what = statement
@@ -290,9 +301,11 @@ impl Analyzer<'_> {
                     let message = format!(
                         "All objects in schema {name} are dropped, and all locks are held until the transaction ends."
                     );
+                    // No other session can be using tables that the current file created.
                     let mut members = self.catalog.in_schema(&name.name).peekable();
-                    let unused = members.peek().is_some() && members.all(|table| self.catalog.is_new(table));
-                    if !unused {
+                    let only_new_tables =
+                        members.peek().is_some() && members.all(|table| self.catalog.is_new(table));
+                    if !only_new_tables {
                         self.add_finding("H63", Severity::Danger, message, String::new());
                     }
                 }
@@ -312,8 +325,8 @@ impl Analyzer<'_> {
         }
         if let Some(why) = self.concurrent_drop_blocker(table.as_ref(), cascade) {
             let message = format!("PostgreSQL rejects this statement: {why}.");
-            let safe = format!("SET lock_timeout = '100ms';\nDROP INDEX {index};");
-            self.danger(index, "H48", message, safe);
+            let safe_sql = format!("SET lock_timeout = '100ms';\nDROP INDEX {index};");
+            self.danger(index, "H48", message, safe_sql);
         }
     }
 
@@ -348,14 +361,14 @@ impl Analyzer<'_> {
             );
             let if_exists_clause = if if_exists { "IF EXISTS " } else { "" };
             let blocker = self.concurrent_drop_blocker(table.as_ref(), cascade);
-            let safe = if blocker.is_some() {
+            let safe_sql = if blocker.is_some() {
                 let cascade = if cascade { " CASCADE" } else { "" };
                 format!("SET lock_timeout = '100ms';\nDROP INDEX {if_exists_clause}{index}{cascade};")
             } else {
                 format!("DROP INDEX CONCURRENTLY {if_exists_clause}{index};")
             };
-            steps.push(safe.clone());
-            self.danger_with_fix(index, "H48", message, safe, blocker);
+            steps.push(safe_sql.clone());
+            self.danger_with_fix(index, "H48", message, safe_sql, blocker);
             // `danger_with_fix` stores the fix for this index alone. Remove it, and set the combined fix after the
             // loop.
             all_fixable &= self.analysis.fix.take().is_some();
@@ -366,6 +379,7 @@ impl Analyzer<'_> {
     }
 
     fn drop_table(&mut self, table: &Name, cascade: bool) {
+        // Lock the table and its descendants (`false` means without `ONLY`).
         for relation in self.tree(table, false) {
             self.lock(&relation, AccessExclusive);
         }
@@ -374,53 +388,56 @@ impl Analyzer<'_> {
             .as_ref()
             .filter(|entry| entry.bound.is_some())
             .and_then(|entry| entry.parents.first().cloned());
+        // The tables that its foreign keys reference are locked too.
         for constraint in entry.iter().flat_map(|entry| &entry.constraints) {
             if let ConstraintKind::ForeignKey { parent, .. } = &constraint.kind {
                 self.lock(&parent.clone(), AccessExclusive);
             }
         }
         if cascade {
-            let children: Vec<Name> = self
+            let referencing_tables: Vec<Name> = self
                 .catalog
                 .referencing(table)
                 .map(|(child, _)| child.clone())
                 .collect();
             let views: Vec<Name> = self.catalog.views_of(table).cloned().collect();
-            for other in children.into_iter().chain(views) {
+            for other in referencing_tables.into_iter().chain(views) {
                 self.lock(&other, AccessExclusive);
             }
         }
+        // Dropping a partition also locks its parent and the default partition, and has a finding of its own.
         if let Some(parent) = partition_of {
             self.lock(&parent, AccessExclusive);
-            let default = self
+            let other_default_partition = self
                 .catalog
                 .default_partition(&parent)
-                .filter(|default| default != table);
-            if let Some(default) = &default {
-                self.lock(default, AccessExclusive);
+                .filter(|other_default_partition| other_default_partition != table);
+            if let Some(other_default_partition) = &other_default_partition {
+                self.lock(other_default_partition, AccessExclusive);
             }
             let message = format!(
                 "Dropping partition {table} needs an ACCESS EXCLUSIVE lock on {parent}, which blocks queries on all \
                  partitions. To avoid this, detach the partition first."
             );
-            let modifier = if default.is_none() && self.context.version >= 14 {
+            // A concurrent detach needs PostgreSQL 14, and is impossible while there is a default partition.
+            let modifier = if other_default_partition.is_none() && self.context.version >= 14 {
                 " CONCURRENTLY"
             } else {
                 ""
             };
-            let safe =
+            let safe_sql =
                 format!("ALTER TABLE {parent} DETACH PARTITION {table}{modifier};\nDROP TABLE {table};");
-            self.danger(table, "H59", message, safe);
+            self.danger(table, "H59", message, safe_sql);
             return;
         }
         let message = format!(
             "{table} and its data are dropped, and clients that still use it fail immediately. The statement also needs a \
              brief ACCESS EXCLUSIVE lock on each referenced table."
         );
-        let safe = format!(
+        let safe_sql = format!(
             "-- rename the table first, and drop it once it has proved to be unused:\nALTER TABLE {table} RENAME TO {};",
             crate::model::Name::plain(identifier::with_suffix(&table.name, "_dropped"))
         );
-        self.danger(table, "H63", message, safe);
+        self.danger(table, "H63", message, safe_sql);
     }
 }

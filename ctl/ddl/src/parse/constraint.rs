@@ -8,7 +8,9 @@ use super::cursor::Cursor;
 use super::tokens::SqlToken;
 use crate::model::{Constraint, ConstraintKind, Name, quote};
 
-/// The text to insert, and its position, to turn a column constraint into the equivalent table constraint.
+/// The text to insert, and its position, to turn a column constraint into the equivalent table constraint. On a column
+/// `a`, for example, `PRIMARY KEY` becomes `PRIMARY KEY (a)`, and `REFERENCES t` becomes `FOREIGN KEY (a) REFERENCES
+/// t`.
 struct ColumnInsertion {
     /// The number of tokens that precede the insertion.
     after_tokens: usize,
@@ -70,6 +72,8 @@ impl<'w, 'a> Cursor<'w, 'a> {
     /// Parses a column constraint, or returns `None` if none follows. Its body is converted to table-constraint syntax.
     pub fn column_constraint(&mut self, column: &str, name: Option<String>) -> Option<Constraint> {
         let begin = self.rest();
+        // Each branch adjusts the insertion. `NOT NULL` and `PRIMARY KEY` are two tokens, after which the column
+        // follows. `CHECK` and `EXCLUDE` need no insertion.
         let mut insertion = ColumnInsertion {
             after_tokens: 0,
             column: format!(" ({}) ", quote(column)),
@@ -89,6 +93,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
             ConstraintKind::Check(self.expr(inner))
         } else if self.eat("unique") {
             self.eat_any(&["nulls not distinct", "nulls distinct"]);
+            // The column follows all the tokens consumed so far.
             insertion.after_tokens = begin.len() - self.rest().len();
             self.index_part();
             ConstraintKind::Unique { columns, index: None }
@@ -113,8 +118,10 @@ impl<'w, 'a> Cursor<'w, 'a> {
         Some(self.finish_constraint(name, kind, begin, Some(insertion)))
     }
 
-    /// Parses the column list or USING INDEX clause after UNIQUE or PRIMARY KEY.
+    /// Parses what follows `UNIQUE` or `PRIMARY KEY`. Returns either the key columns, or no columns and the index that
+    /// `USING INDEX` names.
     fn index_part(&mut self) -> (Vec<String>, Option<String>) {
+        // `USING INDEX name` adopts an existing index, whereas `USING INDEX TABLESPACE` is an option of a new one.
         if !self.at("using index tablespace") && self.eat("using index") {
             return (Vec::new(), self.ident());
         }
@@ -159,19 +166,20 @@ impl<'w, 'a> Cursor<'w, 'a> {
         begin: &'w [SqlToken<'a>],
         insertion: Option<ColumnInsertion>,
     ) -> Constraint {
-        let words = &begin[..begin.len() - self.rest().len()];
+        let constraint_tokens = &begin[..begin.len() - self.rest().len()];
         let mut body = match insertion {
             Some(ColumnInsertion { after_tokens, column }) => {
-                let (head, tail) = words.split_at(after_tokens.min(words.len()));
+                let (head, tail) = constraint_tokens.split_at(after_tokens.min(constraint_tokens.len()));
                 format!("{}{column}{}", self.text(head), self.text(tail))
                     .trim()
                     .to_owned()
             }
-            None => self.text(words),
+            None => self.text(constraint_tokens),
         };
+        // `NOT VALID` and `NOT ENFORCED` become flags, `ENFORCED` is skipped, and other attributes stay in the text.
         let (mut not_valid, mut not_enforced) = (false, false);
         loop {
-            let attribute = self.rest();
+            let from_attribute = self.rest();
             if self.eat("not valid") {
                 not_valid = true;
             } else if self.eat("not enforced") {
@@ -185,7 +193,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
                 "inherit",
             ]) {
                 body.push(' ');
-                body.push_str(&self.text(&attribute[..attribute.len() - self.rest().len()]));
+                body.push_str(&self.text(&from_attribute[..from_attribute.len() - self.rest().len()]));
             } else if !self.eat("enforced") {
                 break;
             }

@@ -72,6 +72,7 @@ struct OpenStatement {
 }
 
 impl<'a> Splitter<'a> {
+    /// Returns the byte that is `ahead` bytes after the current offset, or 0 beyond the end of the script.
     fn byte(&self, ahead: usize) -> u8 {
         self.script.as_bytes().get(self.at + ahead).copied().unwrap_or(0)
     }
@@ -93,6 +94,8 @@ impl<'a> Splitter<'a> {
             .map_or(self.script.len(), |end| self.at + end)
     }
 
+    /// Scans the whole script. Each iteration consumes whitespace, a comment, a meta-command, a semicolon or one token.
+    /// `current` is the statement that has begun but not yet ended.
     fn run(mut self) -> Vec<Segment<'a>> {
         let mut current: Option<OpenStatement> = None;
         while self.at < self.script.len() {
@@ -117,6 +120,7 @@ impl<'a> Splitter<'a> {
                 }
                 continue;
             }
+            // A backslash starts a psql meta-command, which also ends the open statement.
             if byte == b'\\' {
                 if let Some(done) = current.take() {
                     self.finish(done, self.at, self.at);
@@ -134,9 +138,9 @@ impl<'a> Splitter<'a> {
                     Some(done) => {
                         let end = self.at;
                         self.advance_to(end + 1);
-                        let copies = copies_from_stdin(&done.copy_words);
+                        let has_data_rows = copies_from_stdin(&done.copy_words);
                         self.finish(done, end, end + 1);
-                        if copies {
+                        if has_data_rows {
                             self.skip_rows();
                         }
                     }
@@ -160,6 +164,7 @@ impl<'a> Splitter<'a> {
                     Some(length) => self.at + length,
                     None => return self.unterminated("quoted string", current),
                 },
+                // Backslash escapes never apply in an identifier.
                 b'"' => match quoted_len(self.rest(), b'"', false) {
                     Some(length) => self.at + length,
                     None => return self.unterminated("quoted identifier", current),
@@ -201,14 +206,14 @@ impl<'a> Splitter<'a> {
         self.at > 0 && is_word(self.script.as_bytes()[self.at - 1])
     }
 
-    /// Records the comment between the offsets `from` and `to`. `inside` is whether a statement is open.
-    fn comment(&mut self, from: usize, to: usize, inside: bool) {
+    /// Records the comment whose text is between the offsets `from` and `to`.
+    fn comment(&mut self, from: usize, to: usize, in_statement: bool) {
         let comment = Comment {
             line: self.line,
             text: self.script.get(from..to).unwrap_or_default().trim(),
         };
         // A comment on the same line as the end of a statement belongs to that statement.
-        if !inside
+        if !in_statement
             && self.comments.is_empty()
             && let Some(last) = self.segments.last_mut()
             && !self.script[last.end.min(self.at)..self.at].contains(NEWLINE)
@@ -349,7 +354,8 @@ fn copies_from_stdin(words: &[String]) -> bool {
         .any(|pair| pair[0] == "from" && pair[1] == "stdin")
 }
 
-/// Returns the length of the quoted token at the start of `text`, or `None` if it is unterminated.
+/// Returns the length of the quoted token at the start of `text`, or `None` if it is unterminated. A doubled `quote`
+/// does not end the token.
 fn quoted_len(text: &str, quote: u8, escapes: bool) -> Option<usize> {
     let bytes = text.as_bytes();
     let mut at = 1;
@@ -377,6 +383,7 @@ enum Dollar {
 }
 
 fn dollar_quoted(text: &str) -> Dollar {
+    // `tag` is the opening delimiter with both dollar signs, such as `$body$`.
     let Some(tag) = text[1..].find('$').map(|end| &text[..end + 2]) else {
         return Dollar::None;
     };

@@ -127,17 +127,18 @@ fn plan_output(planned: &PlannedRollout, trace: Option<&TraceReply>, database: &
 /// Combines a step's static analysis with its trace. If the trace succeeded, its observations replace the predictions.
 fn step_output(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> StepOutput {
     let forecast = estimate::estimate_step(step, traced, schema);
-    let predicted: std::collections::BTreeMap<String, String> = step
+    let predicted_locks: std::collections::BTreeMap<String, String> = step
         .locks
         .iter()
         .map(|(name, mode)| (ddl::model::display_name(name).to_owned(), mode.clone()))
         .collect();
     let observed = traced.filter(|trace| trace.not_traced.is_empty() && trace.error.is_empty());
     let mut differences = Vec::new();
-    let (mut locks, mut rewrites, mut scans) = (predicted.clone(), step.rewrites.clone(), step.scans.clone());
+    let (mut locks, mut rewrites, mut scans) =
+        (predicted_locks.clone(), step.rewrites.clone(), step.scans.clone());
     if let Some(observed) = observed {
         for lock in &observed.locks {
-            match predicted.get(&lock.relation) {
+            match predicted_locks.get(&lock.relation) {
                 Some(mode) if *mode != lock.mode => {
                     differences.push(format!(
                         "{}: {} predicted from the SQL text, {} observed on the server",
@@ -205,6 +206,7 @@ fn warnings(step: &Step, schema: &SchemaReply) -> Vec<String> {
     messages.collect()
 }
 
+/// Formats the plan for people: a headline, then each step's SQL, followed by labeled rows of facts about it.
 fn text(plan: &PlanOutput) -> String {
     let mut lines = vec![format!(
         "{} in {}, PostgreSQL {}, schema read from {}{}",
@@ -227,9 +229,10 @@ fn text(plan: &PlanOutput) -> String {
                 .iter()
                 .map(|sql| format!("     {};", sql.replace('\n', "\n     "))),
         );
-        let mut add_row = |what: &str, text: String| {
+        // A row without text is omitted. An empty label continues the previous row.
+        let mut add_row = |label: &str, text: String| {
             if !text.is_empty() {
-                lines.push(format!("   {what:<9} {text}"));
+                lines.push(format!("   {label:<9} {text}"));
             }
         };
         add_row("error", step.error.clone());
@@ -255,14 +258,14 @@ fn text(plan: &PlanOutput) -> String {
         add_row("reads", step.scans.join(", "));
         let forecast = &step.forecast;
         if forecast.seconds > 0 || forecast.wal_bytes > 0 {
-            let stops = match forecast.stops_others_seconds {
+            let blocking_note = match forecast.stops_others_seconds {
                 0 => String::new(),
                 seconds => format!("; other sessions are blocked for {seconds} s"),
             };
             add_row(
                 "forecast",
                 format!(
-                    "about {} s for {} in {} rows, {} of WAL, standby lag {} s{stops} (rough estimate)",
+                    "about {} s for {} in {} rows, {} of WAL, standby lag {} s{blocking_note} (rough estimate)",
                     forecast.seconds,
                     bytes(forecast.bytes),
                     forecast.rows,

@@ -173,6 +173,7 @@ pub(super) fn cluster(snapshot: &HealthSnapshot, now: RequestTime) -> Value {
     body
 }
 
+/// Returns the time of the scheduled restart, if there is one and `node` has yet to be restarted.
 fn scheduled_restart(snapshot: &HealthSnapshot, node: NodeId) -> Option<Value> {
     let restart = snapshot
         .state
@@ -182,8 +183,8 @@ fn scheduled_restart(snapshot: &HealthSnapshot, node: NodeId) -> Option<Value> {
     Some(json!({ "schedule": patroni_bodies::time(restart.due?) }))
 }
 
-/// Returns the safety assessment, the running procedures and the latest events. Message texts are omitted because they
-/// can quote SQL, paths and user names.
+/// Returns the safety assessment, the running procedures and the 12 latest public events. Message texts are omitted
+/// because they can quote SQL, paths and user names.
 pub(super) fn safety(snapshot: &HealthSnapshot, now: RequestTime) -> Value {
     let state = &snapshot.state;
     let max_age = RequestContext { snapshot, now }.max_age();
@@ -221,15 +222,18 @@ pub(super) fn safety(snapshot: &HealthSnapshot, now: RequestTime) -> Value {
     })
 }
 
+/// Describes one member for `/cluster`, based on its latest report.
 fn member_row(context: &RequestContext<'_>, node: NodeId, member: &Member) -> Value {
     let state = &context.snapshot.state;
     let report = context.snapshot.view.reports.get(&node);
     let age = report.map(|(at, _)| context.now.mono.since(*at));
     let is_fresh = age.is_some_and(|age| age <= context.max_age());
+    // Use what the member says about its server only if the report is fresh.
     let pg = report
         .filter(|_| is_fresh)
         .and_then(|(_, report)| report.pg.as_ref());
     let (host, port) = member.postgres.rsplit_once(':').unwrap_or(("", ""));
+    // `k` is the number of standbys that a commit waits for.
     let in_sync = state
         .sync_rule()
         .is_some_and(|rule| rule.k > 0 && rule.members.contains(&node));
@@ -259,6 +263,7 @@ fn member_row(context: &RequestContext<'_>, node: NodeId, member: &Member) -> Va
         "api_url".to_owned(),
         json!(format!("http://{}/patroni", member.http)),
     );
+    // A witness has no server, so only data nodes get the address, position and upstream.
     if member.kind == MemberKind::Data {
         row.insert("host".to_owned(), json!(host));
         row.insert("port".to_owned(), json!(port.parse::<u16>().ok()));
@@ -271,7 +276,7 @@ fn member_row(context: &RequestContext<'_>, node: NodeId, member: &Member) -> Va
             let lag = context
                 .reported_primary_lsn()
                 .zip(position)
-                .map(|(end, here)| end.bytes_since(here.lsn));
+                .map(|(primary_lsn, member_position)| primary_lsn.bytes_since(member_position.lsn));
             row.insert("lag".to_owned(), lag.map_or(json!("unknown"), |lag| json!(lag)));
         }
         if let Some(Server::Standby(StandbyView {
@@ -279,6 +284,7 @@ fn member_row(context: &RequestContext<'_>, node: NodeId, member: &Member) -> Va
             ..
         })) = pg.map(|pg| &pg.server)
         {
+            // Translate the standby's upstream address to a member name.
             let address = Some((upstream.host.as_str(), upstream.port));
             let source = state
                 .members

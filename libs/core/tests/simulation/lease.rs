@@ -1,17 +1,19 @@
-//! Simulates the agent's lease thread: renewals, the deadline, fencing and the voter role. The lease is one node's
-//! time-limited permission to be primary, which a majority of the voters keeps renewing. `docs/safety.md`, section 2,
-//! describes the protocol. Its terms are:
+//! Simulates the agent's lease thread. `docs/safety.md`, section 2, describes the protocol.
 //!
-//! * Epoch: one term of a primary, the lease holder. A grant is the Raft log entry that starts one.
-//! * Fence: to kill the server, so that it acknowledges no more writes. A suspended server is only frozen.
-//! * Promise: after a renewal, a voter supports no later epoch for a fixed time. It is bound meanwhile.
-//! * Quarantine: a restarted voter has forgotten its promises, so it waits as long as the longest could last.
-//! * Receipt: an agent's confirmation that its server has stopped, which ends promises early.
-//! * Pledge: a node's durable commitment never to support an earlier epoch.
-//! * Release: a node's reply that it has pledged to the next epoch.
-//! * Incarnation: the number of an agent's current start.
+//! The lease is one node's time-limited permission to be primary for an epoch (a term). That node, the holder, keeps
+//! sending renewals to the voters. A voter that grants one promises to support no later epoch for a fixed time, and is
+//! "bound" until then. A restarted voter has forgotten its promises, so it stays in quarantine for as long as the
+//! longest could last.
 //!
-//! A `Mutant` is a deliberate bug that the simulator must detect.
+//! If no majority renews the lease in time, the holder fences (kills) its server. It then broadcasts a receipt, which
+//! confirms the stop and ends the promises early.
+//!
+//! Before the next epoch starts, the coordinator asks the nodes to release the old one. A node that is no longer bound
+//! writes a pledge to disk never to support an earlier epoch, disconnects from its upstream, and replies with its WAL
+//! position.
+//!
+//! Throughout, `node` is the index of the acting node, and `incarnation` counts the starts of its agent. A branch on a
+//! `Mutant` is a deliberate bug that the simulator must detect, and is not part of the protocol.
 
 use crate::clock::MS;
 use crate::event::{Event, Msg, ReleaseRequest, Timer};
@@ -28,7 +30,7 @@ use agent_core::pg::{Position, TimelineId};
 use agent_core::view::FenceReceipt;
 use std::time::Duration;
 
-/// The interval of probes, which are the renewals without a promise that an agent sends while its server is suspended.
+/// The interval of probes: the renewals without a promise that an agent sends while its server is suspended (frozen).
 const PROBE_EVERY: Duration = Duration::from_millis(50);
 
 impl World {
@@ -36,7 +38,8 @@ impl World {
     pub fn follow_epoch(&mut self, node: usize) {
         let state = self.state(node);
         let me = id(node);
-        let reading = self.reading(node);
+        let local_time = self.reading(node);
+        // Store the longest promise that this voter may make, because it determines the quarantine after a restart.
         let limit = self.nodes[node]
             .disk
             .promise_limit
@@ -47,8 +50,10 @@ impl World {
         }
         let agent = self.agent(node);
         agent.voter.allow_promises(limit);
+        // The node must be the holder, and must neither have fenced this epoch nor have pledged to a later one.
         let holds_epoch =
             state.holder == Some(me) && agent.fenced < state.epoch && agent.voter.pledge() <= state.epoch;
+        // There is also nothing to do if the agent already renews this epoch.
         if !holds_epoch
             || agent
                 .holder
@@ -58,10 +63,10 @@ impl World {
             return;
         }
         let lease = state.settings.timing.lease();
-        let before = agent.holder.replace(Holder::new(state.epoch, lease));
+        let previous_lease = agent.holder.replace(Holder::new(state.epoch, lease));
         // The previous epoch's server may keep running until that lease expires.
-        agent.old_deadline = before
-            .filter(|holder| holder.is_valid(reading))
+        agent.old_deadline = previous_lease
+            .filter(|holder| holder.is_valid(local_time))
             .and_then(|holder| holder.deadline());
         let epoch = state.epoch;
         self.agent_after(node, 0, Timer::Renew { epoch });
@@ -70,7 +75,7 @@ impl World {
     /// Sends a renewal of `epoch` to every voter, and schedules the next one.
     pub fn renew(&mut self, node: usize, epoch: Epoch) {
         let state = self.state(node);
-        let reading = self.reading(node);
+        let local_time = self.reading(node);
         let incarnation = self.nodes[node].incarnation;
         let timing = state.settings.timing;
         let mutant = self.mutant;
@@ -82,7 +87,7 @@ impl World {
         let (mut renewal, mut is_probe) = (None, false);
         if let Some(holder) = agent.holder.as_mut().filter(|holder| holder.epoch() == epoch) {
             holder.set_lease(timing.lease());
-            let next = holder.renew(reading);
+            let next = holder.renew(local_time);
             (renewal, is_probe) = (next.map(|it| it.round), next.is_some_and(|it| it.is_probe));
         }
         if mutant == Some(Mutant::RenewAfterFence) && renewal.is_none() {
@@ -105,7 +110,7 @@ impl World {
         }
         let interval = self.nodes[node].clock.until_any(
             self.now,
-            reading.plus(if is_probe { PROBE_EVERY } else { timing.renew() }),
+            local_time.plus(if is_probe { PROBE_EVERY } else { timing.renew() }),
         );
         self.agent_after(node, interval, Timer::Renew { epoch });
     }
@@ -120,11 +125,14 @@ impl World {
         incarnation: u64,
         promise: Duration,
     ) {
-        let reading = self.reading(node);
+        let local_time = self.reading(node);
         if self.mutant == Some(Mutant::PromiseShortened) {
             self.shorten_promise(node, promise);
         }
-        let mut answer = self.agent(node).voter.renew(epoch, incarnation, promise, reading);
+        let mut answer = self
+            .agent(node)
+            .voter
+            .renew(epoch, incarnation, promise, local_time);
         if self.mutant == Some(Mutant::PledgedVoterRenews) {
             answer = RenewAnswer::Granted;
         }
@@ -140,28 +148,29 @@ impl World {
     /// Implements `Mutant::PromiseShortened`: forgets a promise that lasts longer than `promise`, but never a
     /// quarantine.
     fn shorten_promise(&mut self, node: usize, promise: Duration) {
-        let reading = self.reading(node);
+        let local_time = self.reading(node);
         let uptime = Duration::from_micros(self.now - self.nodes[node].agent_since);
         let voter = &mut self.agent(node).voter;
         let (pledge, limit) = (voter.pledge(), voter.promise_limit());
-        if uptime > limit * 2 && voter.bound_for(pledge.next(), reading) > promise {
-            *voter = agent_core::lease::Voter::on_start(pledge, Duration::ZERO, reading);
+        if uptime > limit * 2 && voter.bound_for(pledge.next(), local_time) > promise {
+            *voter = agent_core::lease::Voter::on_start(pledge, Duration::ZERO, local_time);
             voter.allow_promises(limit);
         }
     }
 
-    /// Handles the reply of voter `by` to a renewal. A majority of positive replies extends the lease.
+    /// Handles the reply of the voter `replier` to the renewal numbered `round`. A majority of positive replies extends
+    /// the lease.
     pub fn on_renewed(
         &mut self,
         node: usize,
-        by: usize,
+        replier: usize,
         epoch: Epoch,
         round: u64,
         incarnation: u64,
         answer: RenewAnswer,
     ) {
         let state = self.state(node);
-        let reading = self.reading(node);
+        let local_time = self.reading(node);
         let mutant = self.mutant;
         // A reply to the agent's previous incarnation would be mistaken for a reply to the current renewal with the
         // same number.
@@ -176,13 +185,13 @@ impl World {
         let Some(holder) = agent.holder.as_mut().filter(|holder| holder.epoch() == epoch) else {
             return;
         };
-        let was_valid = holder.is_valid(reading);
+        let was_valid = holder.is_valid(local_time);
         // The mutant credits the replies to a renewal that it starts only now, which yields a later deadline.
         let extended = if mutant == Some(Mutant::DeadlineFromReply) {
             agent.renewal_replies.retain(|(answered_round, voters)| {
-                answered_round + 4 > round && (*answered_round, *voters) != (round, id(by))
+                answered_round + 4 > round && (*answered_round, *voters) != (round, id(replier))
             });
-            agent.renewal_replies.push((round, id(by)));
+            agent.renewal_replies.push((round, id(replier)));
             let voters = agent
                 .renewal_replies
                 .iter()
@@ -190,14 +199,15 @@ impl World {
                 .map(|(_, voters)| *voters)
                 .collect();
             state.voters.is_majority(&voters)
-                && holder.renew(reading).is_some_and(|fresh| {
+                && holder.renew(local_time).is_some_and(|fresh| {
                     voters
                         .into_iter()
-                        .any(|voter| holder.on_ack(fresh.round, voter, &state.voters, reading))
+                        .any(|voter| holder.on_ack(fresh.round, voter, &state.voters, local_time))
                 })
         } else {
-            holder.on_ack(round, id(by), &state.voters, reading)
+            holder.on_ack(round, id(replier), &state.voters, local_time)
         };
+        // Everything below applies only if this reply has extended the lease.
         if !extended {
             return;
         }
@@ -207,6 +217,7 @@ impl World {
         }
         let version = agent.support.version();
         self.arm_guard(node);
+        // After a change of the voters, the old sets are dropped once the lease rests on the current version.
         if state.voters.has_old_sets() && version == state.voters.version {
             self.propose(node, Command::VotersSettled { version });
         }
@@ -230,16 +241,18 @@ impl World {
     fn deadline_of(&self, node: usize) -> Option<agent_core::time::ClockReading> {
         let agent = self.nodes[node].agent.as_ref()?;
         let holder = agent.holder.as_ref()?;
+        // `deadline()` is `None` until the lease has been acquired for the first time.
         let deadline = holder.deadline().and(holder.ends_at());
         deadline.or(agent.old_deadline).or(holder.ends_at())
     }
 
+    /// Fences the server if the deadline has really passed and the epoch is not fenced yet.
     pub fn on_deadline(&mut self, node: usize) {
-        let reading = self.reading(node);
+        let local_time = self.reading(node);
         let Some(deadline) = self.deadline_of(node) else {
             return;
         };
-        if !reading.any_reached(deadline) {
+        if !local_time.any_reached(deadline) {
             // Either the lease was extended and has its own timer, or a clock was slewed.
             return;
         }
@@ -273,6 +286,7 @@ impl World {
     /// Kills the server's processes within the fence time, and then broadcasts a receipt.
     pub fn fence(&mut self, node: usize, epoch: Epoch, why: &str) {
         let longest = self.plan.settings.timing.fence_ms * MS;
+        // In 30% of the cases, the kill takes the whole fence time.
         let delay = if self.rng.chance(300) {
             longest
         } else {
@@ -290,6 +304,7 @@ impl World {
         self.agent_after(node, delay, Timer::Kill { epoch });
     }
 
+    /// Carries out the kill that `fence` has scheduled. Retries until the server is gone, and then issues the receipt.
     pub fn kill(&mut self, node: usize, epoch: Epoch) {
         if self.mutant == Some(Mutant::OnlyPostmasterKilled) {
             self.kill_postmaster(node);
@@ -327,6 +342,7 @@ impl World {
             guard.record_stop(epoch);
         }
         self.broadcast(node, &Msg::Receipt(receipt));
+        // While faults are still injected, sometimes restart the node right after its receipt.
         if !self.healed && self.rng.chance(self.plan.grant_fault_permille / 3) {
             let delay = self.rng.mostly_short(0, 60 * MS);
             self.after(delay, Event::Fault(FaultEvent::Restart { node }));
@@ -335,21 +351,23 @@ impl World {
         self.wake_node_loop(node);
     }
 
+    /// Passes a receipt to this node's voter, and to its coordinator if the receipt is from the current holder.
     pub fn on_receipt(&mut self, node: usize, mut receipt: FenceReceipt) {
         let state = self.state(node);
-        let reading = self.reading(node);
+        let local_time = self.reading(node);
         let mutant = self.mutant;
         if mutant == Some(Mutant::ReceiptCoversLaterIncarnations) {
             receipt.incarnation = u64::MAX;
         }
         let agent = self.agent(node);
         agent.voter.on_receipt(&receipt);
+        // The mutant replaces a voter that has promised nothing since its start with one that has no quarantine.
         if mutant == Some(Mutant::ReceiptEndsQuarantine)
-            && agent.voter.report(state.epoch.next(), reading).epoch == Epoch(0)
+            && agent.voter.report(state.epoch.next(), local_time).epoch == Epoch(0)
         {
             let limit = agent.voter.promise_limit();
             let pledge = agent.voter.pledge();
-            agent.voter = agent_core::lease::Voter::on_start(pledge, Duration::ZERO, reading);
+            agent.voter = agent_core::lease::Voter::on_start(pledge, Duration::ZERO, local_time);
             agent.voter.allow_promises(limit);
         }
         if receipt.epoch == state.epoch && Some(receipt.node) == state.holder {
@@ -363,8 +381,8 @@ impl World {
         if let Some(receipt) = receipt {
             self.on_receipt(node, receipt);
         }
-        let reading = self.reading(node);
-        let bound = self.agent(node).voter.bound_for(next, reading);
+        let local_time = self.reading(node);
+        let bound = self.agent(node).voter.bound_for(next, local_time);
         self.send(node, from, Msg::Bound { next, bound });
     }
 
@@ -374,9 +392,10 @@ impl World {
         let next = request.epoch;
         let state = self.state(node);
         let server = &self.nodes[node].server;
-        if let (Some(wait_for), Some(point), Some(_)) =
+        // A standby that still receives WAL gets up to 500 ms to reach the position that the request names.
+        if let (Some(wait_for), Some(position), Some(_)) =
             (request.wait_for, server.position(), &server.receiver)
-            && point.lsn < wait_for.0
+            && position.lsn < wait_for.0
             && self.now - request.since < 500 * MS
         {
             self.agent_after(node, 5 * MS, Timer::Release(request));
@@ -385,15 +404,16 @@ impl World {
         if let Some(receipt) = request.receipt {
             self.on_receipt(node, receipt);
         }
-        let reading = self.reading(node);
-        let bound = self.agent(node).voter.bound_for(next, reading) > Duration::ZERO
+        let local_time = self.reading(node);
+        let is_bound = self.agent(node).voter.bound_for(next, local_time) > Duration::ZERO
             && self.mutant != Some(Mutant::ReleaseWhileBound);
         // A lease holder that may still write, or may become able to, cannot keep the pledge.
         let holds_lease = self.agent(node).holder.as_mut().is_some_and(|holder| {
-            holder.epoch() < next && holder.epoch() >= state.epoch && !holder.is_over(reading)
+            holder.epoch() < next && holder.epoch() >= state.epoch && !holder.is_over(local_time)
         });
         let fencing = self.agent(node).fencing.is_some();
-        if bound || holds_lease || fencing || state.epoch >= next || self.agent(node).releasing {
+        // A reply without a release is a refusal.
+        if is_bound || holds_lease || fencing || state.epoch >= next || self.agent(node).releasing {
             self.send(
                 node,
                 request.requester,
@@ -404,6 +424,7 @@ impl World {
             );
             return;
         }
+        // Pledge in memory now. The reply follows after the simulated disk write.
         let write_delay = if self.nodes[node].slow_until > self.now {
             self.rng.between(50, 800) * MS
         } else {
@@ -448,6 +469,7 @@ impl World {
                 && receipt.clean_end.is_some()
                 && receipt.data == data.map(|data| data.id)
         });
+        // The position is final on a disconnected standby, and on the old primary after a clean shutdown.
         let disconnected = server.receiver.is_none() && server.upstream.is_none();
         let reports_position = match server.run {
             RunState::Standby => disconnected || self.mutant == Some(Mutant::UpstreamKeptOnPledge),

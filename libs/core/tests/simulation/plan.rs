@@ -1,8 +1,8 @@
-//! The parameters of a simulation run, drawn from its seed: nodes, settings and possible faults.
+//! The parameters of a simulation run: nodes, settings and possible faults.
 //!
-//! The lease is a node's time-limited permission to be primary. After renewing it, a voter promises to support no other
-//! primary for a fixed time. `rng.chance(n)` is true `n` times in 1,000. A fault that is listed twice in a mix is twice
-//! as likely.
+//! `Plan::draw` and `Plan::extend` derive them from the run's seed, and `Plan::healthy` builds a fixed plan without
+//! faults. `rng.chance(n)` is true `n` times in 1,000. `rng.pick` chooses evenly, so a value or a fault that is listed
+//! twice is twice as likely.
 
 use crate::clock::{MS, Time};
 use crate::mutants::Mutant;
@@ -283,14 +283,15 @@ pub struct Plan {
 impl Plan {
     /// Draws a plan, adjusted to the faults that can catch `mutant` (a deliberately broken protocol variant).
     pub fn draw(rng: &mut Rng, mutant: Option<Mutant>) -> Plan {
-        let (data, witnesses, voters) = match rng.below(10) {
+        // Choose the size of the cluster. Most runs have three data nodes.
+        let (data_nodes, witnesses, voters) = match rng.below(10) {
             0..=5 => (3, 0, 3),
             6 => (2, 1, 3),
             7 => (3, 1, 3),
             8 => (3, 2, 3),
             _ => (5, 0, 5),
         };
-        let mut kinds = vec![MemberKind::Data; data];
+        let mut kinds = vec![MemberKind::Data; data_nodes];
         kinds.extend(vec![MemberKind::Witness; witnesses]);
         let mut settings = Settings {
             timing: timing(rng),
@@ -300,7 +301,7 @@ impl Plan {
                 SyncMode::Strict,
                 SyncMode::Async,
             ]),
-            sync_standbys: if data > 3 && rng.chance(500) { 2 } else { 1 },
+            sync_standbys: if data_nodes > 3 && rng.chance(500) { 2 } else { 1 },
             max_lag_bytes: *rng.pick(&[0, 2_000, 1 << 20]),
             sync_remove_after_ms: rng.between(100, 1_000),
             sync_degrade_after_ms: rng.between(100, 2_000),
@@ -323,6 +324,7 @@ impl Plan {
         if let Some(theme) = theme {
             faults = theme.to_vec();
         }
+        // Without spare nodes, the voters can change only if there are more than three.
         if kinds.len() == voters {
             faults.retain(|fault| *fault != Fault::Voters || voters > 3);
         }
@@ -330,12 +332,12 @@ impl Plan {
             faults.push(Fault::NodeCrash);
         }
         // This number selects no `DEEP` faults (0 to 3), some in addition (4 to 6), or a mix that focuses on them.
-        let deep = match mutant {
+        let deep_fault_choice = match mutant {
             Some(mutant) if Mutant::PLAIN.contains(&mutant) => 0,
             Some(mutant) if Mutant::DEEP.contains(&mutant) => rng.between(4, 9),
             _ => rng.below(10),
         };
-        match deep {
+        match deep_fault_choice {
             0..=3 => {}
             4..=6 => faults.extend(Fault::DEEP.into_iter().filter(|_| rng.chance(400))),
             _ => faults = rng.pick(&Fault::DEEP_THEMES).to_vec(),
@@ -376,6 +378,7 @@ impl Plan {
     /// have none of them, so the seeds that catch the mutants stay valid.
     pub fn extend(&mut self, seed: u64) {
         let mut rng = Rng::new(!seed);
+        // Guards suspend the server in three of four runs.
         self.suspends = !seed.is_multiple_of(4);
         self.draw_tags(&mut rng);
         if rng.chance(400) {
@@ -432,7 +435,9 @@ impl Plan {
     }
 }
 
-/// Draws lease timing with no slack, so that any omission in the timing constraint causes a violation.
+/// Draws the lease timing. The lease is the primary's time-limited permission to serve. After renewing it, a voter
+/// promises to support no other primary for a fixed time. The timing has no slack, so that any omission in the timing
+/// constraint causes a violation.
 pub fn timing(rng: &mut Rng) -> Timing {
     let lease_ms = *rng.pick(&[300, 400, 800, 2_000]);
     let fence_ms = *rng.pick(&[50, 100, 150]);

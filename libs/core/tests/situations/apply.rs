@@ -1,12 +1,9 @@
-//! Tests the effect of commands on the replicated state.
+//! Tests the effect of commands on the replicated state: first with examples, then with random sequences of commands.
 //!
-//! A grant is the command that starts an epoch (one term of a primary) and names its primary, the `holder`. In the
-//! fixtures, `serving` is a cluster in epoch 1 whose primary is n1, on timeline 2. `rule(epoch, primary, k, members)`
-//! makes commits wait for `k` of `members`, and `pledged_at(timeline, lsn)` is a node's WAL position before a grant.
-//!
-//! Conflict IDs are released names. `sync-walk-overtaken` means that a change of the synchronous set was superseded,
-//! `holder-stays` that the primary cannot be removed, and `numbers-used-up` that an ID would overflow. `Rejected::Gate`
-//! means that a check for the promotion failed.
+//! Most tests start from `serving`, a cluster whose primary (the `holder`) is n1, in epoch 1 and on timeline 2. An
+//! epoch is one term of a primary, and a grant is the command that starts the next one. `rule(epoch, primary, k,
+//! members)` makes commits wait for `k` of `members`. `pledged_at(timeline, lsn)` is the WAL position that a node
+//! reports before a grant.
 
 use crate::fixtures::{N1, N2, N3, bootstrapped, member, nodes, pledged_at, request, rule, serving};
 use agent_core::cluster::{
@@ -68,6 +65,7 @@ fn grant_increments_epoch_and_reserves_new_timeline() {
     );
 }
 
+/// Both grants end epoch 1, so the second fails the checks for a promotion (`Rejected::Gate`).
 #[test]
 fn only_one_concurrent_grant_wins() {
     let mut state = serving(SyncMode::Quorum);
@@ -96,6 +94,9 @@ fn rejects_open_client_gate_for_old_epoch() {
     assert_eq!(conflict(state.apply(&late)), "epoch-is-over");
 }
 
+/// A change of the synchronous set takes two commands. `SyncBegin` adds the new rule, provided that `after` is still
+/// the latest one, and `SyncDone` makes the new rule the only one. The conflict `sync-walk-overtaken` means that the
+/// command is out of date.
 #[test]
 fn rejects_superseded_sync_change() {
     let mut state = serving(SyncMode::Quorum);
@@ -135,10 +136,12 @@ fn delayed_sync_done_does_not_complete_later_change() {
         change_number: state.sync_change_number(),
         at: WallTime(0),
     };
+    // Hold back a `SyncDone` for the original set, while both standbys leave the set and begin to rejoin it.
     let late = done(&state, &both);
     state.apply(&begin(&none, &both)).expect("begun");
     state.apply(&done(&state, &none)).expect("done");
     state.apply(&begin(&both, &none)).expect("begun");
+    // The delayed command names the right rule, but an earlier change. Only a fresh one completes the change.
     assert_eq!(conflict(state.apply(&late)), "sync-walk-overtaken");
     assert_eq!(state.sync, [none, both.clone()]);
     state.apply(&done(&state, &both)).expect("done");
@@ -205,10 +208,12 @@ fn rejects_timeline_and_node_id_overflow() {
     let Command::ChangeEpoch(mut change) = grant(N2, 1, 300) else {
         unreachable!("`grant` returns a ChangeEpoch")
     };
+    // The target is on the highest possible timeline, so there is no next one to reserve.
     change.released.insert(N2, pledged_at(u32::MAX, 300));
     change.released.remove(&N3);
     assert!(state.apply(&Command::ChangeEpoch(change)).is_err());
     assert_eq!(state, before);
+    // The only member has the highest possible node ID, so there is no next one to assign.
     let bootstrap = Command::Bootstrap {
         cluster_id: "c".to_owned(),
         name: "test".to_owned(),
@@ -225,10 +230,12 @@ fn rejects_timeline_and_node_id_overflow() {
     assert_eq!(empty, ClusterState::default());
 }
 
+/// Generates small node IDs, not all of which are members, and occasionally the maximum to provoke an overflow.
 fn any_node() -> impl Strategy<Value = NodeId> {
     prop_oneof![30 => 0..6_u64, 1 => Just(u64::MAX)].prop_map(NodeId)
 }
 
+/// Draws from few request IDs, so that they repeat within a sequence.
 fn any_request() -> impl Strategy<Value = RequestId> {
     (0..12_u32).prop_map(|number| RequestId(format!("r{number}")))
 }
@@ -249,6 +256,8 @@ fn any_rule() -> impl Strategy<Value = SyncRule> {
         })
 }
 
+/// Generates grants, most of which are invalid. In half of them, the synchronous rule names the right epoch and
+/// primary.
 fn any_change() -> impl Strategy<Value = Command> {
     let cause = prop_oneof![
         Just(Cause::Creation),
@@ -258,7 +267,8 @@ fn any_change() -> impl Strategy<Value = Command> {
         Just(Cause::PledgeRepair),
     ];
     let timeline = prop_oneof![30 => 0..4_u32, 1 => u32::MAX - 1..=u32::MAX];
-    let release = (any_node(), timeline, 0..500_u64).prop_map(|(node, t, lsn)| (node, pledged_at(t, lsn)));
+    let release = (any_node(), timeline, 0..500_u64)
+        .prop_map(|(node, timeline_id, lsn)| (node, pledged_at(timeline_id, lsn)));
     let loss = proptest::option::of(0..100_u64);
     let released = proptest::collection::btree_map(any_node(), release.prop_map(|(_, r)| r), 0..4);
     (
@@ -310,6 +320,7 @@ fn any_proof() -> impl Strategy<Value = StonithProof> {
     })
 }
 
+/// Generates commands for scheduled jobs. `variant` selects the command, and `due` and `attempt` form the job's ID.
 fn any_job_command() -> impl Strategy<Value = JobCommand> {
     let kind = prop_oneof![Just(JobKind::Backup), Just(JobKind::Drill), Just(JobKind::Verify)];
     let outcome = prop_oneof![
@@ -366,6 +377,7 @@ fn any_job_command() -> impl Strategy<Value = JobCommand> {
     )
 }
 
+/// Generates a command with random arguments. The number before each arrow is its relative frequency.
 fn any_command() -> impl Strategy<Value = Command> {
     let at = WallTime(0);
     prop_oneof![
@@ -447,10 +459,10 @@ fn any_command() -> impl Strategy<Value = Command> {
 /// Returns whether the replicated state's invariants hold across a transition.
 fn invariants_hold(before: &ClusterState, after: &ClusterState) -> bool {
     let epoch_rises_by_at_most_one = after.epoch == before.epoch || after.epoch == before.epoch.next();
-    let timeline = after.timeline >= before.timeline;
+    let timeline_never_decreases = after.timeline >= before.timeline;
     let holder_has_rule = after.holder.is_none() || !after.sync.is_empty();
     let node_ids_never_decrease = after.next_node >= before.next_node;
-    epoch_rises_by_at_most_one && timeline && holder_has_rule && node_ids_never_decrease
+    epoch_rises_by_at_most_one && timeline_never_decreases && holder_has_rule && node_ids_never_decrease
 }
 
 proptest! {
@@ -464,11 +476,13 @@ proptest! {
             let before = state.clone();
             let outcome = state.apply(command);
             prop_assert!(invariants_hold(&before, &state), "{command:?}: {before:?} -> {state:?}");
+            // A rejected command may change nothing but the remembered outcomes of requests.
             if outcome.is_err() {
                 let mut same = state.clone();
                 same.requests.clone_from(&before.requests);
                 prop_assert_eq!(&same, &before, "a rejected command changed the state: {:?}", command);
             }
+            // Apply the command again. With a request ID it must be idempotent, and it must never start an epoch.
             let mut again = state.clone();
             let second = again.apply(command);
             if command.request().is_some() {

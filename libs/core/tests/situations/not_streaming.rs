@@ -1,13 +1,9 @@
 //! Tests standbys that do not stream. Each cause has its own remedy, and only one requires a new copy.
 //!
-//! Reason IDs are released names, which state the condition that should hold. `wal-is-to-be-had` means that the WAL is
-//! available, `standby-is-on-the-line` that the timelines are compatible, `server-runs-its-programs` that the binaries
-//! are current, `primary-has-room` that a connection is free, `replay-goes-on` that replay progresses, and
-//! `last-attempt-came-off` that the last attempt succeeded. In a reason, `open` means passed, `found` is the detail and
-//! `next` the hint.
-//!
-//! In the fixtures, `at(timeline, lsn)` is a WAL position. The primary (the `holder`) is at LSN 300 on timeline 2,
-//! which forked at LSN 100. `lineage` records that the standby's data was found to be in that timeline history.
+//! The primary, n1, is at LSN 300 on timeline 2, which forked at LSN 100. The standby, n2, is at LSN 250; `at(timeline,
+//! lsn)` builds such a position. Most tests give n2 a diagnosis, and check its action and the ID of the reason that it
+//! reports. An ID states the condition that does not hold: `wal-is-to-be-had` is reported when WAL is missing, and
+//! `primary-has-room` when no connection is free.
 
 use crate::fixtures::{N1, N2, NOW, at, down, node_view, observed, primary, report, serving, standby};
 use agent_core::cluster::{ClusterState, SyncMode};
@@ -29,7 +25,9 @@ fn not_streaming_for<'a>(
 ) -> NodeView<'a> {
     let mut view = node_view(N2, state, standby(at(2, 250), false));
     view.holder = Some(report(N1, primary(at(2, 300), 100, 1, &[])).into());
+    // The standby's data has already been found to belong to the primary's timeline history.
     view.memory.lineage = Some(Epoch(1));
+    // Install the configuration that the node asks for, so that it has nothing left to reconfigure.
     let follow = decide(&view).actions;
     let [NodeAction::Configure { conf, .. }] = follow.as_slice() else {
         panic!("expected a Configure action first: {follow:?}");
@@ -232,6 +230,7 @@ fn only_unavailable_wal_causes_a_copy() {
         // After the grace period, only the cause determines the action.
         let late = decide(&not_streaming_for(&state, 100, diagnosis));
         assert_eq!(outcome(&late), (id, action), "{cause}");
+        // The reason must be a failed check (not `open`) with a detail (`found`) and a hint (`next`).
         let reason = &late.reasons[0];
         assert!(
             !reason.open && !reason.found.is_empty() && !reason.next.is_empty(),
@@ -266,6 +265,7 @@ fn restarts_immediately_if_settings_block_replay() {
         outcome(&decide(&view)),
         ("settings-suffice-for-replay", "restart")
     );
+    // The same applies while the standby is streaming.
     view.pg = standby(at(2, 250), true);
     view.pg.not_streaming = Some(diagnosis);
     assert_eq!(
@@ -274,6 +274,7 @@ fn restarts_immediately_if_settings_block_replay() {
     );
 }
 
+/// `standby-is-on-the-line` is the check that the timelines are compatible.
 #[test]
 fn standby_beyond_fork_is_rewound_despite_lineage() {
     let state = serving(SyncMode::Quorum);
@@ -283,6 +284,7 @@ fn standby_beyond_fork_is_rewound_despite_lineage() {
     view.pg = standby(at(1, 150), false);
     view.pg.not_streaming = diagnosis;
     assert_eq!(outcome(&decide(&view)), ("standby-is-on-the-line", "rewind"));
+    // Within the grace period, the node only waits.
     view.memory.not_streaming_since = Some(NOW);
     assert_eq!(outcome(&decide(&view)), ("standby-is-on-the-line", "wait"));
 }
@@ -290,6 +292,8 @@ fn standby_beyond_fork_is_rewound_despite_lineage() {
 #[test]
 fn starting_server_reports_what_blocks_it() {
     let state = serving(SyncMode::Strict);
+    // Returns the view of a starting server that has not reached consistency, and whose replay has stalled for
+    // `seconds`.
     let starting = |seconds: u64, diagnosis: StreamingDiagnosis| {
         let mut view = not_streaming_for(&state, 0, diagnosis);
         let diagnosis = view.pg.not_streaming.take();
@@ -314,6 +318,7 @@ fn starting_server_reports_what_blocks_it() {
         replaying.reasons[0].found.contains("consistent state"),
         "{replaying:?}"
     );
+    // Once replay has stalled, the diagnosis is reported. Only missing WAL leads to a copy, after the grace period.
     let stuck = decide(&starting(20, refused("28P01")));
     assert_eq!(outcome(&stuck), ("primary-admits-standby", "wait"));
     assert_eq!(
@@ -344,13 +349,16 @@ fn copy_after_failed_rewind_reports_the_error() {
     view.memory.diverged = Some(Epoch(1));
     view.pg.last_error = Some("could not find previous WAL record".to_owned());
     view.memory.job_failed_at = Some(NOW);
+    // Right after the failure, the node waits. `last-attempt-came-off` is the check that the last attempt succeeded.
     let pausing = decide(&view);
     assert_eq!(outcome(&pausing), ("last-attempt-came-off", "wait"));
+    // After the pause, it rewinds the diverged data.
     view.memory.job_failed_at = None;
     assert!(matches!(
         decide(&view).actions.as_slice(),
         [NodeAction::Rewind { .. }]
     ));
+    // If the rewind is known to have failed, it takes a new copy instead.
     view.memory.rewind_failed = Some(Epoch(1));
     let decision = decide(&view);
     let [NodeAction::SetDataAside { why, .. }] = decision.actions.as_slice() else {

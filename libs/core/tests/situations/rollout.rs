@@ -1,12 +1,9 @@
-//! Tests the replicated state of a rollout (a schema change in resumable steps): which commands are accepted from which
-//! node, and the next action of the executor, the primary's task that runs the steps.
+//! Tests the replicated state of a rollout (a schema change in resumable steps): which commands it accepts, and which
+//! action `next_move` chooses for the primary.
 //!
-//! Before each step, the primary records its intent in the Raft log. An epoch is one term of a primary (the `holder`).
-//! After a failover, the new primary verifies the steps: `kept` is how many of them its database has, and `reverted`
-//! means that the others were reverted rather than lost.
-//!
-//! `begun` means that a failed step was partly applied, and `left` describes what its cleanup left behind. The conflict
-//! ID `rollout-overtaken` means that a command does not match the rollout's current step or phase.
+//! For each step, the primary records its intent in the Raft log, executes the step, and records that it is done. Steps
+//! are numbered from 0. Each command names its epoch (one term of a primary), so that a former primary's commands are
+//! rejected. After a failover, the new primary first verifies how many of the steps its database has `kept`.
 
 use crate::fixtures::{N1, N2, request, serving};
 use agent_core::cluster::{
@@ -20,6 +17,7 @@ use proptest::prelude::*;
 
 const E1: Epoch = Epoch(1);
 
+/// Returns a step with one statement. An empty `undo` means that it cannot be undone.
 fn step(sql: &str, undo: &str) -> RolloutStep {
     RolloutStep {
         sql: vec![sql.to_owned()],
@@ -48,6 +46,7 @@ fn plan(steps: usize) -> RolloutPlan {
     }
 }
 
+/// Returns the ID of the rollout under test.
 fn rollout() -> RequestId {
     request("rollout")
 }
@@ -61,6 +60,7 @@ fn apply_rollout(state: &mut ClusterState, command: RolloutCommand) -> Result<Ap
     })
 }
 
+/// Returns a cluster whose primary is n1 in epoch 1, with a newly started rollout of that many steps.
 fn started(steps: usize) -> ClusterState {
     let mut state = serving(SyncMode::Quorum);
     apply_rollout(&mut state, RolloutCommand::Start { plan: plan(steps) }).expect("started");
@@ -90,6 +90,7 @@ fn phase(state: &ClusterState) -> RolloutPhase {
     state.rollouts.current.as_ref().expect("a rollout").phase
 }
 
+/// Returns the next action of n1 while it is writable in epoch 1.
 fn next_on_primary(state: &ClusterState) -> RolloutAction {
     next_move(state, N1, Some(E1))
 }
@@ -129,11 +130,15 @@ fn steps_run_in_order() {
 #[test]
 fn only_writable_lease_holder_executes_steps() {
     let state = started(1);
+    // The last argument is the epoch in which the node is writable. The cases are a node that is not the primary, a
+    // primary that is not writable, and the wrong epoch.
     assert_eq!(next_move(&state, N2, Some(E1)), RolloutAction::Idle);
     assert_eq!(next_move(&state, N1, None), RolloutAction::Idle);
     assert_eq!(next_move(&state, N1, Some(Epoch(2))), RolloutAction::Idle);
 }
 
+/// `rollout-overtaken` means that a command does not match the rollout's current step or phase: here, `Done` without an
+/// intent, and an intent that skips a step.
 #[test]
 fn done_requires_intent_and_current_epoch() {
     let mut state = started(2);
@@ -164,6 +169,7 @@ fn failover_verifies_steps_and_restarts_current_one() {
     apply_rollout(&mut state, done(0, E1)).expect("done");
     apply_rollout(&mut state, intend(1, E1, N1)).expect("intended");
     state.epoch = Epoch(2);
+    // n2 takes over while step 1 is in progress.
     state.holder = Some(N2);
     let next = |state: &ClusterState| next_move(state, N2, Some(Epoch(2)));
     assert_eq!(next(&state), RolloutAction::Verify);
@@ -191,6 +197,7 @@ fn failover_verifies_steps_and_restarts_current_one() {
     );
 }
 
+/// With `reverted`, the steps after the `kept` ones were reverted rather than lost in a failover.
 #[test]
 fn reverted_steps_no_longer_count_as_done() {
     let mut state = started(3);
@@ -362,6 +369,7 @@ fn abort_cleans_up_and_optionally_undoes() {
 fn failed_step_is_retried_after_resume() {
     let mut state = started(1);
     apply_rollout(&mut state, intend(0, E1, N1)).expect("intended");
+    // `begun: false` means that no part of the step was applied.
     let failed = RolloutCommand::Failed {
         id: rollout(),
         step: 0,
@@ -378,6 +386,7 @@ fn failed_step_is_retried_after_resume() {
     assert_eq!(next_on_primary(&state), RolloutAction::RecordIntent(0));
 }
 
+/// Step 1 has no undo statements and fails. `begun` is whether it was partly applied by then.
 #[test]
 fn partially_applied_step_needs_cleanup() {
     let mut state = started(2);
@@ -395,11 +404,13 @@ fn partially_applied_step_needs_cleanup() {
         begun,
     };
     let abort = |undo| RolloutCommand::Abort { id: rollout(), undo };
+    // If the step had no effect, an abort can still undo step 0.
     let mut untouched = state.clone();
     apply_rollout(&mut untouched, failed(false)).expect("failed");
     apply_rollout(&mut untouched, abort(true)).expect("the step before it can be undone");
     assert_eq!(next_on_primary(&untouched), RolloutAction::Undo(0));
 
+    // If it was partly applied, undoing is impossible, but the step can be resumed.
     apply_rollout(&mut state, failed(true)).expect("failed");
     assert_eq!(next_on_primary(&state), RolloutAction::Idle);
     assert_eq!(
@@ -409,6 +420,7 @@ fn partially_applied_step_needs_cleanup() {
     let mut resumed = state.clone();
     apply_rollout(&mut resumed, RolloutCommand::Resume { id: rollout() }).expect("resumed");
     assert_eq!(next_on_primary(&resumed), RolloutAction::Execute(1));
+    // An abort without undo cleans up after the step, and records what is `left` of it.
     apply_rollout(&mut state, abort(false)).expect("aborting");
     assert_eq!(next_on_primary(&state), RolloutAction::CleanUp(1));
     let cleaned = RolloutCommand::Cleaned {

@@ -1,13 +1,14 @@
 //! Tests STONITH (powering off a failed primary's machine), manual fencing (an operator keeps a node's server stopped)
-//! and watchdog requirements.
+//! and watchdog requirements. See "STONITH" in `docs/safety.md`.
 //!
-//! The *holder* is the old primary, n1, and an *epoch* is its term. A *proof* records that its machine was powered off,
-//! and a *receipt* is its own agent's confirmation that the server has stopped. A *grant* names the new primary.
-//! `pledged_at(timeline, lsn)` is the reply (a *release*, or *pledge*) of a node that no longer supports the old epoch,
-//! with its WAL position. See "STONITH" in `docs/safety.md`.
+//! In most tests, n1 is the primary of epoch (term) 1 and has failed. It is called the holder, because it holds the
+//! lease. A failover then takes three steps:
 //!
-//! Check IDs are released names. `old-holder-is-off` requires a proof or its equivalent, `old-holder-is-fenced`
-//! releases from a majority, and `target-can-hold` a node that may be promoted.
+//! * The other nodes release the old epoch: they pledge not to support it any longer, and report their WAL positions.
+//!   `pledged_at(timeline, lsn)` builds such a reply.
+//! * If STONITH is required, n1 must be known to be stopped. Normally, that takes a proof that its machine was powered
+//!   off, or a receipt in which its own agent confirms that the server has stopped.
+//! * The coordinator grants the next epoch to a new primary, unless a check of the promotion gate blocks that.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, coordinator_view, down, node_view, nodes, pledged_at, primary, report, request, round,
@@ -29,6 +30,7 @@ fn stonith_required() -> ClusterState {
     state
 }
 
+/// Returns a proof that the machine of `node` was powered off during `epoch`.
 fn proof(epoch: u64, node: NodeId) -> StonithProof {
     StonithProof {
         epoch: Epoch(epoch),
@@ -70,6 +72,7 @@ fn change(to: NodeId, released: &[(NodeId, Release)]) -> EpochChange {
     }
 }
 
+/// Returns a failover to n2, after n2 and n3 have released epoch 1 at the same WAL position.
 fn to_n2() -> EpochChange {
     change(N2, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))])
 }
@@ -84,6 +87,11 @@ fn receipt(epoch: u64, node: NodeId) -> FenceReceipt {
     }
 }
 
+/// Returns the IDs of the promotion checks that block `change`. These tests meet three of them:
+///
+/// * `old-holder-is-off` requires a proof or its equivalent.
+/// * `old-holder-is-fenced` requires releases from a majority.
+/// * `target-can-hold` requires a node that may be promoted.
 fn blocked_checks(state: &ClusterState, change: &EpochChange) -> Vec<String> {
     let checks = promotion_gate::check(state, change)
         .into_iter()
@@ -112,6 +120,7 @@ fn lease_expiry_suffices_unless_stonith_is_required() {
 #[test]
 fn proof_must_match_epoch_and_holder() {
     let mut state = stonith_required();
+    // The first proof names the wrong node, and the others name the wrong epoch.
     let mismatched = [proof(1, N3), proof(2, N1), proof(0, N1)];
     for wrong_proof in mismatched {
         let proof = Box::new(wrong_proof.clone());
@@ -143,6 +152,7 @@ fn proof_does_not_apply_to_next_epoch() {
         [proof(1, N1)],
         "the proof must stay in the history"
     );
+    // The next failover, from n2 to n3, needs a proof of its own.
     let mut next = change(N3, &[(N1, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
     next.from = Epoch(2);
     next.sync = rule(3, N3, 1, &[N1]);
@@ -159,6 +169,7 @@ fn holders_receipt_or_pledge_replaces_proof() {
         NONE,
         "the old primary's receipt must replace the proof"
     );
+    // A receipt of another epoch or another node does not count.
     for other in [receipt(0, N1), receipt(1, N3)] {
         with_receipt.receipt = Some(other);
         assert_eq!(
@@ -214,6 +225,7 @@ fn at_300() -> agent_core::pg::Position {
     crate::fixtures::at(2, 300)
 }
 
+/// Returns whether the coordinator decides to power off n1.
 fn turns_off(view: &CoordinatorView<'_>) -> bool {
     let decision = decide(view);
     decision.actions.iter().any(|action| {
@@ -227,6 +239,7 @@ fn turns_off(view: &CoordinatorView<'_>) -> bool {
     })
 }
 
+/// Returns whether the coordinator proposes a new epoch, and with it a new primary.
 fn grants(view: &CoordinatorView<'_>) -> bool {
     let decision = decide(view);
     decision
@@ -272,6 +285,7 @@ fn ignores_receipt_of_previous_incarnation() {
     let state = stonith_required();
     let mut view = lost_holder(&state);
     view.memory.receipt = Some(receipt(1, N1));
+    // The agent of n1 has restarted since the receipt: its incarnation has risen from 1 to 2.
     let mut later = report(N1, down());
     later.incarnation = 2;
     view.reports.reports.insert(N1, (MonoTime(0), later.into()));
@@ -315,6 +329,7 @@ fn attempts_are_serialized_and_retried_after_pause() {
     );
     view.memory.stonith = Some(failed(MonoTime(NOW.0 - state.settings.stonith_pause_ms)));
     assert!(turns_off(&view), "required STONITH must keep retrying");
+    // In contrast, best-effort STONITH gives up after that many failed attempts.
     let mut best_effort = state.clone();
     best_effort.settings.stonith = StonithMode::BestEffort;
     let mut exhausted = lost_holder(&best_effort);
@@ -324,6 +339,7 @@ fn attempts_are_serialized_and_retried_after_pause() {
 
 #[test]
 fn powered_off_holder_does_not_resume_its_epoch() {
+    // n1 holds the epoch but has not completed its promotion, so it would otherwise promote its server.
     let mut state = stonith_required();
     state.promotion = None;
     record(&mut state, proof(1, N1));
@@ -376,6 +392,7 @@ fn failover_skips_manually_fenced_node() {
         }
         _ => None,
     });
+    // n3 becomes the primary, and the fenced n2 does not become its synchronous standby.
     assert_eq!(granted, Some((N3, nodes(&[]))), "{decision:?}");
 }
 
@@ -390,6 +407,7 @@ fn manually_fenced_primary_kills_its_server() {
         &decision.actions[..],
         [NodeAction::Fence { epoch: Epoch(1), .. }]
     ));
+    // Once the server is down, the node leaves it stopped.
     view.lease.fenced = Epoch(1);
     view.pg = down();
     let decision = node::decide(&view);
@@ -401,6 +419,7 @@ fn manually_fenced_primary_kills_its_server() {
 fn manually_fenced_standby_stays_stopped() {
     let mut state = serving(SyncMode::Quorum);
     fence(&mut state, N2);
+    // The fence applies even while the cluster is paused.
     state.pause = Some(agent_core::cluster::Pause {
         reason: "a test".to_owned(),
         since: WallTime(0),
@@ -444,8 +463,10 @@ fn watchdog(state: WatchdogState, required: bool) -> Option<WatchdogReport> {
 #[test]
 fn a_required_watchdog_is_armed_before_the_promotion() {
     let mut state = serving(SyncMode::Quorum);
+    // n1 holds the epoch, but its promotion is still to come.
     state.promotion = None;
     let mut view = node_view(N1, &state, standby(crate::fixtures::at(1, 100), false));
+    // `prepare-promotion` is the rule that goes ahead with the promotion.
     let fired_rule = |view: &node::NodeView<'_>| node::decide(view).rule;
     for (watchdog, rule) in [
         (None, "prepare-promotion"),

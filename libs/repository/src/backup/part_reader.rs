@@ -1,6 +1,10 @@
 //! Reads ranges of a backup part (one of the objects in which a backup is stored). A part is compressed in independent
 //! frames, and only the frames that overlap the ranges are fetched and decompressed.
 //!
+//! The stored object is a header line followed by the payload: the content, compressed and then possibly encrypted.
+//! Reading undoes that in three steps: `fetch` downloads ranges of the payload, `FetchedPart::open` decrypts them, and
+//! `PartReader::read` decompresses the frames of one range.
+//!
 //! The content is not checked against the object's hash. The caller checks each block against the part's index.
 
 use crate::backup::backup_metadata::Part;
@@ -34,8 +38,9 @@ pub(crate) async fn fetch(
     ranges: &[Range<u64>],
 ) -> Result<FetchedPart, Error> {
     let frames = merged(ranges.iter().map(frames_of));
-    let count: u64 = frames.iter().map(|frames| frames.end - frames.start).sum();
-    let fetch_all = 2 * count > part.bytes.div_ceil(FRAME_BYTES as u64);
+    let needed_frames: u64 = frames.iter().map(|frames| frames.end - frames.start).sum();
+    let fetch_all = 2 * needed_frames > part.bytes.div_ceil(FRAME_BYTES as u64);
+    // Read either the whole object, or just enough of its beginning to parse the header.
     let object = match fetch_all {
         true => repository.store.get(key).await?,
         false => (repository.store.read_head(key, HEADER_MAX as u64).await?).map(|(bytes, _)| bytes),
@@ -43,17 +48,17 @@ pub(crate) async fn fetch(
     let Some(object) = object else {
         return Err(repository.missing_error(key).await);
     };
-    let (header, start) = envelope::header(&object).map_err(|why| repository.damaged(key, why))?;
+    let (header, payload_start) = envelope::header(&object).map_err(|why| repository.damaged(key, why))?;
     if header.hash != part.hash {
         return Err(repository.damaged(key, "part does not match the backup metadata"));
     }
     let pieces = if fetch_all {
-        vec![(0, object.slice(start..))]
+        vec![(0, object.slice(payload_start..))]
     } else {
         let reads = stored_ranges(&header, &frames)
             .into_iter()
             .map(|range| async move {
-                let in_object = start as u64 + range.start..start as u64 + range.end;
+                let in_object = payload_start as u64 + range.start..payload_start as u64 + range.end;
                 match repository.store.range(key, in_object).await? {
                     Some(bytes) => Ok((range.start, bytes)),
                     None => Err(repository.missing_error(key).await),
@@ -68,7 +73,7 @@ pub(crate) async fn fetch(
     };
     Ok(FetchedPart {
         header,
-        header_line: object.slice(..start),
+        header_line: object.slice(..payload_start),
         key: data_key,
         pieces,
     })
@@ -94,14 +99,14 @@ fn merged(ranges: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64>> {
 /// Returns the offset of each frame in the compressed content, and the end of the last. Returns `None` if the content
 /// has no frames.
 fn frame_offsets(header: &Header) -> Option<Vec<u64>> {
-    let count = header.bytes.div_ceil(FRAME_BYTES as u64);
+    let frame_count = header.bytes.div_ceil(FRAME_BYTES as u64);
     match header.codec {
         Codec::None => Some(
-            (0..=count)
+            (0..=frame_count)
                 .map(|frame| (frame * FRAME_BYTES as u64).min(header.bytes))
                 .collect(),
         ),
-        Codec::Zstd if header.frames.len() as u64 == count => {
+        Codec::Zstd if header.frames.len() as u64 == frame_count => {
             let ends = header.frames.iter().scan(0, |end, length| {
                 *end += u64::from(*length);
                 Some(*end)
@@ -114,11 +119,15 @@ fn frame_offsets(header: &Header) -> Option<Vec<u64>> {
 
 /// Converts ranges of frame numbers to the byte ranges of the stored payload that hold those frames.
 fn stored_ranges(header: &Header, frames: &[Range<u64>]) -> Vec<Range<u64>> {
+    // Without frames, the whole payload is needed. `header.stored` is its length.
     let Some(offsets) = frame_offsets(header) else {
         return std::iter::once(0..header.stored).collect();
     };
-    let at = |frame: u64| offsets[(frame as usize).min(offsets.len() - 1)];
-    let compressed = frames.iter().map(|frames| at(frames.start)..at(frames.end));
+    let offset_of = |frame: u64| offsets[(frame as usize).min(offsets.len() - 1)];
+    let compressed = frames
+        .iter()
+        .map(|frames| offset_of(frames.start)..offset_of(frames.end));
+    // For an encrypted part, convert each range to the encrypted bytes that cover it.
     merged(compressed.map(|range| match header.cipher {
         Some(_) => cipher::sealed_range(range, header.stored),
         None => range,
@@ -144,6 +153,7 @@ impl FetchedPart {
         }
         let offsets = frame_offsets(&header);
         let mut content = Vec::new();
+        // A part without frames was fetched as one piece, and is decompressed at once.
         if let (None, Some((_, payload))) = (&offsets, pieces.first()) {
             content = header
                 .codec
@@ -165,11 +175,11 @@ pub(crate) struct PartReader {
     header: Header,
     /// The decrypted ranges, each with its offset in the compressed content.
     pieces: Vec<(u64, Bytes)>,
-    /// The result of `frame_offsets`.
+    /// The offset of each frame in the compressed content, and the end of the last. `None` if there are no frames.
     offsets: Option<Vec<u64>>,
-    /// The position of `content` in the part.
+    /// The offset of `content` in the part's uncompressed content.
     start: u64,
-    /// Consecutive frames, or everything if the part has no frames.
+    /// The decompressed bytes of consecutive frames, or of the whole part if it has no frames.
     content: Vec<u8>,
 }
 
@@ -178,26 +188,33 @@ impl PartReader {
     pub(crate) fn read(&mut self, range: Range<u64>) -> Result<&[u8], Damage> {
         if let Some(offsets) = &self.offsets {
             let frames = frames_of(&range);
-            let start = frames.start * FRAME_BYTES as u64;
+            let first_frame_start = frames.start * FRAME_BYTES as u64;
             // Discard the frames before the range (all frames when reading backward), then decompress the missing ones.
-            let unneeded = start
+            let bytes_to_discard = first_frame_start
                 .checked_sub(self.start)
                 .map_or(usize::MAX, |bytes| bytes as usize);
-            self.content.drain(..unneeded.min(self.content.len()));
-            self.start = start;
+            self.content.drain(..bytes_to_discard.min(self.content.len()));
+            self.start = first_frame_start;
+            // Continue after the frames that `content` still holds.
             for frame in frames.start as usize + self.content.len().div_ceil(FRAME_BYTES)..frames.end as usize
             {
                 let (from, to) = offsets
                     .get(frame)
                     .zip(offsets.get(frame + 1))
                     .ok_or(Damage::Truncated)?;
+                // Find the fetched piece that contains the frame's compressed bytes, `from..to`.
                 let mut pieces = self.pieces.iter();
-                let stored = pieces
+                let compressed_frame = pieces
                     .find_map(|(at, bytes)| bytes.get(from.checked_sub(*at)? as usize..(to - at) as usize));
+                // This is the frame's decompressed size. Only the last frame can be shorter than `FRAME_BYTES`.
                 let bytes = (self.header.bytes as usize - frame * FRAME_BYTES).min(FRAME_BYTES);
                 let codec = self.header.codec;
                 codec
-                    .append_frame(stored.ok_or(Damage::Truncated)?, bytes, &mut self.content)
+                    .append_frame(
+                        compressed_frame.ok_or(Damage::Truncated)?,
+                        bytes,
+                        &mut self.content,
+                    )
                     .map_err(Damage::Decompress)?;
             }
         }

@@ -21,7 +21,7 @@ use agent_core::pg::Lsn;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, StreamExt};
 
-/// This constant and the next limit how much WAL is read concurrently.
+/// The maximum amount of WAL that is read concurrently.
 const MAX_READ_AHEAD_BYTES: u64 = 64 << 20;
 const MAX_READ_AHEAD_SEGMENTS: u64 = 4;
 /// The resource manager ID and record type of a restore point: PostgreSQL's `RM_XLOG_ID` and `XLOG_RESTORE_POINT`.
@@ -74,6 +74,7 @@ pub(crate) async fn plan_reading(
     progress: &(dyn Fn(&str) + Sync),
 ) -> Result<RestorePlan, PlanError> {
     let timeline_note = check_timeline(read, backups, inventory, request, progress).await?;
+    // If the check of the timelines has chosen another one, plan as if the request had named it.
     let request = &match timeline_note {
         Some(TimelineNote::Abandoned { timeline }) => RestoreRequest {
             timeline: Some(timeline),
@@ -141,6 +142,7 @@ pub(crate) async fn locate(
     request: &RestoreRequest<'_>,
     progress: &(dyn Fn(&str) + Sync),
 ) -> Result<Option<TargetLocation>, Error> {
+    // A search is needed only for a choice that the request leaves open: the timeline or the backup.
     let needs_search = match request.target {
         RecoveryTarget::Latest | RecoveryTarget::Immediate => false,
         RecoveryTarget::Time(_) | RecoveryTarget::Lsn(_) => request.timeline.is_none(),
@@ -153,6 +155,7 @@ pub(crate) async fn locate(
     else {
         return Ok(None);
     };
+    // The WAL to search runs from the oldest backup that can reach the followed timeline.
     let candidates = complete_backups(backups, inventory).into_iter();
     let candidates: Vec<&BackupMetadata> = candidates
         .filter(|entry| entry.can_reach(inventory, followed_timeline))
@@ -176,6 +179,7 @@ pub(crate) async fn locate(
         .get(&followed_timeline)
         .map(|history| history.switches.as_slice());
     let switches = switches.unwrap_or_default();
+    // Returns the timeline on which the WAL at this LSN was written.
     let timeline_at = |at: Lsn| {
         switches
             .iter()
@@ -203,7 +207,8 @@ pub(crate) async fn locate(
     }))
 }
 
-/// A backward search through the WAL of one timeline history.
+/// A backward search through the WAL of one timeline history. `spans` lists the segments of each timeline in it, oldest
+/// first.
 struct TargetSearch<'a, 'r> {
     read: &'a ReadSegment<'r>,
     progress: &'a (dyn Fn(&str) + Sync),
@@ -213,47 +218,54 @@ struct TargetSearch<'a, 'r> {
 }
 
 impl TargetSearch<'_, '_> {
-    /// Returns the archived segments up to `number`, newest first.
+    /// Returns the archived segments whose number is at most `number`, newest first.
     fn segments_backward_from(&self, number: u64) -> Vec<Segment> {
-        let bytes = self.inventory.segment_bytes;
+        let segment_bytes = self.inventory.segment_bytes;
         let spans = self.spans.iter().rev();
         let of_span = |span: &SegmentRange| {
             let archived = self.inventory.segments.get(&span.timeline);
+            // `max` keeps the range valid for a span that starts after `number`. The filter below drops its segment.
             let (timeline, range) = (span.timeline, span.first..=span.last.min(number).max(span.first));
             let archived = archived
                 .into_iter()
                 .flat_map(move |archived| archived.range(range.clone()).rev());
-            archived.map(move |at| (timeline, *at)).collect::<Vec<_>>()
+            archived
+                .map(move |segment_number| (timeline, *segment_number))
+                .collect::<Vec<_>>()
         };
-        let all = spans.flat_map(of_span).filter(|(_, at)| *at <= number);
-        all.map(|(timeline, at)| Segment::numbered(timeline, at, bytes))
+        let all = spans
+            .flat_map(of_span)
+            .filter(|(_, segment_number)| *segment_number <= number);
+        all.map(|(timeline, segment_number)| Segment::numbered(timeline, segment_number, segment_bytes))
             .collect()
     }
 
-    /// Scans the WAL before `end` for the target, newest segment first, until `is_enough` returns true.
+    /// Scans the WAL before `end` for the target, newest segment first. After each segment, calls `is_enough` with its
+    /// number and its result, and stops if that returns true.
     async fn scan_backward(
         &self,
         end: Lsn,
         mut is_enough: impl FnMut(u64, SegmentMatch) -> bool,
     ) -> Result<(), Error> {
-        let bytes = self.inventory.segment_bytes.max(1);
+        let segment_bytes = self.inventory.segment_bytes.max(1);
         let concurrency =
-            usize::try_from((MAX_READ_AHEAD_BYTES / bytes).clamp(1, MAX_READ_AHEAD_SEGMENTS)).unwrap_or(1);
+            usize::try_from((MAX_READ_AHEAD_BYTES / segment_bytes).clamp(1, MAX_READ_AHEAD_SEGMENTS))
+                .unwrap_or(1);
         let segments = self.segments_backward_from(self.inventory.segment_number(end));
         let reading = segments
             .into_iter()
             .map(|segment| (self.read)(segment).map(move |read| (segment, read)));
         let mut reading = stream::iter(reading).buffered(concurrency);
-        // `rest` is the leading continuation of the segment read before, which completes this segment's last record.
-        let mut rest = Vec::new();
+        // A segment's last record can continue at the start of the later segment, which this scan has already read.
+        let mut later_continuation = Vec::new();
         while let Some((segment, content)) = reading.next().await {
             (self.progress)(&segment.to_string());
             let content = content?.unwrap_or_default();
             let mut reader = RecordReader::new(&content);
-            let continuation = std::mem::replace(&mut rest, reader.leading_continuation());
+            let continuation = std::mem::replace(&mut later_continuation, reader.leading_continuation());
             let mut scan = SegmentMatch::default();
             while let Some(mut record) = reader.next_record() {
-                let at = Lsn(segment.start(bytes).0 + record.offset as u64);
+                let at = Lsn(segment.start(segment_bytes).0 + record.offset as u64);
                 if at >= end {
                     break;
                 }
@@ -264,7 +276,7 @@ impl TargetSearch<'_, '_> {
                 scan.is_relevant |= stops.is_some();
                 scan.first = scan.first.or(stops.filter(|stops| *stops).map(|_| at));
             }
-            if is_enough(segment.number(bytes), scan) {
+            if is_enough(segment.number(segment_bytes), scan) {
                 break;
             }
         }
@@ -277,6 +289,7 @@ impl TargetSearch<'_, '_> {
         let mut found = None;
         self.scan_backward(Lsn(u64::MAX), |number, scan| {
             found = scan.first.or(found);
+            // Keep scanning back to the start of the newest backup before the match, in case there is an earlier one.
             found.is_some_and(|at| {
                 let before = backups.iter().filter(|entry| entry.stop <= at);
                 let backup_start = before.max_by_key(|entry| entry.ended_ms).map(|entry| entry.start);
@@ -294,6 +307,8 @@ impl TargetSearch<'_, '_> {
             RecoveryTarget::Lsn(lsn) => *lsn < end,
             RecoveryTarget::Time(at) => {
                 let number = self.inventory.segment_number(end);
+                // Find the timeline that has the segment of the switch. The target is in microseconds, and the
+                // archiving time in milliseconds.
                 let next = self
                     .spans
                     .iter()
@@ -306,7 +321,8 @@ impl TargetSearch<'_, '_> {
         }
     }
 
-    /// Returns the latest record before `end` at which the server would stop, if any.
+    /// Returns a record before `end` at which the server would stop, if any. It is the first such record in the newest
+    /// segment that has records relevant to the target.
     async fn find_stop_before(&self, end: Lsn) -> Result<Option<Lsn>, Error> {
         let mut found = None;
         self.scan_backward(end, |_, scan| {
@@ -374,6 +390,7 @@ pub(crate) mod tests {
         ((ms - POSTGRES_EPOCH_MS) * 1000).to_le_bytes()
     }
 
+    /// Builds a commit record with the flag that `XACT_OPMASK` removes. Bytes 4 to 8 of the header are the XID.
     pub(crate) fn commit(xid: u32, ms: i64) -> Vec<u8> {
         let mut record = record(
             RM_XACT_ID,
@@ -391,8 +408,10 @@ pub(crate) mod tests {
         record(RESTORE_POINT.0, RESTORE_POINT.1, &data)
     }
 
-    /// Timeline 1 has segments 1 to 6, and timeline 2 forks in the middle of segment 5. Each segment has commits whose
-    /// time in minutes and XID derive from its number.
+    /// Timeline 1 has segments 1 to 6. Timeline 2 forks in the middle of segment 5, and has segments 5 to 8.
+    ///
+    /// Segment N starts with a commit of XID N at minute N, and the restore point "in N". Its second half has a commit
+    /// of XID 100 * timeline + N, half a minute later. Segments 3 and 7 also have the restore point "nightly".
     struct Fixture {
         inventory: Inventory,
         wal: BTreeMap<Segment, Vec<u8>>,

@@ -12,13 +12,15 @@ use tokio::task::JoinHandle;
 const MAX_PREFETCH_BYTES: u64 = 128 << 20;
 const MAX_PREFETCH_SEGMENTS: u64 = 16;
 
-/// Yields `None` after any failure. The reader then fetches the segment itself.
+/// A background task that fetches one segment, and may also scan it. It yields `None` after any failure, and the reader
+/// then fetches the segment itself.
 type Fetch = JoinHandle<Option<(FetchedWal, Option<SegmentScan>)>>;
 
 /// Wraps [`RecoveryPlan::fetch`] with prefetching, for a reader that requests segments in order.
 pub struct ReadAhead {
     /// The plan that determines which WAL the recovery may use, and the repository that holds it.
     source: Arc<(RecoveryPlan, Repository)>,
+    /// The prefetches whose segments have not been requested yet.
     pending: Vec<(Segment, Fetch)>,
     /// Whether prefetched segments are also scanned in advance for damage and tablespace creations. `serve` sets this.
     scans: bool,
@@ -43,12 +45,14 @@ impl ReadAhead {
         if next.is_empty() {
             return;
         }
+        // Cancel the prefetches that are no longer wanted.
         for (_, fetch) in self
             .pending
             .extract_if(.., |(pending, _)| !next.contains(pending))
         {
             fetch.abort();
         }
+        // Start the missing ones. `source.0` is the plan, and `source.1` is the repository.
         for segment in next {
             if self.pending.iter().all(|(pending, _)| *pending != segment) {
                 let (source, scans) = (Arc::clone(&self.source), self.scans);

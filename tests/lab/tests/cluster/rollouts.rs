@@ -301,6 +301,7 @@ async fn rollout_yields_to_reader_and_supports_pause_abort_undo() -> Result<()> 
     // Other sessions are not queued behind the rollout.
     let other = rollout_fixture.primary("app").await?;
     value(&other, "SET lock_timeout = 1; SELECT count(*) FROM orders").await?;
+    // Pause the waiting rollout, and resume it after the reader has released its lock.
     rollout_fixture
         .fixture
         .cluster
@@ -324,6 +325,7 @@ async fn rollout_yields_to_reader_and_supports_pause_abort_undo() -> Result<()> 
     ensure!(failed["rollout"]["steps"][0]["state"] == "done", "{failed}");
     let invalid = value(&other, "SELECT count(*) FROM pg_index WHERE NOT indisvalid").await?;
     ensure!(invalid == "0", "an invalid index was left behind");
+    // An abort with undo reverts the first step, which added the column.
     rollout_fixture
         .fixture
         .cluster
@@ -344,6 +346,7 @@ async fn plan_traces_statements_and_janitor_repairs_leftovers() -> Result<()> {
                   ALTER TABLE nowhere ADD COLUMN c int;\n";
     let rollout_fixture = RolloutFixture::start(&lab, "plan", &["app"], change).await?;
     let client = rollout_fixture.primary("app").await?;
+    // Plan the five statements. The plan includes a trace, which is a trial run on an empty copy of the schema.
     let script = rollout_fixture.script.display().to_string();
     let args = ["ddl", "plan", "--database", "app", "-o", "json", &script];
     let plan: Value = serde_json::from_str(&rollout_fixture.fixture.cluster.pgctl_ok(&args).await?)?;
@@ -400,11 +403,13 @@ async fn plan_traces_statements_and_janitor_repairs_leftovers() -> Result<()> {
         failed.is_err(),
         "the unique index build should fail on duplicate customers"
     );
+    // Remove the duplicate customers, so that the janitor can rebuild the invalid unique index.
     client.batch_execute("DELETE FROM orders WHERE id > 100").await?;
     let reader = rollout_fixture.primary("app").await?;
     reader
         .batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM parts")
         .await?;
+    // The reader's open transaction makes the next two statements time out halfway.
     client.batch_execute("SET statement_timeout = 300").await?;
     let rebuilt = client
         .batch_execute("REINDEX INDEX CONCURRENTLY orders_pkey")
@@ -418,6 +423,7 @@ async fn plan_traces_statements_and_janitor_repairs_leftovers() -> Result<()> {
         .await;
     ensure!(detached.is_err(), "the detach should be blocked by a reader");
     reader.batch_execute("COMMIT").await?;
+    // The janitor must find all six leftovers, and repair the first four.
     let args = ["ddl", "janitor", "--database", "app", "-o", "json"];
     let kinds = |output: String| -> Result<Vec<String>> {
         let reply: Value = serde_json::from_str(&output)?;
@@ -475,6 +481,7 @@ async fn rollout_survives_repeated_agent_kills() -> Result<()> {
         CHANGE,
     )
     .await?;
+    // Shorten the backfill.
     for database in ["straight", "broken"] {
         let server = rollout_fixture
             .fixture
@@ -488,6 +495,7 @@ async fn rollout_survives_repeated_agent_kills() -> Result<()> {
     let uninterrupted = rollout_fixture.wait_for_phase("done").await?;
     let cluster = &rollout_fixture.fixture.cluster;
     let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    // A failpoint is a named place in the agent's code. Once it is armed, the agent dies when it gets there.
     let mut failpoint = "rollout-step-executed";
     cluster.node(&primary).arm_failpoint(failpoint)?;
     rollout_fixture

@@ -24,16 +24,18 @@ impl UpgradeGate<'_> {
         let mut remaining = Vec::new();
         for (name, bytes) in query_pairs(&self.from.open("postgres").await?, TEMPLATES).await? {
             let source = self.from.open(&name).await?;
-            let wanted = Inventory::read(&source, OBJECTS).await?;
+            let source_inventory = Inventory::read(&source, OBJECTS).await?;
             // OIDs from 16384 upward belong to user objects.
-            let has_tables =
+            let any_table_sql =
                 "SELECT 1 FROM pg_catalog.pg_class WHERE oid >= 16384 AND relkind IN ('r', 'S') LIMIT 1";
-            let has_data = !query_without_timeout(&source, has_tables).await?.is_empty();
+            let has_data = !query_without_timeout(&source, any_table_sql).await?.is_empty();
             drop(source);
+            // `None` means that the database could not be opened on the target, for example because it is missing.
             let differences = match self.to.open(&name).await {
-                Ok(target) => Some(wanted.differences(&Inventory::read(&target, OBJECTS).await?)),
+                Ok(target) => Some(source_inventory.differences(&Inventory::read(&target, OBJECTS).await?)),
                 Err(_) => None,
             };
+            // An arm either is done with this template, or yields the reason why it still differs.
             let detail = match differences {
                 Some(differences) if differences.is_empty() && !has_data => continue,
                 // An older server cannot load a newer version's dump. A missing database is reported with the others.
@@ -54,10 +56,12 @@ impl UpgradeGate<'_> {
         Ok(remaining)
     }
 
+    /// Replaces the database `name` on the target with a dump from the source.
     async fn copy_template(&self, programs: &ClientPrograms<'_>, name: &str) -> Result<(), UpgradeError> {
         let dump = programs.dump_database(self.from, name).await?;
         let target = self.to.open("postgres").await?;
         let quoted = quote_name(name);
+        // PostgreSQL refuses to drop a database that is marked as a template.
         if query_pairs(&target, TEMPLATES).await?.contains_key(name) {
             query_without_timeout(&target, &format!("ALTER DATABASE {quoted} IS_TEMPLATE false")).await?;
         }

@@ -1,9 +1,11 @@
 //! The commands that pause, resume, cancel and report on procedures (long operations, such as a switchover or backup)
 //! of every kind.
 //!
-//! Most are translated into the command of the procedure's own kind. A *rollout* is a schema change in resumable steps,
-//! a *reinit* replaces a standby's data directory, and `SiteFollow` and `SitePromote` turn the cluster into a standby
-//! cluster and back.
+//! Most are translated into the command of the procedure's own kind, such as `change_rollout`. The first argument of
+//! those methods is an optional request ID, which is always `None` here.
+//!
+//! A rollout is a schema change in resumable steps, and a reinit replaces a standby's data directory. `SiteFollow` and
+//! `SitePromote` turn the cluster into a standby cluster and back.
 
 use super::tracking::truncate_text;
 use super::{
@@ -74,6 +76,7 @@ impl ClusterState {
         command: &ProcedureCommand,
         at: WallTime,
     ) -> Outcome {
+        // The feature level is the protocol version that all agents support.
         if self.level < PROCEDURE_LEVEL {
             return Err(conflict(
                 "not-understood-by-all",
@@ -88,9 +91,10 @@ impl ClusterState {
                 let Some(record) = record.filter(|record| record.error != error) else {
                     return Ok(Applied::Unchanged);
                 };
-                let earlier = record.error.as_ref().and(record.error_times);
+                // While the step keeps failing, keep the time of its first error. A success clears both times.
+                let earlier_error_times = record.error.as_ref().and(record.error_times);
                 record.error_times = error.as_ref().map(|_| ErrorTimes {
-                    first: earlier.map_or(at, |times| times.first),
+                    first: earlier_error_times.map_or(at, |times| times.first),
                     latest: at,
                 });
                 record.error = error;
@@ -117,6 +121,7 @@ impl ClusterState {
         }
     }
 
+    /// Ends the reinitialization or password rotation that `key` identifies. Does nothing for any other key.
     fn end_procedure(&mut self, key: &ProcedureKey, failure: Option<&str>, at: WallTime) -> Applied {
         if let Some((node, _)) = self.reinit_of(key) {
             self.end_reinit(node, failure, at);
@@ -168,6 +173,7 @@ impl ClusterState {
         match control {
             ProcedureControl::Pause => self.pause_procedure(&record, at),
             ProcedureControl::Resume => self.resume_procedure(&record, at),
+            // An awaited epoch means that the new primary has been chosen already.
             ProcedureControl::Cancel if record.awaited_epoch.is_some() => {
                 Err(cannot("cancel", &record, "the new primary is being promoted"))
             }
@@ -177,6 +183,7 @@ impl ClusterState {
 
     fn pause_procedure(&mut self, record: &ProcedureRecord, at: WallTime) -> Outcome {
         let id = RequestId(record.key.request.clone());
+        // The first three arms pause the procedure. The others give the reason why it cannot be paused.
         let why = match record.key.kind {
             ProcedureKind::Rollout => return self.change_rollout(None, &RolloutCommand::Pause { id }, at),
             ProcedureKind::Upgrade => return self.request_upgrade_action(UpgradeRequest::Pause, at),
@@ -195,10 +202,14 @@ impl ClusterState {
     }
 
     fn resume_procedure(&mut self, record: &ProcedureRecord, at: WallTime) -> Outcome {
-        let rollout = self.rollouts.current.as_ref().map(|rollout| rollout.phase);
+        let rollout_phase = self
+            .rollouts
+            .current
+            .as_ref()
+            .map(|rollout_phase| rollout_phase.phase);
         let outcome = match record.key.kind {
             ProcedureKind::Rollout
-                if matches!(rollout, Some(RolloutPhase::Paused | RolloutPhase::Failed)) =>
+                if matches!(rollout_phase, Some(RolloutPhase::Paused | RolloutPhase::Failed)) =>
             {
                 let id = RequestId(record.key.request.clone());
                 self.change_rollout(None, &RolloutCommand::Resume { id }, at)?
@@ -213,11 +224,15 @@ impl ClusterState {
             _ => self.set_paused(record, false, at),
         };
         // The agent that runs the procedure retries a failed step as soon as its error is cleared.
-        let cleared = self
+        let cleared_error = self
             .procedures
             .find_mut(&record.key)
             .and_then(|record| record.error.take());
-        Ok(if cleared.is_some() { Applied::Done } else { outcome })
+        Ok(if cleared_error.is_some() {
+            Applied::Done
+        } else {
+            outcome
+        })
     }
 
     fn set_paused(&mut self, record: &ProcedureRecord, paused: bool, at: WallTime) -> Applied {
@@ -248,6 +263,7 @@ impl ClusterState {
         let why = CANCELED.to_owned();
         let refused = |why: &str| Err(cannot("cancel", record, why));
         match record.key.kind {
+            // A switchover that is only scheduled is canceled by clearing the plan.
             ProcedureKind::Switchover => match &self.planned_switchover {
                 Some(planned) if planned.switchover_request_id() == id => {
                     self.plan_switchover(None, CANCELED, at)
@@ -259,6 +275,7 @@ impl ClusterState {
             }
             ProcedureKind::ManualFailover => Ok(self.drop_failover_request(&id, CANCELED, at)),
             ProcedureKind::Restart => {
+                // A rolling restart can start a switchover of its own. Cancel that too, if it is still preparing.
                 let own_switchover = self
                     .restart
                     .as_ref()
@@ -293,6 +310,7 @@ impl ClusterState {
                 self.record_event(at, "site-follow-canceled", why);
                 Ok(Applied::Done)
             }
+            // Following the same source again withdraws the promotion.
             ProcedureKind::SitePromote => match self.following.clone() {
                 Some(following) => self.change_site(&SiteCommand::Follow { site: following.site }, at),
                 None => refused("this cluster is no longer a standby cluster"),

@@ -142,12 +142,14 @@ const NODE_LOST_AFTER: Duration = Duration::from_secs(300);
 /// The `Decision::rule` for a cluster with a healthy primary and nothing to do.
 pub const PRIMARY_HEALTHY_RULE: &str = "holder-is-well";
 
-/// Returns the coordinator's next actions. In each branch, the first function that has a decision wins.
+/// Returns the coordinator's next actions. It distinguishes a cluster without a primary, a primary whose epoch has
+/// ended, and a serving primary. In each case, the first function that has a decision wins.
 ///
-/// A *procedure* is a long operation, such as a switchover, and the controlling one is the one that changes or stops
-/// the primary. Each decision has a released rule name: `not-founded` means that the cluster is not bootstrapped.
+/// `ProcedureEvaluator` advances the procedures, which are long operations such as a switchover. `run_controlling`
+/// handles the one that changes or stops the primary, and `run_others` the rest.
 #[must_use]
 pub fn decide(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
+    // The cluster is not bootstrapped yet. The string is the released name of the rule that decided.
     if view.state.cluster_id.is_empty() {
         return Decision::idle("not-founded");
     }
@@ -225,19 +227,22 @@ impl CoordinatorView<'_> {
     /// Returns the action that proposes a grant, with the checks that it passed.
     fn propose_grant(&self, change: EpochChange, checks: &[Reason]) -> ClusterAction {
         let mut change = change.with_gate_decision(&self.state, checks);
-        // Agents of an earlier level would drop the field.
+        // Agents below feature level (protocol version) 3 would drop the field.
         if let Some(decided) = change.decided.as_mut().filter(|_| self.state.level >= 3) {
             decided.steps = self.step_durations();
         }
         ClusterAction::Propose(Command::ChangeEpoch(Box::new(change)))
     }
 
-    /// Returns the durations of the steps so far whose start this coordinator has seen.
+    /// Returns the names and durations, in milliseconds, of the steps that have led to a grant, as far as this
+    /// coordinator has seen them start. The first step lasts until the release round: it is the shutdown in a
+    /// switchover, or else the wait for the lease to expire, unless a receipt ended that. The second is the round
+    /// itself.
     fn step_durations(&self) -> Vec<(String, u64)> {
         let Some(round) = &self.memory.round else {
             return Vec::new();
         };
-        let first = match self.memory.switchover_since {
+        let first_step = match self.memory.switchover_since {
             Some(since) => Some(("shutdown", since)),
             None => self
                 .memory
@@ -246,8 +251,9 @@ impl CoordinatorView<'_> {
                 .filter(|_| self.memory.receipt.is_none())
                 .map(|at| ("lease expiration", at)),
         };
-        let first = first.and_then(|(name, since)| Some((name, round.started.0.checked_sub(since.0)?)));
-        let steps = first
+        let first_step =
+            first_step.and_then(|(name, since)| Some((name, round.started.0.checked_sub(since.0)?)));
+        let steps = first_step
             .into_iter()
             .chain([("pledges", self.now.0.saturating_sub(round.started.0))]);
         steps.map(|(name, ms)| (name.to_owned(), ms)).collect()

@@ -330,6 +330,7 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
     if let Some(decision) = removed::decide(view) {
         return decision;
     }
+    // If the server was writable without a grant, its data has diverged. `divergence` then describes the evidence.
     let divergence = ungranted_write(view);
     let mut decision = match (&view.pg.server, divergence) {
         // A grant that this agent has not seen yet may explain why the server was writable. Do not start the server
@@ -345,6 +346,7 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
                  pledged epoch is granted.",
             );
             let decision = Decision::wait("wait-for-the-newest-epoch", reason);
+            // `RecordAgentStart` needs feature level (protocol version) 2 on all agents.
             match view.state.level {
                 0 | 1 => decision,
                 _ => decision.then(NodeAction::Propose(Command::RecordAgentStart {
@@ -360,6 +362,7 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
         (_, Some(why)) if has_seen_all_grants(view) => {
             decide_by_role(view).then(NodeAction::MarkDiverged { why })
         }
+        // Do not mark the data yet, because a grant may still be missing from this agent's state.
         (_, Some(_)) => decide_by_role(view),
         (_, None) => fence_if_unhealthy(view).unwrap_or_else(|| decide_by_role(view)),
     };
@@ -407,6 +410,7 @@ fn decide_by_role(view: &NodeView<'_>) -> Decision<NodeAction> {
     if let Some(decision) = restoring::decide(view) {
         return decision;
     }
+    // A site is a standby cluster. A cluster-wide pause restricts its decisions only while it is following its source.
     if let Some(decision) = site::decide(view) {
         let phase = view.state.following.as_ref().map(|it| it.phase);
         return match phase {
@@ -470,26 +474,28 @@ impl NodeView<'_> {
             .sync_rule()
             .filter(|_| is_strict && !state.is_standby_cluster())
             .is_some_and(|rule| {
-                let direct = self.peers.iter().filter(|peer| {
+                // Count the synchronous standbys that stream directly from the primary.
+                let direct_standbys = self.peers.iter().filter(|peer| {
                     rule.members.contains(&peer.node)
                         && state
                             .streams_from(peer.node)
                             .is_none_or(|source| source == rule.primary)
                         && copy_source::streaming_position(self, peer).is_some()
                 });
-                direct.count() < state.required_standbys() as usize
+                direct_standbys.count() < state.required_standbys() as usize
             })
     }
 
-    /// Returns the connection parameters for `holder`'s server, with this node's `application_name` in the current
-    /// epoch.
+    /// Returns the connection parameters for the server of `holder`, which may also be a standby to cascade from, with
+    /// this node's `application_name` in the current epoch.
     fn upstream(&self, holder: NodeId) -> Option<Upstream> {
         let (host, port) = self.state.replication_address(holder)?;
         let mut reports = self.peers.iter().chain(&self.holder);
-        let reported = reports.find_map(|report| {
+        let reported_certified = reports.find_map(|report| {
             let pg = report.pg.as_ref().filter(|_| report.node == holder)?;
             pg.certified
         });
+        // `certified` means that the upstream has a certificate from the cluster's CA, so the connection verifies it.
         // Without a report from the upstream, keep the current setting.
         let current_setting = || {
             let current = self.conf.as_ref().and_then(|conf| conf.upstream.as_ref());
@@ -498,7 +504,7 @@ impl NodeView<'_> {
             })
         };
         Some(Upstream {
-            certified: reported.unwrap_or_else(current_setting),
+            certified: reported_certified.unwrap_or_else(current_setting),
             host: host.to_owned(),
             port,
             outside: false,
@@ -516,6 +522,7 @@ impl NodeView<'_> {
 
     /// Like `may_retry`, with an exponential backoff for copies.
     fn may_copy(&self) -> Result<(), MonoTime> {
+        // The delay doubles with each failure after the first. The limit on the doublings keeps the shift small.
         let doublings = self.memory.jobs_failed.saturating_sub(1).min(8);
         let pause = JOB_RETRY_DELAY
             .saturating_mul(1 << doublings)

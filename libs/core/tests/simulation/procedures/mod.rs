@@ -41,6 +41,7 @@ struct Setup {
 }
 
 impl Setup {
+    /// Returns every combination of seed, kind of procedure, synchronous mode and one of `layouts`.
     fn all(layouts: &[Layout]) -> Vec<Setup> {
         let mut all = Vec::new();
         for seed in 0..crate::env_number("PGCTL_SIM_PROCEDURE_SEEDS").unwrap_or(1) {
@@ -66,6 +67,7 @@ impl Setup {
         )
     }
 
+    /// Simulates the procedure and returns the final world. `injection` is a fault and the step at which it strikes.
     fn run(&self, injection: Option<(Step, Injection)>, verbose: bool) -> World {
         let mut plan = Plan::healthy(if self.layout == Layout::Plain { 3 } else { 5 }, self.mode);
         plan.defect = self.defect;
@@ -87,15 +89,13 @@ impl Setup {
     /// The steps of the run without faults, which must succeed.
     fn steps(&self) -> Vec<Step> {
         let name = self.name();
-        let world = self.run(
-            None,
-            std::env::var("PGCTL_SIM_CASE").is_ok_and(|case| case == name),
-        );
+        let verbose = std::env::var("PGCTL_SIM_CASE").is_ok_and(|case| case == name);
+        let world = self.run(None, verbose);
         assert_eq!(world.checks.violation, None, "PGCTL_SIM_CASE='{name}'");
         let scenario = world.scenario.as_ref().expect("the run has a scenario");
-        let before = scenario.before.as_ref().expect("the procedure has started");
+        let state_before_procedure = scenario.before.as_ref().expect("the procedure has started");
         assert!(
-            (self.kind.succeeded)(&world, before),
+            (self.kind.succeeded)(&world, state_before_procedure),
             "{name}: the procedure did not succeed"
         );
         assert!(!scenario.steps.is_empty(), "{name}: the procedure has no steps");
@@ -103,6 +103,7 @@ impl Setup {
     }
 }
 
+/// The accumulated outcomes of the runs with faults.
 #[derive(Default)]
 struct Results {
     runs: usize,
@@ -111,13 +112,19 @@ struct Results {
 }
 
 impl Results {
+    /// Runs `setup` with `injection` at `step`, and records the outcome. `label` describes the injection in the name of
+    /// the case. Does nothing if `PGCTL_SIM_CASE` selects another case.
     fn run(&mut self, setup: &Setup, step: &Step, label: &str, injection: Injection) {
         let name = format!("{}: {label} step {}", setup.name(), step.number);
-        let only = std::env::var("PGCTL_SIM_CASE").ok();
-        if only.as_ref().is_some_and(|only| *only != name) {
+        let selected_case = std::env::var("PGCTL_SIM_CASE").ok();
+        if selected_case
+            .as_ref()
+            .is_some_and(|selected_case| *selected_case != name)
+        {
             return;
         }
-        let world = setup.run(Some((step.clone(), injection)), only.is_some());
+        let world = setup.run(Some((step.clone(), injection)), selected_case.is_some());
+        // The scenario removes its injection when it applies it.
         let injected = world.scenario.as_ref().is_some_and(|it| it.injection.is_none());
         assert!(injected, "{name}: the run did not reach its injection point");
         self.runs += 1;
@@ -186,9 +193,10 @@ fn every_kind_survives_a_pause_and_a_cancellation_at_each_step() {
 fn every_ordered_pair_of_kinds_ends() {
     let mut results = Results::default();
     for (setup_index, setup) in Setup::all(&[Layout::Plain]).iter().enumerate() {
-        for (at, step) in setup.steps().iter().enumerate() {
-            for (other, second) in KINDS.iter().enumerate() {
-                if at == 0 || (setup_index + at + other).is_multiple_of(3) {
+        for (step_index, step) in setup.steps().iter().enumerate() {
+            for (second_index, second) in KINDS.iter().enumerate() {
+                // The synchronous mode varies fastest among the setups, so each later step runs in one of three modes.
+                if step_index == 0 || (setup_index + step_index + second_index).is_multiple_of(3) {
                     let label = format!("start {} after", second.name);
                     results.run(setup, step, &label, Injection::Start(second));
                 }
