@@ -1,15 +1,16 @@
 //! The agent's main routine: starts its components in order, connects them and shuts them down.
 //!
-//! The order is the lease and the fencing layers, the HTTP and gRPC servers, Raft, the WAL archive, the driver, and the
-//! background tasks. These terms are used below:
+//! `Agent::run` has the whole sequence:
 //!
-//! * The *lease* is the time-limited permission to be primary. To *fence* a server is to stop it from accepting writes.
-//! * The *guard* is a separate process that kills the server when the lease expires. The *kernel lease* is a packet
-//!   filter that blocks the server's traffic instead.
-//! * The *driver* is the set of tasks that observe this node and act on it. `Node` is their shared state.
-//! * The *coordinator* makes cluster-wide decisions, such as a failover, while this node is the Raft leader.
-//! * An *epoch* is a numbered period in which at most one node may be primary.
-//! * A *clone* is a second agent that runs from a copy of this node's state directory. It can *displace* this one.
+//! * It starts the *lease*, the time-limited permission to be primary, and the fencing layers that stop the server from
+//!   accepting writes once the lease expires. These include the guard, a separate process that kills the server, and
+//!   the kernel lease, a packet filter that blocks its traffic.
+//! * It opens the HTTP and gRPC ports, and waits until the node is a member of a Raft cluster.
+//! * It starts the WAL archive, and the *driver*: the tasks that observe this node and act on it. `Node` is their
+//!   shared state.
+//! * It starts the background tasks. Among them is the *coordinator*, which makes cluster-wide decisions, such as a
+//!   failover, while this node is the Raft leader.
+//! * It waits for a stop request or a failure, and shuts down.
 
 mod fences;
 mod health;
@@ -78,6 +79,7 @@ pub fn run(file: &NodeFile) -> anyhow::Result<()> {
         trust: trust(&config.security)?,
         ..Connector::default()
     };
+    // Bind the gRPC and HTTP ports.
     let peer = take_over("peer.listen", config.peer.listen)?;
     let http = listen("http.listen", config.http.listen)?;
     hardening::protect_process();
@@ -115,16 +117,20 @@ struct Agent<'a> {
 }
 
 impl Agent<'_> {
+    /// Starts all components on the bound gRPC (`peer`) and HTTP ports, and runs until the agent must exit.
     async fn run(&self, peer: TcpListener, http: TcpListener) -> anyhow::Result<()> {
         let clock = Clock::start();
         let stop_targets = StopTargets::default();
         let mut stop = shutdown::on_signal(stop_targets.clone(), self.stop_trigger, self.file)?;
+        // Open the Raft state and start the lease. `server` is the local PostgreSQL server, if the node has one, and
+        // `guards` are the fencing layers.
         let raft_startup = ConsensusStartup::open(self.consensus_config())?;
         let LeasedServer {
             server,
             lease,
             guards,
         } = self.start_lease(&stop_targets)?;
+        // Serve HTTP and gRPC. The components behind the gRPC services are installed in `services` as they start.
         let tls_acceptor = self.config.http_tls.as_ref();
         let tls_acceptor = tls_acceptor
             .map(|[certificate, key]| OptionalTlsAcceptor::open(certificate, key).map(Arc::new))
@@ -144,7 +150,8 @@ impl Agent<'_> {
         self.serve_peers(router, peer, tls_acceptor, &stop, &mut tasks)?;
         endpoints::publish(self.config);
         notify::ready(proto::STATUS_WAITING_FOR_CLUSTER);
-        // Wait until this node is a member of a cluster. The ports already answer meanwhile.
+        // Wait until this node is a member of a cluster. The ports already answer meanwhile. The agent refuses to start
+        // if it is a clone: a second agent that runs from a copy of a node's state directory.
         let join = async {
             raft_startup.reject_if_clone(self.incarnation).await?;
             anyhow::Ok(raft_startup.join_or_bootstrap().await?)
@@ -156,6 +163,7 @@ impl Agent<'_> {
         };
         let consensus: Arc<dyn Consensus> = Arc::new(handle.clone());
         tracing::info!(node = %consensus.node_id(), incarnation = self.incarnation, "node is a member of the cluster");
+        // Start the archive and the driver.
         let archive =
             self.start_archive(server.as_ref().map(|(instance, _)| instance), &consensus, &lease)?;
         services.install_archive(archive.clone(), &consensus);
@@ -172,7 +180,9 @@ impl Agent<'_> {
         );
         // This is the only initialization, so `set` cannot fail.
         let _ = stop_targets.node.set(node.clone());
+        // Tell other starting agents what this node has seen of them, so that they can detect clones.
         handle.share_sightings(sightings::source(&node));
+        // Start the background tasks, with the coordinator last.
         let job_reports = archive
             .as_ref()
             .map(|archive| archive.start_background_tasks(&node.consensus, self.incarnation, &node.meters));
@@ -249,6 +259,8 @@ impl Agent<'_> {
         services.install_upgrades(upgrades.clone());
         run_task(tasks, upgrades.clone().run(stop.clone()));
         run_task(tasks, upgrades.clone().forward_state(stop.clone()));
+        // During a major upgrade, this agent supervises the new cluster's agent. The shutdown code sends its requests
+        // for that agent through this channel.
         let (to_new_agent, requests) = tokio::sync::mpsc::unbounded_channel();
         let _ = stop_targets.new_agent.set(to_new_agent);
         let new_agent_task = upgrades.supervise_new_agent(requests, stop.clone());
@@ -267,7 +279,8 @@ impl Agent<'_> {
         Ok(())
     }
 
-    /// Waits for a stop request, or for a failure that ends the agent.
+    /// Waits for a stop request, or for a failure that ends the agent: Raft fails, a clone displaces this agent, or one
+    /// of `tasks` ends prematurely.
     async fn wait_for_exit(
         &self,
         node: &Arc<Node>,
@@ -349,6 +362,7 @@ impl Agent<'_> {
     ) -> anyhow::Result<(Instance, Fencer)> {
         let config = server_config(self.config, postgres, self.wal_commands(postgres)?);
         let instance = Instance::open(config, credentials(&ClusterState::default()))?;
+        // In the new cluster of a major upgrade, tell the instance about the old cluster's server.
         if let Some(old) = self
             .file
             .predecessor
@@ -479,6 +493,7 @@ impl Agent<'_> {
                 certificate::renew_on_change(node.clone(), Arc::clone(secret), names, stop.clone()),
             );
         }
+        // On a data node, start the node loop, which acts on the server, and keep the server's passwords current.
         if let Some(instance) = instance {
             let (node, mut stop) = (node.clone(), stop.clone());
             run_task(tasks, async move {
@@ -509,7 +524,8 @@ async fn shut_down(
     result: &anyhow::Result<()>,
     tasks: &mut JoinSet<anyhow::Result<()>>,
 ) {
-    // To systemd, an agent that executes itself again keeps running.
+    // `Replaced` means that the agent restarts as the agent of the upgraded cluster. To systemd, an agent that executes
+    // itself again keeps running.
     let is_replaced = result.as_ref().is_err_and(anyhow::Error::is::<Replaced>);
     if !is_replaced {
         notify::stopping();
@@ -548,12 +564,14 @@ fn rollouts(node: &Arc<Node>) -> Arc<Rollouts> {
     )
 }
 
-/// Returns a callback that reports the epoch in which the local server currently accepts writes.
+/// Returns a callback that reports the epoch (a numbered period with at most one primary) in which the local server
+/// currently accepts writes.
 fn writable(node: &Arc<Node>) -> Box<dyn Fn() -> Option<Epoch> + Send + Sync> {
     let node = node.clone();
     Box::new(move || node.writable())
 }
 
+/// Spawns a task that cannot fail. If it ends before a stop request, the agent exits.
 fn run_task(tasks: &mut JoinSet<anyhow::Result<()>>, task: impl Future<Output = ()> + Send + 'static) {
     tasks.spawn(async move {
         task.await;
@@ -561,8 +579,8 @@ fn run_task(tasks: &mut JoinSet<anyhow::Result<()>>, task: impl Future<Output = 
     });
 }
 
-/// Kills the server of an agent that another copy of its node has displaced. Even a standby must not keep running,
-/// because it could confirm commits under the node's name.
+/// Kills the server of an agent that has been displaced by a clone, an agent that runs from a copy of its state
+/// directory. Even a standby must not keep running, because it could confirm commits under the node's name.
 fn kill_displaced_server(node: &Node) {
     let Some(server) = &node.server else { return };
     let killer = server.instance.killer();

@@ -36,10 +36,13 @@ fn is_logged(event: &Metadata<'_>) -> bool {
 /// Each line of `renamed_log_targets.txt` has a released module path and the current one. A submodule is listed after
 /// its parent.
 fn with_current_targets(directives: &str) -> String {
+    // These former modules of `agent` are now crates, such as `agent_api`.
     let crates = ["api", "archive", "consensus", "fencing", "postgres", "rollout"];
     let directives = crates.iter().fold(directives.to_owned(), |directives, name| {
         directives.replace(&format!("agent::{name}"), &format!("agent_{name}"))
     });
+    // Search the list backward, so that a submodule matches before its parent. A match must end where a path segment
+    // does.
     let translate = |directive: &str| {
         let mut renamed = include_str!("renamed_log_targets.txt").lines().rev();
         let current = renamed.find_map(|line| {

@@ -18,6 +18,8 @@ pub(super) fn source(node: &Arc<Node>) -> SightingSource {
             return Sighting::default();
         };
         let state = node.consensus.state();
+        // Each node is a voter on the primary's lease. Its voter report tells which epoch's renewals it has seen, and
+        // how long ago the last one arrived (`silent_for`).
         let voter = node.lease.voter_report(state.epoch.next());
         let view = node.reports.view();
         let report = view.reports.get(&member).map(|(at, report)| LastReport {

@@ -1,7 +1,14 @@
-//! Archives and removes WAL when the server cannot: on a full volume, and on a former primary.
+//! Archives and removes WAL when the server cannot do so itself.
 //!
-//! The backlog is the WAL that has not been archived yet. `state.history` has one record per epoch (a numbered period
-//! with at most one primary), with the node that was primary (`holder`) and its timeline.
+//! The *backlog* is the WAL that has not been archived yet. A background task deals with it in two situations:
+//!
+//! * The WAL volume is nearly full. The task removes the archived WAL that no member needs, and archives the backlog so
+//!   that a later pass can remove more.
+//! * This node is a former primary. With `archive_mode = on`, its server no longer archives the WAL that it wrote, so
+//!   the task does.
+//!
+//! The cluster state tells who wrote which timeline. `state.holder` is the current primary, and `state.history` has one
+//! record per epoch (a numbered period with at most one primary), with that epoch's primary and timeline.
 
 use super::node::{ManagedServer, Node};
 use agent_core::pg::{ControlFile, Lsn};
@@ -21,7 +28,7 @@ const MIN_RESERVE: u64 = 32 << 20;
 /// How long archiving may delay a rewind. The primary's commits may be waiting for this standby.
 const REWIND_DELAY: Duration = Duration::from_secs(15);
 
-/// Runs until `stop`.
+/// Clears the backlog periodically until `stop` is set. Of consecutive failures, only the first is logged.
 pub async fn run(node: Arc<Node>, stop: watch::Receiver<bool>) {
     let Some(server) = &node.server else { return };
     let mut failing = false;
@@ -48,13 +55,14 @@ async fn clear_backlog(node: &Node, server: &ManagedServer) -> Result<(), PgErro
         .settings
         .disk_reserve_bytes
         .max(MIN_RESERVE);
-    let full = server
+    let nearly_full = server
         .probe_results
         .borrow()
         .wal_disk()
         .is_some_and(|disk| !disk.has_headroom(reserve));
+    // The horizon is the position before which nothing needs the WAL. It is determined only if space is short.
     let mut horizon = None;
-    if full {
+    if nearly_full {
         let ignored_slots = dispensable_slots(node, server).await?;
         let segments = server
             .instance
@@ -71,7 +79,9 @@ async fn clear_backlog(node: &Node, server: &ManagedServer) -> Result<(), PgErro
             .await?;
     }
     let backlog = backlog(node, horizon);
-    if full || (backlog.history.is_some() && !backlog.own_timelines.is_empty()) {
+    // `history` is set if the current primary has reported its timeline history, and `own_timelines` is not empty if
+    // this node has been a primary.
+    if nearly_full || (backlog.history.is_some() && !backlog.own_timelines.is_empty()) {
         server.instance.wal_archiver().archive_backlog(&backlog).await?;
     }
     Ok(())
@@ -80,6 +90,7 @@ async fn clear_backlog(node: &Node, server: &ManagedServer) -> Result<(), PgErro
 /// Makes a last attempt to archive the backlog, which `pg_rewind` removes.
 pub(super) async fn archive_before_rewind(node: &Node, server: &ManagedServer) {
     // This is needed only for the operator's own `archive_command`. pgctl's archive does not depend on this node.
+    // `node.archive` is set if the node uses pgctl's archive.
     if node.archive.get().is_some() {
         return;
     }
@@ -105,6 +116,8 @@ pub(super) async fn archive_before_rewind(node: &Node, server: &ManagedServer) {
 /// Whether the data directory belongs to the cluster, and neither an operator nor a job is working on it.
 fn is_managed(node: &Node) -> bool {
     let state = node.consensus.state();
+    // According to the latest observation, the data directory is intact, has not diverged, and has the cluster's system
+    // identifier.
     let usable = node.observed.borrow().as_ref().is_some_and(|(_, pg)| {
         !matches!(
             pg.server,
@@ -113,6 +126,7 @@ fn is_managed(node: &Node) -> bool {
             && state.system_id.is_some()
             && pg.system_id() == state.system_id
     });
+    // A pause, a restore, maintenance or fencing suspends the agent's management of this node.
     let suspended = state.pause.is_some()
         || state.restores.running.is_some()
         || state.maintenance.contains(&node.id())
@@ -125,7 +139,8 @@ fn is_managed(node: &Node) -> bool {
         && !driver_state.memory.rewind_incomplete
 }
 
-/// The other members' control files, by slot name.
+/// Returns the other members' control files by slot name, omitting members whose data has diverged. They show which WAL
+/// each member still needs, even while this server is stopped and its slots do not advance.
 fn members(node: &Node) -> BTreeMap<String, ControlFile> {
     let state = node.consensus.state();
     let peers = node.peers(node.clock.now(), REPORT_MAX_AGE);
@@ -136,7 +151,9 @@ fn members(node: &Node) -> BTreeMap<String, ControlFile> {
     controls.collect()
 }
 
-/// The slots of members that are not reporting, if those members can catch up from the archive.
+/// Returns the replication slots whose WAL may be removed anyway: those of members that are not reporting, provided
+/// that they can catch up from the archive. Returns no slots if this node is not on the timeline of the latest writable
+/// primary or a later one.
 async fn dispensable_slots(node: &Node, server: &ManagedServer) -> Result<Vec<String>, PgError> {
     let state = node.consensus.state();
     let control = node.observed.borrow().as_ref().and_then(|(_, pg)| pg.control);
@@ -148,6 +165,7 @@ async fn dispensable_slots(node: &Node, server: &ManagedServer) -> Result<Vec<St
     else {
         return Ok(Vec::new());
     };
+    // The absent members must be able to restore the removed WAL from the archive.
     if !server
         .instance
         .wal_archiver()
@@ -168,17 +186,17 @@ async fn dispensable_slots(node: &Node, server: &ManagedServer) -> Result<Vec<St
 fn backlog(node: &Node, removable_before: Option<Lsn>) -> Backlog {
     let state = node.consensus.state();
     let peers = node.peers(node.clock.now(), REPORT_MAX_AGE);
-    let holder = peers.iter().find(|report| Some(report.node) == state.holder);
-    let history = holder.and_then(|report| match &report.pg.as_ref()?.server {
+    let primary_report = peers.iter().find(|report| Some(report.node) == state.holder);
+    let history = primary_report.and_then(|report| match &report.pg.as_ref()?.server {
         Server::Primary(primary) if primary.position.timeline == state.timeline => {
             Some(primary.history.clone())
         }
         _ => None,
     });
-    let own_epochs = state.history.iter().filter(|record| record.holder == node.id());
+    let epochs_as_primary = state.history.iter().filter(|record| record.holder == node.id());
     Backlog {
         history,
-        own_timelines: own_epochs.map(|record| record.timeline).collect(),
+        own_timelines: epochs_as_primary.map(|record| record.timeline).collect(),
         removable_before,
     }
 }

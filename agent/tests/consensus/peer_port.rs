@@ -29,6 +29,7 @@ async fn rejects_messages_for_other_cluster_or_node() {
         node: 9,
         committed: true,
     };
+    // The vote's high term would depose the leader if any of the following messages were accepted.
     let route = |cluster_id: &str, from, to| {
         Some(peer::Route {
             cluster_id: cluster_id.to_owned(),
@@ -44,6 +45,7 @@ async fn rejects_messages_for_other_cluster_or_node() {
         (route(&cluster, 1, 1), "must not share a state directory"),
         (None, "no route"),
     ] {
+        // Every kind of message must be rejected with this route.
         let request = peer::AppendRequest {
             route: route.clone(),
             vote: Some(vote),
@@ -118,6 +120,7 @@ async fn rejects_messages_for_other_cluster_or_node() {
         reply.refusal
     );
 
+    // None of the messages had an effect.
     assert!(handle.leads());
     propose_note(&handle, "after").await;
     assert!(!notes(&handle).contains(&"forged".to_owned()));
@@ -199,6 +202,7 @@ async fn survives_garbage_on_peer_port() {
         Vec::new(),
         b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".to_vec(),
         vec![0xff; 70_000],
+        // These are pseudorandom bytes, from a multiplicative hash.
         (0..70_000_u32)
             .map(|number| (number.wrapping_mul(2_654_435_761) >> 13) as u8)
             .collect(),

@@ -1,8 +1,14 @@
 //! Tests standbys: copying, streaming, disconnecting, promotion, slots and the synchronous standbys.
 //!
-//! Each test runs against real servers of every installed PostgreSQL version. `fixture.primary("n1", 2)` starts a
-//! primary named n1 on timeline 2. `conf(None)` is a configuration without an upstream server. `write_epoch_row` is a
-//! commit that waits for the synchronous standbys. `reconfigure` returns whether anything changed.
+//! Each test runs against real servers of every installed PostgreSQL version. The tests use these helpers:
+//!
+//! * `fixture.primary("n1", 2)` starts a primary named n1 on timeline 2.
+//! * `conf(None)` is a configuration without an upstream server. `node.upstream(name)` is a connection to `node` with
+//!   the application name `name`.
+//! * `until_standby` and `until_primary` wait until the server has that role and meets a condition, and return its
+//!   state.
+//! * `write_epoch_row` makes a commit that waits for the synchronous standbys.
+//! * `reconfigure` applies a configuration, and returns whether anything changed.
 
 use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
 use agent_core::ids::Epoch;
@@ -24,6 +30,7 @@ fn a_copy_streams_from_its_source() {
     on_each_version(|fixture| async move {
         let primary = fixture.primary("n1", 2).await;
         let standby = fixture.node("n2");
+        // Copy the primary. The reported progress must exceed 1 MiB.
         let updates = Arc::new(Mutex::new(Vec::new()));
         let recorder = Arc::clone(&updates);
         let progress = move |done, total| recorder.lock().unwrap().push((done, total));
@@ -38,6 +45,7 @@ fn a_copy_streams_from_its_source() {
             done > 1 << 20 && total.is_some_and(|total| total >= 1 << 20),
             "{done} of {total:?}"
         );
+        // Start the copy as a standby that streams through a slot.
         let slots = [("pgctl_n2".to_owned(), None)].into();
         primary.pg.slots().ensure_slots(&slots).await.unwrap();
         let follow = ServerConf {
@@ -47,6 +55,7 @@ fn a_copy_streams_from_its_source() {
         standby.pg.lifecycle().start(&follow).await.unwrap();
         let view = standby.until_streaming().await;
         assert_eq!(view.upstream, Some(primary.upstream("n2_e1")));
+        // A new row reaches the standby, and both servers report the connection.
         primary
             .pg
             .sessions()
@@ -64,6 +73,7 @@ fn a_copy_streams_from_its_source() {
         let primary_view = primary.until_primary(|view| view.standbys[0].streaming).await;
         assert_eq!(primary_view.standbys[0].application_name, "n2_e1");
         assert!(primary.pg.slots().list().await.unwrap()[0].active);
+        // A running server's data directory must not be overwritten by another copy.
         let again = standby
             .pg
             .data_copy()
@@ -79,6 +89,8 @@ fn disconnected_standby_acknowledges_nothing() {
     on_each_version(|fixture| async move {
         let primary = fixture.primary("n1", 2).await;
         let standby = fixture.standby_of(&primary, "n2_e1").await;
+
+        // Make the standby synchronous, which changes nothing the second time. It then acknowledges a commit.
         assert!(
             primary
                 .pg
@@ -104,6 +116,8 @@ fn disconnected_standby_acknowledges_nothing() {
         let flushed = primary.pg.checkpoints().current_wal_flush().await.unwrap();
         standby.until_standby(|view| view.position.lsn >= flushed).await;
 
+        // Disconnect the standby. The next commit times out, and the standby's position no longer moves.
+
         let disconnected_at = standby
             .pg
             .standby()
@@ -127,6 +141,8 @@ fn disconnected_standby_acknowledges_nothing() {
             (view.position, view.upstream, view.receiver),
             (disconnected_at, None, None)
         );
+
+        // Disconnecting is rejected if the new configuration still has an upstream.
         assert!(
             standby
                 .pg
@@ -190,6 +206,7 @@ fn a_promotion_takes_the_timeline_that_was_reserved() {
         let end = primary.pg.checkpoints().current_wal_flush().await.unwrap();
         second.until_standby(|view| view.position.lsn >= end).await;
         first.until_standby(|view| view.position.lsn >= end).await;
+        // A promotion to the current timeline is rejected, and the server remains a standby.
         let error = first
             .pg
             .promotion()
@@ -200,6 +217,7 @@ fn a_promotion_takes_the_timeline_that_was_reserved() {
         first.until_standby(|_| true).await;
 
         primary.pg.killer().kill(TIMEOUT).unwrap();
+        // After the primary has died, the standby skips to timeline 6. Repeating the promotion changes nothing.
         let position = first
             .pg
             .promotion()
@@ -310,15 +328,19 @@ fn manages_own_slots_and_ignores_others() {
             .unwrap();
         let target = primary.pg.checkpoints().current_wal_flush().await.unwrap();
         standby.until_standby(|view| view.replay >= target).await;
+        // Advance one slot to the replayed position, and try to advance the other far beyond it.
         let far = Lsn(target.0 + (1 << 40));
         wanted.insert("pgctl_a".to_owned(), Some(target));
         wanted.insert("pgctl_b".to_owned(), Some(far));
         standby.pg.slots().ensure_slots(&wanted).await.unwrap();
         let moved = standby.pg.slots().list().await.unwrap();
         assert_eq!(restart_lsn_of(&moved, "pgctl_a"), Some(Some(target)));
-        let b = restart_lsn_of(&moved, "pgctl_b").flatten().unwrap();
-        assert!(b >= target && b < far, "{b} was moved beyond what is replayed");
-        // A slot never moves backward.
+        let restart_lsn_of_b = restart_lsn_of(&moved, "pgctl_b").flatten().unwrap();
+        assert!(
+            restart_lsn_of_b >= target && restart_lsn_of_b < far,
+            "{restart_lsn_of_b} was moved beyond what is replayed"
+        );
+        // A slot never moves backward, and a slot that is no longer wanted is dropped.
         wanted.insert("pgctl_a".to_owned(), Some(Lsn(1)));
         wanted.remove("pgctl_b");
         standby.pg.slots().ensure_slots(&wanted).await.unwrap();
@@ -326,6 +348,8 @@ fn manages_own_slots_and_ignores_others() {
         assert_eq!(restart_lsn_of(&after, "pgctl_a"), Some(Some(target)));
         assert_eq!(restart_lsn_of(&after, "pgctl_b"), None);
         assert!(restart_lsn_of(&after, "somebody_else").is_some());
+
+        // A name without the prefix is rejected.
         assert!(
             standby
                 .pg
@@ -388,6 +412,8 @@ fn sync_change_does_not_wait_for_hung_standby() {
                     == 2
             })
             .await;
+        // Freeze the WAL receiver of `b`. Removing `b` from the synchronous set, and a commit after that, must still
+        // finish.
         let receiver: i32 = second
             .value("SELECT pid FROM pg_stat_wal_receiver")
             .await
@@ -432,6 +458,7 @@ fn a_standby_tries_its_other_upstreams() {
             .base_backup(&running, |_, _| {})
             .await
             .unwrap();
+        // The first upstream is not running, so the standby must stream from the second. It still reports the first.
         let with_fallback = ServerConf {
             other_upstreams: vec![(running.host, running.port)],
             ..conf(Some(stopped.upstream("n2")))

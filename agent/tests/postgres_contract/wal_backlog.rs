@@ -10,6 +10,7 @@ use agent_postgres::{Backlog, StopMode};
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 
+/// Stops the server without a shutdown checkpoint, and waits until it has exited.
 async fn stop(node: &Node) {
     node.pg
         .lifecycle()
@@ -22,6 +23,7 @@ async fn stop(node: &Node) {
 #[test]
 fn removes_only_archived_and_unneeded_wal() {
     on_each_version(|fixture| async move {
+        // Start a primary whose `archive_command` fails, because the archive directory does not exist yet.
         let mut config = fixture.config("n1");
         let archive = config.data_dir.with_file_name("archive");
         let command = format!("test -f %p && touch {}/%f", archive.display());
@@ -34,7 +36,8 @@ fn removes_only_archived_and_unneeded_wal() {
         node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
         node.pg.promotion().promote(TimelineId(2), TIMEOUT).await.unwrap();
-        // Write more WAL than `wal_keep_size` after the slot's position.
+        // Write 22 segments, and create a slot after the first two. More WAL than `wal_keep_size` then follows the
+        // slot's position, so that the slot alone determines the horizon.
         for segment in 0..22 {
             if segment == 2 {
                 node.pg.checkpoints().checkpoint().await.unwrap();
@@ -52,6 +55,7 @@ fn removes_only_archived_and_unneeded_wal() {
             .unwrap();
         stop(&node).await;
 
+        // Without information about other members, the horizon is the slot's position.
         assert_eq!(
             node.pg
                 .wal_archiver()
@@ -106,11 +110,13 @@ fn removes_only_archived_and_unneeded_wal() {
         assert!(removed > 0);
         assert_eq!(removed, std::fs::read_dir(&archive).unwrap().count());
 
+        // Without a `restore_command`, standbys cannot use the archive, even though this node archived as a primary.
+        let was_primary = true;
         assert!(
             !node
                 .pg
                 .wal_archiver()
-                .archive_serves_standbys(true)
+                .archive_serves_standbys(was_primary)
                 .await
                 .unwrap(),
             "no restore_command"
@@ -143,6 +149,8 @@ fn removes_only_archived_and_unneeded_wal() {
                 .unwrap()
                 > 0
         );
+
+        // The server can still recover from the WAL that remains.
         node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
     });
@@ -151,6 +159,8 @@ fn removes_only_archived_and_unneeded_wal() {
 #[test]
 fn a_standby_ignores_a_foreign_timeline_in_the_archive_and_in_pg_wal() {
     on_each_version(|fixture| async move {
+        // The primary is on timeline 2. The standby's archive has the history file of a foreign timeline 3, as a trial
+        // restore would leave it. The standby must stream from the primary anyway.
         let primary = fixture.primary("n1", 2).await;
         let mut config = fixture.config("n2");
         let foreign = config.data_dir.with_file_name("00000003.history");
@@ -167,6 +177,7 @@ fn a_standby_ignores_a_foreign_timeline_in_the_archive_and_in_pg_wal() {
         node.pg.lifecycle().start(&following).await.unwrap();
         node.until_streaming().await;
 
+        // The same must hold if the history file is in `pg_wal`.
         stop(&node).await;
         std::fs::copy(&foreign, node.config.data_dir.join("pg_wal/00000003.history")).unwrap();
         node.pg.lifecycle().start(&following).await.unwrap();

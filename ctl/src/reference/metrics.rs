@@ -1,7 +1,10 @@
-//! Generates `docs/metrics.md` from the agent's source code.
+//! Generates `docs/metrics.md` by searching the agent's source code as text. A scrape would miss the metrics that
+//! depend on a node's role or state.
 //!
-//! A scrape would miss the metrics that depend on a node's role or state. The scan instead covers both ways to export a
-//! metric: `MetricsPage`, which is private to the core's `health` module, and literal exposition text anywhere in the agent.
+//! The search covers both ways to export a metric:
+//!
+//! * `scan_gauges` finds the calls of `MetricsPage`, which is private to the core's `health` module.
+//! * `scan_exposition_text` finds literal `# TYPE` and `# HELP` lines anywhere in the agent.
 
 use super::{check_page, root, sources, wrap};
 use std::collections::BTreeMap;
@@ -31,6 +34,7 @@ fn page_is_current() {
         .into_iter()
         .flat_map(|dir| sources(&root().join(dir), "rs"));
     for (path, source) in files {
+        // This file implements `MetricsPage`. It defines no metric, but `scan_gauges` relies on it writing only gauges.
         if path == health.join("prometheus.rs") {
             let only_gauges = source
                 .split("# TYPE ")
@@ -63,6 +67,7 @@ fn page_is_current() {
 
 /// Finds each name literal and the HELP literal after it. Fails on any other way to name a metric.
 fn scan_gauges(source: &str, metrics: &mut Metrics) {
+    // Check that every call names its metric in a way that the search below finds.
     for call in [".gauge(", ".labeled("] {
         for rest in source.split(call).skip(1) {
             let name = rest.split(',').next().unwrap_or_default().trim();
@@ -72,6 +77,7 @@ fn scan_gauges(source: &str, metrics: &mut Metrics) {
             assert!(is_known, "unsupported metric name: {name}");
         }
     }
+    // Every string literal with a metric prefix is a name, and the next literal is its HELP text.
     for (prefix, ..) in GROUPS {
         for (at, _) in source.match_indices(&format!("\"{prefix}")) {
             let (name, rest) = literal(&source[at..]).expect("unterminated string");
@@ -82,8 +88,10 @@ fn scan_gauges(source: &str, metrics: &mut Metrics) {
     }
 }
 
+/// Finds each `# TYPE name kind` line in a string literal, and the `# HELP` line of the same name.
 fn scan_exposition_text(source: &str, metrics: &mut Metrics) {
     for rest in source.split("# TYPE ").skip(1) {
+        // The line ends at an escape sequence, at the closing quote or at a line break.
         let line = rest.split(['\\', '"', '\n']).next().unwrap_or_default();
         let (name, kind) = line.split_once(' ').expect("invalid TYPE line");
         let (help, _) = source

@@ -87,6 +87,7 @@ pub struct Toc {
 }
 
 impl Toc {
+    /// Reads the archive's header and the table of contents that follows it.
     pub fn read(input: impl Read) -> io::Result<Toc> {
         let mut reader = Reader { input, int_size: 0 };
         // The header starts with the magic bytes, a three-part version, the sizes of integers and offsets, and the
@@ -100,11 +101,14 @@ impl Toc {
         }
         reader.int_size = int_size;
         // Skip the compression method, the creation time, the database name and two version strings.
+        // An integer is stored as a sign byte and `int_size` bytes. The compression method is one byte since version
+        // 1.15, and an integer before that. The creation time is seven integers.
         let int_bytes = u64::from(int_size) + 1;
         reader.bytes(if minor >= 15 { 1 } else { int_bytes })?;
         reader.bytes(7 * int_bytes)?;
         reader.skip_strings(3)?;
         let mut entries = Vec::new();
+        // The number of entries comes first.
         for _ in 0..reader.int()? {
             entries.push(reader.entry(minor)?);
             // Skip the location of the entry's data: a flag and an offset, or a file name in the directory format.
@@ -114,6 +118,7 @@ impl Toc {
                 reader.skip_strings(1)?;
             }
         }
+        // The definition of the `ENCODING` entry has the form `SET client_encoding = 'UTF8';`.
         let setting = entries.iter().find(|entry| entry.kind == "ENCODING");
         let encoding = setting
             .and_then(|entry| entry.definition.split('\'').nth(1))
@@ -141,8 +146,10 @@ fn invalid(message: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
+/// Decodes the integers, strings and entries of an archive.
 struct Reader<R> {
     input: R,
+    /// The number of bytes in an integer's magnitude, from the header.
     int_size: u8,
 }
 
@@ -172,6 +179,7 @@ impl<R: Read> Reader<R> {
             self.int()?;
         }
         self.skip_strings(2)?;
+        // The dependencies are entry IDs in text form, terminated by a NULL string.
         let mut dependencies = Vec::new();
         while let Some(id) = self.string()? {
             let id = String::from_utf8_lossy(&id).parse();
@@ -218,6 +226,7 @@ impl<R: Read> Reader<R> {
         length.map(|length| self.bytes(length)).transpose()
     }
 
+    /// Reads a string as UTF-8, replacing invalid bytes. NULL becomes the empty string.
     fn text(&mut self) -> io::Result<String> {
         Ok(String::from_utf8_lossy(&self.string()?.unwrap_or_default()).into_owned())
     }

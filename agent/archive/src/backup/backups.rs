@@ -1,8 +1,10 @@
 //! Runs base backups, one at a time, and reports their progress.
 //!
-//! A backup copies the server's data into every repository, and then waits until the WAL that it needs is archived. A
-//! scheduled backup runs under a claim: the cluster's record that the job is assigned to this node. An `incarnation` is
-//! the part of a repository that belongs to one cluster name and system identifier.
+//! `run_scheduled` and `begin` start a scheduled and a manual backup. Both run a `BackupJob`, which copies the server's
+//! data into every repository, and then waits until the WAL that the backup needs is archived.
+//!
+//! A scheduled backup runs under a claim: the cluster's record that the job is assigned to this node. An `incarnation`
+//! is the part of a repository that belongs to one cluster name and system identifier.
 
 use crate::Archive;
 use crate::backup::backup_wal_wait::{self, BackupWalStatus};
@@ -53,6 +55,7 @@ impl BackupTracker {
     pub(crate) fn running(&self) -> Option<String> {
         let current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         let (id, progress) = current.as_ref()?;
+        // `has_changed` fails once the sender is dropped, which means that the job has ended or was canceled.
         let is_running = progress.borrow().outcome.is_none() && progress.has_changed().is_ok();
         let resumed = self
             .resumed
@@ -73,6 +76,7 @@ impl BackupTracker {
             if current_id == id {
                 return Ok(progress.clone());
             }
+            // Another backup is still running if it has no outcome yet and its job still holds the sender.
             if progress.borrow().outcome.is_none() && progress.has_changed().is_ok() {
                 return Err(Busy {
                     id: current_id.clone(),
@@ -138,7 +142,8 @@ pub(crate) async fn run_scheduled(
     Ok((entry.id, description))
 }
 
-/// Starts a manual backup in the background, and returns its progress channel.
+/// Starts a manual backup in the background, and returns its progress channel. `resume` allows it to continue an
+/// interrupted backup.
 pub(crate) fn begin(
     archive: &Arc<Archive>,
     id: &str,
@@ -283,13 +288,14 @@ impl BackupJob {
         facts: SourceFacts,
         max_rate_kb: Option<u32>,
     ) -> Result<BackupMetadata, BackupError> {
-        let (mut previous, mut attempt) = (None, 1);
+        // Each round of this loop is one attempt to copy all data.
+        let (mut interrupted_attempt, mut attempt) = (None, 1);
         let (mut writer, mut stream) = loop {
             let StartedBackup {
                 mut writer,
                 mut stream,
             } = self
-                .start(repositories, incarnation, facts, max_rate_kb, previous)
+                .start(repositories, incarnation, facts, max_rate_kb, interrupted_attempt)
                 .await?;
             writer.tolerate_outages(OUTAGE_TIMEOUT);
             let (mut last_report, mut received) = (Instant::now(), 0);
@@ -321,10 +327,12 @@ impl BackupJob {
                     return Err(BackupError::InvalidControlFile);
                 }
             }
+            // Keep what this attempt has stored, for the next one.
             drop(stream);
-            previous = Some(writer.interrupt().await?);
+            interrupted_attempt = Some(writer.interrupt().await?);
             attempt += 1;
         };
+        // Damaged pages do not fail the backup. They are reported, and the backup is marked.
         let warnings =
             damaged_pages::describe(self.archive.source.as_ref(), stream.checksum_failures()).await;
         if let Some(first) = warnings.first() {
@@ -337,6 +345,7 @@ impl BackupJob {
         }
         self.warnings.get_or_init(|| warnings);
         if let Some(scheduled) = &self.scheduled {
+            // Finish the backup only if the job is still assigned to this node.
             (scheduled.check_claim)().await.map_err(BackupError::ClaimLost)?;
         }
         let entry = writer.finish(now_ms()).await?;
@@ -371,17 +380,19 @@ impl BackupJob {
         entry: &BackupMetadata,
     ) -> Result<(), BackupError> {
         let begun = Instant::now();
+        // Archiving has advanced if the repository has more of the backup's WAL (`stored`), or if this node has
+        // archived any file (`archived` counts them). `last_advance` is when that last happened.
         let (mut last_stored, mut last_advance) = (None, begun);
-        let mut switched = false;
-        let mut pause = POLL_INTERVAL_STEP;
+        let mut switch_requested = false;
+        let mut poll_interval = POLL_INTERVAL_STEP;
         let mut archived = self.archive.pusher.archived();
-        let mut count = *archived.borrow();
+        let mut archived_count = *archived.borrow();
         loop {
             // Archiving an earlier backlog also counts as progress, although those segments are not listed.
-            if *archived.borrow() != count {
+            if *archived.borrow() != archived_count {
                 last_advance = Instant::now();
             }
-            count = *archived.borrow_and_update();
+            archived_count = *archived.borrow_and_update();
             let (repository, gap) = match self.check_wal(repositories, incarnation, entry).await? {
                 BackupWalStatus::Archived => return Ok(()),
                 BackupWalStatus::Missing {
@@ -411,8 +422,9 @@ impl BackupJob {
                     last: gap.last,
                 });
             }
-            if !switched && begun.elapsed() >= SWITCH_AFTER {
-                switched = true;
+            // Ask the primary once, without a checkpoint, to close the segment that contains the backup's end.
+            if !switch_requested && begun.elapsed() >= SWITCH_AFTER {
+                switch_requested = true;
                 if let Err(error) = self.switch_wal(false).await {
                     tracing::info!(
                         %error,
@@ -425,11 +437,12 @@ impl BackupJob {
             });
             // Each poll lists the repository, so poll early only when this node has archived a file.
             tokio::time::sleep(MIN_POLL_DELAY).await;
-            let notified = tokio::time::timeout(pause, archived.changed()).await;
+            let notified = tokio::time::timeout(poll_interval, archived.changed()).await;
+            // A closed channel returns at once, so sleep instead.
             if matches!(notified, Ok(Err(_))) {
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(poll_interval).await;
             }
-            pause = (pause + POLL_INTERVAL_STEP).min(MAX_POLL_INTERVAL);
+            poll_interval = (poll_interval + POLL_INTERVAL_STEP).min(MAX_POLL_INTERVAL);
         }
     }
 

@@ -1,9 +1,17 @@
-//! Encodes the expressions of nf_tables rules. Most methods are documented with their `nft` syntax.
+//! Encodes the expressions of nf_tables rules as netlink attributes.
+//!
+//! The kernel evaluates a rule's expressions in order. A typical condition loads a part of the packet into a register
+//! and compares it. If the comparison fails, the rest of the rule is skipped. The last expression is usually a verdict,
+//! such as `accept`. In attribute names, `DREG` is the destination register and `SREG` the source register.
+//!
+//! The private methods emit such basic expressions. The others combine them, and are documented with their `nft`
+//! syntax.
 
 use super::message::Messages;
 use super::netfilter as nf;
 
 const VERDICT: u32 = libc::NFT_REG_VERDICT as u32;
+/// The only data register that the rules use.
 const REGISTER: u32 = libc::NFT_REG_1 as u32;
 
 /// `enum nft_payload_bases`.
@@ -28,6 +36,7 @@ const SYN: u8 = 0x02;
 pub(super) struct Expressions<'a>(pub(super) &'a mut Messages);
 
 impl Expressions<'_> {
+    /// Appends an expression of the kernel's type `name`. `fill` encodes its attributes.
     fn add(&mut self, name: &str, fill: impl FnOnce(&mut Messages)) -> &mut Self {
         self.0.nest(nf::NFTA_LIST_ELEM, |m| {
             m.text(nf::NFTA_EXPR_NAME, name);
@@ -46,6 +55,7 @@ impl Expressions<'_> {
         })
     }
 
+    /// Loads `value` into the register.
     fn constant(&mut self, value: &[u8]) -> &mut Self {
         self.add("immediate", |m| {
             m.number(nf::NFTA_IMMEDIATE_DREG, REGISTER);
@@ -55,6 +65,7 @@ impl Expressions<'_> {
         })
     }
 
+    /// Replaces the register with `(register & mask) ^ xor`.
     fn mask(&mut self, mask: &[u8], xor: &[u8]) -> &mut Self {
         self.add("bitwise", |m| {
             m.number(nf::NFTA_BITWISE_SREG, REGISTER);
@@ -65,6 +76,7 @@ impl Expressions<'_> {
         })
     }
 
+    /// Continues the rule only if the register compares to `value` as `operation` requires.
     fn compare(&mut self, operation: i32, value: &[u8]) -> &mut Self {
         self.add("cmp", |m| {
             m.number(nf::NFTA_CMP_SREG, REGISTER);
@@ -73,6 +85,7 @@ impl Expressions<'_> {
         })
     }
 
+    /// Matches packets whose metadata `key`, such as the protocol, equals `value`.
     fn meta_is(&mut self, key: i32, value: u8) -> &mut Self {
         self.add("meta", |m| {
             m.number(nf::NFTA_META_DREG, REGISTER);
@@ -83,6 +96,7 @@ impl Expressions<'_> {
 
     /// Matches `meta l4proto tcp`, and loads the port into the register.
     fn tcp_port(&mut self, direction: Port) -> &mut Self {
+        // The TCP header starts with the source port and the destination port, of two bytes each.
         let offset = match direction {
             Port::Source => 0,
             Port::Destination => 2,
@@ -115,6 +129,7 @@ impl Expressions<'_> {
             .lookup(map, |m| m.number(nf::NFTA_LOOKUP_DREG, VERDICT))
     }
 
+    /// Looks up the register in a set or map. `more` encodes further attributes.
     fn lookup(&mut self, set: &str, more: impl FnOnce(&mut Messages)) -> &mut Self {
         self.add("lookup", |m| {
             m.text(nf::NFTA_LOOKUP_SET, set);
@@ -146,7 +161,7 @@ impl Expressions<'_> {
         }
     }
 
-    /// `tcp flags rst`
+    /// `tcp flags rst`. The flags are the one byte at offset 13 of the TCP header.
     pub(super) fn is_reset(&mut self) -> &mut Self {
         self.meta_is(libc::NFT_META_L4PROTO, libc::IPPROTO_TCP as u8)
             .load(TRANSPORT, 13, 1)
@@ -160,6 +175,7 @@ impl Expressions<'_> {
         self.meta_is(libc::NFT_META_L4PROTO, libc::IPPROTO_TCP as u8)
             .constant(&[RST_ACK])
             .add("payload", |m| {
+                // Write the register to the flags byte (offset 13), and name the checksum to update (offset 16).
                 m.number(nf::NFTA_PAYLOAD_SREG, REGISTER);
                 m.number(nf::NFTA_PAYLOAD_BASE, TRANSPORT);
                 m.number(nf::NFTA_PAYLOAD_OFFSET, 13);

@@ -110,6 +110,7 @@ impl UserSettings<'_> {
     /// agent.
     fn disable_setting(self, problem: &ConfigProblem, conf: &ServerConf) -> Result<bool, PgError> {
         let agent_file = self.config.data_dir.join(INCLUDE_FILE);
+        // If PostgreSQL has named only the setting, find the line that sets it.
         let location = problem.location.clone().or_else(|| {
             let name = problem.setting.as_deref()?;
             self.last_line_that_sets(name)
@@ -132,6 +133,7 @@ impl UserSettings<'_> {
                     );
                     return Ok(false);
                 };
+                // The parameter comes from `postgres.parameters`. Record it with a suggestion, and without its secrets.
                 let postgres = self.instance.binaries().program("postgres");
                 let postgres = self.instance.account().command(&postgres, |_| {});
                 let why = with_suggestion(postgres, setting, &problem.message);
@@ -193,7 +195,8 @@ impl UserSettings<'_> {
         Ok(())
     }
 
-    /// Disables the `pg_hba.conf` entry on line `number`. If `included` is set, the line is in that file.
+    /// Disables the `pg_hba.conf` entry on line `number`. If `included` is set, the line is in that included file
+    /// instead.
     pub(crate) fn disable_hba_entry(
         self,
         included: Option<&Path>,
@@ -209,6 +212,8 @@ impl UserSettings<'_> {
             .checked_sub(1)
             .and_then(|at| content.split(|byte| *byte == b'\n').nth(at))
             .map(|line| String::from_utf8_lossy(line).into_owned());
+        // The agent regenerates the block at the top of the file from the setting `postgres.hba`. An entry from that
+        // block is recorded as rejected, so that the next write omits it. Any other line is commented out.
         match line.filter(|line| self.last_operator_settings().hba.contains(line)) {
             Some(line) if number <= hba::block_line_count(&content) => {
                 let (redacted_line, why) = redact::rejected_line(&line, why);
@@ -253,7 +258,8 @@ pub(crate) fn with_suggestion(mut postgres: Command, setting: &str, why: &str) -
     }
 }
 
-/// Runs `postgres` so that it only reads its configuration, and returns its standard error.
+/// Runs `postgres` so that it only reads its configuration, and returns its standard error. `-C` makes it print one
+/// parameter and exit. The other options select untranslated messages in a fixed format.
 pub(crate) fn config_check_output(mut command: Command) -> Result<String, PgError> {
     command
         .args([
@@ -278,8 +284,9 @@ pub(crate) fn config_check_output(mut command: Command) -> Result<String, PgErro
 /// Finds the lines of `file` that prevented a start, each with its error message, in a log of any language. Returns
 /// nothing unless the log also reports that the file could not be loaded.
 fn rejected_hba_lines(log: &str, file: &str) -> Vec<(usize, String)> {
-    let message = |line: &str| line.split_once(":  ").map(|(_, text)| text.to_owned());
-    let number_in = |text: &str| {
+    let text_after_severity = |line: &str| line.split_once(":  ").map(|(_, text)| text.to_owned());
+    // Remove the path first, because it may contain digits.
+    let line_number_in = |text: &str| {
         let rest = text.replace(file, " ");
         rest.split(|c: char| !c.is_ascii_digit())
             .find_map(|digits| digits.parse().ok())
@@ -287,24 +294,27 @@ fn rejected_hba_lines(log: &str, file: &str) -> Vec<(usize, String)> {
     // The server warns about these entries if they cannot match, as without `ssl`, but still accepts them.
     let is_warning = |line: &&str| line.contains("hostssl") || line.contains("hostgssenc");
     let lines: Vec<&str> = log.lines().collect();
-    let (mut found, mut failed) = (Vec::new(), false);
+    let (mut found, mut load_failed) = (Vec::new(), false);
     for (at, line) in lines.iter().enumerate() {
         // Some versions omit the directory in the final message.
-        let Some(text) = message(line).filter(|text| text.contains("pg_hba.conf")) else {
+        let Some(text) = text_after_severity(line).filter(|text| text.contains("pg_hba.conf")) else {
             continue;
         };
         // A message with a line number locates an error, whose text is on the preceding log line. A message without one
         // is the final "could not load".
-        match number_in(&text) {
+        match line_number_in(&text) {
+            // A warning is one or two lines earlier, depending on whether it has a hint.
             Some(_) if lines[at.saturating_sub(2)..at].iter().any(is_warning) => {}
             Some(number) => {
-                let why = at.checked_sub(1).and_then(|before| message(lines[before]));
+                let why = at
+                    .checked_sub(1)
+                    .and_then(|before| text_after_severity(lines[before]));
                 found.push((number, why.unwrap_or_default()));
             }
-            None => failed = true,
+            None => load_failed = true,
         }
     }
-    if failed { found } else { Vec::new() }
+    if load_failed { found } else { Vec::new() }
 }
 
 #[cfg(test)]

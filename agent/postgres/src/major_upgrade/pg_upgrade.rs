@@ -1,5 +1,16 @@
 //! Converts this server's data directory to another major version with `pg_upgrade`. The new version's data directory
-//! is called the *successor*. The source is either the stopped server itself, or a copy of it while it keeps running.
+//! is called the *successor*.
+//!
+//! An upgrade calls these methods in order:
+//!
+//! * `begin_successor` runs `initdb`, and `check_successor` runs `pg_upgrade --check`.
+//! * `convert` converts the stopped server itself. Alternatively, `convert_copy` converts a copy of it, while the
+//!   server keeps running.
+//! * `install_successor` moves the result to its final path.
+//! * `finish_successor` does the remaining work on the running new server.
+//!
+//! `clear_successor` cleans up after a failed attempt, and `discard_successor` after an aborted upgrade. An old data
+//! directory that has become unusable is *set aside*: renamed instead of deleted.
 //!
 //! The successor is built next to its final path. The suffix of its name records the progress, so that an agent can
 //! resume after a crash:
@@ -8,8 +19,6 @@
 //! * `.empty`: `initdb` has finished.
 //! * `.converting`: `pg_upgrade` is running.
 //! * `.whole`: the conversion is complete.
-//!
-//! An old data directory that has become unusable is *set aside*: renamed instead of deleted.
 
 use crate::data_directory::directories::remove_tree;
 use crate::processes::program::Program;
@@ -19,6 +28,7 @@ use agent_core::pg::ControlState;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+/// Describes the query of `matching_initdb_options` in error messages.
 const ACTION: &str = "read the locales and encodings of the databases";
 const SQL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a server that has shut down may take to exit.
@@ -142,6 +152,7 @@ impl PgUpgrade<'_> {
         for argument in self.matching_initdb_options(successor.major).await? {
             initdb = initdb.arg(argument);
         }
+        // The closure selects progress lines to omit from the output. None of the programs in this file has any.
         self.instance.programs().run(initdb, |_| false).await?;
         let (instance, empty) = (self.instance.clone(), successor.empty_dir());
         let task = tokio::task::spawn_blocking(move || {
@@ -164,8 +175,14 @@ impl PgUpgrade<'_> {
                    FROM pg_database d WHERE datname = 'template0'";
         let rows = session.rows(ACTION, sql, SQL_TIMEOUT).await?;
         let mut row = rows.into_iter().next().unwrap_or_default().into_iter();
-        let mut next = || row.next().flatten();
-        let (encoding, collate, ctype, provider, locale) = (next(), next(), next(), next(), next());
+        let mut next_column = || row.next().flatten();
+        let (encoding, collate, ctype, provider, locale) = (
+            next_column(),
+            next_column(),
+            next_column(),
+            next_column(),
+            next_column(),
+        );
         let mut options: Vec<String> = [
             ("encoding", encoding),
             ("lc-collate", collate),
@@ -175,6 +192,7 @@ impl PgUpgrade<'_> {
         .filter_map(|(name, value)| Some(format!("--{name}={}", value?)))
         .collect();
         if major >= LOCALE_PROVIDER_VERSION {
+            // `datlocprovider` is a single letter. The libc provider has no locale option of its own.
             let (provider, option) = match provider.as_deref() {
                 Some("i") => ("icu", "icu-locale"),
                 Some("b") => ("builtin", "builtin-locale"),
@@ -193,6 +211,7 @@ impl PgUpgrade<'_> {
             false if major >= DEFAULT_CHECKSUMS_VERSION => options.push("--no-data-checksums".to_owned()),
             false => {}
         }
+        // `initdb` takes the size in megabytes.
         options.push(format!("--wal-segsize={}", control.segment_size >> 20));
         Ok(options)
     }
@@ -238,6 +257,7 @@ impl PgUpgrade<'_> {
     /// After a failure, this server's data directory is unchanged, or set aside if files were already moved.
     pub async fn convert(self, successor: &Successor) -> Result<(), PgError> {
         self.instance.lifecycle().wait_exit(EXIT_TIMEOUT).await?;
+        // The claim keeps this agent's other operations away from the data directory.
         let claim = self
             .instance
             .data_directory()
@@ -296,6 +316,8 @@ impl PgUpgrade<'_> {
                 successor.copy_dir(),
             ];
             let dirs: Vec<PathBuf> = dirs.into_iter().filter(|dir| dir.exists()).collect();
+            // Kill whatever still runs in these directories, then repair the old data directory, and only then remove
+            // them.
             for dir in &dirs {
                 // Identify the processes by this directory, not by the new agent's record of its server.
                 let killer = TreeKiller::for_server("pg_upgrade", &instance.config().node_name, dir, dir);
@@ -367,6 +389,7 @@ impl PgUpgrade<'_> {
                 tracing::warn!(place = %dir.display(), why, "the old data directory was set aside; a standby will take over");
                 return Ok(());
             }
+            // `pg_upgrade` had only renamed the control file.
             true => rename(&renamed_control, &control)?,
             false => {}
         }
@@ -439,6 +462,7 @@ impl PgUpgrade<'_> {
             .arg(format!("--new-options={limits}"))
             .arg(format!("--old-port={}", config.port))
             // The port is only a name here: both servers are reached through sockets in the working directory.
+            // Flipping the lowest bit yields a number that differs from the old port.
             .arg(format!("--new-port={}", config.port ^ 1))
             .arg(format!("--username={}", config.superuser))
             .arg(format!("--jobs={jobs}"));
@@ -448,6 +472,7 @@ impl PgUpgrade<'_> {
         for argument in extra_arguments {
             program = program.arg(*argument);
         }
+        // If `pg_upgrade` fails, add advice and the details from its report files to the error.
         match self.instance.programs().run(program, |_| false).await {
             Ok(_) => Ok(()),
             Err(PgError::Program {
@@ -498,8 +523,9 @@ fn report_details(dir: &Path) -> String {
             details.push_str(line.trim());
         }
     }
-    for list in entries(newest).filter(|path| path.extension().is_some_and(|suffix| suffix == "txt")) {
-        let text = os_account::read_log(&list, 0).unwrap_or_default();
+    // A failed check lists the offending objects in a `.txt` file.
+    for report_file in entries(newest).filter(|path| path.extension().is_some_and(|suffix| suffix == "txt")) {
+        let text = os_account::read_log(&report_file, 0).unwrap_or_default();
         for line in text
             .lines()
             .filter(|line| !line.trim().is_empty())
@@ -512,6 +538,7 @@ fn report_details(dir: &Path) -> String {
     details
 }
 
+/// Renames a file or directory durably.
 fn rename(from: &Path, to: &Path) -> Result<(), PgError> {
     os_account::managed::rename(from, to).map_err(PgError::file("rename", from))?;
     durable_file::sync_parent(to)

@@ -13,6 +13,7 @@ use agent_core::pg::Lsn;
 use futures::FutureExt;
 use std::time::Duration;
 
+/// Describes the operation in error messages.
 const ACTION: &str = "make the first commit of the epoch";
 
 impl Promotion<'_> {
@@ -30,6 +31,8 @@ impl Promotion<'_> {
     /// failure.
     pub async fn write_epoch_row(self, epoch: Epoch, deadline: Duration) -> Result<Lsn, PgError> {
         let session = &self.instance.control().first_commit;
+        // Normally, record the epoch and commit in the agent's usual database. If a lock prevents that, commit in
+        // `template1` instead.
         let in_usual_database = async {
             match session
                 .run(self.instance, move |open| {
@@ -41,6 +44,7 @@ impl Promotion<'_> {
                 result => result,
             }
         };
+        // The login to the usual database can hang too. So after `FALLBACK_AFTER`, also try `template1`.
         let fallback = async {
             tokio::time::sleep(FALLBACK_AFTER).await;
             // If the session is open, the commit is waiting for a standby, and another database would not help.
@@ -54,6 +58,7 @@ impl Promotion<'_> {
             }
             self.commit_in_template().await.ok()
         };
+        // Run both concurrently. The fallback counts only if it succeeds.
         let committed = async {
             tokio::select! {
                 result = in_usual_database => result,
@@ -94,6 +99,7 @@ async fn record_and_commit(session: &mut Session, epoch: Epoch) -> Result<Lsn, P
 async fn commit(session: &mut Session) -> Result<Lsn, PgError> {
     let begin = "BEGIN; SET LOCAL synchronous_commit = on; SELECT pg_logical_emit_message(true, 'pgctl', '')";
     session.execute(ACTION, begin, NO_TIMEOUT).await?;
+    // Discard earlier warnings, so that only those of the commit count.
     session.take_warnings();
     session.execute(ACTION, "COMMIT", NO_TIMEOUT).await?;
     let warnings = session.take_warnings();

@@ -10,9 +10,17 @@ use crate::{HealthProbes, Instance, PgError};
 use agent_core::probe_results::Connections;
 use std::time::{Duration, Instant};
 
+/// Describes the probes in error messages.
 const ACTION: &str = "check whether the server responds";
-/// Selects the number of client sessions, their limit, and whether an application is being served or is waiting for
-/// WAL.
+/// Selects four values:
+///
+/// * The number of client sessions.
+/// * Their limit, without the reserved connections.
+/// * Whether an application is being served: its session changed state in the last 1.5 s, or its query is running and
+///   waits for nothing but a timer or the client.
+/// * Whether an application is waiting for WAL.
+///
+/// An application is any session that is not one of pgctl's own.
 const CLIENTS_SQL: &str = "SELECT count(*), \
     current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int \
     - coalesce(current_setting('reserved_connections', true)::int, 0), \
@@ -96,6 +104,7 @@ impl CommitProbe {
             return ProbeOutcome::NotApplicable;
         };
         let result = self.commit(instance, pid, deadline).await;
+        // Keep the session only if the server has responded.
         if !matches!(result, Ok(_) | Err(PgError::Sql { .. })) {
             self.session = None;
         }
@@ -106,7 +115,7 @@ impl CommitProbe {
         }
     }
 
-    /// Returns false on a standby, without committing.
+    /// Commits a write on the postmaster `pid`, and returns true. On a standby, returns false without committing.
     async fn commit(&mut self, instance: &Instance, pid: i32, deadline: Duration) -> Result<bool, PgError> {
         let session = cached_session(&mut self.session, instance, pid, &COMMIT_SETTINGS, deadline).await?;
         let in_recovery_sql = "SELECT pg_is_in_recovery()";
@@ -117,6 +126,7 @@ impl CommitProbe {
             .checked
             .is_none_or(|(postmaster, at)| postmaster != pid || at.elapsed() >= SETUP_INTERVAL)
         {
+            // Set up the agent's sequences on each new postmaster, and again after every `SETUP_INTERVAL`.
             self.checked = Some((pid, Instant::now()));
             let setup = async {
                 heartbeat::create_sequences(session).await?;
@@ -129,13 +139,16 @@ impl CommitProbe {
                 other => other?,
             }
         }
+        // Store the time of the previous commit, or the current time if there is none. The query also returns the
+        // current time, for the next commit.
         let time = self
             .previous
             .take()
             .map_or_else(|| NOW_MICROS_SQL.to_owned(), |time| time.to_string());
-        let set = format!("SELECT {NOW_MICROS_SQL}, setval(to_regclass('pgctl.pulse_unix_us'), {time})");
+        let commit_sql =
+            format!("SELECT {NOW_MICROS_SQL}, setval(to_regclass('pgctl.pulse_unix_us'), {time})");
         self.previous = session
-            .text(ACTION, &set, deadline)
+            .text(ACTION, &commit_sql, deadline)
             .await?
             .and_then(|now| now.parse().ok());
         Ok(true)

@@ -1,12 +1,16 @@
 //! Pauses PgBouncer while the primary changes, so that its clients wait instead of receiving errors.
 //!
-//! A switchover, or the cutover of a major upgrade, only pauses the poolers. One task per agent resumes them, whenever
-//! the cluster state says that clients can be served and no procedure on this node holds a [`Hold`]. So no error path,
-//! cancellation or crash can leave a pooler paused.
+//! A *pooler* is one PgBouncer instance, which the agent controls through its admin `Console`. Pausing and resuming are
+//! separate:
 //!
-//! A pause is first recorded in the Raft log with its epoch (the numbered period of one primary), so that other agents
-//! can resume the poolers if this node fails. That requires `state.level`, the protocol version that all agents
-//! understand, to be at least `POOLER_PAUSE_LEVEL`.
+//! * A switchover, or the cutover of a major upgrade, calls `Poolers::pause` and keeps the returned [`Hold`] until the
+//!   cluster state shows that clients cannot be served. It never resumes the poolers itself.
+//! * One task per agent, `Poolers::run`, resumes them whenever the cluster state says that clients can be served and no
+//!   `Hold` exists on this node. So no error path, cancellation or crash can leave a pooler paused.
+//!
+//! A pause is first recorded in the Raft log, so that other agents can resume the poolers if this node fails. The
+//! record names the pausing node (its *owner*), the databases, and the epoch (the numbered period of one primary).
+//! Records require `state.level`, the protocol version that all agents understand, to be at least `POOLER_PAUSE_LEVEL`.
 
 mod console;
 mod selection;
@@ -55,7 +59,9 @@ pub enum PoolerEvent {
 /// The pauses and resumes that this agent has performed since it started.
 #[derive(Default)]
 struct LocalPauseState {
+    /// The databases that this agent must resume, by the address of their pooler.
     paused: PoolerDatabases,
+    /// When the current pause began, for reporting how long clients waited.
     since: Option<Instant>,
     /// For each node that has recorded a pause, the epoch of the record that this agent has resumed.
     resumed: BTreeMap<NodeId, Epoch>,
@@ -68,6 +74,7 @@ struct LocalPauseState {
 
 /// Keeps the poolers paused until the cluster state records the reason for the pause.
 pub struct Hold<'a> {
+    /// The task that resumes the poolers needs this lock.
     _local: MutexGuard<'a, LocalPauseState>,
 }
 
@@ -109,6 +116,7 @@ impl Poolers {
     pub async fn pause(&self, backends: BTreeSet<i32>) -> Result<Hold<'_>, PauseError> {
         let mut local = self.local.lock().await;
         let (state, node) = (self.consensus.state(), self.consensus.node_id());
+        // Ask each pooler which of its databases lead to this cluster. `Identity` describes the cluster's servers.
         let addresses = state.members.values().filter_map(|member| member.server());
         let identity = Identity {
             addresses: addresses.map(|(host, port)| (host.to_owned(), port)).collect(),
@@ -119,6 +127,8 @@ impl Poolers {
             .iter()
             .map(|console| plan(console, &state, node, &identity));
         let plans = self.reachable(&mut local, join_all(plans).await)?;
+        // Note the databases before pausing them. The new record replaces this node's earlier one, so it must include
+        // what that one may still keep paused.
         if let Some(earlier) = state.pooler_pauses.get(&node) {
             self.add_pending(&mut local.paused, node, earlier);
         }
@@ -130,17 +140,21 @@ impl Poolers {
                 .or_default()
                 .extend(names);
         }
+        // Record the pause in the Raft log, if all agents understand such records.
         if state.level >= POOLER_PAUSE_LEVEL {
             self.record(Some(PoolerPause::new(state.epoch, local.paused.clone())))
                 .await?;
             local.is_current = true;
-            // After a failover, another agent may already have resumed the poolers for this record.
+            // After a failover, another agent may already have resumed the poolers for this record. So this node must
+            // still hold the lease (the permission to be primary), unless an upgrade has stopped the cluster, which
+            // rules out a failover.
             let lease = self.lease.status();
             if state.stopped_by_upgrade().is_none() && !(lease.valid() && lease.epoch == state.epoch) {
                 return Err(PauseError::LeaseExpired);
             }
         }
         local.resumed.remove(&node);
+        // Pause all poolers concurrently.
         let begun = Instant::now();
         let pausing = plans
             .iter()
@@ -160,6 +174,7 @@ impl Poolers {
         let mut states = self.consensus.watch();
         let mut cutovers = self.new_cluster_serves.subscribe();
         // `rerouting` is set once clients are rejected, as in a cutover. The resume then waits for `REROUTE_DELAY`.
+        // `last_served_epoch` is the epoch of the previous round, if clients could be served in that round.
         let (mut rerouting, mut last_served_epoch) = (false, None);
         loop {
             let mut local = self.local.lock().await;
@@ -173,11 +188,14 @@ impl Poolers {
                 }
                 continue;
             }
+            // In a major upgrade, clients can also be served by the new cluster. It must be meant to admit them, and
+            // must have been seen to do so since the latest switch of clients.
             let serving_sequence = *cutovers.borrow_and_update();
             let clients_on_new_cluster = state.upgrade.as_ref().is_some_and(|upgrade| {
                 upgrade.new_cluster_admission().refused.is_none()
                     && serving_sequence == Some(upgrade.new_cluster_sequence)
             });
+            // Resume if either cluster serves clients. Otherwise leave the poolers paused.
             if state.accepts_clients() || clients_on_new_cluster {
                 self.resume_for_older_agents(&mut local, &state, &mut last_served_epoch);
                 if std::mem::take(&mut rerouting) && !self.pending_resumes(&local, &state).is_empty() {
@@ -191,6 +209,7 @@ impl Poolers {
                 last_served_epoch = None;
             }
             drop(local);
+            // Start the next round after any change, or after `RETRY_INTERVAL` at the latest.
             tokio::select! {
                 changed = states.changed() => if changed.is_err() { return },
                 _ = cutovers.changed() => {}
@@ -200,15 +219,17 @@ impl Poolers {
         }
     }
 
-    /// Agents of 0.2.0 pause whole poolers without a record, and rely on every agent to resume them in each epoch.
+    /// Marks every pooler as paused once per epoch, so that it is resumed, while the cluster is at the protocol level
+    /// just before pause records. Agents of 0.2.0 pause whole poolers without a record, and rely on every agent to
+    /// resume them in each epoch.
     fn resume_for_older_agents(
         &self,
         local: &mut LocalPauseState,
         state: &ClusterState,
         last_served_epoch: &mut Option<Epoch>,
     ) {
-        let is_new = last_served_epoch.replace(state.epoch) != Some(state.epoch);
-        if is_new && state.level == POOLER_PAUSE_LEVEL - 1 {
+        let is_new_epoch = last_served_epoch.replace(state.epoch) != Some(state.epoch);
+        if is_new_epoch && state.level == POOLER_PAUSE_LEVEL - 1 {
             for console in &self.consoles {
                 let databases = local.paused.entry(console.address.clone()).or_default();
                 databases.insert(WHOLE_POOLER.to_owned());
@@ -256,6 +277,7 @@ impl Poolers {
             }
         });
         let results: Vec<Result<(), ConsoleError>> = join_all(attempts).await;
+        // Remember the poolers that failed, for the next round.
         let failed = self
             .consoles
             .iter()
@@ -264,17 +286,20 @@ impl Poolers {
         let failed: BTreeSet<&String> = failed.map(|(console, _)| &console.address).collect();
         local.paused.retain(|address, _| failed.contains(address));
         // Other nodes' pauses are retried only while their records list a failed pooler.
-        let done = state.pooler_pauses_for(node).filter(|(_, pause)| {
+        let resumed_pauses = state.pooler_pauses_for(node).filter(|(_, pause)| {
             !failed
                 .iter()
                 .any(|address| pause.databases.contains_key(*address))
         });
-        local.resumed = done.map(|(owner, pause)| (owner, pause.epoch)).collect();
+        local.resumed = resumed_pauses
+            .map(|(owner, pause)| (owner, pause.epoch))
+            .collect();
         self.report_health(local, results.iter().filter_map(|result| result.as_ref().err()));
         if let Some(since) = local.since.take() {
             (self.on_event)(PoolerEvent::Resumed(since.elapsed()));
         }
         self.record_resumes(state, &failed).await;
+        // Delete this node's own record once everything in it is resumed.
         if local.paused.is_empty()
             && local.resumed.contains_key(&node)
             && let Err(error) = self.record(None).await
@@ -320,6 +345,7 @@ impl Poolers {
         is_committed
     }
 
+    /// Replaces this node's pause record in the Raft log. `None` deletes it.
     async fn record(&self, pause: Option<PoolerPause>) -> Result<(), ProposeError> {
         let node = self.consensus.node_id();
         let command = Command::RecordPoolerPause { node, pause };
@@ -346,7 +372,8 @@ impl Poolers {
     }
 }
 
-/// The databases to pause on one pooler. A database that an operator has paused is left alone.
+/// Returns the databases to pause on one pooler. A database that is already paused although no agent has recorded that
+/// was paused by an operator, and is left alone.
 async fn plan<'a>(
     console: &'a Console,
     state: &ClusterState,
@@ -354,13 +381,13 @@ async fn plan<'a>(
     identity: &Identity,
 ) -> Result<(&'a Console, Vec<Selected>), ConsoleError> {
     let mut databases = console.inspect().await?.select(identity);
-    let recorded = |name: &String| {
+    let is_paused_by_an_agent = |name: &String| {
         let mut pauses = state.pooler_pauses.iter();
         pauses.any(|(owner, pause)| {
             pending(console, pause, *owner == node).is_some_and(|names| names.contains(name))
         })
     };
-    databases.retain(|database| !database.already_paused || recorded(&database.name));
+    databases.retain(|database| !database.already_paused || is_paused_by_an_agent(&database.name));
     if state.level < POOLER_PAUSE_LEVEL {
         // If this node fails, the other agents resume only whole poolers.
         databases = vec![Selected {
@@ -372,6 +399,7 @@ async fn plan<'a>(
     Ok((console, databases))
 }
 
+/// Pauses `databases` on one pooler. A timeout is an error, except for session pools.
 async fn pause_all(console: &Console, databases: &[Selected]) -> Result<(), ConsoleError> {
     // A PAUSE waits for every paused database, so session pools come last.
     for (session_pooling, timeout) in [(false, PAUSE_TIMEOUT), (true, SESSION_GRACE)] {

@@ -43,14 +43,15 @@ pub(in crate::upgrade) enum BackupError {
 }
 
 impl UpgradeExecutor<'_> {
-    /// Returns whether the upgrade may finish. If not, the request was dropped with a reason, or replaced by another
-    /// one.
+    /// Takes and verifies the final backup, unless the operator has opted out of it. Returns whether the upgrade may
+    /// finish. If not, the operator's request to finish was dropped with a reason, or replaced by another one.
     pub(in crate::upgrade) async fn back_up_before_finish(&self) -> bool {
         if !self.upgrade.options.backs_up || self.upgrade.accepts(NO_BACKUP) {
             return true;
         }
+        // Stop the backup if the operator withdraws the request, or decides to finish without a backup.
         let mut states = self.upgrades.consensus.watch();
-        let superseded = states.wait_for(|state| {
+        let request_changed = states.wait_for(|state| {
             let upgrade = state.upgrade.as_ref();
             upgrade
                 .is_none_or(|it| it.pending_request != Some(UpgradeRequest::Finish) || it.accepts(NO_BACKUP))
@@ -60,11 +61,12 @@ impl UpgradeExecutor<'_> {
                 Ok(()) => return true,
                 Err(why) => why,
             },
-            () = async { drop(superseded.await) } => return false,
+            () = async { drop(request_changed.await) } => return false,
         };
         let text = format!(
             "could not back up the new cluster: {why}; to finish without a backup, add --accept {NO_BACKUP}"
         );
+        // `true` also drops the pending request.
         self.set_status(&text, true, None).await;
         false
     }
@@ -82,6 +84,7 @@ impl UpgradeExecutor<'_> {
         let now_ms = agent_ports::wall_time::stamp().0.cast_signed();
         let cluster_ids = [self.state.cluster_id.clone()];
         let work = run_on_new_thread(async move {
+            // Try every repository even if one fails, and return the last error.
             let mut result = Ok(());
             for config in &repositories {
                 let record = async {
@@ -100,6 +103,7 @@ impl UpgradeExecutor<'_> {
         recorded.map_err(|_| BackupError::RepositoryTimeout)?
     }
 
+    /// Has the new cluster's primary take a backup, and verifies it. Does nothing if a verified backup already exists.
     async fn back_up(&self) -> Result<(), BackupError> {
         let cluster = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
         // `holder` marks the member that is the primary.
@@ -115,6 +119,7 @@ impl UpgradeExecutor<'_> {
         {
             return Ok(());
         }
+        // `false` keeps the pending request.
         self.set_status("taking a backup of the new cluster", false, None)
             .await;
         let request = CreateBackupRequest {
@@ -153,6 +158,7 @@ async fn verify_backup(
             let backup = backup.ok_or_else(|| BackupError::Missing {
                 repository: config.name.clone(),
             })?;
+            // Verify all of this backup, without sampling or progress reports.
             let verified = verify(&repository, &incarnation, None, Some(&backup.id), |_, _| {}).await;
             if let Some(finding) = verified?.findings.first() {
                 return Err(BackupError::Corrupt {

@@ -1,4 +1,7 @@
 //! Reports the lag of logical replication between the two clusters of a major upgrade, and the error that stops it.
+//!
+//! PostgreSQL has no view with the error messages of its replication workers. `find_failure` therefore detects a worker
+//! that keeps restarting, and `last_error` extracts the message from the end of the subscriber's server log.
 
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::executor::UpgradeExecutor;
@@ -14,8 +17,9 @@ const LOG_TAIL: &str = "SELECT encode(pg_read_binary_file(file, greatest((pg_sta
     FROM pg_current_logfile('stderr') file WHERE file IS NOT NULL";
 
 impl UpgradeExecutor<'_> {
-    /// Records the upgrade's health, and returns an error while replication is failing. `is_reverse` means that the old
-    /// cluster is the subscriber.
+    /// Records the upgrade's health, and returns an error while replication is failing. `from` is the publisher, and
+    /// `to` is the subscriber. `is_reverse` means that the old cluster is the subscriber, as it is after the cutover to
+    /// allow a rollback.
     pub(in crate::upgrade) async fn report_health(
         &self,
         (from, to): (&Primary, &Primary),
@@ -52,6 +56,7 @@ impl UpgradeExecutor<'_> {
         failure.map_or(Ok(()), Err)
     }
 
+    /// Stores `health` in the cluster state, if it has changed.
     pub(in crate::upgrade) async fn record_health(&self, health: UpgradeHealth) {
         let before = self.upgrade.health.as_ref();
         if before == Some(&health) {
@@ -90,6 +95,7 @@ async fn failed_workers(subscriber: &Session) -> Result<u64, UpgradeError> {
         ))
 }
 
+/// Returns how much WAL the slowest of the upgrade's slots has not confirmed, or `None` if no slot has a position.
 async fn lag_bytes(publisher: &Session) -> Result<Option<u64>, UpgradeError> {
     let sql = format!(
         "SELECT greatest(max(pg_current_wal_lsn() - confirmed_flush_lsn), 0) FROM pg_replication_slots \
@@ -115,7 +121,8 @@ async fn find_failure(
     subscriber: &Session,
     status: ReplicationStatus,
 ) -> Result<Option<UpgradeError>, UpgradeError> {
-    // `relid` is set for a table synchronization worker, and NULL for the apply worker.
+    // Find a database whose subscription has no worker older than two seconds. If the initial copy has had errors, look
+    // at the table synchronization workers, whose `relid` is set. Otherwise look at the apply worker, whose is NULL.
     let (error_condition, relid_test) = match status {
         ReplicationStatus::CopyHadErrors => (
             "AND EXISTS (SELECT FROM pg_stat_subscription_stats t WHERE t.subid = s.oid \
@@ -124,13 +131,13 @@ async fn find_failure(
         ),
         _ => ("", "NULL"),
     };
-    let restarts = format!(
+    let failing_database_sql = format!(
         "SELECT d.datname FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
          WHERE subname = '{UPGRADE_OBJECT_NAME}' AND subenabled {error_condition} AND NOT EXISTS (SELECT FROM pg_stat_subscription w \
          JOIN pg_stat_activity a USING (pid) WHERE w.subid = s.oid AND w.relid IS {relid_test} \
          AND a.backend_start < now() - interval '2 s') LIMIT 1"
     );
-    let Some(database) = query_without_timeout(subscriber, &restarts)
+    let Some(database) = query_without_timeout(subscriber, &failing_database_sql)
         .await?
         .into_iter()
         .flatten()
@@ -154,6 +161,7 @@ async fn find_failure(
 
 /// The last error of an apply or copy worker, with its table, unless the log shows that the copy has succeeded since.
 fn last_error(log: &str) -> Option<(Option<String>, String)> {
+    // Returns the text of `line` between two markers.
     let between = |line: &str, before: &str, after: &str| {
         let (_, rest) = line.split_once(before)?;
         Some(rest.split_once(after)?.0.to_owned())
@@ -162,6 +170,7 @@ fn last_error(log: &str) -> Option<(Option<String>, String)> {
     let (mut table, mut has_exited) = (None, false);
     let mut copied_tables = Vec::new();
     for line in log.lines().rev() {
+        // Note the tables whose copy has finished, the table that the error's context names, and the worker's exit.
         copied_tables.extend(between(line, ", table \"", "\" has finished"));
         table = between(line, "target relation \"", "\"")
             .or_else(|| between(line, "COPY ", ", line "))
@@ -171,6 +180,8 @@ fn last_error(log: &str) -> Option<(Option<String>, String)> {
         let Some((_, message)) = line.split_once("ERROR:  ") else {
             continue;
         };
+        // An error about a table counts unless that table was copied later. Any other error counts only if a
+        // replication worker exited after it, and no table was copied since.
         let is_current = match &table {
             Some(table) => !copied_tables.contains(table),
             None => has_exited && copied_tables.is_empty(),
@@ -180,6 +191,7 @@ fn last_error(log: &str) -> Option<(Option<String>, String)> {
             let message = message.split(": \"").next().unwrap_or(message);
             return Some((table, message.trim().to_owned()));
         }
+        // This error is unrelated or resolved, so continue with the one before it.
         (table, has_exited) = (None, false);
     }
     None

@@ -1,9 +1,8 @@
 //! `pgctl ddl status`, `pause`, `resume`, `abort` and `history`: monitor and control rollouts, which are schema changes
 //! that the agents execute in resumable steps.
 //!
-//! The protocol keeps its released names. The `Direct` RPC sends a command (`order`) to the rollout. `live` is the
-//! progress of the running step, and `doing` its current activity. A "stall" is time for which other sessions had to
-//! wait, and `fingerprint` identifies the schema at completion.
+//! Each command calls an agent and prints the reply. The output uses two terms of its own: a *stall* is the time for
+//! which other sessions had to wait, and the `fingerprint` identifies the schema at completion.
 
 use super::agents::{self, call_rollout};
 use crate::failure::Failure;
@@ -64,6 +63,7 @@ pub async fn status(globals: &Globals) -> Result<(), Failure> {
 /// Sends `pause`, `resume` or `abort` to the current rollout and prints its status. `undo` makes an abort revert the
 /// completed steps.
 pub async fn send_command(globals: &Globals, command: &str, undo: bool) -> Result<(), Failure> {
+    // The `Direct` RPC sends a command to the rollout. Its field for the command has the released name `order`.
     let request = DirectRequest {
         request: Session::request_id(),
         order: command.to_owned(),
@@ -137,6 +137,7 @@ pub async fn finished_status(session: &Session, id: &str) -> Option<Status> {
             since_unix_ms: entry.since_unix_ms,
             longest_stall_ms: entry.longest_stall_ms,
             fingerprint: entry.fingerprint,
+            // The history has only the number of steps, so fill in placeholders.
             steps: vec![StepState::default(); entry.steps as usize],
             ..RolloutState::default()
         }),
@@ -171,6 +172,8 @@ pub fn show(format: Format, status: &Status) -> Result<(), Failure> {
     if let Some(limits) = rollout.limits.as_ref().filter(|it| it.cancel_blockers_s > 0) {
         output::line(describe_cancel_policy(limits))?;
     }
+    // Print one row per step. The duration, the number of attempts to get the locks, and the stall are shown only for
+    // finished steps.
     let rows = rollout.steps.iter().enumerate().map(|(number, step)| {
         let done = step.state == "done";
         let if_done = |value: u64, unit: &str| {
@@ -212,6 +215,7 @@ pub fn show(format: Format, status: &Status) -> Result<(), Failure> {
         "statement",
     ];
     output::table(&headings, rows)?;
+    // If a step is running, add its progress.
     if status.live.is_some() {
         output::line(progress_line(status))?;
     }
@@ -249,6 +253,7 @@ pub fn progress_line(status: &Status) -> String {
     if !rollout.message.is_empty() {
         line.push_str(&format!(": {}", rollout.message));
     }
+    // `live` is the progress of the running step, and `doing` is its current activity.
     if let Some(live) = &status.live {
         line.push_str(&format!(", step {} {}", live.step + 1, live.doing));
         if live.rows > 0 {

@@ -1,8 +1,12 @@
-//! Applies the commands that change a rollout (a schema change in resumable steps). They come from operators and from
-//! the *executor*, the task of the primary's agent that runs the steps.
+//! Applies the commands that change a rollout (a schema change in resumable steps).
 //!
-//! The executor records its `intent` before each step and its result afterward. Its commands carry the *epoch*, the
-//! numbered period in which its node is the primary (`holder`), so that a former primary cannot change the rollout.
+//! Operators start, pause, resume and abort a rollout. The other commands come from the *executor*, the task of the
+//! primary's agent that runs the steps. It records its `intent` before each step, and the result afterward.
+//! `rollout.done` lists the completed steps, so `next_index()` is the step to run next.
+//!
+//! The executor's commands carry the *epoch*, the numbered period in which its node is the primary (`holder`), so that
+//! a former primary cannot change the rollout. A command that no longer fits the rollout's phase or next step is
+//! rejected as a concurrent change.
 
 use super::outcome::{Outcome, conflict};
 use super::rollout::{MAX_PAST_ROLLOUTS, MESSAGE_MAX};
@@ -19,6 +23,7 @@ fn truncate_text(text: &str) -> String {
 }
 
 impl ClusterState {
+    /// Applies one rollout command. `request` becomes the ID of a new rollout.
     pub(super) fn change_rollout(
         &mut self,
         request: Option<&RequestId>,
@@ -53,6 +58,7 @@ impl ClusterState {
                 let undo = *undo;
                 self.change_rollout_phase(id, at, move |rollout| abort(rollout, undo))
             }
+            // The remaining commands come from the executor.
             RolloutCommand::RecordIntent {
                 id,
                 step,
@@ -78,6 +84,8 @@ impl ClusterState {
                 kept,
                 reverted,
             } => self.record_verified_steps(id, *epoch, (*kept, *reverted), at),
+            // During an abort, the executor has removed the leftovers of the unfinished step. `left` describes any that
+            // it could not remove.
             RolloutCommand::Cleaned {
                 id,
                 step,
@@ -91,6 +99,7 @@ impl ClusterState {
                 rollout.left = truncate_text(left);
                 Ok(Applied::Done)
             }),
+            // During an abort with undo, the executor has reverted `step`, which must be the last completed one.
             RolloutCommand::Undone { id, step, epoch } => self.update_as_holder(id, *epoch, |rollout| {
                 if !matches!(rollout.phase, RolloutPhase::Aborting { undo: true })
                     || rollout.next_index() != step.saturating_add(1)
@@ -169,6 +178,7 @@ impl ClusterState {
             .rollouts
             .current
             .as_mut()
+            // `level` is the feature level that all agents support. Below this one, the rollout is left as it is.
             .filter(|_| self.level >= PROCEDURE_LEVEL)
         else {
             return;
@@ -228,6 +238,8 @@ impl ClusterState {
         change(self.current_rollout(id)?)
     }
 
+    /// Records that `step` has completed. It must be the next step, with a recorded intent. A repeated report changes
+    /// nothing.
     fn step_done(&mut self, id: &RequestId, step: u32, epoch: Epoch, report: &StepReport) -> Outcome {
         self.update_as_holder(id, epoch, |rollout| {
             if rollout.next_index() > step {
@@ -289,14 +301,14 @@ impl ClusterState {
         (kept, reverted): (u32, bool),
         at: WallTime,
     ) -> Outcome {
-        let mut lost = None;
+        let mut missing_steps = None;
         let outcome = self.update_as_holder(id, epoch, |rollout| {
             if rollout.phase == RolloutPhase::Aborted {
                 return Err(concurrent_change_error());
             }
             let kept = kept as usize;
             if kept < rollout.done.len() {
-                lost = Some(rollout.done.len() - kept);
+                missing_steps = Some(rollout.done.len() - kept);
                 rollout.done.truncate(kept);
                 rollout.intent = None;
                 if rollout.phase == RolloutPhase::Done {
@@ -307,17 +319,20 @@ impl ClusterState {
             rollout.verified = epoch;
             Ok(Applied::Done)
         })?;
-        match lost {
+        match missing_steps {
             // Agents of feature level 0 do not know `reverted`, and all agents must reach the same state.
-            Some(lost) if reverted && self.level > 0 => {
+            Some(missing_steps) if reverted && self.level > 0 => {
                 let text = format!(
                     "reverted {}: a later part of the statement was rejected",
-                    counted(lost, "step")
+                    counted(missing_steps, "step")
                 );
                 self.record_event(at, "rollout-steps-taken-back", text);
             }
-            Some(lost) => {
-                let text = format!("repeating {} lost in a failover", counted(lost, "completed step"));
+            Some(missing_steps) => {
+                let text = format!(
+                    "repeating {} lost in a failover",
+                    counted(missing_steps, "completed step")
+                );
                 self.record_event(at, "rollout-steps-lost", text);
             }
             None => {}
@@ -325,6 +340,7 @@ impl ClusterState {
         Ok(outcome)
     }
 
+    /// Ends the rollout in `phase`, which is `Done` (after its last step) or `Aborted` (after an abort was requested).
     fn end_rollout(
         &mut self,
         id: &RequestId,
@@ -359,6 +375,7 @@ fn concurrent_change_error() -> Rejected {
     conflict("rollout-overtaken", "the rollout state was changed concurrently")
 }
 
+/// Records that the executor on `node` is about to run `step`, and counts the attempt.
 fn record_intent(rollout: &mut Rollout, step: u32, epoch: Epoch, node: NodeId) -> Outcome {
     if rollout.phase != RolloutPhase::Running || rollout.next_index() != step || rollout.next_step().is_none()
     {

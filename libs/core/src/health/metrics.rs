@@ -1,8 +1,12 @@
 //! Renders `/metrics` in the Prometheus text format. Metric names end in their unit, and every series has the labels
 //! `scope` (the cluster name) and `name` (the node name).
 //!
-//! Each function adds one group of series. Metric names and label values are released names, so some use older words,
-//! such as `given_up` for discarded. The help text of each metric states its meaning.
+//! Each function adds one group of series from the node's latest health snapshot. `page.gauge` adds a single value, and
+//! `page.labeled` adds one value per set of labels. Values are floats: `count` converts an integer, `seconds` a
+//! duration, and `from_bool` a flag. Most metrics are omitted while their value is unknown.
+//!
+//! Metric names and label values are released names, so some use older words, such as `given_up` for discarded. The
+//! help text of each metric states its meaning.
 
 use super::checks::RequestContext;
 use super::prometheus::{MetricsPage, count, from_bool, seconds};
@@ -27,6 +31,7 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: RequestTime) -> String {
     page.into_text()
 }
 
+/// Adds the series about the agent itself: its version, its responsiveness, its Raft node and its health checks.
 fn agent(page: &mut MetricsPage, context: &RequestContext<'_>) {
     let snapshot = context.snapshot;
     page.labeled(
@@ -59,6 +64,7 @@ fn agent(page: &mut MetricsPage, context: &RequestContext<'_>) {
         );
     }
     let local_report = snapshot.view.reports.get(&snapshot.node);
+    // `local_report` is the status report that this node sends to its peers.
     let silences = local_report
         .into_iter()
         .flat_map(|(_, report)| &report.silences_ms);
@@ -74,6 +80,7 @@ fn agent(page: &mut MetricsPage, context: &RequestContext<'_>) {
             from_bool(open),
         );
     }
+    // Only a node that reports on a PostgreSQL server has health checks.
     if let Some((_, report)) = local_report.filter(|(_, report)| report.pg.is_some()) {
         let fails = |id: &str| {
             report
@@ -114,6 +121,7 @@ fn procedures(page: &mut MetricsPage, context: &RequestContext<'_>) {
 /// cluster after the cutover.
 fn upgrade(page: &mut MetricsPage, context: &RequestContext<'_>) {
     let state = &context.snapshot.state;
+    // The old cluster has the record `upgrade`, and the new cluster has `predecessor`.
     let health = match (&state.upgrade, &state.predecessor) {
         (Some(upgrade), _) => upgrade.current_health(),
         (None, Some(predecessor)) => predecessor.health.as_ref(),
@@ -173,7 +181,9 @@ fn lease(page: &mut MetricsPage, context: &RequestContext<'_>) {
     );
 }
 
+/// Adds the series about the local PostgreSQL server: first those of every server, then those of its current role.
 fn server(page: &mut MetricsPage, context: &RequestContext<'_>) {
+    // This is `None` without a recent probe.
     let server_state = context.fresh_server().ok();
     let running = matches!(server_state, Some(Server::Primary(_) | Server::Standby(_)));
     page.gauge(
@@ -193,17 +203,18 @@ fn server(page: &mut MetricsPage, context: &RequestContext<'_>) {
             "server_version_num.",
             f64::from(probe.pg.version_num),
         );
-        let waiting = u64::try_from(probe.pg.pending_restart.len()).unwrap_or(u64::MAX);
+        let pending_restarts = u64::try_from(probe.pg.pending_restart.len()).unwrap_or(u64::MAX);
         page.gauge(
             "pgctl_postgres_pending_restart_settings",
             "Number of settings pending a restart.",
-            count(waiting),
+            count(pending_restarts),
         );
     }
     if let Some(probe) = &context.snapshot.probe {
         probe_metrics(page, &probe.pg.probes);
     }
     match server_state {
+        // A primary reports its WAL position and the lag of each connected standby.
         Some(Server::Primary(view)) => {
             page.gauge(
                 "pgctl_postgres_timeline",
@@ -294,6 +305,7 @@ fn server(page: &mut MetricsPage, context: &RequestContext<'_>) {
 fn archive(page: &mut MetricsPage, context: &RequestContext<'_>) {
     let snapshot = context.snapshot;
     let last_successes = &snapshot.state.jobs.last_done;
+    // Report the last success of each kind of job. The recorded times are in milliseconds.
     for (kind, metric, help) in [
         (
             JobKind::Backup,
@@ -325,13 +337,14 @@ fn archive(page: &mut MetricsPage, context: &RequestContext<'_>) {
             page.gauge(metric, help, count(record.ended.0 / 1_000));
         }
     }
+    // Report how long the last drill took, and how far it recovered each backup.
     if let Some(record) = last_successes.get(&JobKind::Drill) {
         page.gauge(
             "pgctl_drill_last_duration_seconds",
             "Duration of the last restore drill.",
             count(record.ended.0.saturating_sub(record.began.0) / 1_000),
         );
-        let reached = |drilled: &DrilledBackup| {
+        let reached_series = |drilled: &DrilledBackup| {
             let labels = vec![
                 ("repository", drilled.repository.clone()),
                 ("which", drilled.which.clone()),
@@ -342,9 +355,10 @@ fn archive(page: &mut MetricsPage, context: &RequestContext<'_>) {
             "pgctl_drill_last_reached_timestamp_seconds",
             "Unix time of the latest commit recovered by the last restore drill, for the newest backup \
              and an older one.",
-            record.drilled.iter().filter_map(reached),
+            record.drilled.iter().filter_map(reached_series),
         );
     }
+    // A verification that raises an alarm has run to its end too.
     let is_completed_verify = |record: &&JobRecord| {
         record.kind == JobKind::Verify && matches!(record.outcome, JobOutcome::Done | JobOutcome::Alarm)
     };
@@ -356,6 +370,7 @@ fn archive(page: &mut MetricsPage, context: &RequestContext<'_>) {
         );
     }
     let local_report = snapshot.view.reports.get(&snapshot.node);
+    // The remaining series describe this node's WAL archiving, if it reports any.
     let Some(report) = local_report.and_then(|(_, report)| report.archive.as_ref()) else {
         return;
     };
@@ -403,6 +418,7 @@ fn archive(page: &mut MetricsPage, context: &RequestContext<'_>) {
     );
 }
 
+/// Adds the series that the health probes measure: responsiveness, connections, crashes and disks.
 fn probe_metrics(page: &mut MetricsPage, probe_metrics: &ProbeResults) {
     #[expect(
         clippy::cast_precision_loss,
@@ -466,6 +482,7 @@ fn probe_metrics(page: &mut MetricsPage, probe_metrics: &ProbeResults) {
     );
 }
 
+/// Adds the series about the cluster as this node sees it: its mode, synchronous replication, epochs and members.
 fn cluster(page: &mut MetricsPage, context: &RequestContext<'_>) {
     let state = &context.snapshot.state;
     page.gauge(
@@ -478,7 +495,8 @@ fn cluster(page: &mut MetricsPage, context: &RequestContext<'_>) {
         "1 if this cluster is a standby cluster.",
         from_bool(state.is_standby_cluster()),
     );
-    let receives = |standby: &StandbyView| {
+    // In a standby cluster, only the standby leader streams from the source cluster.
+    let is_streaming = |standby: &StandbyView| {
         standby
             .receiver
             .as_ref()
@@ -487,7 +505,7 @@ fn cluster(page: &mut MetricsPage, context: &RequestContext<'_>) {
     page.gauge(
         "pgctl_receives_from_site",
         "1 if this node receives from the source cluster.",
-        from_bool(context.standby_leader().is_ok_and(receives)),
+        from_bool(context.standby_leader().is_ok_and(is_streaming)),
     );
     page.gauge(
         "pgctl_maintenance",
@@ -499,6 +517,7 @@ fn cluster(page: &mut MetricsPage, context: &RequestContext<'_>) {
         "1 if this node is in the synchronous set.",
         from_bool(context.in_synchronous_set()),
     );
+    // `k` is the number in `synchronous_standby_names = 'ANY k (...)'`.
     if let Some(rule) = state.sync_rule() {
         page.gauge(
             "pgctl_synchronous_standbys_required",
@@ -506,6 +525,7 @@ fn cluster(page: &mut MetricsPage, context: &RequestContext<'_>) {
             f64::from(rule.k),
         );
     }
+    // `state.history` has one record for each recent epoch. Count the records by the cause of the epoch.
     let causes = [
         (Cause::Creation, "creation"),
         (Cause::Adoption, "adoption"),
@@ -516,7 +536,7 @@ fn cluster(page: &mut MetricsPage, context: &RequestContext<'_>) {
         (Cause::PledgeRepair, "pledge-repair"),
         (Cause::Restore, "restore"),
     ];
-    let granted = causes.map(|(cause, name)| {
+    let epochs_by_cause = causes.map(|(cause, name)| {
         let times = state
             .history
             .iter()
@@ -530,7 +550,7 @@ fn cluster(page: &mut MetricsPage, context: &RequestContext<'_>) {
     page.labeled(
         "pgctl_recent_epochs",
         "Number of epochs by cause, among the last 100.",
-        granted,
+        epochs_by_cause,
     );
     if let Some(last) = state.history.back() {
         #[expect(

@@ -1,8 +1,14 @@
 //! Replaces the secrets in cluster settings with placeholders, and restores them when a client sends the settings back.
 //!
-//! `<redacted:7.2>` refers to entry 2 of the same setting in version 7, the oldest retained version with that entry. A
-//! placeholder is not derived from the secret, but differs after a rotation. Clients can therefore compare, edit and
+//! A setting's value consists of *entries*: one per rule in `postgres.hba`, and a single one in any other setting. The
+//! cluster retains several versions of its settings. `<redacted:7.2>` refers to entry 2 of the same setting in version
+//! 7, the oldest retained version with that entry.
+//!
+//! A placeholder is not derived from the secret, but differs after a rotation. Clients can therefore compare, edit and
 //! roll back settings without reading secrets.
+//!
+//! To compare a client's entry with a stored one, the secrets in both are reduced to the same constant, `MASK`. For a
+//! stored entry, `super::setting` and `super::text` do that.
 
 use super::MASK;
 use super::scan::{self, PLACEHOLDER};
@@ -43,7 +49,7 @@ impl RedactedSettings {
         }
     }
 
-    /// Returns each retained entry of a setting, with its version and number.
+    /// Returns each retained entry of a setting as (version, 1-based entry number, text), oldest version first.
     fn stored(&self, key: &str) -> Vec<(u64, usize, &str)> {
         let mut stored = Vec::new();
         for (version, values) in &self.versions {
@@ -64,13 +70,14 @@ impl RedactedSettings {
     pub fn show(&self, version: u64, key: &str, value: &str) -> String {
         let stored = self.stored(key);
         let redacted = entries(key, value).into_iter().zip(1..).map(|(entry, number)| {
-            let spans = scan::setting(key, entry);
-            if spans.is_empty() {
+            let secret_spans = scan::setting(key, entry);
+            if secret_spans.is_empty() {
                 return entry.to_owned();
             }
-            let first = stored.iter().find(|(_, _, stored_entry)| *stored_entry == entry);
-            let (version, number) = first.map_or((version, number), |first| (first.0, first.1));
-            scan::replace(entry, spans, &placeholder(version, number))
+            // Refer to the oldest stored entry with the same text, so that the placeholder is stable across versions.
+            let oldest = stored.iter().find(|(_, _, stored_entry)| *stored_entry == entry);
+            let (version, number) = oldest.map_or((version, number), |oldest| (oldest.0, oldest.1));
+            scan::replace(entry, secret_spans, &placeholder(version, number))
         });
         redacted.collect::<Vec<_>>().join("\n")
     }
@@ -103,22 +110,26 @@ impl RedactedSettings {
     /// Returns `entry` with its secrets restored, or `None` if its placeholder does not identify exactly one stored
     /// value.
     fn restore_entry(&self, key: &str, entry: &str) -> Option<String> {
+        // `PLACEHOLDER` is the text with which every placeholder starts.
         let found = entry.find(PLACEHOLDER).map(|start| &entry[start..]);
         let Some(rest) = found else {
             return Some(entry.to_owned());
         };
-        let mask = &rest[..scan::placeholder_len(rest)?];
-        let edited = entry.replace(mask, MASK);
+        let entry_placeholder = &rest[..scan::placeholder_len(rest)?];
+        let edited = entry.replace(entry_placeholder, MASK);
         let mut stored = self.stored(key);
+        // Normally, the placeholder names the stored entry that has its secret.
         if let Some((_, _, source)) = stored
             .iter()
-            .find(|(version, number, _)| placeholder(*version, *number) == mask)
+            .find(|(version, number, _)| placeholder(*version, *number) == entry_placeholder)
         {
             return merge(key, &edited, source);
         }
         // The placeholder has no version, or one that is no longer retained: keep the current secret.
         let current = self.versions.last()?.0;
         stored.retain(|(version, _, _)| *version == current);
+        // Prefer the stored entries that equal the client's apart from their secrets. All candidates must give the same
+        // result.
         let unedited = |source: &str| super::setting(key, source) == edited;
         if stored.iter().any(|(_, _, source)| unedited(source)) {
             stored.retain(|(_, _, source)| unedited(source));
@@ -148,8 +159,9 @@ fn entries<'a>(key: &str, value: &'a str) -> Vec<&'a str> {
     entries
 }
 
-/// Returns `edited` with the secrets of `source` restored. The two may differ only in the clients that a `pg_hba.conf`
-/// entry matches, because any other edit could send the secret to another server or program.
+/// Returns `edited`, a client's entry with masked secrets, with the secrets of the stored entry `source` restored. The
+/// two may differ only in the clients that a `pg_hba.conf` entry matches, because any other edit could send the secret
+/// to another server or program. Returns `None` if they differ otherwise.
 fn merge(key: &str, edited: &str, source: &str) -> Option<String> {
     if super::setting(key, source) == edited {
         return Some(source.to_owned());

@@ -1,6 +1,8 @@
-//! Simulates STONITH: in some runs, the coordinator (the part of the Raft leader that decides on failovers) powers off
-//! a failed primary's machine before a failover. The fence device that does so is slow and sometimes broken. `epoch`
-//! identifies the term of the failed primary.
+//! Simulates STONITH, in which a failed primary's machine is powered off before a failover.
+//!
+//! The coordinator (the part of the Raft leader that decides on failovers) requests the power-off with `turn_off`.
+//! After a random delay, `finish_turn_off` applies the outcome, because the fence device is slow and sometimes broken.
+//! In both, `by` is the index of the coordinator's node, and `epoch` identifies the failed primary's term.
 
 use crate::clock::MS;
 use crate::event::Event;
@@ -23,6 +25,7 @@ impl World {
 
     /// Starts an attempt by the coordinator on `by` to power off `target`.
     pub fn turn_off(&mut self, by: usize, target: NodeId, epoch: Epoch) {
+        // Record that an attempt is running. Keep the count of earlier attempts if they were for the same epoch.
         let memory = &mut self.agent(by).coordinator.stonith;
         let tries = memory
             .as_ref()
@@ -49,8 +52,10 @@ impl World {
         self.healed || matches!(self.final_check, FinalCheck::Running { .. })
     }
 
-    /// Completes a power-off attempt, which may have failed.
+    /// Completes a power-off attempt on the node with index `target`. If the device works, the machine goes off for a
+    /// while, and the coordinator proposes the proof of that to Raft.
     pub fn finish_turn_off(&mut self, by: usize, target: usize, epoch: Epoch) {
+        // An unreliable device works in 600 of 1,000 attempts.
         let works = self.device_is_reliable() || self.rng.chance(600);
         if works {
             self.trace(|| format!("--- n{} powers off n{}", by + 1, target + 1));
@@ -67,6 +72,7 @@ impl World {
             }
             return;
         }
+        // Report the outcome to the coordinator.
         let now = self.nodes[by].clock.mono(self.now);
         if let Some(progress) = &mut self.agent(by).coordinator.stonith {
             progress.tries += 1;
@@ -79,6 +85,7 @@ impl World {
                 node: id(target),
                 by: format!("n{}", by + 1),
                 device: "a device".to_owned(),
+                // A fence agent's status action exits with 2 if the machine is off.
                 exit_code: Some(2),
                 output: String::new(),
                 began: WallTime(0),

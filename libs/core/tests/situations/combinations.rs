@@ -1,11 +1,16 @@
 //! Tests combinations of procedures (such as switchovers and restarts), node tags and pauses.
 //!
-//! The coordinator is the part of the Raft leader that makes cluster-wide decisions. A grant is its command that names
-//! a new primary and starts its term, an epoch. Before a grant, each node *pledges*: it reports its WAL position.
+//! Most tests build a cluster state in which n1 is the primary, and then check what the *coordinator* proposes. That is
+//! the part of the Raft leader that makes cluster-wide decisions. In a failover, each node first *pledges*, which
+//! reports its WAL position. The coordinator then proposes a *grant*, which names the new primary and starts its term,
+//! an epoch.
 //!
-//! In the fixtures, n1 is the primary, `at(timeline, lsn)` is a WAL position, and `rule(epoch, primary, k, members)`
-//! makes commits wait for `k` of `members`. `primary` takes a position, the LSN at which its timeline forked, an epoch
-//! and each standby's flush LSN. `standby` takes a position and whether it is streaming.
+//! The fixtures take these arguments:
+//!
+//! * `at(timeline, lsn)` is a WAL position.
+//! * `rule(epoch, primary, k, members)` makes commits wait for `k` of `members`.
+//! * `primary(position, fork_lsn, epoch, standby_flush_lsns)` and `standby(position, is_streaming)` describe a server.
+//! * `healthy_holder(node, epoch, server)` is a node's report, with a valid lease for `epoch`.
 
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, down, healthy_holder, node_view, pledged_at, primary, report, request,
@@ -29,6 +34,7 @@ const AT: WallTime = WallTime(0);
 const DUE: u64 = 1_000_000;
 const HOUR: u64 = 3_600_000;
 
+/// Returns a serving cluster at the current feature level, with `tags` as (node, name, value).
 fn cluster(mode: SyncMode, tags: &[(NodeId, &str, &str)]) -> ClusterState {
     let mut state = serving(mode);
     state.level = FEATURE_LEVEL;
@@ -71,6 +77,7 @@ fn restart_n2(due: Option<u64>) -> Command {
     })
 }
 
+/// Returns the command that the coordinator proposes, if that is its first action.
 fn proposal(view: &CoordinatorView<'_>) -> Option<Command> {
     match decide(view).actions.into_iter().next()? {
         ClusterAction::Propose(command) => Some(command),
@@ -78,6 +85,7 @@ fn proposal(view: &CoordinatorView<'_>) -> Option<Command> {
     }
 }
 
+/// Returns the coordinator's view of a cluster in which both standbys stream from n1 and are caught up.
 fn healthy(state: &ClusterState) -> CoordinatorView<'_> {
     let reports = vec![
         healthy_holder(N1, 1, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)])),
@@ -92,6 +100,7 @@ fn healthy(state: &ClusterState) -> CoordinatorView<'_> {
 fn failover(state: &ClusterState, pledged: &[(NodeId, u64)]) -> EpochChange {
     let reports = [N2, N3].map(|node| report(node, standby(at(2, 300), false)));
     let mut view = coordinator_view(N2, state, reports.to_vec());
+    // The receipt proves that n1 has stopped accepting writes.
     view.memory.receipt = Some(FenceReceipt {
         epoch: state.epoch,
         node: N1,
@@ -99,6 +108,7 @@ fn failover(state: &ClusterState, pledged: &[(NodeId, u64)]) -> EpochChange {
         clean_end: None,
         data: None,
     });
+    // Each pledge is for timeline 2, and for the data directory whose ID equals the node's.
     let release = |(node, lsn): &(NodeId, u64)| {
         let data = Some(DataId(u32::try_from(node.0).expect("the node ID fits in u32")));
         (
@@ -128,12 +138,14 @@ fn a_switchover_in_preparation_does_not_block_a_failover() {
     let mut state = cluster(SyncMode::Quorum, &[(N3, "nofailover", "true")]);
     state.sync = vec![rule(1, N1, 1, &[N2])];
     state.apply(&switchover(N2)).expect("accepted");
+    // The switchover's target wins, although n3 is ahead.
     let mut grant = failover(&state, &[(N2, 300), (N3, 301)]);
     assert_eq!(grant.to, N2, "n3 is ahead by an unacknowledged commit");
 
     let mut state = cluster(SyncMode::Quorum, &[]);
     state.sync = vec![rule(1, N1, 1, &[N2])];
     state.apply(&switchover(N3)).expect("accepted");
+    // The switchover's target is now n3, which never pledges.
     grant = failover(&state, &[(N1, 299), (N2, 300)]);
     assert_eq!(grant.to, N2, "a silent target is not awaited");
 }
@@ -141,6 +153,7 @@ fn a_switchover_in_preparation_does_not_block_a_failover() {
 #[test]
 fn the_first_commit_does_not_wait_for_a_delayed_standby() {
     let pledged = [(N2, 300), (N3, 300)];
+    // `k` is the number of standbys that the new primary's first commit waits for. Only n3 is left as a standby.
     let first_rule = |mode, tags| failover(&cluster(mode, tags), &pledged).sync;
     assert_eq!(first_rule(SyncMode::Quorum, &[]).k, 1);
     assert_eq!(first_rule(SyncMode::Quorum, &[(N3, "delay", "1h")]).k, 0);
@@ -149,6 +162,7 @@ fn the_first_commit_does_not_wait_for_a_delayed_standby() {
 
 #[test]
 fn config_check_promises_only_what_the_tags_allow() {
+    // `tag` is set on n3, and `members` are the synchronous standbys.
     let claims_fault_tolerance = |mode, tag: Option<(&str, &str)>, members: &[NodeId]| {
         let tags: Vec<_> = tag.into_iter().map(|(name, value)| (N3, name, value)).collect();
         let mut state = cluster(mode, &tags);
@@ -192,6 +206,8 @@ fn sync_site_outranks_eligibility_and_raises_an_alert_while_it_is_not_met() {
         ("failover_priority", "0"),
         ("delay", "1h"),
     ] {
+        // Only n3 is at another site. It becomes the synchronous standby, even with a tag that keeps it from being
+        // promoted.
         let sites = [(N1, "site", "east"), (N2, "site", "east"), (N3, "site", "west")];
         let mut state = cluster(SyncMode::Quorum, &[&sites[..], &[(N3, tag.0, tag.1)]].concat());
         state.settings.sync_site = SyncSite::Other;
@@ -200,6 +216,7 @@ fn sync_site_outranks_eligibility_and_raises_an_alert_while_it_is_not_met() {
             BTreeSet::from([N3]),
             "{tag:?}"
         );
+        // The primary raises the alert as long as its synchronous standby is at its own site.
         for (member, alert) in [(N2, true), (N3, false)] {
             state.sync = vec![rule(1, N1, 1, &[member])];
             let view = node_view(N1, &state, primary(at(2, 300), 100, 1, &[(member, 300)]));
@@ -216,6 +233,7 @@ fn sync_site_outranks_eligibility_and_raises_an_alert_while_it_is_not_met() {
 fn pause_only_restarts_standbys_stopped_by_agent() {
     let mut state = cluster(SyncMode::Strict, &[]);
     pause(&mut state);
+    // During a pause, the agent neither repairs a diverged standby nor starts one that someone else has stopped.
     let mut diverged = node_view(N2, &state, standby(at(2, 300), true));
     diverged.memory.diverged = Some(state.epoch);
     assert_eq!(node::decide(&diverged).rule, "paused");
@@ -249,7 +267,9 @@ fn a_scheduled_procedure_that_missed_its_window_does_not_run() {
             }
             let mut view = healthy(&state);
             view.wall = WallTime(DUE);
+            // At the due time, the procedure starts unless the cluster is paused.
             assert_eq!(proposal(&view).is_none(), paused);
+            // An hour later, it is dropped in either case.
             view.wall = WallTime(DUE + HOUR);
             let end = proposal(&view).expect("the coordinator ends the procedure");
             state.apply(&end).expect("accepted");
@@ -268,6 +288,7 @@ fn scheduled_switchover_waits_for_streaming_and_slots() {
         to: Some(N2),
         due: WallTime(DUE),
     });
+    // Returns whether the switchover starts when the target's server is in this state.
     let starts = |target| {
         // Of the primary's slots, the target needs only `reader`. The first belongs to pgctl, and `barman` is physical.
         let mut source = primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)]);
@@ -282,6 +303,7 @@ fn scheduled_switchover_waits_for_streaming_and_slots() {
         view.wall = WallTime(DUE);
         matches!(proposal(&view), Some(Command::StartSwitchover { .. }))
     };
+    // Returns a streaming standby that has these slots, and has not yet compared them with the primary's.
     let just_started = |slots: &[&str]| {
         let mut target = standby(at(2, 300), true);
         target.missing_slots.unchecked = true;
@@ -330,6 +352,7 @@ fn a_restart_ends_when_its_node_is_lost() {
         }
         for (silence, ends) in [(10_000, false), (HOUR, true)] {
             let mut view = healthy(&state);
+            // Let `silence` milliseconds pass, after which every node except n2 has just reported.
             view.now = MonoTime(view.now.0 + silence);
             for (node, (at, _)) in &mut view.reports.reports {
                 *at = if *node == N2 { *at } else { view.now };
@@ -390,6 +413,7 @@ fn new_conflict_rules_require_feature_level() {
             );
         }
     }
+    // A pause blocks a reinitialization, but not a manual failover.
     let mut paused = serving(SyncMode::Quorum);
     pause(&mut paused);
     assert_eq!(
@@ -406,6 +430,7 @@ fn other_agents_end_a_pooler_pause_only_after_its_epoch() {
         Epoch(1),
         BTreeMap::from([("pooler".to_owned(), ["app".to_owned()].into())]),
     ));
+    // Records a resume for n1's pause of `epoch`, and returns whether n1's pause still needs one.
     let is_pending_after_resume = |state: &mut ClusterState, epoch| {
         let resume = Command::RecordPoolerResume {
             owner: N1,
@@ -420,8 +445,10 @@ fn other_agents_end_a_pooler_pause_only_after_its_epoch() {
         .expect("accepted");
     // The number of pauses that n1 and n2 are each responsible for ending.
     let owed = |state: &ClusterState| [N1, N2].map(|node| state.pooler_pauses_for(node).count());
+    // While n1 is the primary, the pause is its own responsibility, and a recorded resume has no effect.
     assert_eq!(owed(&state), [1, 0]);
     assert!(is_pending_after_resume(&mut state, 1));
+    // After a failover, n2 is responsible too. Only a resume with the pause's own epoch ends it.
     let grant = failover(&state, &[(N2, 300), (N3, 300)]);
     state
         .apply(&Command::ChangeEpoch(Box::new(grant)))

@@ -1,5 +1,9 @@
-//! Rotates the repository key: records the new key, and re-encrypts the data keys (the keys under which objects are
-//! encrypted) with it.
+//! Rotates the repository key.
+//!
+//! Objects are encrypted with *data keys*. Each data key is stored in the repository, encrypted (*wrapped*) with the
+//! repository key. A rotation therefore only has to wrap the data keys again. It does that for each *incarnation* (the
+//! part of a repository for one cluster name and system identifier), and updates the incarnation's record of which
+//! repository key is in use.
 
 use crate::config::RepositoryConfig;
 use crate::error::{Error, KeyError};
@@ -56,6 +60,7 @@ pub async fn rekey_only(
     .await
 }
 
+/// Like `rekey`, but with a store that is already connected.
 pub(crate) async fn rekey_in(
     store: &Store,
     config: &RepositoryConfig,
@@ -79,7 +84,7 @@ pub(crate) async fn all_incarnations(store: &Store) -> Result<Vec<IncarnationKey
     Ok(keys)
 }
 
-/// The old and new repository keys. In its methods, the parameter `key` is the path of a stored data key.
+/// The old and new repository keys.
 struct Rotation<'a> {
     repository: &'a str,
     old: &'a Secret,
@@ -87,7 +92,8 @@ struct Rotation<'a> {
 }
 
 impl Rotation<'_> {
-    /// Decrypts a data key that still needs the old key. Returns `None` if it already uses the new key.
+    /// Decrypts the data key that is stored at the path `key`, if it still needs the old repository key. Returns `None`
+    /// if it already uses the new one. `wrapped` is `None` if the stored object is damaged.
     fn pending(&self, key: &str, wrapped: Option<&WrappedKey>) -> Result<Option<Secret>, Error> {
         let wrapped =
             wrapped.ok_or_else(|| Error::key(self.repository, KeyError::DataKeyDamaged(key.to_owned())))?;
@@ -106,7 +112,7 @@ impl Rotation<'_> {
         })
     }
 
-    /// Encrypts a data key with the new repository key, and encodes it as an object.
+    /// Encrypts a data key with the new repository key, and encodes it as the object to store at the path `key`.
     fn seal(&self, key: &str, data_key: &Secret) -> Result<Bytes, Error> {
         let name = name_of(key);
         let sealed = keys::wrap(&self.new, data_key, name).and_then(|json| {
@@ -118,10 +124,13 @@ impl Rotation<'_> {
     }
 }
 
+/// Returns the last component of an object's path.
 fn name_of(key: &str) -> &str {
     key.rsplit('/').next().unwrap_or_default()
 }
 
+/// Switches `incarnations` from the key `old` to the key of `config`. `progress` receives the counts so far before each
+/// data key.
 async fn rotate(
     store: &Store,
     config: &RepositoryConfig,
@@ -144,28 +153,30 @@ async fn rotate(
     // First pass: find the encrypted incarnations and check that the old key fits, without changing anything.
     let mut encrypted = Vec::new();
     for incarnation in incarnations {
-        let recorded = recorded_key(store, incarnation).await?;
-        if !recorded
+        let recorded_key_id = recorded_key(store, incarnation).await?;
+        if !recorded_key_id
             .as_ref()
             .is_some_and(|id| *id == new_id || *id == old.id())
         {
             // An earlier version wrote no record, or rotated the key without updating it.
             let keys = data_keys(store, incarnation).await?;
-            if recorded.is_none() && keys.is_empty() {
+            // With neither a record nor data keys, the incarnation is not encrypted.
+            if recorded_key_id.is_none() && keys.is_empty() {
                 continue;
             }
+            // Fail unless the old or the new key decrypts every data key.
             for (key, wrapped) in &keys {
                 rotation.pending(key, wrapped.as_ref())?;
             }
         }
-        encrypted.push((incarnation, recorded));
+        encrypted.push((incarnation, recorded_key_id));
     }
 
     // Second pass: switch each of them to the new key.
-    let (mut counts, mut unreadable) = (Rekeyed::default(), None);
-    for (incarnation, recorded) in encrypted {
+    let (mut counts, mut first_error) = (Rekeyed::default(), None);
+    for (incarnation, recorded_key_id) in encrypted {
         // Write the record first, so that writers with the old key stop before the data keys are listed.
-        if recorded.as_ref() != Some(&new_id) {
+        if recorded_key_id.as_ref() != Some(&new_id) {
             store
                 .replace(&incarnation.encryption(), seal_record(&new_id)?)
                 .await?;
@@ -179,9 +190,9 @@ async fn rotate(
                     counts.changed += 1;
                 }
                 // Continue, so that the remaining data keys are not left encrypted with the old key.
-                Err(error) => unreadable = unreadable.or(Some(error)),
+                Err(error) => first_error = first_error.or(Some(error)),
             }
         }
     }
-    unreadable.map_or(Ok(counts), Err)
+    first_error.map_or(Ok(counts), Err)
 }

@@ -52,6 +52,7 @@ impl Sample {
         let hash = blake3::hash(key.as_bytes());
         let mut number = [0; 4];
         number.copy_from_slice(&hash.as_bytes()[..4]);
+        // Scale the hash to a position from 0 to 1 on the circle. This round's arc starts at `begin`.
         let position = f64::from(u32::from_le_bytes(number)) / (f64::from(u32::MAX) + 1.0);
         // Daily rounds fit into 32 bits for eleven million years.
         let round = f64::from(u32::try_from(self.round % u64::from(u32::MAX)).unwrap_or(0));
@@ -150,6 +151,7 @@ pub async fn verify(
         }
         Err(error) => return Err(error),
     };
+    // Select all backups, or the requested one together with the backups that it is based on.
     let selected: Vec<&BackupMetadata> = match backup {
         None => backups.iter().collect(),
         Some(id) => chain(&backups, id).ok_or_else(|| Error::Refused {
@@ -162,12 +164,12 @@ pub async fn verify(
         find_missing_wal(incarnation, archived, &selected, backup.is_none(), &mut findings);
     }
     // Then choose the objects to read: all of them, a sample, or those of one backup and its WAL.
-    let needed = archived
+    let needed_wal_names = archived
         .as_ref()
         .map(|archived| required_wal_names(archived, &selected))
         .unwrap_or_default();
     let belongs_to_backup = |key: &str| {
-        needed.contains(file_name(key))
+        needed_wal_names.contains(file_name(key))
             || selected
                 .iter()
                 .any(|entry| key.starts_with(&format!("{}/", incarnation.backup_dir(&entry.id))))
@@ -177,6 +179,7 @@ pub async fn verify(
         .filter(|listed| sample.is_none_or(|sample| sample.includes(&listed.key)))
         .filter(|listed| backup.is_none() || belongs_to_backup(&listed.key))
         .collect();
+    // Finally, read and check the chosen objects.
     let report = VerifyReport {
         all_objects: all.len() as u64,
         all_stored_bytes: all.iter().map(|listed| listed.bytes).sum(),
@@ -255,6 +258,7 @@ async fn read_metadata(
                     found.add(&listed.key, defect, why);
                 }
             }
+            // The backup was removed after the listing.
             Err(error) if error.is_missing() => {}
             Err(error) => return Err(error),
         }
@@ -267,7 +271,7 @@ async fn read_metadata(
 fn find_missing_backup_objects(
     incarnation: &IncarnationKey,
     all: &[ListedObject],
-    entries: &[BackupMetadata],
+    all_backups: &[BackupMetadata],
     selected: &[&BackupMetadata],
     found: &mut Findings,
 ) {
@@ -282,7 +286,7 @@ fn find_missing_backup_objects(
                 );
             }
         }
-        if chain(entries, &entry.id).is_none() {
+        if chain(all_backups, &entry.id).is_none() {
             let parent = entry.parent.as_deref().unwrap_or_default();
             let why = format!("parent backup \"{parent}\" or one of its ancestors is missing");
             found.add(&incarnation.backup(&entry.id), DefectKind::Unsound, why);
@@ -299,32 +303,33 @@ fn find_missing_wal(
     include_all_gaps: bool,
     found: &mut Findings,
 ) {
-    let spans = selected
+    // Pair each gap with the backup that requires its segments, or with `None` for the other gaps.
+    let gaps_in_required_wal = selected
         .iter()
-        .flat_map(|entry| {
-            entry
+        .flat_map(|required_by| {
+            required_by
                 .required_wal(archived)
                 .into_iter()
-                .map(move |span| (span, Some(entry)))
+                .map(move |span| (span, Some(required_by)))
         })
-        .flat_map(|(span, entry)| {
+        .flat_map(|(span, required_by)| {
             archived
                 .missing_ranges(span)
                 .into_iter()
-                .map(move |gap| (gap, entry))
+                .map(move |gap| (gap, required_by))
         });
     let all_gaps = archived
         .reportable_missing_ranges(selected.iter().copied())
         .map(|gap| (gap, None));
-    for (gap, entry) in spans.chain(all_gaps.filter(|_| include_all_gaps)) {
+    for (gap, required_by) in gaps_in_required_wal.chain(all_gaps.filter(|_| include_all_gaps)) {
         for number in gap.first..=gap.last {
-            if entry.is_none() && archived.was_discarded(gap.timeline, number) {
+            if required_by.is_none() && archived.was_discarded(gap.timeline, number) {
                 // The discard was already reported, and no node has the segment.
                 continue;
             }
             let key = incarnation.segment_key(&archived.segment_name(gap.timeline, number));
-            let why = match entry {
-                Some(entry) => format!("required by backup \"{}\"", entry.id),
+            let why = match required_by {
+                Some(required_by) => format!("required by backup \"{}\"", required_by.id),
                 None => "gap between archived WAL segments".to_owned(),
             };
             found.add(&key, DefectKind::Missing, why);
@@ -332,6 +337,7 @@ fn find_missing_wal(
     }
 }
 
+/// Returns the names of all segments that the `selected` backups require.
 fn required_wal_names(archived: &Inventory, selected: &[&BackupMetadata]) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for span in selected.iter().flat_map(|entry| entry.required_wal(archived)) {

@@ -18,7 +18,8 @@ const CONCURRENCY: usize = 2;
 /// How far the clocks of the store and the server may differ.
 pub(crate) const CLOCK_SKEW_MS: i64 = 3_600_000;
 
-/// Returns the first result of `visit`, which receives the position and the leading bytes of each record.
+/// Reads `segments` in order, and calls `visit` with the position and the leading bytes of each record, until it
+/// returns `Some`. Returns that value. `read` fetches a segment's content.
 pub(crate) async fn find_record<T>(
     read: &ReadSegment<'_>,
     segments: Vec<Segment>,
@@ -29,17 +30,18 @@ pub(crate) async fn find_record<T>(
         .into_iter()
         .map(|segment| read(segment).map(move |content| (segment, content)));
     let mut reading = stream::iter(reading).buffered(CONCURRENCY);
+    // This is the position and first part of a record that continues in the next segment.
     let mut unfinished: Option<(Lsn, Vec<u8>)> = None;
     while let Some((segment, content)) = reading.next().await {
         let content = content?.unwrap_or_default();
         let start = segment.start(segment_bytes).0;
         let mut reader = RecordReader::new(&content);
-        let rest = reader.leading_continuation();
+        let continuation = reader.leading_continuation();
         // Complete the record that began in the previous segment, if that segment immediately precedes this one.
         if let Some((at, beginning)) = unfinished.take()
-            && !rest.is_empty()
+            && !continuation.is_empty()
             && start.saturating_sub(at.0) <= segment_bytes
-            && let Some(found) = visit(at, &[beginning, rest].concat())
+            && let Some(found) = visit(at, &[beginning, continuation].concat())
         {
             return Ok(Some(found));
         }
@@ -78,18 +80,21 @@ pub async fn first_commit_after(
         }
         .boxed()
     };
-    // List the segments that the plan can replay. `reach_at` is the last one before any gap.
+    // List the segments that the plan can replay, as (timeline, segment number). `plan.spans` has one range of segment
+    // numbers per timeline, and `plan.reach_at` is the last segment before any gap in the archive.
     let mut segments: Vec<(TimelineId, u64)> = Vec::new();
     for range in &plan.spans {
-        // A timeline's last segment may exist only as the beginning of the next timeline.
-        let last = plan.reach_at.1;
-        let copy = inventory
-            .fork_segment_copy(range.timeline, last + 1)
-            .filter(|_| range.contains(plan.timeline, last));
-        let numbers = (range.first..=range.last.min(last)).map(|number| (range.timeline, number));
-        segments.extend(numbers.chain(copy.map(|(timeline, _)| (timeline, last + 1))));
+        // The segment after `reach_at` may be missing only because a new timeline forked off within it. That timeline
+        // begins with a copy of the segment, which then serves as a substitute at the end of the last range.
+        let last_number = plan.reach_at.1;
+        let substitute = inventory
+            .fork_segment_copy(range.timeline, last_number + 1)
+            .filter(|_| range.contains(plan.timeline, last_number));
+        let numbers = (range.first..=range.last.min(last_number)).map(|number| (range.timeline, number));
+        segments.extend(numbers.chain(substitute.map(|(timeline, _)| (timeline, last_number + 1))));
     }
-    // A segment that was archived well before `until` cannot have a later commit, so it is skipped.
+    // A segment that was archived well before `until` cannot have a later commit, so it is skipped. Archive times are
+    // in milliseconds, whereas `until` is in microseconds.
     let is_early = |segment: &(TimelineId, u64)| {
         let written = inventory.written_ms.get(segment);
         written.is_some_and(|ms| *ms < until / 1_000 - CLOCK_SKEW_MS)
@@ -103,10 +108,10 @@ pub async fn first_commit_after(
     let end = inventory
         .fork_segment_copy(plan.timeline, plan.reach_at.1 + 1)
         .map_or(Lsn(u64::MAX), |(_, end)| end);
-    let is_later = |at: Lsn, record: &[u8]| {
+    let position_if_later_commit = |at: Lsn, record: &[u8]| {
         ((plan.start..end).contains(&at) && commit_time(record)? > until).then_some(at)
     };
-    let found = find_record(&read, segments, inventory.segment_bytes, is_later).await;
+    let found = find_record(&read, segments, inventory.segment_bytes, position_if_later_commit).await;
     let found = found.map_err(|error| PlanError::SearchFailed(error.to_string()))?;
     found.ok_or_else(|| PlanError::TargetNotArchived {
         target: timestamp::format_micros(until),

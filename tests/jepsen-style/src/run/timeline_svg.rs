@@ -16,7 +16,7 @@ const TRAFFIC_HEIGHT: f64 = 60.0;
 const GAP_S: f64 = 1.0;
 const TIMELINE_COLORS: [&str; 6] = ["#4c78a8", "#f58518", "#54a24b", "#b279a2", "#9d755d", "#72b7b2"];
 
-/// Writes `timeline.svg` into a directory.
+/// Writes `timeline.svg` into a directory. `run` holds the start and end time of the run.
 pub fn write(dir: &Path, summary: &Summary, run: (Nanos, Nanos), acked: &[Nanos]) -> Result<()> {
     let file = dir.join("timeline.svg");
     std::fs::write(&file, draw(summary, run, acked))
@@ -39,6 +39,7 @@ fn draw(summary: &Summary, run: (Nanos, Nanos), acked: &[Nanos]) -> String {
     let rows = std::mem::take(&mut chart.body);
     chart.axis(bottom);
     chart.body.push_str(&rows);
+    // List the violations in red below the chart. Unnamed numbers are margins in pixels.
     for (index, violation) in summary.violations.iter().enumerate() {
         let first_line = violation.lines().next().unwrap_or_default();
         let y = bottom + 40.0 + index as f64 * ROW_HEIGHT;
@@ -92,7 +93,7 @@ impl Chart {
         );
     }
 
-    /// Draws a bar with a tooltip.
+    /// Draws a bar with a tooltip in the current row. `from` and `to` are in seconds since the start of the run.
     fn bar(&mut self, from: f64, to: f64, height: f64, color: &str, tooltip: &str) {
         let (x, y) = (self.x(from), self.y);
         let width = (self.x(to) - x).max(1.5);
@@ -106,22 +107,25 @@ impl Chart {
     /// Draws the histogram of acknowledgments and highlights the gaps.
     fn traffic(&mut self, run: (Nanos, Nanos), acked: &[Nanos]) {
         self.label("acknowledged");
+        // Count the acknowledgments per column. Each column is two pixels wide.
         let columns = (RIGHT - LEFT) as usize / 2;
         let mut counts = vec![0_u64; columns];
-        let since = |at: Nanos| at.saturating_sub(run.0) as f64 / 1e9;
+        let seconds_into_run = |at: Nanos| at.saturating_sub(run.0) as f64 / 1e9;
         for at in acked {
-            let column = (since(*at) / self.length * columns as f64) as usize;
+            let column = (seconds_into_run(*at) / self.length * columns as f64) as usize;
             counts[column.min(columns - 1)] += 1;
         }
+        // Shade the gaps in red. The start and the end of the run count as acknowledgments.
         let mut last = run.0;
         for at in acked.iter().copied().chain([run.1]) {
-            let (from, to) = (since(last), since(at));
+            let (from, to) = (seconds_into_run(last), seconds_into_run(at));
             if to - from >= GAP_S {
                 let tooltip = format!("no write acknowledged for {:.2} s from {from:.1} s on", to - from);
                 self.bar(from, to, TRAFFIC_HEIGHT, "#f4b6b6", &tooltip);
             }
             last = last.max(at);
         }
+        // Draw the columns, scaled so that the tallest one fills the row.
         let max_count = counts.iter().copied().max().unwrap_or(1).max(1);
         for (column, count) in counts.into_iter().enumerate().filter(|(_, count)| *count > 0) {
             let height = (TRAFFIC_HEIGHT * count as f64 / max_count as f64).max(1.0);
@@ -175,6 +179,7 @@ impl Chart {
         for kind in kinds {
             self.label(kind);
             for fault in summary.faults.iter().filter(|fault| fault.fault == kind) {
+                // A fault has a note if it could not be injected. It is then gray instead of red.
                 let color = if fault.note.is_some() { "#ccc" } else { "#e45756" };
                 let note = fault.note.as_deref().unwrap_or("made");
                 let tooltip = format!(

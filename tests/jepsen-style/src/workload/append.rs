@@ -22,7 +22,9 @@ const ACTIVE_LISTS: u64 = 4;
 #[derive(Debug)]
 pub struct Append {
     name: String,
+    /// The number of transactions that all clients together have started.
     shared_txn_count: Arc<AtomicU64>,
+    /// The total number of lists.
     lists: u64,
     next_element: u64,
     /// The recorded transactions.
@@ -50,12 +52,15 @@ impl Append {
         timing: &Timing,
         txn: &mut Txn,
     ) -> Result<u32, StatementError> {
-        let calls = self.shared_txn_count.fetch_add(1, Ordering::Relaxed);
-        let generation = calls / (TXNS_PER_LIST * ACTIVE_LISTS);
+        // All clients use the same group of `ACTIVE_LISTS` consecutive lists. `generation` numbers that group, and
+        // advances once each of its lists has had about `TXNS_PER_LIST` transactions.
+        let txns_started = self.shared_txn_count.fetch_add(1, Ordering::Relaxed);
+        let generation = txns_started / (TXNS_PER_LIST * ACTIVE_LISTS);
         connection
             .run("BEGIN ISOLATION LEVEL SERIALIZABLE", timing.statement)
             .await?;
         for _ in 0..rng.between(1, 4) {
+            // Pick a list of the current group, or the last list once all groups are used up.
             let list = (generation * ACTIVE_LISTS + rng.below(ACTIVE_LISTS)).min(self.lists - 1) as u32;
             if rng.chance(50) {
                 self.next_element += 1;

@@ -74,7 +74,8 @@ impl Route {
 pub enum StatementError {
     /// The server rejected the statement, and the connection is still usable.
     Refused(String),
-    /// The statement timed out or the connection was lost.
+    /// The client must not keep using the connection: the statement timed out or completed with a warning, the
+    /// connection was lost, or the server is read-only or failing.
     Broken(String),
 }
 
@@ -94,7 +95,7 @@ pub struct ClientConnection {
     client: Connection,
     /// The server's own address, also behind a proxy.
     pub server: String,
-    /// The server's system identifier.
+    /// The server's system identifier, which tells one database cluster from another. This is not a database name.
     pub database: String,
 }
 
@@ -126,7 +127,9 @@ impl ClientConnection {
             Err(_) => return Err(StatementError::Broken("the statement timed out".to_owned())),
             Ok(Ok(rows)) => rows,
             Ok(Err(error)) => {
-                // These SQLSTATE classes close the connection or indicate that the server is shutting down.
+                // Give up the connection if the error has no SQLSTATE, if the server is read-only, or if the class
+                // indicates that the server is closing the connection or shutting down: 57 (operator intervention),
+                // 58 (system error), 53 (insufficient resources) or XX (internal error).
                 let is_fatal = error.code.as_deref().is_none_or(|code| {
                     code == READ_ONLY_SQL_TRANSACTION
                         || matches!(code.get(..2), Some("57" | "58" | "53" | "XX"))
@@ -164,10 +167,11 @@ pub fn first_row_field(rows: &Rows, field: usize) -> Option<&str> {
     rows.first()?.get(field)?.as_deref()
 }
 
-/// An expression for the timeline that the server is writing.
+/// An SQL expression for the timeline that the server is writing: the first eight hexadecimal digits of the current WAL
+/// file's name.
 pub const TIMELINE: &str = "substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)";
 
-/// An expression for the server's own address.
+/// An SQL expression for the server's own address, as `host:port`.
 pub const SERVER: &str = "host(inet_server_addr()) || ':' || inet_server_port()";
 
 /// Parses the result of [`TIMELINE`].

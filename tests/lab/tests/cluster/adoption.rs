@@ -1,4 +1,7 @@
 //! Tests that agents adopt running servers without a restart and without closing any session.
+//!
+//! Each test sets up a primary and a standby without pgctl, either with Patroni or by hand. It records a `Baseline`,
+//! starts the agents, and verifies that the baseline is unchanged.
 
 use crate::fixture::RECOVERY_TIMEOUT;
 use anyhow::{Context, Result, bail, ensure};
@@ -37,6 +40,7 @@ fn start_server(lab: &Lab, node: &Node, bin_dir: &Path) -> Result<Program> {
         .run(lab.servers_run_as(), &log, &bin_dir.join("postgres"), &args)
 }
 
+/// Waits until the node's server accepts connections, and returns the time at which it started.
 async fn wait_for_start_time(node: &Node) -> Result<String> {
     let address = node.pg_address()?;
     wait_until("the server answers", DEADLINE, || sql::value(address, START_TIME)).await
@@ -62,6 +66,7 @@ struct Baseline {
 }
 
 impl Baseline {
+    /// Creates the empty table `goods`, records the start times, and opens a session on `primary`.
     #[allow(clippy::disallowed_methods, reason = "an independent client")]
     async fn capture(cluster: &Cluster, primary: &str) -> Result<Baseline> {
         let address = cluster.node(primary).pg_address()?;
@@ -75,6 +80,7 @@ impl Baseline {
         Ok(Baseline { started, session })
     }
 
+    /// Checks that the session can still insert a row into `goods`, and that no server has restarted.
     async fn verify_unchanged(self, cluster: &Cluster) -> Result<()> {
         let written = self.session.batch_execute("INSERT INTO goods VALUES (1)").await;
         written.context("the session that was opened before the adoption was closed")?;
@@ -95,7 +101,8 @@ fn logs(cluster: &Cluster) -> String {
     logs.collect::<Vec<_>>().join("\n")
 }
 
-/// Returns a node's Patroni configuration, which uses Patroni's built-in Raft as its store.
+/// Returns a node's Patroni configuration, which uses Patroni's built-in Raft as its store. `rest` is the address of
+/// this node's REST API, and `raft` lists the Raft address of every node.
 fn patroni_yml(
     cluster: &Cluster,
     name: &str,
@@ -142,6 +149,7 @@ async fn adopts_patroni_cluster_without_restart() -> Result<()> {
             lab.port_for(0)?,
         ))
     };
+    // Each Patroni needs two addresses: one for its Raft and one for its REST API.
     let raft = [("n1", address("n1")?), ("n2", address("n2")?)];
     let rest = [("n1", address("n1")?), ("n2", address("n2")?)];
     let start_patroni = |host: &lab::Host, name: &str| {
@@ -213,6 +221,8 @@ async fn adopts_patroni_cluster_without_restart() -> Result<()> {
     let primary_after_rollback = wait_for_patroni_primary(&cluster)
         .await
         .with_context(patroni_logs)?;
+    // The primary must accept a write. The subquery does not see the new row, so it counts only the row that
+    // `verify_unchanged` inserted.
     let address = cluster.node(primary_after_rollback).pg_address()?;
     ensure!(
         sql::value(
@@ -225,6 +235,7 @@ async fn adopts_patroni_cluster_without_restart() -> Result<()> {
     Ok(())
 }
 
+/// Waits until one of the servers is a primary with a streaming standby, and returns the name of its node.
 async fn wait_for_patroni_primary(cluster: &Cluster) -> Result<&'static str> {
     let standbys =
         "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming' AND NOT pg_is_in_recovery()";
@@ -314,6 +325,7 @@ async fn adopts_primary_and_standby_without_restart() -> Result<()> {
     std::fs::write(first.data_dir()?.join("pg_hba.conf"), HBA_ENTRIES)?;
     let _primary = start_server(&lab, first, &bin_dir)?;
     wait_for_start_time(first).await?;
+    // Clone the primary. `-R` configures the copy as a standby.
     let (address, data) = (first.pg_address()?, second.data_dir()?.display().to_string());
     let from = format!("host={} port={} user=postgres", address.ip(), address.port());
     let basebackup_args = ["-D", &data, "-R", "-c", "fast", "-d", &from];
@@ -322,6 +334,7 @@ async fn adopts_primary_and_standby_without_restart() -> Result<()> {
         .output(user, &bin_dir.join("pg_basebackup"), &basebackup_args)?;
     let _standby = start_server(&lab, second, &bin_dir)?;
     wait_for_start_time(second).await?;
+    // The agents adopt the running servers and keep the primary.
     let before = Baseline::capture(&cluster, "n1").await?;
 
     cluster.start().await?;

@@ -15,6 +15,7 @@ async fn routine_operations_succeed() -> Result<()> {
     check_member_tags(&fixture).await?;
     check_reinit(&fixture).await?;
     check_pause_expires(&fixture).await?;
+    // `pgctl top` must show rates, and the event of the earlier pause.
     let top = fixture.cluster.pgctl_ok(&["top", "--once"]).await?;
     ensure!(top.contains("/s") && top.contains("paused: "), "{top}");
     fixture.finish().await?;
@@ -57,6 +58,7 @@ async fn check_settings_reach_every_server(fixture: &Fixture) -> Result<()> {
             "unexpected response to {invalid}: {stderr}"
         );
     }
+    // After a second change, the history still lists the first one, whereas the diff shows only the latest.
     let rule = "postgres.hba=host all nobody 192.0.2.0/24 reject";
     cluster.pgctl_ok(&["config", "set", rule]).await?;
     let history = cluster.pgctl_ok(&["config", "history"]).await?;
@@ -69,6 +71,7 @@ async fn check_settings_reach_every_server(fixture: &Fixture) -> Result<()> {
         diff.contains("host all nobody 192.0.2.0/24 reject") && !diff.contains("work_mem"),
         "{diff}"
     );
+    // Rolling back to the initial configuration restores PostgreSQL's default.
     cluster.pgctl_ok(&["config", "rollback", "0", "--yes"]).await?;
     expect_setting(fixture, "work_mem", "4MB").await?;
     cluster.pgctl_ok(&["reload"]).await.map(drop)
@@ -102,6 +105,7 @@ async fn check_pending_restarts(fixture: &Fixture) -> Result<()> {
         list.contains("restart pending for max_prepared_transactions"),
         "{list}"
     );
+    // A restart can be scheduled and canceled. The status shows its time in UTC.
     let later = ["restart", "--pending", "--yes", "--at", "2099-01-10 02:00+01"];
     cluster.pgctl_ok(&later).await?;
     let status = cluster.pgctl_ok(&["status"]).await?;
@@ -187,6 +191,7 @@ async fn check_member_tags(fixture: &Fixture) -> Result<()> {
         || async {
             let topology = cluster.pgctl_ok(&["topology"]).await?;
             // Skip the first line, which describes the cluster.
+            // A node's column in the topology tree grows with its distance from the primary.
             let depth = |name: &str| topology.lines().skip(1).find_map(|line| line.find(name));
             ensure!(depth(downstream) > depth(upstream), "{topology}");
             let status = cluster.pgctl_ok(&["list"]).await?;
@@ -212,6 +217,7 @@ async fn check_member_tags(fixture: &Fixture) -> Result<()> {
         .pgctl(&["member", "tag", upstream, &format!("replicatefrom={downstream}")])
         .await?;
     ensure!(!refused.status.success(), "a replication cycle was accepted");
+    // Remove the tags again.
     let mut unset = vec!["member", "tag", downstream];
     for name in ["replicatefrom", "noloadbalance", "nosync", "delay"] {
         unset.extend(["--unset", name]);
@@ -220,6 +226,7 @@ async fn check_member_tags(fixture: &Fixture) -> Result<()> {
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await.map(drop)
 }
 
+/// Checks that `pgctl reinit` refuses the primary, and replaces a standby's data directory.
 async fn check_reinit(fixture: &Fixture) -> Result<()> {
     let cluster = &fixture.cluster;
     let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
@@ -236,6 +243,7 @@ async fn check_reinit(fixture: &Fixture) -> Result<()> {
         "the data directory was not replaced"
     );
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    // Reinitialize again, this time deleting the old data.
     let delete = ["reinit", node.name(), "--yes", "--delete-old-data"];
     cluster.pgctl_ok(&delete).await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await.map(drop)

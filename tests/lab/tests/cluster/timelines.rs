@@ -1,7 +1,11 @@
 //! Tests that stock PostgreSQL follows every promotion when it restores from an archive that the operator manages.
 //!
 //! pgctl can skip timeline IDs, whereas PostgreSQL finds the newest timeline by probing consecutive history files and
-//! stops at the first missing one. The archive must therefore have a history file for every ID.
+//! stops at the first missing one. The archive must therefore have a history file for every ID, and pgctl writes
+//! placeholder files for the skipped ones.
+//!
+//! Each test takes a backup, writes a numbered row after each promotion, and then recovers the backup on a server that
+//! no agent manages. That server must end up with all rows.
 
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync, wait_for_value};
 use crate::plain::PlainServer;
@@ -13,10 +17,15 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// Whether the current timeline is recorded, in the replication role's settings, as having its history archived.
+/// Returns whether pgctl has archived all history files up to the current timeline.
+///
+/// pgctl records that in a setting of the replication role, `pgctl.history_archived=SYSTEM_ID/TIMELINE`. The query
+/// converts the first eight hexadecimal digits of the current WAL file name to the timeline ID, and looks for that ID
+/// at the end of the role's settings.
 const HISTORY_IS_ARCHIVED: &str = "SELECT rolconfig::text ~ ('/' || ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int || '}') \
     FROM pg_roles WHERE rolname = 'pgctl_replication'";
 
+/// Creates a directory in the lab that the servers can write to.
 fn directory(lab: &Lab, name: &str) -> Result<PathBuf> {
     let path = lab.dir().join(name);
     lab.servers_run_as().make_dir(&path)?;
@@ -31,7 +40,8 @@ fn with_cp(cluster: ClusterBuilder, archive: &Path) -> ClusterBuilder {
         .parameter("archive_command", &command)
 }
 
-/// Inserts a row on the primary, and waits until the archiver has nothing left to do.
+/// Inserts a row with `id` on the primary, and waits until the archiver has nothing left to do. Returns the primary's
+/// address.
 async fn write_and_archive(cluster: &Cluster, id: u32) -> Result<SocketAddr> {
     let server = cluster
         .node(&cluster.wait_for_primary(RECOVERY_TIMEOUT).await?)
@@ -80,7 +90,8 @@ async fn base_backup(cluster: &Cluster) -> Result<PlainServer> {
     Ok(copy)
 }
 
-/// Recovers the copy with PostgreSQL's default target, and returns its rows.
+/// Recovers the copy with PostgreSQL's default target and the additional `postgresql.conf` lines in `settings`. Returns
+/// the IDs of its rows, separated by commas.
 async fn recover(copy: &mut PlainServer, settings: &str) -> Result<String> {
     fs::write(
         copy.data_dir().join("postgresql.conf"),
@@ -96,6 +107,7 @@ async fn recover(copy: &mut PlainServer, settings: &str) -> Result<String> {
     .await
 }
 
+/// Returns the `postgresql.conf` line that restores WAL from `archive`.
 fn cp_from(archive: &Path) -> String {
     format!("restore_command = 'cp {}/%f %p'", archive.display())
 }
@@ -117,7 +129,7 @@ async fn pgbackrest_restores_across_a_switchover_and_a_failover() -> Result<()> 
         .build()?;
     let (first_primary, address) = start_in_sync(&mut cluster).await?;
     let mut copy = PlainServer::without_data(&lab, "copy", bin_dir).await?;
-    let run = |args: String| {
+    let run_pgbackrest = |args: String| {
         copy.host.output(
             lab.servers_run_as(),
             Path::new("/bin/sh"),
@@ -129,18 +141,22 @@ async fn pgbackrest_restores_across_a_switchover_and_a_failover() -> Result<()> 
         cluster.node(&first_primary).host().dir().display(),
         address.port()
     );
-    run(format!("{source} stanza-create"))?;
+    // Back up the first primary, with row 1.
+    run_pgbackrest(format!("{source} stanza-create"))?;
     write_and_archive(&cluster, 1).await?;
-    run(format!("{source} --start-fast --compress-type=none backup"))?;
+    run_pgbackrest(format!("{source} --start-fast --compress-type=none backup"))?;
 
+    // Write row 2 after a switchover.
     cluster.pgctl_ok(&["switchover", "--yes"]).await?;
     write_and_archive(&cluster, 2).await?;
+    // Write row 3 after a failover.
     let second_primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     cluster.node_mut(&second_primary).power_off()?;
     let final_primary = write_and_archive(&cluster, 3).await?;
     wait_for_value(final_primary, HISTORY_IS_ARCHIVED, "t").await?;
 
-    run(format!("--pg1-path={} restore", copy.data_dir().display()))?;
+    // The restore must follow both promotions.
+    run_pgbackrest(format!("--pg1-path={} restore", copy.data_dir().display()))?;
     assert_eq!(recover(&mut copy, "").await?, "1,2,3");
     Ok(())
 }
@@ -156,6 +172,8 @@ async fn repairs_timeline_history_gaps_of_earlier_release() -> Result<()> {
     .build()?;
     start_in_sync(&mut cluster).await?;
     let mut copy = base_backup(&cluster).await?;
+    // Each promotion skips three timeline IDs. After two switchovers, the archive has all history files up to that of
+    // the current timeline, and none of them was archived twice.
     for id in [1, 2] {
         cluster.pgctl_ok(&["switchover", "--yes"]).await?;
         let server = write_and_archive(&cluster, id).await?;
@@ -164,8 +182,9 @@ async fn repairs_timeline_history_gaps_of_earlier_release() -> Result<()> {
         ensure!(failed == "0", "a file was archived twice");
     }
 
-    // Recreate the state that release 869b924 leaves, except that the archive has the history file of timeline 7, and
-    // the primary lacks that of timeline 6.
+    // Recreate the state that release 869b924 leaves: no record of archived history files in the role's settings, and
+    // no files for the skipped timelines in the archive. As variations, the archive keeps the file of the skipped
+    // timeline 7, and the primary lacks that of timeline 6.
     let name = cluster.primary().await?;
     let primary = cluster.node_mut(&name);
     primary.sql("ALTER ROLE pgctl_replication RESET ALL").await?;
@@ -173,6 +192,7 @@ async fn repairs_timeline_history_gaps_of_earlier_release() -> Result<()> {
         fs::remove_file(archive.join(format!("{id:08X}.history")))?;
     }
     fs::remove_file(primary.data_dir()?.join("pg_wal/00000006.history"))?;
+    // The restarted agent must archive the missing files again, ending with that of timeline 12 (hexadecimal C).
     primary.signal_agent(Signal::SIGTERM)?;
     primary.start().await?;
     wait_for_value(
@@ -190,9 +210,11 @@ async fn repairs_timeline_history_gaps_of_earlier_release() -> Result<()> {
 async fn a_restore_follows_the_promotion_of_a_standby_cluster() -> Result<()> {
     let lab = Lab::new()?;
     let archive = directory(&lab, "wal")?;
+    // `west` is the standby cluster of `east`. Both use the same archive.
     let (east, west) = two_sites(&lab, |cluster| with_cp(cluster, &archive)).await?;
     let mut copy = base_backup(&east).await?;
     write_and_archive(&east, 1).await?;
+    // Swap the roles of the two clusters.
     east.pgctl_ok(&["site", "follow", &conninfo(&west), "--yes"])
         .await?;
     west.pgctl_ok(&["site", "promote", "--yes"]).await?;

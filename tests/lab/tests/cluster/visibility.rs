@@ -9,6 +9,7 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use std::io::Write;
 
+/// The command that restarts the servers on which a changed parameter is waiting for a restart.
 const RESTART: [&str; 3] = ["restart", "--pending", "--yes"];
 
 /// Asserts that each agent's JSON status has the value `expected` at the JSON pointer `pointer`.
@@ -41,11 +42,13 @@ async fn a_script_needs_no_wait_between_commands() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "script").build()?;
     start_in_sync(&mut cluster).await?;
+    // A parameter that needs only a reload is in effect at once.
     cluster
         .pgctl_ok(&["config", "set", "postgres.work_mem=7MB"])
         .await?;
     every_server_has(&cluster, "work_mem", "7MB").await?;
 
+    // A parameter that needs a restart is reported as pending at once (member 2 is n3), and the restart applies it.
     cluster
         .pgctl_ok(&["config", "set", "postgres.wal_buffers=2MB"])
         .await?;
@@ -53,18 +56,20 @@ async fn a_script_needs_no_wait_between_commands() -> Result<()> {
     cluster.pgctl_ok(&RESTART).await?;
     every_server_has(&cluster, "wal_buffers", "2MB").await?;
 
-    // The lab sets this parameter in every node.toml.
+    // The lab sets this parameter in every `node.toml`, which overrides the cluster's value. The restart reports that.
     cluster
         .pgctl_ok(&["config", "set", "postgres.shared_buffers=48MB"])
         .await?;
     expect_error_id(&cluster, &RESTART, "setting-overridden", &[]).await?;
 
+    // After each switchover, the new primary is writable at once.
     for target in ["n1", "n2", "n1"] {
         cluster.pgctl_ok(&["switchover", "--to", target, "--yes"]).await?;
         every_agent_reports(&cluster, "/writable", json!(true)).await?;
         assert_eq!(cluster.primary().await?, target);
     }
 
+    // After a manual edit on n2 (member 1), `pgctl reload` makes the pending restart visible at once.
     let file = cluster.node("n2").data_dir()?.join("postgresql.auto.conf");
     writeln!(
         std::fs::File::options().append(true).open(file)?,

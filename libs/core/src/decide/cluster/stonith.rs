@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 const ID: &str = "fence-device-works";
 
 /// Adds a power-off of the lease holder to `decision`, if STONITH is enabled and the holder is not yet known to be
-/// fenced.
+/// fenced. `round` is the failover's round of asking the nodes for their WAL positions, if it has begun.
 pub(super) fn add_power_off(
     view: &CoordinatorView<'_>,
     holder: NodeId,
@@ -24,6 +24,8 @@ pub(super) fn add_power_off(
     // proves that its server is no longer writable.
     let no_positions = BTreeMap::new();
     let released = round.map_or(&no_positions, |round| &round.released);
+    // Do nothing if STONITH is disabled, if the machine is proven to be off, or if the holder has proven that it has
+    // fenced itself.
     if settings.stonith == StonithMode::None
         || view.state.holder_power_off_proof().is_some()
         || self_fencing_proof(&view.state, candidate::current_receipt(view).as_ref(), released).is_some()
@@ -36,6 +38,7 @@ pub(super) fn add_power_off(
         // power-off, and the agent's confirmation is a stronger proof.
         return decision;
     }
+    // Look up the coordinator's earlier attempts in this epoch. In best-effort mode, their number is limited.
     let progress = view
         .memory
         .stonith
@@ -45,6 +48,8 @@ pub(super) fn add_power_off(
     if settings.stonith == StonithMode::BestEffort && tries >= settings.stonith_tries {
         return decision;
     }
+    // The first attempt starts at once. Each further one starts `pause` after the previous one has ended. `ended` is
+    // `None` while an attempt is running.
     let pause = std::time::Duration::from_millis(settings.stonith_pause_ms);
     let is_attempt_due =
         progress.is_none_or(|progress| progress.ended.is_some_and(|ended| view.now.since(ended) >= pause));
@@ -59,6 +64,7 @@ pub(super) fn add_power_off(
     {
         decision = decision.recheck_at(ended.plus(pause), "retry powering off the old primary");
     }
+    // Tell `pgctl explain` that the power-off is not confirmed yet.
     let detail = match progress.and_then(|progress| progress.failure.as_deref()) {
         Some(failure) => format!("could not power off node \"{name}\" (attempts: {tries}): {failure}"),
         None => format!("node \"{}\" is powering off node \"{name}\"", view.name(view.me)),

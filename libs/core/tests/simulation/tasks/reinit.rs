@@ -5,6 +5,7 @@ use crate::world::World;
 use agent_core::cluster::{Command, ProcedureCommand, ReinitPhase};
 
 impl World {
+    /// Returns the command with which an operator requests the reinitialization of `node`.
     pub fn reinit_request(&mut self, node: usize) -> Command {
         let command = ProcedureCommand::RequestReinit {
             node: id(node),
@@ -23,7 +24,8 @@ impl World {
             .is_some()
     }
 
-    /// Records the start. Then stops the server and sets its data directory aside, unless a failover may depend on it.
+    /// Performs the next step of a reinitialization that is due. The first step records the start. The second stops the
+    /// server and sets its data directory aside, unless a failover may depend on it.
     pub fn reinitialize(&mut self, node: usize) {
         let (state, pg) = (self.state(node), self.observe(node));
         let reinit = state
@@ -35,6 +37,8 @@ impl World {
                 request: reinit.request.clone(),
                 old: pg.data,
             },
+            // The node has promised to stop following the old primary, so a failover is in progress and may need its
+            // data.
             ReinitPhase::Replacing { .. } if self.pledge_forbids_upstream(node) => ProcedureCommand::End {
                 key: reinit.key(),
                 failure: Some("the primary is changing".to_owned()),

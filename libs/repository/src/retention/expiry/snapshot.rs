@@ -70,6 +70,7 @@ impl RetentionSnapshot {
     ) -> Result<RetentionSnapshot, Error> {
         let ids = repository.store.list_dirs(&incarnation.backups()).await?;
         let backups = backups(repository, incarnation).await?;
+        // A backup directory without metadata belongs to an unfinished backup.
         let mut unfinished: BTreeMap<String, UnfinishedBackup> = BTreeMap::new();
         for id in ids
             .iter()
@@ -150,7 +151,8 @@ impl RetentionSnapshot {
         Ok((before, windows(&kept, &inventory)))
     }
 
-    /// Returns the abandoned backups, with the stored size of their leftovers.
+    /// Returns the abandoned backups, with the stored size of their leftovers. These are the unfinished backups that
+    /// are not running and have written nothing for `ABANDONED_BACKUP_MS`.
     pub(super) fn abandoned(&self, now_ms: i64) -> impl Iterator<Item = (&String, u64)> {
         let since = now_ms.saturating_sub(ABANDONED_BACKUP_MS);
         let abandoned = self
@@ -160,7 +162,7 @@ impl RetentionSnapshot {
         abandoned.map(|(id, backup)| (id, backup.stored_bytes))
     }
 
-    /// Returns the marked backups that are no longer expired.
+    /// Returns the IDs of the backups that have a tombstone and still exist, but are no longer expired or abandoned.
     pub(super) fn rescued(&self, decision: &RetentionDecision, now_ms: i64) -> Vec<String> {
         let abandoned_ids: BTreeSet<&String> = self.abandoned(now_ms).map(|(id, _)| id).collect();
         let is_expiring = |id: &String| {
